@@ -98,6 +98,14 @@ def test_a_step_that_fails_is_reported_and_leaves_no_results(program: Program) -
     assert "the members are gone" in failure
 
 
+@pytest.mark.parametrize(("ours", "violations"), [(19, 1), (20, 0)])
+def test_a_ratio_below_its_minimum_is_a_violation(ours: float, violations: int) -> None:
+    values = {OURS: ours, REFERENCE: 10, "Nebula 1.6.1": 40}
+    columns = {title: [Result("speed", value, min_ratio=2)] for title, value in values.items()}
+    (row,) = rows = make_rows(columns, is_against_baseline=True)
+    assert (len(list(list_violations(rows))), row["ratio to Nebula"]) == (violations, ours / 40)
+
+
 def test_the_programs_take_turns_and_neither_always_goes_first() -> None:
     turns = take_turns("mesh", [lambda _: ()] * 2, PROGRAMS)
     assert [turn.contender.title for turn in turns] == [OURS, REFERENCE, REFERENCE, OURS]

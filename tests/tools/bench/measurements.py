@@ -17,6 +17,7 @@ from tests.tools.bench.modules import measure_modules
 from tests.tools.bench.nat_traversal import measure_nat_matrix, measure_two_homes
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Program, measure_mesh, measure_node, measure_throughput
+from tests.tools.bench.relay import measure_packet_cost, measure_relayed_transfer
 from tests.tools.bench.table import Result
 
 SMALL: Final = 10  # up to this size, a mesh is measured three times
@@ -38,6 +39,14 @@ def is_not_go(contender: Contender) -> bool:
 
 def is_this_wesher(contender: Contender) -> bool:
     return is_wesher(contender) and is_not_go(contender)
+
+
+def is_ours(contender: Contender) -> bool:
+    return isinstance(contender, Program) and contender.is_ours
+
+
+def can_relay(contender: Contender) -> bool:
+    return contender.has_relay if isinstance(contender, Nebula) else is_not_go(contender)
 
 
 class Measurement(NamedTuple):
@@ -78,6 +87,14 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             is_not_go,
             [measure_nat_matrix, *(partial(measure_two_homes, kind=kind) for kind in (Kind.KEEP, Kind.RANDOM))],
             [partial(measure_two_homes, kind=Kind.KEEP, seconds=1)],
+        ),
+        "relay": Measurement(
+            can_relay,
+            [partial(measure_relayed_transfer, seconds=3)] * 4,
+            [partial(measure_relayed_transfer, seconds=1)],
+        ),
+        "relay-packet": Measurement(
+            is_ours, [partial(measure_packet_cost, rounds=500)] * 3, [partial(measure_packet_cost, rounds=100)]
         ),
         "idle-traffic": Measurement(
             is_not_go,

@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from tests.lab import Node, until
+from tests.tools.bench.table import NEBULA
 
 PORT: Final = 4242
 CONFIG_FILE: Final = "/run/nebula.yml"
@@ -30,7 +31,7 @@ class Nebula:
     @property
     def title(self) -> str:
         version = subprocess.check_output([self.path, "-version"], text=True).split()[-1]
-        return f"Nebula {version}{'' if self.has_relay else ', no relay'}"
+        return f"{NEBULA} {version}{'' if self.has_relay else ', no relay'}"
 
     def start_mesh(self, server: Node, laptops: Sequence[Node]) -> None:
         """Start a mesh whose lighthouse is `server`, and wait until every laptop pings that."""

@@ -50,10 +50,10 @@ class Program:
         node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
         return node.start_program(self.path, "--user", USERS, "--cluster-key-file", KEY_FILE, *arguments)
 
-    def start_mesh(self, server: Node, laptops: Sequence[Node], *, has_owner: bool = False) -> None:
+    def start_mesh(self, server: Node, laptops: Sequence[Node], *options: str, has_owner: bool = False) -> None:
         """Start a mesh around a public server, and wait until the laptops know and reach each other."""
         for node in (server, *laptops):
-            self.start(node, *OWNED * has_owner, *(() if node is server else ("--join", server.address)))
+            self.start(node, *options, *OWNED * has_owner, *(() if node is server else ("--join", server.address)))
             if has_owner:
                 approve(node, node)
         for node, other in zip(laptops, (*laptops[1:], laptops[0]), strict=True):
@@ -105,11 +105,12 @@ def measure_throughput(program: Program, seconds: int) -> Iterator[Result]:
         yield Result("throughput of a tunnel, Mbit/s", run_iperf(node, member, seconds))
 
 
-def run_iperf(sender: Node, receiver: Node, seconds: int) -> float:
+def run_iperf(sender: Node, receiver: Node, seconds: int, *options: str) -> float:
     """Return the throughput of one TCP connection to the receiver's name, in Mbit/s."""
     server = receiver.start_program("iperf3", "--server", "--one-off")
     until(lambda: receiver.run("ss", "-Hltn", "sport = :5201").stdout, 20, "iperf3 listens")
-    client = sender.run("iperf3", "--client", receiver.name, "--time", str(seconds), "--json", timeout=seconds + 30)
+    command = "iperf3", "--client", receiver.name, "--time", str(seconds), "--json", *options
+    client = sender.run(*command, timeout=seconds + 30)
     server.wait(30)
     return float(json.loads(client.stdout)["end"]["sum_received"]["bits_per_second"]) / 1e6
 

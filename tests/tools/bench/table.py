@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import ge, le
 from statistics import median
 from typing import Any, Final, NamedTuple
 
@@ -9,13 +10,16 @@ OURS: Final = "ours"
 REFERENCE: Final = "reference"
 """The titles of the two columns that a ratio compares."""
 
+NEBULA: Final = "Nebula"  # its titles go on with the version
+
 BASELINE: Final = "4415f43a"
 """The commit that the limits on ratios refer to. They mean nothing against any other reference."""
 
 
 class Result(NamedTuple):
     """One measured value. `what` ends with the unit. `size` is the number of members. A text in place of a value says
-    why there is none. The benchmark fails if our value is above `limit`, or above `max_ratio` times BASELINE's."""
+    why there is none. The benchmark fails if our value is above `limit`, or if its ratio to BASELINE's is above
+    `max_ratio` or below `min_ratio`."""
 
     what: str
     value: float | str
@@ -23,6 +27,7 @@ class Result(NamedTuple):
     aim: float | None = None
     limit: float | None = None
     max_ratio: float | None = None
+    min_ratio: float | None = None
 
 
 Row = Mapping[str, Any]
@@ -33,14 +38,21 @@ def make_rows(columns: Mapping[str, Iterable[Result]], *, is_against_baseline: b
     found: dict[tuple[str, int | None], dict[str, list[Any]]] = defaultdict(lambda: defaultdict(list))
     goals = {}
     for column, results in columns.items():
-        for what, value, size, aim, limit, max_ratio in results:
+        for what, value, size, aim, limit, max_ratio, min_ratio in results:
             found[what, size][column].append(value)
-            goals[what, size] = {"aim": aim, "limit": limit, "max ratio": max_ratio if is_against_baseline else None}
+            ratios = {"max ratio": max_ratio, "min ratio": min_ratio}
+            goals[what, size] = {
+                "aim": aim,
+                "limit": limit,
+                **(ratios if is_against_baseline else dict.fromkeys(ratios)),
+            }
+    nebula = next((column for column in columns if column.startswith(NEBULA)), NEBULA)
     rows: list[Row] = []
     for (what, size), values in found.items():
         medians = {column: summarize(values[column]) for column in columns}
         ratio = divide(medians[OURS], medians.get(REFERENCE))
-        rows.append({"what": what, "members": size, **medians, "ratio": ratio, **goals[what, size]})
+        compared = {"ratio": ratio, "ratio to Nebula": divide(medians[OURS], medians.get(nebula))}
+        rows.append({"what": what, "members": size, **medians, **compared, **goals[what, size]})
     return rows
 
 
@@ -59,10 +71,11 @@ def is_number(cell: object) -> bool:
 
 
 def list_violations(rows: Iterable[Row]) -> Iterator[str]:
-    """Describe each value that is above its limit. A missing value counts too, since it can't be said to meet one."""
+    """Describe each value that is beyond its limit. A missing value counts too, since it can't be said to meet one."""
     for row in rows:
-        for column, limit in ((OURS, row["limit"]), ("ratio", row["max ratio"])):
-            if limit is not None and not (is_number(row[column]) and row[column] <= limit):
+        for column, meets, goal in ((OURS, le, "limit"), ("ratio", le, "max ratio"), ("ratio", ge, "min ratio")):
+            limit = row[goal]
+            if limit is not None and not (is_number(row[column]) and meets(row[column], limit)):
                 yield f"{row['what']}: {column} is {show(row[column]) or 'missing'}, and the limit is {show(limit)}"
 
 
