@@ -269,7 +269,7 @@ class Mesh:
             return PeerVerdict.ADDRESS_RESERVED
         if not rules.may_use_endpoint(peer, self.peers.by_address.get(endpoint)):
             return PeerVerdict.ENDPOINT_OVERLAY
-        if peer.relay_port or endpoint == LEARNED:
+        if peer.relay_port or endpoint == LEARNED or rules.is_carried(peer):
             return PeerVerdict.ACCEPTED
         return self.host.judge_route(endpoint)
 

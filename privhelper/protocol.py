@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from privhelper.addressing import MAX_ATTEMPT, Address
 
-VERSION: Final = 8
+VERSION: Final = 9
 
 
 class Op(IntEnum):
@@ -94,7 +94,7 @@ class Peer:
     certificate: bytes = b""  # in a mesh with an owner, a `Proof` (owner.py); otherwise empty
     relay_port: int = 0  # if not 0, the endpoint is the overlay address of a relay that forwards from this port
     subnets: int = 0  # a bit mask: bit n is set if the peer is the gateway for subnet n of --accept-routes
-    nat_port: int = 0  # if not 0, the endpoint is the public address of the peer's NAT, which has mapped this port
+    nat_port: int = 0  # if not 0, the peer's NAT has mapped this port at the endpoint, or see `rules.is_carried`
     is_name_deferred: bool = False  # a name that is new to this host gets no hosts line yet
 
     # One-off commands, which aren't part of the peer's state.

@@ -8,7 +8,7 @@ import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import IntEnum
-from ipaddress import IPv6Network, ip_network
+from ipaddress import IPv4Address, IPv6Network, ip_network
 from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
@@ -93,8 +93,7 @@ def judge_peer(
     fits_name = has_certificate or pinned.static_addresses or is_derived(net, peer.name.encode("ascii"), address)
     has_top_bit = peer.public_key[31] & 0x80  # X25519 ignores it, so it would give every key a second form
     refusals = (
-        (PeerVerdict.ENDPOINT_CLASS, endpoint != LEARNED and not is_foreign_unicast(endpoint)),
-        (PeerVerdict.ENDPOINT_CLASS, peer.nat_port and not is_nat_endpoint(pinned, endpoint, peer.nat_port)),
+        (PeerVerdict.ENDPOINT_CLASS, not _has_acceptable_endpoint(pinned, peer)),
         (PeerVerdict.OUTSIDE_NET, address not in net),
         (PeerVerdict.OWN_ADDRESS, address == own_address),
         (PeerVerdict.NOT_DERIVED, not fits_name),
@@ -198,9 +197,25 @@ NOT_HOSTS: Final = (
 )
 """The ranges that can't contain an endpoint. 169.254.0.0/16 can, because two hosts joined by a cable use it."""
 
+LOOPBACK: Final = IPv4Address("127.0.0.1")
 MIN_NAT_PORT: Final = 1024
 _GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
 _6TO4: Final = IPv6Network("2002::/16")  # embeds any IPv4 address; only recent Pythons know that it isn't global
+
+
+def _has_acceptable_endpoint(pinned: Pinned, peer: Peer) -> bool:
+    if peer.nat_port:
+        return is_carried(peer) or is_nat_endpoint(pinned, peer.endpoint, peer.nat_port)
+    return peer.endpoint == LEARNED or is_foreign_unicast(peer.endpoint)
+
+
+def is_carried(peer: Peer) -> bool:
+    """Return whether the endpoint may be a socket of the agent, which carries the packets on over TCP.
+
+    This is the only endpoint on this host that a peer can have. The agent could send there by itself, so all that it
+    gains is WireGuard's source port.
+    """
+    return peer.nat_port >= MIN_NAT_PORT and peer.endpoint == LOOPBACK
 
 
 def is_foreign_unicast(address: Address) -> bool:

@@ -207,10 +207,23 @@ def behind_nat(address: str, port: int = 40000) -> Peer:
     Row("a privileged port", behind_nat("84.57.1.10", 1023), P.ENDPOINT_CLASS),
     Row("a private address", behind_nat("192.168.1.1"), P.ENDPOINT_CLASS),
     Row("a cloud's metadata", behind_nat("169.254.169.254"), P.ENDPOINT_CLASS),
-    Row("this host", behind_nat("127.0.0.1"), P.ENDPOINT_CLASS),
     Row("a peer's overlay address", behind_nat(str(ALPHA.overlay_addr)), P.ENDPOINT_CLASS),
 )
 def test_the_port_of_a_nat_is_accepted_only_on_the_internet(machine: HelperMachine, row: Row) -> None:
+    check_verdict(machine, row)
+
+
+@pytest.mark.guards("T-92")
+@rows(
+    Row("a carrier", behind_nat("127.0.0.1", 1024), P.ACCEPTED),
+    Row("a privileged port", behind_nat("127.0.0.1", 1023), P.ENDPOINT_CLASS),
+    Row("a relay's port", replace(behind_nat("127.0.0.1", 0), relay_port=40000), P.ENDPOINT_CLASS),
+    *(
+        Row(address, behind_nat(address), P.ENDPOINT_CLASS)
+        for address in ("127.0.0.2", "127.0.0.53", "::1", "::ffff:127.0.0.1", "0.0.0.0", "::", "192.168.77.1")
+    ),
+)
+def test_the_only_endpoint_on_this_host_is_an_unprivileged_port_of_127_0_0_1(machine: HelperMachine, row: Row) -> None:
     check_verdict(machine, row)
 
 

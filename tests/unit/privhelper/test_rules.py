@@ -342,13 +342,17 @@ def test_a_real_key_is_not_weak(private: bytes, raw: bytes) -> None:
         ("2a01:4f8::7", 65535, True),
         ("44.0.0.7", 1023, False),
         *((address, 5000, False) for address in ("192.168.1.1", "172.16.0.1", "100.100.100.200", "169.254.169.254")),
-        *((address, 5000, False) for address in ("127.0.0.1", "224.0.0.1", "255.255.255.255", "10.1.2.3")),
+        *((address, 5000, False) for address in ("127.0.0.2", "::1", "224.0.0.1", "255.255.255.255", "10.1.2.3")),
+        ("127.0.0.1", 1024, True),  # a carrier
+        ("127.0.0.1", 1023, False),
         *((address, 5000, False) for address in ("::", "fd00:ec2::254", "ff0e::1", "::ffff:44.0.0.7")),
         ("64:ff9b::a00:1", 5000, False),
         ("2002:c0a8:101::1", 5000, False),  # 6to4, which a sit interface would send to 192.168.1.1
     ],
 )
-def test_the_port_of_a_nat_is_accepted_only_on_the_internet(address: str, port: int, is_accepted: bool) -> None:
+def test_the_port_of_a_nat_is_accepted_only_on_the_internet_or_for_a_carrier(
+    address: str, port: int, is_accepted: bool
+) -> None:
     verdict = PLAIN.judge(peer("node-a", endpoint=ip_address(address), nat_port=port))
     assert verdict is (PeerVerdict.ACCEPTED if is_accepted else PeerVerdict.ENDPOINT_CLASS)
 
