@@ -30,6 +30,7 @@ from wesher.mesh.known_doors import KnownDoor
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.saved_state import SavedLocalNode, SavedNode, SavedState, render_state
 from wesher.swim.io import Endpoint
+from wesher.wire.carrier import PREAMBLE, encode_packets
 from wesher.wire.codec import encode
 from wesher.wire.compression import decompress_message
 from wesher.wire.extensions import (
@@ -68,6 +69,7 @@ def main() -> None:
         ("codec", _messages()),
         ("extensions", _extensions()),
         ("traversal", _traversal_messages()),
+        ("carrier", _carriers()),
         ("lzw", _code_streams()),
         ("gob", _values()),
         ("node_meta", _metadata()),
@@ -157,6 +159,11 @@ def _traversal_messages() -> Iterator[bytes]:
     others = Locate(), Located(endpoint), Ready(endpoint[0], 300), Go(endpoint[0]), Probe(wants_answer=True)
     for message in offers + others:
         yield encode_traversal(message)
+
+
+def _carriers() -> Iterator[bytes]:
+    for size in (0, 40, 255):
+        yield bytes([size]) + PREAMBLE + encode_packets([b"\x01" + bytes(147), b"\x04" + bytes(31)])
 
 
 def _code_streams() -> Iterator[bytes]:

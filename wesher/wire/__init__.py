@@ -12,6 +12,7 @@ The modules, from the innermost layer outwards:
     keyring                         AES-GCM with the cluster keys
     envelope, knock                 with an owner: a message encrypted for one node; what strangers exchange
     packet, stream                  the layers of a UDP datagram, and of one direction of a TCP connection
+    traversal, carrier              not gossip: NAT traversal's datagrams, and tunnels over TCP
 
 wesher/swim/__init__.py explains the terms of the gossip. "Protocol 1.4" in a docstring means section 1.4 of
 docs/internals/memberlist-protocol.md.

@@ -6,7 +6,7 @@ TARGETS: Final = {
     name: f"{__name__}.{name}"
     for name in (
         *("packet", "stream", "codec", "extensions", "lzw", "gob", "node_meta", "state_file", "node", "door"),
-        *("helper_protocol", "helper_session", "hosts", "uapi", "relay", "traversal", "dns_query"),
+        *("helper_protocol", "helper_session", "hosts", "uapi", "relay", "traversal", "carrier", "dns_query"),
     )
 }
 """The modules by name. They are not imported yet, because atheris instruments a module during its import."""
