@@ -80,6 +80,7 @@ _OPTIONS: Final = {
     (socket.SOL_SOCKET, socket.SO_RCVBUF): "SO_RCVBUF",
     (socket.SOL_SOCKET, socket.SO_SNDBUF): "SO_SNDBUF",
     (socket.IPPROTO_TCP, socket.TCP_NODELAY): "TCP_NODELAY",
+    (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT): "TCP_NOTSENT_LOWAT",
     (socket.IPPROTO_TCP, socket.TCP_QUICKACK): "TCP_QUICKACK",
     (socket.IPPROTO_IP, 8): "IP_PKTINFO",
     (socket.IPPROTO_IP, 11): "IP_RECVERR",

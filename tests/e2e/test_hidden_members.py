@@ -131,7 +131,8 @@ def test_no_member_fails_when_a_router_moves_or_drops_tunnels(lab: Lab) -> None:
 
     before = count("does not answer", lab.nodes)
     home.block_tunnels()
-    until(lambda: count("does not answer", lab.nodes) >= before + 6, 60, "suspected again and again")
+    until(lambda: count("does not answer", lab.nodes) > before, 20, "suspected")
+    until(lambda: public.ping(laptop.name) and desk.ping(laptop.name), 30, "reached over TCP")
     home.unblock_tunnels()
     until(lambda: public.ping(laptop.name) and desk.ping(laptop.name), 30, "reached again")
     assert count("failed", lab.nodes) == 0

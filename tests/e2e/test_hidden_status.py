@@ -68,13 +68,13 @@ def test_hidden_nodes_report_that_they_need_a_public_member_that_relays(lab: Lab
 @pytest.mark.cures("HIDDEN_SILENT", "HIDDEN_BLOCKED", "HIDDEN_ALL_SILENT")
 def test_a_public_node_reports_the_closed_port_that_hidden_ones_need(lab: Lab) -> None:
     """Gossip by TCP and UDP works. So the hidden node is a member, but has no tunnel to the public one. The public ones
-    reach each other, because each lets answers in."""
+    reach each other, because each lets answers in. Neither is a relay, so TCP can't step in."""
     web1, web2, desk = lab.nodes
     make_public(web1)
     make_public(web2)
     Router(lab, [desk])
     dropping(web1, "ct state new udp dport 51820")
-    start(web1)
+    start(web1, "--no-relay")
     start(web2, "--join", web1.address, "--no-relay")
     start(desk, "--join", web1.address)
 
@@ -93,12 +93,15 @@ def test_a_public_node_reports_the_closed_port_that_hidden_ones_need(lab: Lab) -
 
 @pytest.mark.cures("UDP_BLOCKED", "HIDDEN_SOME_SILENT")
 def test_a_network_that_blocks_udp_is_not_blamed_on_the_servers_ports(lab: Lab) -> None:
-    """The machine at home shows that they are open."""
+    """The machine at home shows that they are open. The server is no relay, so TCP can't step in."""
     web, desk, laptop = lab.nodes
     make_public(web)
     Router(lab, [desk])
     office = Router(lab, [laptop])
-    start_mesh(lab.nodes)
+    start(web, "--no-relay")
+    for node in (desk, laptop):
+        start(node, "--join", web.address)
+        until(lambda n=node: n.ping(web.name), 10, f"{node.name} is in")
     office.router.nft(
         "table ip web { chain pass { type filter hook forward priority filter - 1; meta l4proto udp drop; }; }"
     )
@@ -109,4 +112,4 @@ def test_a_network_that_blocks_udp_is_not_blamed_on_the_servers_ports(lab: Lab) 
     assert "open UDP port" not in at_laptop + at_web
 
     office.router.nft("delete table ip web")
-    until(lambda: all(findings(node) == [] for node in lab.nodes), 60, "nothing is wrong")
+    until(lambda: laptop.ping(web.name) and findings(web) == [], 60, "nothing is wrong")

@@ -61,7 +61,7 @@ def test_neighbours_in_a_cloud_are_tested_at_their_private_addresses(make_lab: C
 def test_an_office_that_drops_the_tunnel_of_a_hidden_member_is_named(homes: tuple[Node, Node, Node, Router]) -> None:
     server, laptop, _, router = homes
     router.block_tunnels()
-    start(server)
+    start(server, "--no-relay")  # or the tunnel would run over TCP
     start(laptop, "--join", server.address)
     until(lambda: states(laptop).get(server.name), 30, "the laptop has joined")
     assert_blocked(laptop, server)

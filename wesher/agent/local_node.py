@@ -28,6 +28,7 @@ from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
 from wesher.mesh.known_doors import KnownDoors
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import (
+    CARRIER_FLAG,
     MAX_ANNOUNCED_KEYS,
     MAX_VERSION_CHARS,
     RELAY_FLAG,
@@ -75,7 +76,7 @@ def encode_own_metadata(
     """
     keys = tuple(fingerprints[:MAX_ANNOUNCED_KEYS])
     version = VERSION[:MAX_VERSION_CHARS]
-    claim = replace(session.claim, flags=RELAY_FLAG * is_relay)
+    claim = replace(session.claim, flags=(RELAY_FLAG | CARRIER_FLAG) * is_relay)
     own = session.address, session.pinned.public_key, meta_format, claim
     return encode(NodeMeta(*own, keys, version, certificate, local_ip, tuple(subnets), alternate_ip))
 

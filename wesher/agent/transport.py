@@ -43,7 +43,7 @@ from wesher.swim.io import (
 )
 from wesher.swim.node import Node
 from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest
-from wesher.wire import traversal
+from wesher.wire import carrier, traversal
 from wesher.wire.errors import WireError
 from wesher.wire.extensions import AddressRequest
 from wesher.wire.limits import MAX_DATAGRAM_BYTES
@@ -106,6 +106,8 @@ class GossipTransport:
         self.relay_udp = udp
         """The socket at which the relay's data packets arrive (launcher/sockets.py), to be set before `start`."""
         self.on_traversal_message: Callable[[traversal.TraversalMessage, Endpoint], None] = lambda *_: None
+        self.on_carrier: Callable[[asyncio.Transport, Address, bytes], None] | None = None
+        """Takes over a connection that turns out to be a carrier, with its source and the bytes so far."""
         self.tunnel_index: int | None = None
         """The index of the WireGuard interface. Only what arrives there is relayed or counts for NAT traversal, because
         on any other interface, anyone could forge a member's source address."""
@@ -362,6 +364,15 @@ class GossipTransport:
             self._node.receive_stream(event, monotonic())
             self.process_output()
 
+    def on_first_data(self, stream: int, data: bytes) -> None:
+        """Hand an accepted stream over if it is a carrier, and otherwise pass `data` to the node."""
+        is_open = stream in self._streams and stream in self.stream_addrs
+        if is_open and self.on_carrier is not None and data.startswith(carrier.MAGIC):
+            self.on_carrier(self._streams.pop(stream), self.stream_addrs.pop(stream), data)
+            self.on_stream_input(StreamEnded(stream, ""))
+        else:
+            self.on_stream_input(StreamData(stream, data))
+
     def on_stream_opened(self, stream: int, transport: asyncio.Transport) -> None:
         self._streams[stream] = transport
 
@@ -446,6 +457,7 @@ class _Stream(asyncio.Protocol):
     gossip: GossipTransport
     number: int
     accepted: bool
+    has_data: bool = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)  # noqa: S101 - true for TCP
@@ -459,7 +471,11 @@ class _Stream(asyncio.Protocol):
             self.gossip.on_stream_input(StreamConnected(self.number))
 
     def data_received(self, data: bytes) -> None:
-        self.gossip.on_stream_input(StreamData(self.number, data))
+        is_first, self.has_data = not self.has_data, True
+        if is_first and self.accepted:
+            self.gossip.on_first_data(self.number, data)
+        else:
+            self.gossip.on_stream_input(StreamData(self.number, data))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.gossip.on_stream_lost(self.number)

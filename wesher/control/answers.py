@@ -115,8 +115,9 @@ Port = Annotated[int, _read_port]
 ErrorNumber = Annotated[int, _read_errno]
 State = Literal["alive", "suspect", "failed", "left", "revoked", "absent"]
 PathReason = Literal[
+    "over_tcp",  # for the tunnel itself, or the one to its relay
     "reachable", "punched",  # for a direct path; the others are those of mesh/traversal/attempts.py
-    "blocked", "idle", "trying", "failed", "lost", "disabled", "declined", "no_address", "unanswered",
+    "blocked", "idle", "trying", "failed", "lost", "disabled", "declined", "peer_over_tcp", "no_address", "unanswered",
 ]  # fmt: skip
 
 
@@ -198,6 +199,11 @@ class ListedPeer(_KnownMember):
     rtt_ms: float | None
     missed_pings: int
     failed_dials: int
+
+    @property
+    def is_carried(self) -> bool:
+        """Whether this very tunnel runs over TCP, and not just the one to its relay."""
+        return self.path == "direct" and self.path_reason == "over_tcp"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -505,6 +511,10 @@ class Tunnel:
     source_ip: Address | None
     refusal: Reason
     open_ports: tuple[tuple[Port, Port], ...] | None = None
+
+    @property
+    def is_over_tcp(self) -> bool:
+        return self.source_ip is not None and self.source_ip.is_loopback
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

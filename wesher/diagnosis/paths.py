@@ -18,16 +18,20 @@ _REASONS: Final[dict[PathReason, tuple[str, str]]] = {
     "lost":       ("direct path lost", "the direct path has stopped working"),
     "disabled":   ("no-direct here", "this node has no-direct set"),
     "declined":   ("no-direct there", "{name} has no-direct set"),
+    "over_tcp":   ("over TCP", "UDP is not getting through"),
+    "peer_over_tcp": ("over TCP there", "{name} could only reach the relay over TCP at the last attempt"),
     "no_address": ("no public address", "the two nodes have no public addresses of their own in the same IP version"),
     "unanswered": ("no answer to NAT traversal", "{name} or the relay has not answered during NAT traversal"),
 }  # fmt: skip
 """The short and the long text for each reason."""
 
+_HOPELESS: Final = ("blocked", "disabled", "over_tcp")
+
 
 def try_direct_path(daemon: Daemon, status: NodeStatus, name: Name) -> NodeStatus:
     """Have the agent attempt NAT traversal to a relayed peer, as traffic would, and return the status afterwards."""
     peer = next((peer for peer in status.peers if peer.name == name), None)
-    if peer is None or peer.state != "alive" or peer.path != "relayed" or peer.path_reason in ("blocked", "disabled"):
+    if peer is None or peer.state != "alive" or peer.path != "relayed" or peer.path_reason in _HOPELESS:
         return status
     return daemon.post(StatusAfterTraversal, {"name": name.raw})
 
@@ -45,7 +49,8 @@ def describe_path(peer: ListedPeer) -> str:
     if peer.path is None or peer.path_reason is None:
         return ""
     reason = _REASONS[peer.path_reason][1].format(name=peer.name)
-    if peer.relay is None:
-        return f"direct to {peer.endpoint}{reason}"
+    route = f"direct to {peer.endpoint}" if peer.relay is None else f"relayed by {peer.relay}"
+    if peer.path_reason == "over_tcp":
+        return f"{route} over TCP, because {reason}"
     retry = "" if peer.direct_retry_s is None else f"; next attempt in {format_duration(peer.direct_retry_s)}"
-    return f"relayed by {peer.relay}, because {reason}{retry}"
+    return f"{route}{reason}" if peer.relay is None else f"{route}, because {reason}{retry}"

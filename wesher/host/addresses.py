@@ -84,6 +84,18 @@ def find_source_address(target: Address) -> Address | None:
         return None
 
 
+def connect_on_loopback(port: int) -> socket.socket:
+    """Return a non-blocking UDP socket that sends to `port` on 127.0.0.1, and receives only from there. Raises
+    OSError."""
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+    try:
+        sock.connect(("127.0.0.1", port))
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
 def find_ipv6_sender() -> Address | None:
     """Return the IPv6 address from which WireGuard sends to the Internet, or None if there is no route. Unlike
     `find_source_address`, this may be a temporary address (RFC 8981), because WireGuard states no preference."""

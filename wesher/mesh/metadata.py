@@ -23,7 +23,8 @@ that use the other. This module reads both, and writes whichever the caller choo
     kind 5              the subnets that the node advertises (mesh/advertised_subnets.py)
     kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
 
-Flag bit 0 means that the node relays packets between hidden members (agent/relay/forwarding.py).
+Flag bit 0 means that the node relays packets between hidden members (agent/relay/forwarding.py), and bit 1 that it
+accepts tunnels over TCP (agent/relay/carriers.py).
 
 The fingerprints are those of the cluster keys on the node's disk, primary first. During a rotation, they tell the
 operator which members are ready. If the list is truncated, the member counts as having no keys.
@@ -64,6 +65,7 @@ MAX_ANNOUNCED_KEYS = 4  # a reader ignores all fingerprints if there are more
 MAX_VERSION_CHARS = 16
 
 RELAY_FLAG = 1  # in the flags of a claim
+CARRIER_FLAG = 2
 
 _EXTENSION_VERSION = 1
 _EXTENSION = struct.Struct(">BBBI")
@@ -111,7 +113,7 @@ class AddressClaim:
 
     attempt       0-15: which of the addresses derived from the name it is; 255: set by `--address`
     claim_time    when the node took the address, in whole seconds since 2020-01-01 UTC, u32
-    flags         u8; RELAY_FLAG, and unknown ones, which are kept
+    flags         u8; RELAY_FLAG, CARRIER_FLAG, and unknown ones, which are kept
     """
 
     attempt: int
@@ -187,6 +189,11 @@ class NodeMeta:
     def is_relay(self) -> bool:
         """Whether the node relays packets between hidden members."""
         return self.claim is not None and bool(self.claim.flags & RELAY_FLAG)
+
+    @property
+    def accepts_carriers(self) -> bool:
+        """Whether a hidden member can run its tunnel to the node over TCP."""
+        return self.claim is not None and bool(self.claim.flags & CARRIER_FLAG)
 
 
 def _is_proof(field: bytes) -> bool:

@@ -190,7 +190,8 @@ class TunnelReport:
     tx_bytes         bytes that were sent into the tunnel, u64
     missed_pings     pings in a row that the member has not answered over UDP, at most 255
     is_tcp_open      whether the member's gossip port has just accepted a connection; None if that is unknown
-    source_ip        the address from which the tunnel's packets come, if that is not the advertised one
+    source_ip        the address from which the tunnel's packets come, if that is not the advertised one; 127.0.0.1
+                     if they come over TCP
     refusal          the reason why the member has no tunnel, as `Fault.encode` writes it, or an empty string
     open_ports       the ranges of ports that the sender's --allow opens to the member; None if it may send anything
     """

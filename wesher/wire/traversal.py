@@ -39,6 +39,7 @@ _READY: Final = struct.Struct(">16sH")
 _WANTS_ANSWER: Final = 1  # the flags of an offer
 _DECLINES: Final = 2
 _SENDS_FIRST: Final = 4
+_IS_OVER_TCP: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +62,8 @@ class Offer:
     failures        how many attempts in a row it has seen fail
     wait_s          how long it wants to wait before the next one
     sends_first     its router may remember a packet that arrives too early
-    declines        it has --no-direct
+    declines        it has --no-direct, or
+    is_over_tcp     it reaches the relay over TCP, so it has no UDP endpoint to offer
     wants_answer    it hasn't received the other end's offer yet
     """
 
@@ -73,6 +75,7 @@ class Offer:
     wait_s: int = 0
     sends_first: bool = False
     declines: bool = False
+    is_over_tcp: bool = False
     wants_answer: bool = False
 
 
@@ -143,6 +146,7 @@ def decode_traversal(data: bytes) -> TraversalMessage:
 
 def _encode_offer(offer: Offer) -> bytes:
     flags = _WANTS_ANSWER * offer.wants_answer | _DECLINES * offer.declines | _SENDS_FIRST * offer.sends_first
+    flags |= _IS_OVER_TCP * offer.is_over_tcp
     endpoints = _encode_endpoint(offer.ipv4), _encode_endpoint(offer.ipv6)
     return _OFFER.pack(flags, *endpoints, offer.round_trip_ms, offer.setup_ms, offer.failures, offer.wait_s)
 
@@ -158,6 +162,7 @@ def _decode_offer(body: bytes) -> Offer:
         wait_s=wait_s,
         sends_first=bool(flags & _SENDS_FIRST),
         declines=bool(flags & _DECLINES),
+        is_over_tcp=bool(flags & _IS_OVER_TCP),
         wants_answer=bool(flags & _WANTS_ANSWER),
     )
 

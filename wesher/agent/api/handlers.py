@@ -129,6 +129,7 @@ class ControlApi:
             subnets=self._subnets.report.list_accepted(),
             routes=self._subnets.report.list_routes(),
             traversals=self._tunnels.puncher.explain(),
+            carriers=self._tunnels.peer_sync.paths.carriers.remotes,
             waiting=self._list_waiting(),
         )
 

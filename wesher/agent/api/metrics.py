@@ -103,7 +103,7 @@ def format_metrics(
             [({}, relayed_bytes)]),
         ("wesher_nat_traversals_total", "counter", "Attempts at a direct path to a node behind NAT, by result.",
             [({"result": result}, count) for result, count in punch_results.items()]),
-        ("wesher_peer_path", "gauge", "1 for the tunnel's path, direct or relayed, and the reason for it.",
+        ("wesher_peer_path", "gauge", "1 for the tunnel's path, direct or relayed, and a reason such as over_tcp.",
             [({"peer": peer["name"], "path": peer["path"], "reason": peer["path_reason"]}, 1)
              for peer in peers if peer["name"] in active_names and peer["path"] is not None]),
         ("wesher_peer_state", "gauge", "1 for the peer's gossip state: alive, suspect, failed or left.",

@@ -13,12 +13,14 @@ from __future__ import annotations
 import base64
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
+from privhelper.addressing import Address
 from privhelper.owner import get_prefix_length
 from privhelper.protocol import Peer
+from privhelper.rules import LOOPBACK
 from wesher.agent.tunnels.session import HelperSession
 from wesher.faults import Fault, read_fault
 from wesher.host.bind_address import is_private
@@ -72,7 +74,7 @@ def build_status(
     health_score: int,
     members: Iterable[Mapping[str, Any]],
     refused: Iterable[Refusal],
-    tunnels: Iterable[PeerStatus],
+    tunnels: Collection[PeerStatus],
     round_trips: Mapping[str, float],
     missed_pings: Mapping[str, int],
     failed_dials: Mapping[Endpoint, int],
@@ -82,6 +84,7 @@ def build_status(
     subnets: Sequence[Mapping[str, Any]] = (),
     routes: Sequence[Mapping[str, Any]] = (),
     traversals: Mapping[str, tuple[RelayReason, float | None]] = {},
+    carriers: Mapping[int, Address] = {},
     waiting: Sequence[Mapping[str, Any]] = (),
 ) -> dict[str, Any]:
     """Return the answer to `wesher status`. Times are in seconds, except for `rtt_ms`.
@@ -94,6 +97,7 @@ def build_status(
     subnets          the accepted subnets, with their gateways
     routes           the subnets that this node is a gateway for
     traversals       the result of `HolePuncher.explain`
+    carriers         `Carriers.remotes`
     waiting          the result of `build_waiting`
     """
     gateways = {subnet["gateway"] for subnet in subnets}
@@ -110,12 +114,18 @@ def build_status(
     round_trip = {name: round(seconds * 1000, 2) for name, seconds in round_trips.items()}
     dials = {str(endpoint): count for endpoint, count in failed_dials.items()}
     by_key = {_encode_base64(tunnel.public_key): tunnel for tunnel in tunnels}
+    carried = {key: replace(one, endpoint=carriers.get(one.port)) for key, one in by_key.items() if _is_carried(one)}
+    by_key |= carried
+    over_tcp = {entry["name"] for entry in entries if entry["public_key"] in carried}
     names = {entry["overlay_addr"]: entry["name"] for entry in entries}
     pinned, own_meta = session.pinned, decode_or_none(me.meta)
 
     def build_tunnel_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
         fields = _build_tunnel_fields(by_key.get(entry["public_key"]), unix_time, names)
-        return fields | _build_path_fields(fields, traversals.get(entry["name"]))
+        path = _build_path_fields(fields, traversals.get(entry["name"]))
+        if path["path"] is not None and (fields["relay"] or entry["name"]) in over_tcp:
+            path |= {"path_reason": "over_tcp", "direct_retry_s": None}
+        return fields | path
 
     return {
         "version": VERSION,
@@ -260,6 +270,10 @@ def _describe_token(name: str, meta: bytes | None, peer: Peer | None) -> str | N
     """Return the pattern of the token that has admitted a node, such as `web-*`, or None if none has."""
     length = get_prefix_length(peer) if meta is None and peer is not None else read_prefix_length(meta)
     return f"{name[:length]}*" if length else None
+
+
+def _is_carried(tunnel: PeerStatus) -> bool:
+    return tunnel.endpoint == LOOPBACK
 
 
 def _build_tunnel_fields(tunnel: PeerStatus | None, unix_time: float, names: Mapping[str, str]) -> dict[str, Any]:

@@ -198,6 +198,9 @@ class HolePuncher:
             self._send(pair.gossip, Offer(declines=True))
             return RelayReason.DISABLED
         pair.relay = relay = self._find_relay(await self._read_status(pair))
+        if relay is not None and self._paths.is_carried(relay.ip):
+            self._send(pair.gossip, Offer(declines=True, is_over_tcp=True))
+            return RelayReason.IDLE  # for when UDP is back; until then, the status names the carrier
         if relay is None or not await self._repeat(pair, [(relay, Locate())], lambda: pair.located):
             return RelayReason.UNANSWERED
         own = pair.schedule.complete(self._make_offer(pair), monotonic())

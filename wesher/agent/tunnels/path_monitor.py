@@ -11,6 +11,7 @@ port to whichever of the two sends first, so the peer may have to learn another 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -21,10 +22,11 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import is_nat_endpoint
+from privhelper.rules import is_carried, is_nat_endpoint
 from wesher.agent.address.choice import is_same_link
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.local_node import LocalNode
+from wesher.agent.relay.carriers import Carriers
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.helper_client import HelperClient
@@ -58,6 +60,9 @@ SUSPECT_RELAY_S: Final = 3.0
 """A relay that has been suspect for this long is replaced if there is another one. Waiting until gossip declares it
 dead would take longer the larger the mesh is."""
 
+MAX_CARRIED_RELAYS: Final = 8
+"""How many relays a hidden node tries over TCP. It reaches the other public nodes through those."""
+
 log = logging.getLogger("agent")
 
 
@@ -68,6 +73,7 @@ class PathMonitor:
     so that no reading of WireGuard's counters straddles a reset.
 
     hidden_peers    the peers that only hole punching could reach directly, by gossip endpoint
+    carriers        the TCP connections that some tunnels run over
     setup_times_s   how long the helper took for the last few changes"""
 
     def __init__(
@@ -101,6 +107,13 @@ class PathMonitor:
         self._checked_at = self._keepalives_sent_at = -inf
         self._reaches: Collection[Reach] = ()
         self._shared_ip: Address | None = None  # the public address, if a hidden neighbour sends from it too
+        self.carriers = Carriers(
+            pinned.wireguard_port,
+            lambda make_protocol, ip: gossip.dialler.connect(make_protocol, Endpoint(ip, node.identity.port)),
+            lambda: local_node.session.address,
+            self._changed.set,
+            lambda public_key: self._send_into_tunnels([public_key]),
+        )
 
     @property
     def setup_s(self) -> float:
@@ -116,6 +129,8 @@ class PathMonitor:
             self._act_on_counters(statuses)
         members, now = {member.name: member for member in self._node.members()}, monotonic()
         reach = {peer.name: self._find_reach(peer, members.get(peer.name)) for peer in peers}
+        if self._node.identity.is_hidden:
+            reach |= self._allow_carriers(peers, members, reach)
         relays = self._list_relays([peer for peer in peers if peer.name not in rejected_names], members, reach)
         self._reaches = reach.values()
         self._update_shared_ip(self._reaches)
@@ -126,8 +141,9 @@ class PathMonitor:
         opening = self._paths.get_next_opening(now)
         if opening < inf:
             asyncio.get_running_loop().call_later(opening - now, self._request_sync)
-        self._offer_addresses({peer.name for peer in chosen if peer.relay_port})
-        return tuple(chosen)
+        carried = self._paths.list_carried()
+        self._offer_addresses({peer.name for peer in chosen if peer.relay_port or peer.public_key in carried})
+        return tuple(self.carriers.assign(chosen, carried))
 
     def on_applied(self, active_peers: Mapping[str, Peer]) -> None:
         """Record and log the paths in effect, and tell gossip and the relay which peers have a tunnel. Without one,
@@ -160,6 +176,10 @@ class PathMonitor:
 
     def is_punched(self, public_key: bytes) -> bool:
         return self._paths.is_punched(public_key)
+
+    def is_carried(self, overlay_addr: Address) -> bool:
+        """Return whether this node has moved the tunnel to the peer with this address to TCP."""
+        return any(is_carried(peer) and peer.overlay_addr == overlay_addr for peer in self._peers.values())
 
     async def punch(self, public_key: bytes, endpoint: Endpoint) -> None:
         """Move a relayed tunnel to a hidden peer's public endpoint, and wait until WireGuard has that."""
@@ -232,7 +252,8 @@ class PathMonitor:
         stretch = max(1.0, len(self._peers) / PEERS_PER_INTERVAL)
         interval_s = HIDDEN_CHECK_INTERVAL_S if self.hidden_peers else CHECK_INTERVAL_S
         due = min(self._checked_at + stretch * interval_s, self._paths.check_at) if self._peers else inf
-        return max(min(due, self._reading_wanted_at), self._checked_at + stretch * MIN_CHECK_INTERVAL_S)
+        due = -inf if self.carriers.needs_reading else min(due, self._reading_wanted_at)
+        return max(due, self._checked_at + stretch * MIN_CHECK_INTERVAL_S)
 
     def _get_next_keepalive_time(self) -> float:
         is_needed = self._node.identity.is_hidden or self._shared_ip is not None
@@ -264,6 +285,7 @@ class PathMonitor:
         self._checked_at = monotonic()
         is_due, tested = self._paths.observe(statuses, self._checked_at)
         self._send_into_tunnels(tested)
+        self.carriers.observe(statuses, self._checked_at)
         if is_due:
             self._request_sync()
         self._statuses, self._reading_wanted_at = {status.public_key: status for status in statuses}, inf
@@ -281,7 +303,7 @@ class PathMonitor:
         the discard port."""
         for member in self._node.get_live_others():
             meta, peer = decode_or_none(member.meta), self._peers.get(member.name)
-            if meta is not None and peer is not None and Path.of(peer).is_direct:
+            if meta is not None and peer is not None and (Path.of(peer).is_direct or is_carried(peer)):
                 port = DISCARD_PORT if meta.claim is None else member.port
                 self._gossip.send(Endpoint(meta.overlay_addr, port), b"")
 
@@ -307,6 +329,34 @@ class PathMonitor:
             is_live=member is not None and member.is_live,
             is_go_node=meta is None or meta.claim is None,
         )
+
+    def _allow_carriers(
+        self, peers: Iterable[Peer], members: Mapping[str, Member], reach: Mapping[str, Reach]
+    ) -> dict[str, Reach]:
+        """Return the `reach` of the relays that are worth trying over TCP, with their addresses for that. One whose
+        port is named in --join comes first, because that may be the only port that this network lets out."""
+        named, carried = self._gossip.dialler.other_ports, self._paths.list_carried()
+        own_key = int.from_bytes(self._local_node.session.pinned.public_key)
+
+        def list_addresses(name: str) -> list[Address]:
+            found = reach[name]
+            outside = (ip for ip in found.addresses if ip in named or ip == found.advertised or not is_private(ip))
+            return sorted(outside, key=lambda ip: (ip not in named, is_private(ip)))
+
+        def rank(peer: Peer) -> tuple[bool, bool, bool, bool, int]:
+            best, key = addresses[peer.name][0], peer.public_key
+            spread = own_key ^ int.from_bytes(key)  # so that hidden nodes don't all pick the same relays
+            return best not in named, not reach[peer.name].is_live, key not in carried, is_private(best), spread
+
+        relays = [peer for peer in peers if reach[peer.name].advertised and self._accepts_carriers(peer, members)]
+        addresses = {peer.name: list_addresses(peer.name) for peer in relays}
+        best = heapq.nsmallest(MAX_CARRIED_RELAYS, (peer for peer in relays if addresses[peer.name]), key=rank)
+        return {peer.name: reach[peer.name]._replace(tcp_addresses=addresses[peer.name]) for peer in best}
+
+    def _accepts_carriers(self, peer: Peer, members: Mapping[str, Member]) -> bool:
+        node = members.get(peer.name) or self._known_nodes.get(peer.name)
+        meta = None if node is None else decode_or_none(node.meta)
+        return meta is not None and meta.accepts_carriers
 
     def _list_addresses(self, name: str, advertised: Address, metadata: bytes) -> list[Address]:
         saved = self._known_nodes.get(name)
@@ -358,9 +408,10 @@ def _log_paths(before: Mapping[str, Peer], after: Mapping[str, Peer]) -> None:
     for peer in after.values():
         old = before.get(peer.name)
         has_moved = old is not None and (old.endpoint, old.relay_port) != (peer.endpoint, peer.relay_port)
-        is_traversal = peer.nat_port or (old is not None and old.nat_port)  # hole_punching.py logs the outcome
+        is_traversal = any(one and one.nat_port and not is_carried(one) for one in (peer, old))  # see hole_punching.py
         if peer.endpoint != LEARNED and not is_traversal and (has_moved or old is None or peer.is_reset):
             path = f"relay {names.get(peer.endpoint)!a}" if peer.relay_port else peer.endpoint
+            path = "TCP" if is_carried(peer) else path
             log.log(logging.INFO if has_moved else logging.DEBUG, "tunnel to %a: trying %s", peer.name, path)
 
 

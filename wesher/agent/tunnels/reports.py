@@ -14,7 +14,7 @@ from typing import Final
 from privhelper.addressing import Address
 from privhelper.options import Pinned
 from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import list_access_patterns
+from privhelper.rules import LOOPBACK, list_access_patterns
 from wesher.agent.dialler import HangUp
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
@@ -165,8 +165,8 @@ def _list_open_ports(pinned: Pinned, peer: Peer) -> tuple[tuple[int, int], ...] 
 def _find_unexpected_source(peer: Peer, tunnel: PeerStatus) -> Address | None:
     """Return the address that a peer's packets come from, if it isn't the advertised one. A hidden peer advertises
     none. WireGuard is the better witness here: a stranger can replay gossip from any address, but not tunnel
-    packets."""
-    is_expected = peer.endpoint in (LEARNED, tunnel.endpoint) or peer.port != 0
+    packets. Those that come over TCP have the source 127.0.0.1."""
+    is_expected = tunnel.endpoint != LOOPBACK and (peer.endpoint in (LEARNED, tunnel.endpoint) or peer.port != 0)
     return tunnel.endpoint if tunnel.last_handshake and not is_expected else None
 
 

@@ -82,6 +82,7 @@ class Tunnels:
         """Resume relaying for the peers that the helper has kept, without waiting for gossip to confirm them."""
         gossip, session, indexes = self._core.gossip, self._core.local_node.session, self._relay_indexes
         gossip.relay = PacketRelay(session.pinned.wireguard_port, indexes.load(), indexes.add)
+        gossip.on_carrier = self.peer_sync.paths.carriers.accept
         self._rendezvous = Rendezvous(gossip.relay, gossip, self.status)
         gossip.set_relay_clients(session.active_peers.values())
         self._core.local_node.advertise()

@@ -58,6 +58,7 @@ class RelayReason(StrEnum):
     LOST = auto()  # a direct path has stopped working
     DISABLED = auto()  # this node has --no-direct
     DECLINED = auto()  # the peer has
+    PEER_OVER_TCP = auto()  # the peer reaches the relay over TCP
     NO_ADDRESS = auto()  # the two have no usable public endpoints in the same IP version
     UNANSWERED = auto()  # the relay or the peer hasn't taken part
 
@@ -95,6 +96,8 @@ class Schedule:
 
     def plan(self, own: Offer, theirs: Offer, now: float) -> Attempt | RelayReason | None:
         """Return the next attempt, or why there can be none, or None if it isn't due before `retry_at`."""
+        if theirs.is_over_tcp:
+            return RelayReason.PEER_OVER_TCP
         if own.declines or theirs.declines:
             return RelayReason.DISABLED if own.declines else RelayReason.DECLINED
         options = self._list_options(own, theirs)

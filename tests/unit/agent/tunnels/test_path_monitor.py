@@ -10,6 +10,7 @@ import pytest
 from tests.unit.mesh.members import POLICY, hide, member, metadata
 from tests.unit.swim.single_node import make_node_with, sealed
 from tests.unit.swim.virtual_network import START, endpoint
+from wesher.agent.dialler import Dialler
 from wesher.agent.tunnels import path_monitor
 from wesher.agent.tunnels.path_monitor import SUSPECT_RELAY_S, PathMonitor
 from wesher.mesh.known_nodes import KnownNodes
@@ -48,10 +49,11 @@ class Client:
         status = PeerStatus(self.peers["peer"].public_key, self.peers[in_use].overlay_addr, 0, 0, 0)
         helper = SimpleNamespace(read_status=lambda: asyncio.sleep(0, [status]))
         session = SimpleNamespace(
-            pinned=SimpleNamespace(public_key=own_key, accepted_subnets=[]), active_peers=self.peers
+            pinned=SimpleNamespace(public_key=own_key, accepted_subnets=[], wireguard_port=51820),
+            active_peers=self.peers,
         )
         known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
-        gossip = SimpleNamespace(process_output=lambda: None)
+        gossip = SimpleNamespace(process_output=lambda: None, dialler=Dialler(7946))
         self.paths = PathMonitor(self.node, SimpleNamespace(session=session), helper, gossip, known_nodes, lambda: None)
 
     def suspect(self, name: str) -> None:

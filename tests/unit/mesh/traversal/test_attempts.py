@@ -180,4 +180,4 @@ def test_whatever_the_offers_say_both_ends_plan_the_same_brief_pause(lower: Offe
 
 
 def test_the_commands_know_every_reason() -> None:
-    assert set(get_args(PathReason)) - {"reachable", "punched"} == set(RelayReason)
+    assert set(get_args(PathReason)) - {"reachable", "punched", "over_tcp"} == set(RelayReason)

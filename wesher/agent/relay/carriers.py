@@ -1,0 +1,314 @@
+"""Carriers: TCP connections that take WireGuard's packets between a hidden node and a relay, where UDP can't.
+
+    WireGuard  <- UDP on loopback ->  agent  <- TCP to the relay's gossip port ->  agent  <- loopback ->  WireGuard
+
+To WireGuard, a carrier is the endpoint 127.0.0.1 with the port of its own UDP socket. The hidden node is given that
+endpoint when mesh/paths.py runs out of others, and the relay learns it from the first authentic packet, as it would any
+other. Gossip and relayed packets then travel through the tunnel as usual.
+
+wire/carrier.py has the format, and mesh/carrier_admission.py decides which carriers a relay keeps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from math import inf
+from typing import Final
+
+from privhelper.addressing import Address
+from privhelper.protocol import Peer
+from privhelper.rules import LOOPBACK, is_foreign_unicast
+from wesher.host.addresses import connect_on_loopback, find_source_address
+from wesher.host.clock import monotonic
+from wesher.mesh.carrier_admission import GRACE_S, Standing, find_surplus
+from wesher.mesh.peer_status import PeerStatus
+from wesher.wire.carrier import MAX_PACKET_BYTES, PREAMBLE, PacketReader, encode_packets
+from wesher.wire.errors import WireError
+
+_MAX_UNSENT_BYTES: Final = 32 * 1024
+"""Both here and in the kernel. Beyond that, packets are dropped as a router would, because a queue only adds delay."""
+
+_BATCH_PACKETS: Final = 64  # in each direction, before the event loop gets to run something else
+
+_MAX_UNCONFIRMED_PACKETS: Final = 128
+"""After this many, a relay stops reading from a carrier until it knows that a peer is at the other end."""
+
+_MAX_WAITING_PACKETS: Final = 8  # for a connection
+_DIAL_TIMEOUT_S: Final = 4.0  # the kernel repeats a SYN after 1 and 3 s
+_REDIAL_INTERVAL_S: Final = 0.5
+
+_COOKIE_TYPE: Final = 3  # the only packet that WireGuard sends to somebody whom it hasn't authenticated
+
+Connect = Callable[[Callable[[], asyncio.Protocol], Address], Awaitable[None]]
+"""Connects a protocol to the gossip port at an address. Raises OSError."""
+
+
+class _Carrier(asyncio.Protocol):
+    """One end: it passes packets between the local WireGuard and the connection to `remote`. Raises OSError."""
+
+    def __init__(self, wireguard_port: int, remote: Address, *, is_accepted: bool) -> None:
+        self.remote = remote
+        self._loop = asyncio.get_running_loop()
+        self._stream: asyncio.Transport | None = None
+        self._reader = PacketReader(expects_preamble=is_accepted)
+        self._credit: float = _MAX_UNCONFIRMED_PACKETS if is_accepted else inf
+        self._udp = connect_on_loopback(wireguard_port)
+        self.port: int = self._udp.getsockname()[1]
+        self._loop.add_reader(self._udp, self._on_wireguard_readable)
+
+    def close(self) -> None:
+        self._loop.remove_reader(self._udp)
+        self._udp.close()
+        self._hang_up()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)  # noqa: S101 - true for TCP
+        self._stream = transport
+        with suppress(OSError):  # the other end may have reset it already
+            tcp = transport.get_extra_info("socket")
+            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
+
+    def data_received(self, data: bytes) -> None:
+        self._reader.feed(data)
+        self._pass_to_wireguard()
+
+    def _pass_to_wireguard(self) -> None:
+        """Pass on one batch. While more may be waiting, don't read, so that no sender can make the buffer grow."""
+        if self._stream is None:
+            return
+        limit = int(min(_BATCH_PACKETS, self._credit))
+        try:
+            packets = self._reader.read(limit)
+        except WireError:
+            self._hang_up()
+            return
+        self._credit -= len(packets)
+        for packet in packets:
+            with suppress(OSError):  # as on any network, a packet may get lost
+                self._udp.send(packet)
+        if len(packets) < limit:
+            self._stream.resume_reading()
+            return
+        self._stream.pause_reading()
+        if self._credit:
+            self._loop.call_soon(self._pass_to_wireguard)
+
+    def _on_wireguard_readable(self) -> None:
+        packets = []
+        with suppress(OSError):  # there are no more, or WireGuard was down for an earlier one
+            for _ in range(_BATCH_PACKETS):
+                packets.append(self._udp.recv(MAX_PACKET_BYTES))
+        if packets:
+            self._send(packets)
+
+    def _send(self, packets: Sequence[bytes]) -> None:
+        stream = self._stream
+        if stream is not None and not stream.is_closing() and stream.get_write_buffer_size() < _MAX_UNSENT_BYTES:
+            stream.write(encode_packets(packets))
+
+    def _hang_up(self) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.abort()
+
+
+class _AcceptedCarrier(_Carrier):
+    """The relay's end, which lasts as long as its connection. It calls `on_answered` and `on_lost` once at most."""
+
+    def __init__(
+        self,
+        wireguard_port: int,
+        remote: Address,
+        on_answered: Callable[[], None],
+        on_lost: Callable[[_AcceptedCarrier], None],
+    ) -> None:
+        super().__init__(wireguard_port, remote, is_accepted=True)
+        self.standing = Standing.SILENT
+        self.accepted_at = monotonic()
+        self._on_answered = on_answered
+        self._on_lost = on_lost
+
+    def confirm(self) -> None:
+        is_paused, self._credit, self.standing = not self._credit, inf, Standing.CONFIRMED
+        if is_paused:
+            self._pass_to_wireguard()
+
+    def connection_lost(self, _: Exception | None) -> None:
+        self._stream = None
+        self._on_lost(self)
+
+    def _send(self, packets: Sequence[bytes]) -> None:
+        if self.standing is Standing.SILENT and any(packet and packet[0] != _COOKIE_TYPE for packet in packets):
+            self.standing = Standing.ANSWERED
+            self._on_answered()
+        super()._send(packets)
+
+
+class _DialledCarrier(_Carrier):
+    """The hidden node's end, which connects whenever it has a packet and no connection. It calls `on_lost` when one
+    that has worked is lost, because until this end sends again, the relay can't reach it."""
+
+    def __init__(self, wireguard_port: int, remote: Address, connect: Connect, on_lost: Callable[[], object]) -> None:
+        super().__init__(wireguard_port, remote, is_accepted=False)
+        self._connect = connect
+        self._on_lost = on_lost
+        self._dialling: asyncio.Task[None] | None = None
+        self._waiting: deque[bytes] = deque(maxlen=_MAX_WAITING_PACKETS)
+        self._waits_until = -inf
+        self._has_received = False
+
+    def close(self) -> None:
+        self._has_received = False
+        if self._dialling is not None:
+            self._dialling.cancel()
+        super().close()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        assert self._stream is not None  # noqa: S101 - just set
+        self._reader = PacketReader(expects_preamble=False)
+        self._stream.write(PREAMBLE + encode_packets(self._waiting))
+        self._waiting.clear()
+
+    def data_received(self, data: bytes) -> None:
+        self._has_received = True
+        super().data_received(data)
+
+    def connection_lost(self, _: Exception | None) -> None:
+        has_worked, self._has_received, self._stream = self._has_received, False, None
+        if has_worked:
+            self._on_lost()
+
+    def _send(self, packets: Sequence[bytes]) -> None:
+        if self._stream is not None:
+            super()._send(packets)
+            return
+        self._waiting += packets
+        self._waits_until = monotonic() + GRACE_S
+        if self._dialling is None or self._dialling.done():
+            self._dialling = self._loop.create_task(self._dial())
+
+    async def _dial(self) -> None:
+        while self._waiting and monotonic() < self._waits_until:
+            with suppress(OSError):
+                async with asyncio.timeout(_DIAL_TIMEOUT_S):
+                    await self._connect(lambda: self, self.remote)
+            await asyncio.sleep(_REDIAL_INTERVAL_S)  # also after a success, in case the relay hangs up at once
+        self._waiting.clear()
+
+
+class Carriers:
+    """This node's carriers, to and from the WireGuard at `wireguard_port`.
+
+    get_own_address    returns this node's overlay address
+    request_reading    is called when `needs_reading` has become true
+    on_lost            is called with the public key of a relay that must be sent a packet
+    """
+
+    def __init__(
+        self,
+        wireguard_port: int,
+        connect: Connect,
+        get_own_address: Callable[[], Address],
+        request_reading: Callable[[], None],
+        on_lost: Callable[[bytes], None],
+    ) -> None:
+        self._wireguard_port = wireguard_port
+        self._connect = connect
+        self._get_own_address = get_own_address
+        self._request_reading = request_reading
+        self._on_lost = on_lost
+        self._accepted: dict[int, _AcceptedCarrier] = {}  # by port, the oldest first
+        self._dialled: dict[bytes, _DialledCarrier] = {}  # by the relay's public key
+
+    @property
+    def remotes(self) -> dict[int, Address]:
+        """The address at the other end of each carrier, by the port that WireGuard knows it by."""
+        return {one.port: one.remote for one in (*self._accepted.values(), *self._dialled.values())}
+
+    @property
+    def needs_reading(self) -> bool:
+        """Whether `observe` would probably confirm a carrier."""
+        return any(one.standing is Standing.ANSWERED for one in self._accepted.values())
+
+    # --- the hidden node's side
+
+    def assign(self, peers: Sequence[Peer], addresses: Mapping[bytes, Address]) -> Sequence[Peer]:
+        """Keep a carrier to each of `addresses`, which are keyed by public key, and to no others. Return `peers` with
+        the ports of those carriers. A reset gets a new connection, because the old one may be what has failed."""
+        if not addresses and not self._dialled:
+            return peers
+        reset_keys = {peer.public_key for peer in peers if peer.is_reset}
+        for key, carrier in list(self._dialled.items()):
+            if key in reset_keys or addresses.get(key) != carrier.remote:
+                self._dialled.pop(key).close()
+        for key in sorted(addresses.keys() - self._dialled.keys()):
+            with suppress(OSError):  # out of file descriptors, or loopback is down
+                self._dialled[key] = _DialledCarrier(
+                    self._wireguard_port, addresses[key], self._connect_outside, partial(self._on_lost, key)
+                )
+        return [self._with_carrier(peer, addresses) for peer in peers]
+
+    def _with_carrier(self, peer: Peer, addresses: Mapping[bytes, Address]) -> Peer:
+        key = peer.public_key
+        if key in self._dialled:
+            return replace(peer, nat_port=self._dialled[key].port)
+        return replace(peer, endpoint=addresses[key]) if key in addresses else peer  # UDP is all there is
+
+    async def _connect_outside(self, make_protocol: Callable[[], asyncio.Protocol], remote: Address) -> None:
+        if not is_foreign_unicast(remote) or self._is_tunnelled(remote):
+            raise OSError(errno.EHOSTUNREACH, "not an address outside this host and its tunnels")
+        await self._connect(make_protocol, remote)
+
+    def _is_tunnelled(self, remote: Address) -> bool:
+        """A carrier that ran through a tunnel could end up carrying itself."""
+        return find_source_address(remote) == self._get_own_address()
+
+    # --- the relay's side
+
+    def accept(self, stream: asyncio.Transport, remote: Address, data: bytes) -> None:
+        """Take over a connection from `remote`, on which `data` has arrived so far."""
+        carrier = None
+        if not self._is_tunnelled(remote):
+            with suppress(OSError):
+                carrier = _AcceptedCarrier(self._wireguard_port, remote, self._on_answered, self._close)
+        if carrier is None:
+            stream.abort()
+            return
+        self._accepted[carrier.port] = carrier
+        stream.set_protocol(carrier)
+        carrier.connection_made(stream)
+        carrier.data_received(data)
+        self._close_surplus(Standing.SILENT)
+
+    def observe(self, statuses: Iterable[PeerStatus], now: float) -> None:
+        """Confirm the accepted carriers that are endpoints in WireGuard's `statuses`, and close those that no longer
+        are, or have had their time."""
+        if not self._accepted:
+            return
+        in_use = {status.port for status in statuses if status.endpoint == LOOPBACK}
+        for carrier in list(self._accepted.values()):
+            if carrier.port in in_use:
+                carrier.confirm()
+            elif carrier.standing is Standing.CONFIRMED or now >= carrier.accepted_at + GRACE_S:
+                self._close(carrier)
+        self._close_surplus(Standing.CONFIRMED)
+
+    def _on_answered(self) -> None:
+        self._close_surplus(Standing.ANSWERED)
+        self._request_reading()
+
+    def _close_surplus(self, standing: Standing) -> None:
+        while (carrier := find_surplus(self._accepted.values(), standing)) is not None:
+            self._close(carrier)
+
+    def _close(self, carrier: _AcceptedCarrier) -> None:
+        if self._accepted.get(carrier.port) is carrier:
+            self._accepted.pop(carrier.port).close()
