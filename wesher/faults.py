@@ -411,6 +411,14 @@ class Fault(Enum):
     HIDDEN_SOME_SILENT = (
         "no packets are arriving through the tunnel from {names}, although other nodes behind NAT are getting through",
         "run this on the remote node: sudo wesher why {name.argument}")
+    OVER_TCP = ("the tunnel to {names} runs over TCP, because UDP is not getting through",
+        "if this host's network blocks UDP, there is nothing to do; otherwise, open UDP ports {port} and "
+        f"{{wireguard_port}} on the remote node; {_SHOWS_COMMAND}")
+    NEEDLESSLY_OVER_TCP = ("the tunnel to {names} runs over TCP, although this host reaches {other} over UDP",
+        f"open UDP ports {{port}} and {{wireguard_port}} on the remote node; {_SHOWS_COMMAND}")
+    ONLY_TCP_ARRIVES = ("the tunnel from {names} runs over TCP, and no other tunnel shows that UDP reaches this host",
+        "if the other end's network blocks UDP, there is nothing to do; otherwise, open the ports on this host: "
+        "{open_ports}")
     TUNNEL_DOWN = "the tunnel to {name} is down", "to see why, run: sudo wesher why {name.argument}"
     NO_TUNNEL_ANSWER = ("no response through the tunnel from {names}",
         "open UDP port {port} on both hosts; on this host: {open_ports}")

@@ -23,6 +23,7 @@ from wesher.control.answers import (
     TunnelEnds,
 )
 from wesher.control.daemon import Daemon
+from wesher.diagnosis.carriers import find_udp_peer, list_carried
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault, probe_contacts_as_agent
 from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.diagnosis.firewall import suggest_firewall_commands
@@ -58,7 +59,7 @@ from wesher.launcher.wireguard.link import find_rules_in_front
 from wesher.messages import CommandError, UserError
 from wesher.options import Contact, parse_join
 from wesher.swim.io import Endpoint
-from wesher.text import Name
+from wesher.text import Name, abbreviate_list
 
 MAX_EXAMINED_PEERS: Final = 4
 """How many peers `wesher status --check` examines, all at once. More would be too slow for monitoring."""
@@ -105,11 +106,28 @@ class TunnelExaminer:
                 zip(names, pool.map(self._examine_tunnel_or_skip, names), strict=True)
             )
         explained = [(fault, steps.get(fault.examined, {})) for fault in faults]
-        return errors + [
+        lines = [
             fault.explain(find_cause(chain))
             for fault, chain in explained
             if not _is_superseded_by_tests(fault.fault.fault, chain, has_broken_tunnels=bool(found))
         ]
+        carried = [peer for peer in list_carried(self._status) if self._proofs.get(peer.name, Proof()).works]
+        return [*errors, *lines, *map(str, filter(None, [self._find_udp_fault(carried)]))]
+
+    def _find_udp_fault(self, carried: Sequence[ListedPeer]) -> Diagnosis | None:
+        """Return the fault that these tunnels over TCP may be hiding, by the table in carriers.py."""
+        port, wireguard_port = self._read_ports()
+        others = {peer.name: find_udp_peer(self._status, peer) for peer in carried}
+        if not self._status.node.hidden:
+            names = abbreviate_list([name for name, other in others.items() if other is None])
+            return Fault.ONLY_TCP_ARRIVES(names=names, open_ports=self._suggest_firewall_commands()) if names else None
+        if closed := {name: other for name, other in others.items() if other is not None}:
+            names, other = abbreviate_list([*closed]), next(iter(closed.values()))
+            return Fault.NEEDLESSLY_OVER_TCP(names=names, other=other, port=port, wireguard_port=wireguard_port)
+        # One open port is enough to show that it is this network which blocks UDP.
+        if not carried or any(self._find_witness(peer.name) for peer in carried[:MAX_EXAMINED_PEERS]):
+            return None
+        return Fault.OVER_TCP(names=abbreviate_list([*others]), port=port, wireguard_port=wireguard_port)
 
     def _refresh_status(self) -> None:
         self._status = complete_remedies(self._daemon.get(NodeStatus), self._daemon)
@@ -140,7 +158,9 @@ class TunnelExaminer:
             fault = self._diagnose_non_member(far.raw)
             return {"member": broken(fault)}
         facts = self._build_facts(ends, tests)
-        if tests is not None and facts.far.addr is not None and not facts.is_hidden(facts.far):
+        if tests and tests.proof.works and peer and peer.path_reason == "over_tcp" and not peer.is_hidden:
+            facts = replace(facts, is_over_tcp=True, udp_fault=self._find_udp_fault([peer] if peer.is_carried else []))
+        elif tests is not None and facts.far.addr is not None and not facts.is_hidden(facts.far):
             facts = replace(facts, local=self._add_outer_probe(tests, facts.far.addr))
         local = facts.local
         if local is not None and not local.proof.works and local.outer is not None and local.outer.has_cluster_key:
@@ -182,11 +202,11 @@ class TunnelExaminer:
         return next((peer.name for peer in self._status.peers if peer.state == "alive" and not peer.is_hidden), None)
 
     def _find_witness(self, public: Name) -> Name | None:
-        """Ask `public` about a few nodes behind NAT, and return one that it reaches, which proves its port is open."""
+        """Ask `public` about a few nodes behind NAT, and return one that it reaches over UDP, so its port is open."""
 
         def is_reached(hidden: Name) -> bool:
             report = self._daemon.post(TunnelEnds, {"name": public.raw, "other": hidden.raw}).ends[1].tunnel
-            return report is not None and report.is_tcp_open is True
+            return report is not None and report.is_tcp_open is True and not report.is_over_tcp
 
         hidden = [peer for peer in self._status.peers if peer.is_hidden and peer.state != "left"]
         names = [peer.name for peer in sorted(hidden, key=lambda peer: peer.state == "failed")[:_MAX_WITNESSES]]

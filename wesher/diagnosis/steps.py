@@ -78,6 +78,8 @@ class TunnelFacts:
     relay                   the node that relays this node's packets to `far`
     path                    whether the tunnel is direct or relayed, and why; empty unless `near` is this node
     is_punched              whether it is direct through both ends' NATs
+    is_over_tcp             whether this node has a working tunnel to the public `far` thanks to a carrier
+    udp_fault               what that may be hiding; None if it is this host's network that blocks UDP
     relay_fault             the first fault on the relayed path
     witness                 a node behind NAT whose tunnel to `far` works while this node's does not
     has_public_member       whether this node knows a live public node
@@ -96,6 +98,8 @@ class TunnelFacts:
     relay: Name | None
     path: str = ""
     is_punched: bool = False
+    is_over_tcp: bool = False
+    udp_fault: Diagnosis | None = None
     relay_fault: Diagnosis | None = None
     witness: Name | None = None
     has_public_member: bool
@@ -152,6 +156,8 @@ def _check_member(facts: TunnelFacts) -> Step:
 def _check_gossip(facts: TunnelFacts) -> Step:
     """The near end must reach the gossip port of the far end."""
     far, near, local = facts.far, facts.near, facts.local
+    if facts.is_over_tcp:
+        return _check_udp(facts)
     outer = None if local is None else local.outer
     if local is None or outer is None:
         return _check_reported_ports(near, far, facts)
@@ -165,6 +171,16 @@ def _check_gossip(facts: TunnelFacts) -> Step:
     if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # the tunnel step reports that
         return good(f"{far.addr} responds over TCP and UDP")
     return broken(_blame_own_network(facts) if fault.fault is Fault.UDP_CLOSED and facts.witness else fault)
+
+
+def _check_udp(facts: TunnelFacts) -> Step:
+    """Return the step for gossip that depends on a carrier. It isn't broken just because this network blocks UDP."""
+    fault = facts.udp_fault
+    if fault is None and facts.relay is not None:
+        return good("gossip goes through the tunnel")
+    if fault is None:
+        return good(f"gossip goes through the tunnel, because this network blocks UDP; {facts.far.name} accepts it")
+    return unknown(str(fault)) if fault.fault is Fault.OVER_TCP else broken(fault)
 
 
 def _blame_own_network(facts: TunnelFacts) -> Diagnosis:
@@ -210,7 +226,8 @@ def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
     closed = [] if asking.tunnel.is_tcp_open else ["TCP"]
     closed += ["UDP"] if asking.tunnel.missed_pings >= MIN_MISSED_PINGS else []
     if not closed:
-        return good(f"{asking.name} reaches {target.name} over TCP and UDP")
+        how = "through the tunnel" if facts.is_over_tcp or asking.tunnel.is_over_tcp else "over TCP and UDP"
+        return good(f"{asking.name} reaches {target.name} {how}")
     if facts.is_hidden(target) and not (facts.local and facts.local.proof.works):
         return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")
     if facts.is_hidden(target) and asking.state == "failed":  # not a firewall, because that node sends first
