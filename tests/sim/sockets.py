@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
+from types import SimpleNamespace
 from typing import Any, ClassVar
 
 from privhelper.addressing import Address
@@ -76,7 +77,7 @@ class Ports:
                     dial.set_result(None)
             case StreamData(number, data):
                 if (transport := self._transports.get(number)) is not None:
-                    transport.protocol.data_received(data)
+                    transport.receive(data)
             case StreamEnded(number, reason):
                 if (dial := self._dials.get(number)) is not None and not dial.done():
                     dial.set_exception(ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused"))
@@ -118,6 +119,10 @@ class Ports:
     def send_into_tunnel(self, to: Address, own: Address) -> bool:
         """Return False, because tunnels carry no packets on the flat network."""
         return False
+
+    def connect_on_loopback(self, port: int) -> Any:
+        """Raise OSError, because there is no WireGuard to talk to on the flat network."""
+        raise OSError(errno.ENETUNREACH, "Network is unreachable")
 
     async def connect(self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> tuple[Any, Any]:
         """Open a stream, and return its transport and protocol. Raise OSError if that fails."""
@@ -210,11 +215,29 @@ class _Transport(asyncio.Transport):
         peer: tuple[str, int] | None,
         here: tuple[str, int] | None,
     ) -> None:
-        super().__init__({"peername": peer, "sockname": here})
+        super().__init__({"peername": peer, "sockname": here, "socket": SimpleNamespace(setsockopt=lambda *_: None)})
         self.protocol = protocol
         self._ports = ports
         self._number = number
         self._is_lost = False
+        self._held: list[bytes] | None = None  # what has arrived while reading is paused
+
+    def set_protocol(self, protocol: Any) -> None:
+        self.protocol = protocol
+
+    def receive(self, data: bytes) -> None:
+        if self._held is not None:
+            self._held.append(data)
+        elif not self._is_lost:
+            self.protocol.data_received(data)
+
+    def pause_reading(self) -> None:
+        self._held = self._held or []
+
+    def resume_reading(self) -> None:
+        held, self._held = self._held, None
+        if held:
+            self.receive(b"".join(held))
 
     def write(self, data: Any) -> None:
         """Send data."""

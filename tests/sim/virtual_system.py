@@ -122,6 +122,7 @@ _EVERYWHERE: Final = {
     "find_source_address": lambda to: _network().find_source(to),
     "is_of_this_host": lambda ip: _network().has_address(ip),
     "send_into_tunnel": lambda to, own: _network().send_into_tunnel(to, own),
+    "connect_on_loopback": lambda port: _network().connect_on_loopback(port),
     "read_interface_index": lambda _: TUNNEL_INDEX,
 }
 """The replacements for these names in all modules of _PACKAGES, so that a new use cannot reach the real system."""

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from privhelper.addressing import Address
-from privhelper.rules import PeerVerdict, Surroundings
+from privhelper.rules import LOOPBACK, PeerVerdict, Surroundings
 from tests.contract.fakes import FakeLink, Kernel
 from tests.sim.loop import VirtualLoop
 from tests.sim.machine import Machine
@@ -86,6 +86,8 @@ class Computer(Machine):
             return "down"
         device, link = self._get_tunnels()
         endpoint = device.get_endpoint(other.helper.public_key)
+        if endpoint is not None and endpoint.ip == LOOPBACK:
+            return "over TCP"
         return "nowhere" if endpoint is None else f"{'relayed' if endpoint.ip in link.blocked else 'direct'} {endpoint}"
 
     def _get_tunnels(self) -> tuple[WireGuard, FakeLink]:

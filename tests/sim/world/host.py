@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 import struct
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -12,6 +13,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 from privhelper.addressing import Address, Network
+from privhelper.rules import LOOPBACK
 from tests.contract.fakes import FakeLink
 from tests.sim.loop import VirtualLoop
 from tests.sim.network import PORT
@@ -69,10 +71,12 @@ class Host:
 
     def has_address(self, ip: Address) -> bool:
         tunnels = self.get_tunnels()
-        return ip == self.addresses.get(ip.version) or (tunnels is not None and ip == tunnels[1].address)
+        return ip in (LOOPBACK, self.addresses.get(ip.version)) or (tunnels is not None and ip == tunnels[1].address)
 
     def find_source(self, to: Address) -> Address | None:
         """Return the source address of packets to `to`, or None if there is no route."""
+        if to == LOOPBACK:
+            return to
         tunnels = self.get_tunnels()
         if tunnels is not None:
             _, link = tunnels
@@ -128,6 +132,8 @@ class Host:
                 tunnels[0].receive(data, packet.source)
             case bytes(data) if self.sockets is not None and packet.to.port == PORT:
                 self.sockets.take_packet(data, packet, interface)
+            case bytes(data) if self.sockets is not None and packet.to in self.sockets.on_loopback:
+                self.sockets.on_loopback[packet.to].take(data)
             case bytes() if packet.protocol == "udp" and not self.has_firewall and interface == TUNNEL_INDEX:
                 self.send("icmp", 0, packet.source, "port unreachable", packet.to.ip)
             case _Syn(caller):
@@ -218,6 +224,7 @@ class Sockets(Ports):
         self.host = host
         self.streams: dict[int, Any]
         self._source_ports = count(host.internet.rng.randrange(32_768, 50_000))
+        self.on_loopback: dict[Endpoint, _LoopbackSocket] = {}
         stack: Any = _Stack(host)
         super().__init__(stack, loop, Endpoint(next(iter(host.addresses.values())), PORT), lambda _: None)
         self.udp: _UdpSocket = _UdpSocket(self)
@@ -252,6 +259,44 @@ class Sockets(Ports):
 
     def send_into_tunnel(self, to: Address, own: Address) -> bool:
         return self.host.send_into_tunnel(to, own)
+
+    def connect_on_loopback(self, port: int) -> _LoopbackSocket:
+        local = Endpoint(LOOPBACK, next(self._source_ports))
+        self.on_loopback[local] = _LoopbackSocket(self, local, Endpoint(LOOPBACK, port))
+        return self.on_loopback[local]
+
+
+@dataclass(eq=False)
+class _LoopbackSocket:
+    """A connected UDP socket, through which a carrier talks to WireGuard."""
+
+    sockets: Sockets
+    local: Endpoint
+    remote: Endpoint
+    waiting: deque[bytes] = field(default_factory=deque)
+
+    @property
+    def is_readable(self) -> bool:
+        return bool(self.waiting)
+
+    def take(self, data: bytes) -> None:
+        self.waiting.append(data)
+        self.sockets.loop.wake()
+
+    def getsockname(self) -> tuple[str, int]:
+        return str(self.local.ip), self.local.port
+
+    def recv(self, size: int) -> bytes:
+        if not self.waiting:
+            raise BlockingIOError
+        return self.waiting.popleft()
+
+    def send(self, data: bytes) -> None:
+        if not self.sockets.loop.is_dead:
+            self.sockets.host.send("udp", self.local.port, self.remote, data)
+
+    def close(self) -> None:
+        del self.sockets.on_loopback[self.local]
 
 
 @dataclass

@@ -113,6 +113,7 @@ class Site:
     is_symmetric     the NAT picks a random port for each flow
     moves_ports      it picks a random port for each socket, as a carrier's NAT does
     is_open          the router accepts packets for itself: it tracks them as flows, and refuses connections
+    blocks_udp       no UDP passes the router, as in some hotels and offices
     server           the host to which a home forwards wesher's IPv4 ports
     """
 
@@ -123,6 +124,7 @@ class Site:
     is_symmetric: bool = False
     moves_ports: bool = False
     is_open: bool = False
+    blocks_udp: bool = False
     server: Host | None = None
     hosts: list[Host] = field(default_factory=list)
 
@@ -133,7 +135,7 @@ class Site:
 
     def __str__(self) -> str:
         features = {"hairpin": self.has_hairpin, "symmetric": self.is_symmetric, "forwarded ports": self.server}
-        features |= {"moved ports": self.moves_ports, "open": self.is_open}
+        features |= {"moved ports": self.moves_ports, "open": self.is_open, "no UDP": self.blocks_udp}
         words = [self.kind.value, *(f"IPv{version}" for version in self.versions)]
         return ", ".join([*words, *(word for word, is_set in features.items() if is_set)])
 
@@ -182,11 +184,13 @@ class Site:
                 self.internet.deliver(sender, host, packet)
         elif to in self.nets[to.version]:
             self.internet.deliver(sender, self.find_host(to), packet)
-        elif to not in self._public_net or self.has_hairpin:
+        elif (to not in self._public_net or self.has_hairpin) and not self._is_blocked(packet):
             self.internet.send(sender, packet._replace(source=self._translate_source(sender, packet)))
 
     def receive(self, sender: Host, packet: Packet) -> None:
         """Carry a packet from the Internet."""
+        if self._is_blocked(packet):
+            return
         to = self._translate_destination(packet)
         if to is not None:
             self.internet.deliver(sender, self.find_host(to.ip), packet._replace(to=to))
@@ -194,6 +198,9 @@ class Site:
             self._flows.add(packet.protocol, Endpoint(_ROUTER, packet.to.port), packet.to, packet.source)
             if (refusal := getattr(packet.payload, "refusal", None)) is not None:
                 self.internet.send(sender, Packet("tcp", packet.to, packet.source, refusal))
+
+    def _is_blocked(self, packet: Packet) -> bool:
+        return self.blocks_udp and packet.protocol == "udp"
 
     def _translate_source(self, sender: Host, packet: Packet) -> Endpoint:
         source = packet.source

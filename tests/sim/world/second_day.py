@@ -3,7 +3,7 @@
     it heals               Within HEAL_WITHIN_S of the last fault, any two nodes that have a path answer each other's
                            pings: a direct path, or one through a public node
     it stays healed        Then they lose no ping, and no tunnel is relayed while it has a direct path, or routers that
-                           hole punching gets through
+                           hole punching gets through. No tunnel runs over TCP unless its network blocks UDP
     it fails closed        A name in /etc/hosts never leads anywhere but into a tunnel
     it tells the truth     When all can talk, no agent reports a problem
 
@@ -54,6 +54,7 @@ class World:
         self.cluster = cluster
         self.rng = cluster.rng
         self._routers_and_users = Random(f"routers and users of {cluster.underlay.seed}")
+        self._hotels = Random(f"hotels of {cluster.underlay.seed}")
         self.internet = Internet(cluster.underlay)
         self.computers: list[Computer] = []
         self.sites: list[Site] = []
@@ -80,8 +81,13 @@ class World:
         site = self.rng.choice(self.sites) if self.rng.random() < 0.35 else self.add_site(*self.draw_site())
         if site.kind is Kind.HOME and not site.hosts:
             site.is_open, site.moves_ports = (self._routers_and_users.random() < 0.25 for _ in range(2))
+            site.blocks_udp = self.draw_udp_block()
             self.cluster.report(f"its router: {site}")
         return self.add_computer(site, has_firewall=self.rng.random() < 0.25, name=name)
+
+    def draw_udp_block(self) -> bool:
+        """Return whether a new home's network blocks UDP, for good unless an event changes that."""
+        return self._hotels.random() < 0.25
 
     def draw_site(self) -> tuple[Kind, tuple[int, ...]]:
         """Return the kind and the IP versions of a site from which the hub can be reached."""
@@ -228,7 +234,11 @@ class World:
     def _list_blemishes(self) -> Iterator[str]:
         for one, other in permutations(self.computers, 2):
             has_direct_path = self.is_direct(one, other) or self.can_punch(one, other)
-            if has_direct_path and not one.describe_path(other).startswith("direct"):
+            if not has_udp(one, other):
+                continue
+            if one.describe_path(other) == "over TCP":
+                yield f"{one.name} reaches {other.name} over TCP, although UDP works"
+            elif has_direct_path and not one.describe_path(other).startswith("direct"):
                 yield f"{one.name} reaches {other.name} {one.describe_path(other)}, but has a direct path"
         site = self.hub.host.site
         assert site is not None
@@ -319,6 +329,12 @@ def is_public(computer: Computer) -> bool:
     return computer.host.site is not None and bool(computer.host.site.list_public_addresses(computer.host))
 
 
+def has_udp(one: Computer, other: Computer) -> bool:
+    """Return whether no router between the two blocks UDP."""
+    sites = {computer.host.site for computer in (one, other)}
+    return len(sites) == 1 or not any(site is not None and site.blocks_udp for site in sites)
+
+
 def reboot(world: World, computer: Computer) -> None:
     world.stop(computer)
     world.wait()
@@ -361,6 +377,9 @@ def move(world: World, computer: Computer) -> None:
     """A laptop is carried to another network, asleep or switched off."""
     homes = [site for site in world.sites if site.kind is Kind.HOME]
     site = world.rng.choice(homes) if homes and world.rng.random() < 0.6 else world.add_site(Kind.HOME, (4,))
+    if not site.hosts:
+        site.blocks_udp = world.draw_udp_block()
+        world.cluster.report(f"its router: {site}")
     is_asleep = world.rng.random() < 0.7
     if not is_asleep:
         world.stop(computer)
@@ -396,6 +415,23 @@ def be_filtered(world: World, computer: Computer) -> None:
     world.mend()
 
 
+def lose_or_regain_udp(world: World, computer: Computer) -> None:
+    """The computer's network starts to block UDP, or stops. That may be undone after a while."""
+    site = computer.host.site
+    assert site is not None
+    site.blocks_udp = not site.blocks_udp
+    world.cluster.report(f"its router: {site}")
+    if world.rng.random() < 0.5:
+        world.wait()
+        site.blocks_udp = not site.blocks_udp
+        world.cluster.report(f"its router: {site}")
+
+
+def _is_in_a_home(world: World, computer: Computer) -> bool:
+    site = computer.host.site
+    return site is not None and site.kind is Kind.HOME and site is not world.hub.host.site
+
+
 EVENTS: Final[dict[Callable[[World, Computer], None], Callable[[World, Computer], bool]]] = {
     reboot: lambda *_: True,
     lose_power: lambda *_: True,
@@ -406,6 +442,7 @@ EVENTS: Final[dict[Callable[[World, Computer], None], Callable[[World, Computer]
     get_new_address: lambda world, computer: world.has_dns_name or computer.host.site is not world.hub.host.site,
     be_partitioned: lambda *_: True,
     be_filtered: lambda world, computer: computer is not world.hub,
+    lose_or_regain_udp: _is_in_a_home,
 }
 """Each event, and which computers it can hit."""
 

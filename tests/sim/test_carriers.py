@@ -1,0 +1,179 @@
+"""Tunnels over TCP, from a laptop whose network blocks UDP. tests/e2e/test_carriers.py has them on real sockets."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+
+import pytest
+
+from tests.lab.owner import Owner
+from tests.sim.cluster import Cluster
+from tests.sim.virtual_system import virtual_system
+from tests.sim.world.computer import Computer
+from tests.sim.world.host import Host
+from tests.sim.world.internet import Kind, Packet, Site
+from tests.sim.world.second_day import World, lose_agent
+from tests.sim.world.traffic import Traffic
+from wesher.agent import local_node
+from wesher.agent.tunnels import path_monitor
+from wesher.swim.io import Endpoint, StreamData
+from wesher.wire.carrier import PREAMBLE
+
+IPV4, IPV6, BOTH = (4,), (6,), (4, 6)
+
+
+@pytest.fixture
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    with virtual_system(level=logging.INFO, report=print):
+        made = Cluster(request.node.name, report=print)
+        yield made
+        made.end()
+
+
+class Trip:
+    """A server, a NAS at home, and a laptop in a hotel. `opened` lists the connections that were carriers."""
+
+    def __init__(
+        self, cluster: Cluster, versions: tuple[int, ...] = IPV4, *, blocks_udp: bool = True, servers: int = 1
+    ) -> None:
+        self.world = world = World(cluster, Kind.PUBLIC, BOTH)
+        self.servers = [world.hub, *(world.add_computer(world.add_site(Kind.PUBLIC, IPV4)) for _ in range(servers - 1))]
+        self.nas = world.add_computer(self._add_home(IPV4))
+        self.hotel = self._add_home(versions)
+        self.hotel.blocks_udp = blocks_udp
+        self.laptop = world.add_computer(self.hotel)
+        self.opened: set[Endpoint] = set()
+        world.internet.on_wire = self._note
+        world.set_up()
+
+    def _add_home(self, versions: tuple[int, ...]) -> Site:
+        site = self.world.add_site(Kind.HOME, versions)
+        site.is_symmetric = False
+        return site
+
+    def _note(self, host: Host, packet: Packet) -> None:
+        event = getattr(packet.payload, "event", None)
+        if host is self.laptop.host and isinstance(event, StreamData) and event.data.startswith(PREAMBLE):
+            self.opened.add(packet.source)
+
+    def measure_pause(self, to: Computer, seconds: float) -> float:
+        """Return the longest pause in the laptop's pings during the next `seconds`."""
+        traffic = Traffic(self.laptop, to, 0.1)
+        self.world.cluster.run(seconds)
+        traffic.stop()
+        return max(traffic.list_pauses(), default=0.0)
+
+
+def read_path(one: Computer, other: Computer) -> tuple[str, str]:
+    peer = one.read_peer(other)
+    return peer["path"], peer["path_reason"]
+
+
+@pytest.mark.parametrize("has_owner", [False, True])
+@pytest.mark.parametrize("versions", [IPV4, IPV6], ids=["IPv4", "IPv6"])
+def test_a_laptop_without_udp_reaches_everybody_and_every_status_says_how(
+    cluster: Cluster, versions: tuple[int, ...], has_owner: bool
+) -> None:
+    cluster.owner = Owner(net=cluster.overlay_net) if has_owner else None
+    trip = Trip(cluster, versions)
+    server, laptop, nas = trip.world.hub, trip.laptop, trip.nas
+    trip.world.expect_calm()
+    assert read_path(laptop, server) == read_path(server, laptop) == ("direct", "over_tcp")
+    assert read_path(laptop, nas) == ("relayed", "over_tcp")
+    assert laptop.read_peer(server)["endpoint"] in map(str, trip.world.list_hub_addresses())
+    assert [computer.check_status() for computer in trip.world.computers] == [[], [], []]
+
+
+def test_nobody_opens_a_carrier_while_udp_works(cluster: Cluster) -> None:
+    trip = Trip(cluster, blocks_udp=False, servers=2)
+    trip.world.expect_calm()
+    assert not trip.opened
+    trip.hotel.blocks_udp = True
+    trip.world.expect_healing()
+    assert trip.opened
+
+
+def test_a_tunnel_returns_to_udp_with_hardly_a_pause_and_then_finds_a_direct_path_to_the_nas(cluster: Cluster) -> None:
+    trip = Trip(cluster)
+    assert trip.measure_pause(trip.nas, 60) == 0  # no attempt at NAT traversal interrupts it
+    assert trip.measure_pause(trip.world.hub, 1) == 0
+    trip.hotel.blocks_udp = False
+    assert trip.measure_pause(trip.world.hub, 30) < 1
+    assert read_path(trip.laptop, trip.world.hub) == ("direct", "reachable")
+    trip.measure_pause(trip.nas, 60)
+    assert read_path(trip.laptop, trip.nas) == ("direct", "punched")
+
+
+def test_the_other_end_of_a_relayed_tunnel_learns_why_there_is_no_direct_path(cluster: Cluster) -> None:
+    trip = Trip(cluster)
+    trip.measure_pause(trip.nas, 40)
+    assert read_path(trip.nas, trip.laptop) == ("relayed", "peer_over_tcp")
+
+
+def test_a_connection_that_goes_silent_is_replaced(cluster: Cluster) -> None:
+    trip = Trip(cluster)
+    cluster.run(30)
+    dead = set(trip.opened)
+    ports = {source.port for source in dead}
+    trip.world.cut(lambda _, __, packet: not ports.isdisjoint((packet.source.port, packet.to.port)))
+    assert 1 < trip.measure_pause(trip.world.hub, 30) < 12
+    assert len(trip.opened - dead) == 1
+
+
+@pytest.mark.parametrize("end", ["laptop", "server"])
+def test_a_new_agent_carries_on_over_tcp_without_trying_udp_first(cluster: Cluster, end: str) -> None:
+    trip = Trip(cluster)
+    cluster.run(30)
+    computer = trip.laptop if end == "laptop" else trip.world.hub
+    computer.split = True
+    trip.world.stop(computer)
+    computer.power_on()
+    trip.world.expect_calm()
+    traffic = Traffic(trip.nas, trip.laptop, 0.1)
+    lose_agent(trip.world, computer)
+    cluster.run(20)
+    assert max(traffic.list_pauses()) < 6  # two of them without an agent
+
+
+def test_a_laptop_that_has_given_up_all_paths_while_offline_gets_through_in_a_hotel(cluster: Cluster) -> None:
+    trip = Trip(cluster, blocks_udp=False)
+    for offline_s in (12, 18, 24, 30, 60):
+        trip.hotel.blocks_udp = False
+        cluster.run(40)
+        assert read_path(trip.laptop, trip.world.hub) == ("direct", "reachable")
+        trip.world.cut(lambda sender, receiver, _: trip.laptop.host in (sender, receiver))
+        cluster.run(offline_s)
+        trip.hotel.blocks_udp = True
+        trip.world.mend()
+        trip.world.expect_healing()
+
+
+def test_the_other_relay_takes_over_when_one_dies(cluster: Cluster) -> None:
+    trip = Trip(cluster, servers=2)
+    trip.world.expect_calm()
+    in_use = next(one for one in trip.servers if one.name == trip.laptop.read_peer(trip.nas)["relay"])
+    in_use.power_off()
+    trip.world.expect_healing()
+
+
+def test_a_laptop_opens_only_a_few_carriers_and_reaches_the_other_servers_through_those(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(path_monitor, "MAX_CARRIED_RELAYS", 2)
+    trip = Trip(cluster, servers=4)
+    trip.world.expect_calm()
+    paths = sorted(read_path(trip.laptop, server)[0] for server in trip.servers)
+    assert paths[0] == "direct"
+    assert paths[2:] == ["relayed", "relayed"]
+
+
+def test_no_carrier_is_opened_to_a_node_that_does_not_offer_it(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A Go node has no flags at all, and an older relay has only the other one."""
+    monkeypatch.setattr(local_node, "CARRIER_FLAG", 0)
+    trip = Trip(cluster, blocks_udp=False)
+    trip.hotel.blocks_udp = True
+    cluster.run(90)
+    assert not trip.opened
