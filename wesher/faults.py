@@ -88,6 +88,11 @@ class Fault(Enum):
         "network {address}, probably from DHCP or a router, covers overlay addresses, which are still routed through "
         "the tunnels",
         "if this network is legitimate, set its route's protocol to static or choose another --overlay-net")
+    NO_WIDE_PATH = ("no path to {names} carries full-sized packets, so large transfers hang",
+        "the largest MTU that fits is {number}: on this node and on {names}, [--mtu {number}]")
+    NO_PATH_FOR_IPV6 = (
+        "no path to {names} carries packets of more than {number} bytes, and an IPv6 overlay needs an MTU of 1280",
+        "raise the MTU of the network between the nodes")
     NOT_ACCEPTED = ("not joined: this node and {names} do not accept each other",
         "run `sudo wesher status --check` on both to see why")
     OTHER_KEY = "not joined: another host has a different cluster key ({names})", _TAKE_KEY

@@ -147,6 +147,7 @@ _TRAVERSAL: Final = {
     "ready": traversal.Ready(OVERLAY, 300),
     "go": traversal.Go(OVERLAY),
     "probe": traversal.Probe(wants_answer=True),
+    "size probe": traversal.SizeProbe(36, 7, 1420, is_in_doubt=True),
 }
 
 

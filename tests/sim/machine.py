@@ -136,6 +136,7 @@ class Machine:
         """Whether gossip listens on all addresses, so that the agent announces a new address of the machine."""
         self.split = split
         self.max_peers = 1000
+        self.mtu = 1420
         self.address_range: Network | None = None
         self.routes: Sequence[Route] = ()
         self.accepted: Sequence[AcceptedSubnet] = ()
@@ -380,7 +381,7 @@ class Machine:
     def _start_helper(self) -> None:
         self._helpers += self.system.device.key is None or not self.system.link.is_there
         pinned = Pinned(
-            *(self.name, self._overlay_net, "wgoverlay", 51820, 1420, self.max_peers, 0, True, "/etc/hosts", ""),
+            *(self.name, self._overlay_net, "wgoverlay", 51820, self.mtu, self.max_peers, 0, True, "/etc/hosts", ""),
             owners=() if self.owner is None else (self.owner.public_key,),
             address_range=self.address_range,
             accept_routes=tuple(self.accepted),

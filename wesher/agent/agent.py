@@ -289,6 +289,7 @@ class Agent:
             *owner_problems,
             *self.core.local_node.problems,
             *peer_sync.problems,
+            tunnels.sizes.problem,
             *self.subnets.report.problems,
             *(self.discovery.list_problems(is_refusal_explained=is_refusal_explained) or [monitor.other_key_problem]),
         ]

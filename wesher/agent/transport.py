@@ -63,6 +63,10 @@ _LINGER_TIMEOUT_S: Final = 10.0
 _MAX_UNSENT_BYTES: Final = 64 * 1024 * 1024
 """The limit for all closed streams together, above which the oldest is aborted. An attacker may simply never read."""
 
+_DATAGRAM_OVERHEAD_BYTES: Final = 96
+_STREAM_BYTES: Final = 3000
+"""At most what a tunnel adds to a datagram, and what one end of a brief push/pull sends through it."""
+
 _PKTINFO_SIZE: Final = socket.CMSG_SPACE(20)  # for the address at which a datagram arrived (launcher/sockets.py)
 
 _ExchangeKey = tuple[type[Event], Endpoint, ReportRequest | None]
@@ -113,6 +117,7 @@ class GossipTransport:
         on any other interface, anyone could forge a member's source address."""
         self.demands: Mapping[Address, Demand] = {}  # these are told what the agent itself sends to each address
         self.stream_addrs: dict[int, Address] = {}  # the other end of each open stream
+        self.tunnelled_bytes: Counter[Address] = Counter()  # roughly what the agent itself has sent to each peer
         self._peer_addrs: Collection[Address] = ()
         self._overlay_addr: Address | None = None
         self._arrivals: dict[Address, Address] = {}
@@ -359,7 +364,7 @@ class GossipTransport:
 
     def on_stream_input(self, event: StreamInput) -> None:
         if isinstance(event, StreamAccepted) and event.source is not None:
-            self.stream_addrs[event.stream] = event.source
+            self._on_stream_begun(event.stream, event.source)
         if self._is_running:
             self._node.receive_stream(event, monotonic())
             self.process_output()
@@ -380,6 +385,11 @@ class GossipTransport:
         self._streams.pop(stream, None)
         self._on_stream_over(stream)
 
+    def _on_stream_begun(self, stream: int, address: Address) -> None:
+        self.stream_addrs[stream] = address
+        if address in self._peer_addrs:
+            self.tunnelled_bytes[address] += _STREAM_BYTES
+
     def _on_stream_over(self, stream: int) -> None:
         address = self.stream_addrs.pop(stream, None)
         if address is not None and address in self.demands:
@@ -392,7 +402,7 @@ class GossipTransport:
             case SendDatagram(to, data):
                 self.send(to, data)
             case Connect(stream, to):
-                self.stream_addrs[stream] = to.ip
+                self._on_stream_begun(stream, to.ip)
                 task = self._dials[stream] = self._loop.create_task(self._dial(stream, to))
                 task.add_done_callback(lambda _: self._dials.pop(stream, None))
             case SendStream(stream, data):
@@ -420,6 +430,8 @@ class GossipTransport:
         """Send a datagram from the gossip port. Errors are only counted."""
         if self.demands and to.ip in self.demands:
             self.demands[to.ip].on_own_datagram(len(data), to.ip.version)
+        if to.ip in self._peer_addrs:
+            self.tunnelled_bytes[to.ip] += len(data) + _DATAGRAM_OVERHEAD_BYTES
         try:
             self._udp.sendmsg([data], *self._make_envelope(to))
         except OSError:

@@ -117,7 +117,8 @@ State = Literal["alive", "suspect", "failed", "left", "revoked", "absent"]
 PathReason = Literal[
     "over_tcp",  # for the tunnel itself, or the one to its relay
     "reachable", "punched",  # for a direct path; the others are those of mesh/traversal/attempts.py
-    "blocked", "idle", "trying", "failed", "lost", "disabled", "declined", "peer_over_tcp", "no_address", "unanswered",
+    "blocked", "narrow", "idle", "trying", "failed", "lost", "disabled", "declined", "peer_over_tcp", "no_address",
+    "unanswered",
 ]  # fmt: skip
 
 

@@ -12,6 +12,7 @@ _REASONS: Final[dict[PathReason, tuple[str, str]]] = {
     "reachable":  ("", ""),
     "punched":    ("", " after NAT traversal"),
     "blocked":    ("direct path blocked", "no WireGuard packet gets through directly"),
+    "narrow":     ("direct MTU too low", "the direct path drops full-sized packets"),
     "idle":       ("idle", "both nodes are behind NAT, and only traffic makes them look for a direct path"),
     "trying":     ("trying direct", "NAT traversal is still in progress"),
     "failed":     ("NAT traversal failed", "NAT traversal has failed, probably due to a symmetric NAT or a firewall"),

@@ -26,8 +26,9 @@ from wesher.swim.io import Endpoint
 NAMESAKE_FAULTS: Final = frozenset((Fault.NAME_TAKEN, Fault.TOKEN_NAME_TAKEN, Fault.NAME_SHARED, Fault.KEY_SHARED))
 """What a node reports while the others still know it at its previous address."""
 
-_TOLERATED_FAULTS: Final = frozenset((Fault.GATEWAY_BLOCKED,))
-"""No setting fixes these, and their fix can only be shown while the new settings are in place."""
+_TOLERATED_FAULTS: Final = frozenset((Fault.GATEWAY_BLOCKED, Fault.NO_WIDE_PATH, Fault.NO_PATH_FOR_IPV6))
+"""No setting fixes a blocked gateway, and its fix can only be shown while the new settings are in place. A narrow path
+may have been there before, unnoticed, and `observe` tests a new MTU itself."""
 
 _MAX_WITNESSES: Final = 5  # the peers that are tested in addition to those with clients
 

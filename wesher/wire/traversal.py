@@ -1,4 +1,4 @@
-"""The datagrams of NAT traversal (mesh/traversal/), in the order in which they are sent.
+"""The datagrams of NAT traversal (mesh/traversal/) in the order in which they are sent, and of mesh/path_mtu.py.
 
     kind                from, to      body
     1 Locate            end, relay    empty
@@ -8,6 +8,7 @@
     4 Ready             end, relay    the other end's overlay address | pause, ms u16
     5 Go                relay, end    the other end's overlay address
     6 Probe             end, end      1 for a request, 0 for its answer
+    7 SizeProbe         end, end      flags u8 | token u32 | the sender's MTU u16 | padding
 
 Each starts with the byte f7 and its kind. An address is 16 bytes, with IPv4 in mapped form. An endpoint is an address
 and a port (u16), which is 0 if there is none. Integers are big-endian, and a later version may append fields.
@@ -35,11 +36,17 @@ _Endpoint: TypeAlias = tuple[_Address, int]
 _ENDPOINT: Final = struct.Struct(">16sH")
 _OFFER: Final = struct.Struct(">B18s18sHHBH")
 _READY: Final = struct.Struct(">16sH")
+_SIZE_PROBE: Final = struct.Struct(">BIH")
+
+_HEADER_BYTES: Final = 2
 
 _WANTS_ANSWER: Final = 1  # the flags of an offer
 _DECLINES: Final = 2
 _SENDS_FIRST: Final = 4
 _IS_OVER_TCP: Final = 8
+
+_IS_ECHO: Final = 1  # the flags of a size probe
+_IS_IN_DOUBT: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +108,19 @@ class Probe:
     wants_answer: bool
 
 
-TraversalMessage: TypeAlias = Locate | Located | Offer | Ready | Go | Probe
+@dataclass(frozen=True, slots=True)
+class SizeProbe:
+    """A datagram of `length` bytes, which the receiver echoes with the same length and `token`. `is_in_doubt` says that
+    the sender is missing the echo of a full-sized one."""
+
+    length: int
+    token: int
+    mtu: int
+    is_echo: bool = False
+    is_in_doubt: bool = False
+
+
+TraversalMessage: TypeAlias = Locate | Located | Offer | Ready | Go | Probe | SizeProbe
 
 
 def encode_traversal(message: TraversalMessage) -> bytes:
@@ -118,12 +137,15 @@ def encode_traversal(message: TraversalMessage) -> bytes:
             kind, body = 5, encode_ip(peer)
         case Probe(wants_answer):
             kind, body = 6, bytes([wants_answer])
+        case SizeProbe(length, token, mtu, is_echo, is_in_doubt):
+            flags = _IS_ECHO * is_echo | _IS_IN_DOUBT * is_in_doubt
+            kind, body = 7, _SIZE_PROBE.pack(flags, token, mtu).ljust(length - _HEADER_BYTES, b"\0")
     return MAGIC + bytes([kind]) + body
 
 
 def decode_traversal(data: bytes) -> TraversalMessage:
     """Decode a datagram that starts with MAGIC. Raises WireError."""
-    kind, body = int.from_bytes(data[1:2]), data[2:]
+    kind, body = int.from_bytes(data[1:2]), data[_HEADER_BYTES:]
     try:
         match kind:
             case 1:
@@ -139,6 +161,9 @@ def decode_traversal(data: bytes) -> TraversalMessage:
                 return Go(decode_ip(body[:16]))
             case 6:
                 return Probe(*struct.unpack_from("?", body))
+            case 7:
+                flags, token, mtu = _SIZE_PROBE.unpack_from(body)
+                return SizeProbe(len(data), token, mtu, bool(flags & _IS_ECHO), bool(flags & _IS_IN_DOUBT))
     except struct.error:
         raise WireError(Reason.TRUNCATED, f"{len(body)} bytes in a traversal message of kind {kind}") from None
     raise WireError(Reason.UNSUPPORTED_TYPE, f"a traversal message of kind {kind}")

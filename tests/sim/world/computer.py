@@ -38,6 +38,10 @@ class Computer(Machine):
         host.get_tunnels = self._get_tunnels
         host.on_addresses_changed = self._tell_helper_of_addresses
 
+    def set_mtu(self, mtu: int) -> None:
+        """Set --mtu, for the next start."""
+        self.mtu = self.host.tunnel_mtu = mtu
+
     def take_token(self, name: str, address: Address) -> None:
         """Write the state file as `wesher join` does, after the member `name` has answered at `address`."""
         saved = self.disk.load() or SavedState(KEY, (), None)

@@ -7,7 +7,7 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
@@ -47,6 +47,7 @@ class Host:
         self.addresses: dict[int, Address] = {}
         self.subnets: list[Network] = []
         self.is_on = True
+        self.tunnel_mtu = 1420
         self.get_tunnels: Callable[[], tuple[WireGuard, FakeLink] | None] = lambda: None
         self.on_addresses_changed: Callable[[], None] = lambda: None
         self.sockets: Sockets | None = None
@@ -92,8 +93,8 @@ class Host:
 
     # --- packets
 
-    def ping(self, to: Address, on_reply: Callable[[], None]) -> None:
-        self.send("icmp", 0, Endpoint(to, 0), _Echo(on_reply))
+    def ping(self, to: Address, on_reply: Callable[[], None], *, is_full_sized: bool = False) -> None:
+        self.send("icmp", 0, Endpoint(to, 0), _Echo(on_reply, size=self.tunnel_mtu * is_full_sized))
 
     def send(self, protocol: str, port: int, to: Endpoint, payload: object, source: Address | None = None) -> bool:
         """Send a packet. Return False if there is no route, or if `source` is not an address of this host."""
@@ -126,8 +127,8 @@ class Host:
         match packet.payload:
             case _Echo(on_reply, is_reply=True):
                 on_reply()
-            case _Echo(on_reply) if self.has_address(packet.to.ip) or any(packet.to.ip in n for n in self.subnets):
-                self._route(Packet("icmp", packet.to, packet.source, _Echo(on_reply, is_reply=True)))
+            case _Echo() as echo if self.has_address(packet.to.ip) or any(packet.to.ip in n for n in self.subnets):
+                self._route(Packet("icmp", packet.to, packet.source, replace(echo, is_reply=True)))
             case bytes(data) if tunnels is not None and packet.to.port == tunnels[0].port:
                 tunnels[0].receive(data, packet.source)
             case bytes(data) if self.sockets is not None and packet.to.port == PORT:
@@ -152,6 +153,7 @@ class Host:
 class _Echo:
     on_reply: Callable[[], None]
     is_reply: bool = False
+    size: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from enum import Enum
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from itertools import count
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -42,7 +43,26 @@ class Packet(NamedTuple):
     def size(self) -> int:
         """The length in bytes. A segment counts as much as a ping, and an ICMP error is about an empty datagram."""
         payload = len(self.payload) if self.protocol == "udp" else 28 if isinstance(self.payload, str) else 56
-        return (20 if self.to.ip.version == 4 else 40) + 8 + payload
+        return getattr(self.payload, "size", 0) or (20 if self.to.ip.version == 4 else 40) + 8 + payload
+
+
+@dataclass(slots=True)
+class Line:
+    """The largest packets that a site's line carries, in bytes. It drops others without a word, unless it `reports`
+    its limit. Then the sender loses one packet, and fragments the following ones."""
+
+    up_bytes: float = inf
+    down_bytes: float = inf
+    reports: bool = False
+    _warned: set[tuple[Address, Address]] = field(default_factory=set, repr=False)
+
+    def drops(self, packet: Packet, limit_bytes: float) -> bool:
+        ends = packet.source.ip, packet.to.ip
+        if limit_bytes == inf or packet.size <= limit_bytes or ends in self._warned:
+            return False
+        if self.reports:
+            self._warned.add(ends)
+        return True
 
 
 class Kind(Enum):
@@ -127,6 +147,7 @@ class Site:
     blocks_udp: bool = False
     server: Host | None = None
     hosts: list[Host] = field(default_factory=list)
+    line: Line = field(default_factory=Line)
 
     def __post_init__(self) -> None:
         private = {Kind.CLOUD: "172.31.16.0/24", Kind.HOME: "192.168.1.0/24"}.get(self.kind)
@@ -184,12 +205,12 @@ class Site:
                 self.internet.deliver(sender, host, packet)
         elif to in self.nets[to.version]:
             self.internet.deliver(sender, self.find_host(to), packet)
-        elif (to not in self._public_net or self.has_hairpin) and not self._is_blocked(packet):
+        elif (to not in self._public_net or self.has_hairpin) and not self._is_blocked(packet, self.line.up_bytes):
             self.internet.send(sender, packet._replace(source=self._translate_source(sender, packet)))
 
     def receive(self, sender: Host, packet: Packet) -> None:
         """Carry a packet from the Internet."""
-        if self._is_blocked(packet):
+        if self._is_blocked(packet, self.line.down_bytes):
             return
         to = self._translate_destination(packet)
         if to is not None:
@@ -199,8 +220,8 @@ class Site:
             if (refusal := getattr(packet.payload, "refusal", None)) is not None:
                 self.internet.send(sender, Packet("tcp", packet.to, packet.source, refusal))
 
-    def _is_blocked(self, packet: Packet) -> bool:
-        return self.blocks_udp and packet.protocol == "udp"
+    def _is_blocked(self, packet: Packet, limit_bytes: float) -> bool:
+        return (self.blocks_udp and packet.protocol == "udp") or self.line.drops(packet, limit_bytes)
 
     def _translate_source(self, sender: Host, packet: Packet) -> Endpoint:
         source = packet.source

@@ -6,6 +6,7 @@
                            hole punching gets through. No tunnel runs over TCP unless its network blocks UDP
     it fails closed        A name in /etc/hosts never leads anywhere but into a tunnel
     it tells the truth     When all can talk, no agent reports a problem
+    large packets pass     Full-sized pings are answered too, or else one end reports that no path carries them
 
 A node can only find others whose address it knows. So the first server keeps its public address, unless all nodes have
 its DNS name. A laptop may move to a network without IPv6, so it only leaves a mesh that knows that name or the server's
@@ -14,7 +15,7 @@ public IPv4 address. Behind a cloud's NAT, not even the server knows that addres
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from ipaddress import IPv4Network
 from itertools import combinations, permutations
@@ -27,7 +28,7 @@ from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
-from tests.sim.world.internet import Internet, Kind, Packet, Site, can_open
+from tests.sim.world.internet import Internet, Kind, Line, Packet, Site, can_open
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.options import Route
@@ -39,6 +40,8 @@ SETTLE_WITHIN_S: Final = 400.0
 
 STOP_WITHIN_S: Final = 20.0
 PING_INTERVAL_S: Final = 1.0
+
+NO_WIDE_PATH: Final = "NO_WIDE_PATH"
 
 DNS_NAME: Final = "hub.example.org"
 OFFICE: Final = IPv4Network("192.168.7.0/24")
@@ -60,6 +63,7 @@ class World:
         self.sites: list[Site] = []
         self.blocked: list[Pair] = []
         self.has_dns_name = has_dns_name
+        self.has_narrow_line = False
         self.knows_public_ipv4 = has_dns_name
         site = self.add_site(kind, versions)
         self.hub = self.add_computer(site)
@@ -222,10 +226,12 @@ class World:
         calm_since = cluster.now
         while cluster.now < calm_since + HEAL_WITHIN_S:
             pings = [_Ping(*pair) for pair in pairs]
-            for ping in pings:
+            large = {pair: _Ping(*pair, is_full_sized=True) for pair in pairs if self.has_narrow_line}
+            for ping in (*pings, *large.values()):
                 ping.send()
             cluster.run(PING_INTERVAL_S * self.rng.uniform(1, 4))
-            if complaints := [*(f"lost: {ping}" for ping in pings if not ping.replies), *self._list_blemishes()]:
+            lost = (f"lost: {ping}" for ping in pings if not ping.replies)
+            if complaints := [*lost, *self._list_blemishes(), *_list_size_blemishes(large)]:
                 calm_since = cluster.now
                 cluster.report(f"not calm yet: {complaints[0]}")
                 if cluster.now > deadline:
@@ -234,6 +240,7 @@ class World:
     def _list_blemishes(self) -> Iterator[str]:
         for one, other in permutations(self.computers, 2):
             has_direct_path = self.is_direct(one, other) or self.can_punch(one, other)
+            has_direct_path &= not (is_behind_narrow_line(one) or is_behind_narrow_line(other))
             if not has_udp(one, other):
                 continue
             if one.describe_path(other) == "over TCP":
@@ -247,9 +254,9 @@ class World:
         is_name_dead = site.kind is not Kind.PUBLIC and not site.has_hairpin and is_one_site
         true_problems = [f"CONTACT_MISSING {DNS_NAME}"] * is_name_dead
         for computer in self.computers:
-            yield from (
-                f"{computer.name} reports {one}" for one in computer.list_problems() if one not in true_problems
-            )
+            for problem in computer.list_problems():
+                if problem not in true_problems and not (self.has_narrow_line and problem.startswith(NO_WIDE_PATH)):
+                    yield f"{computer.name} reports {problem}"
 
     # --- events
 
@@ -290,6 +297,10 @@ class World:
 
         self.cut(is_cut)
 
+    def narrow(self, site: Site, line: Line) -> None:
+        self.cluster.report(f"site {self.sites.index(site) + 1} has {line}")
+        site.line, self.has_narrow_line = line, True
+
     def mend(self) -> None:
         self.cluster.report("the network is whole again")
         self.blocked.clear()
@@ -299,9 +310,9 @@ class World:
 class _Ping:
     """Pings from one computer to another by name, or to a host in the office if `to` is None."""
 
-    def __init__(self, source: Computer, to: Computer | None) -> None:
+    def __init__(self, source: Computer, to: Computer | None, *, is_full_sized: bool = False) -> None:
         self.replies = 0
-        self._source, self._to = source, to
+        self._source, self._to, self._is_full_sized = source, to, is_full_sized
 
     def send(self) -> None:
         source = self._source
@@ -309,7 +320,7 @@ class _Ping:
         if address is not None:
             if source.host.find_source(address) not in (None, source.overlay_addr):
                 raise Fault(f"{self}: the packet leaves unencrypted")
-            source.host.ping(address, self._count)
+            source.host.ping(address, self._count, is_full_sized=self._is_full_sized)
 
     def _count(self) -> None:
         self.replies += 1
@@ -319,6 +330,18 @@ class _Ping:
         if other is None:
             return f"{one.name} to the office"
         return f"{one.name} ({one.describe_path(other)}) to {other.name} ({other.describe_path(one)})"
+
+
+def _list_size_blemishes(pings: Mapping[Pair, _Ping]) -> Iterator[str]:
+    """Yield where the reports of narrow paths disagree with these full-sized pings."""
+    reporters = {one for one, _ in pings if any(problem.startswith(NO_WIDE_PATH) for problem in one.list_problems())}
+    lost = {pair: ping for pair, ping in pings.items() if not ping.replies}
+    yield from (f"large packets are lost: {ping}" for pair, ping in lost.items() if reporters.isdisjoint(pair))
+    yield from sorted(f"{one.name} reports a narrow path in vain" for one in reporters - {one for one, _ in lost})
+
+
+def is_behind_narrow_line(computer: Computer) -> bool:
+    return computer.host.site is not None and computer.host.site.line != Line()
 
 
 def describe(host: Host) -> str:
@@ -455,11 +478,22 @@ def draw_event(world: World) -> tuple[Callable[[World, Computer], None], Compute
     return event, computer
 
 
+def maybe_narrow_a_line(world: World, rng: Random) -> None:
+    """Now and then, give a site PPPoE, which is only too narrow for IPv6, or a line that is too narrow for both."""
+    if rng.random() < 0.06:
+        limit = rng.choice([1492, 1492, 1400])
+        up, down = rng.choice([(limit, limit), (limit, 1500), (1500, limit)])
+        world.narrow(rng.choice(world.sites), Line(up, down, reports=rng.random() < 0.2))
+
+
 def second_day(cluster: Cluster) -> None:
     """A mesh across clouds, homes and both IP versions goes through everyday events, and nobody logs in."""
     world = World.draw(cluster)
+    lines = Random(f"lines of {cluster.underlay.seed}")
+    maybe_narrow_a_line(world, lines)
     world.set_up()
     for _ in range(4):
+        maybe_narrow_a_line(world, lines)
         world.work()
         event, computer = draw_event(world)
         event(world, computer)

@@ -12,7 +12,16 @@ from tests.sim.world.computer import Computer
 class Traffic:
     """Pings `to` by name every `interval_s`, from now until `ends_at`."""
 
-    def __init__(self, source: Computer, to: Computer, interval_s: float = 1.0, ends_at: float = inf) -> None:
+    def __init__(
+        self,
+        source: Computer,
+        to: Computer,
+        interval_s: float = 1.0,
+        ends_at: float = inf,
+        *,
+        is_full_sized: bool = False,
+    ) -> None:
+        self._is_full_sized = is_full_sized
         self.ends_at = ends_at
         self._source, self._to, self._interval_s = source, to, interval_s
         self._clock = source.host.internet.clock
@@ -34,5 +43,7 @@ class Traffic:
         if now < self.ends_at:
             self._sent_at.append(now)
             if address is not None:
-                self._source.host.ping(address, partial(self._answered_at.append, now))
+                self._source.host.ping(
+                    address, partial(self._answered_at.append, now), is_full_sized=self._is_full_sized
+                )
             self._clock.after(self._interval_s, self._send)

@@ -130,7 +130,8 @@ class WireGuard(FakeDevice):
             self._start_timer(tunnel, "no reply", KEEPALIVE_TIMEOUT_S + REKEY_TIMEOUT_S, self._begin_handshake)
         counter = self._host.internet.take_number()
         self._host.internet.sealed[counter] = packet
-        size = 16 + (0 if packet is None else packet.size + -packet.size % 16)
+        # Padding stops at the MTU. A larger packet stands for its fragments, of which only the first matters.
+        size = 16 + (0 if packet is None else min(packet.size + -packet.size % 16, self._host.tunnel_mtu))
         self._transmit(tunnel, _DATA + session.their_index + counter.to_bytes(8, "little") + bytes(size))
         if session.is_initiator and now >= session.born_at + REKEY_AFTER_TIME_S:
             self._begin_handshake(tunnel)

@@ -7,7 +7,17 @@ from ipaddress import ip_address
 import pytest
 
 from wesher.wire.errors import WireError
-from wesher.wire.traversal import Go, Locate, Located, Offer, Probe, Ready, decode_traversal, encode_traversal
+from wesher.wire.traversal import (
+    Go,
+    Locate,
+    Located,
+    Offer,
+    Probe,
+    Ready,
+    SizeProbe,
+    decode_traversal,
+    encode_traversal,
+)
 
 V4, V6 = ip_address("44.0.1.2"), ip_address("2a01::3")
 V4_HEX, V6_HEX = "00" * 10 + "ffff2c000102", "2a01" + "00" * 13 + "03"
@@ -37,7 +47,15 @@ def test_each_message_has_these_bytes_and_may_grow_but_not_shrink(message, text:
         decode_traversal(data[:-1])
 
 
-@pytest.mark.parametrize("text", ["f700", "f707", f"f702 {V4_HEX} 0000"])
+def test_a_size_probe_is_as_long_as_it_says_and_cannot_claim_more() -> None:
+    probe, data = SizeProbe(12, 7, 1420, is_echo=True), bytes.fromhex("f707 01 00000007 058c 000000")
+    assert (encode_traversal(probe), decode_traversal(data)) == (data, probe)
+    assert encode_traversal(decode_traversal(data[:-3])) == data[:-3]
+    with pytest.raises(WireError):
+        decode_traversal(data[:-4])
+
+
+@pytest.mark.parametrize("text", ["f700", "f708", f"f702 {V4_HEX} 0000"])
 def test_unknown_kinds_and_a_location_without_a_port_are_errors(text: str) -> None:
     with pytest.raises(WireError):
         decode_traversal(bytes.fromhex(text))

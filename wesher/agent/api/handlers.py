@@ -130,6 +130,7 @@ class ControlApi:
             routes=self._subnets.report.list_routes(),
             traversals=self._tunnels.puncher.explain(),
             carriers=self._tunnels.peer_sync.paths.carriers.remotes,
+            narrow=self._tunnels.peer_sync.paths.list_names_avoiding_narrow_paths(),
             waiting=self._list_waiting(),
         )
 

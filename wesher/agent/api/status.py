@@ -85,6 +85,7 @@ def build_status(
     routes: Sequence[Mapping[str, Any]] = (),
     traversals: Mapping[str, tuple[RelayReason, float | None]] = {},
     carriers: Mapping[int, Address] = {},
+    narrow: Collection[str] = (),
     waiting: Sequence[Mapping[str, Any]] = (),
 ) -> dict[str, Any]:
     """Return the answer to `wesher status`. Times are in seconds, except for `rtt_ms`.
@@ -98,6 +99,7 @@ def build_status(
     routes           the subnets that this node is a gateway for
     traversals       the result of `HolePuncher.explain`
     carriers         `Carriers.remotes`
+    narrow           the peers with a direct path that drops full-sized packets
     waiting          the result of `build_waiting`
     """
     gateways = {subnet["gateway"] for subnet in subnets}
@@ -123,6 +125,8 @@ def build_status(
     def build_tunnel_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
         fields = _build_tunnel_fields(by_key.get(entry["public_key"]), unix_time, names)
         path = _build_path_fields(fields, traversals.get(entry["name"]))
+        if path["path"] == "relayed" and entry["name"] in narrow:
+            path |= {"path_reason": RelayReason.NARROW.value, "direct_retry_s": None}
         if path["path"] is not None and (fields["relay"] or entry["name"]) in over_tcp:
             path |= {"path_reason": "over_tcp", "direct_retry_s": None}
         return fields | path

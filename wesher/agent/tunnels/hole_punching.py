@@ -246,13 +246,17 @@ class HolePuncher:
         """Offer the endpoint that the relay sees, and this host's IPv6 address, which is hardly ever translated.
 
         A router that forwards WireGuard's port to a neighbour would lend it to our flow toward the peer, and from then
-        on deliver to us what the peer sends to that neighbour. Behind such a router, only IPv6 is offered."""
+        on deliver to us what the peer sends to that neighbour. Behind such a router, only IPv6 is offered.
+
+        An IP version is also left out while its path is known to drop full-sized packets."""
         assert pair.relay is not None  # noqa: S101 - see _negotiate
         pinned, ipv6 = self._local_node.session.pinned, find_ipv6_sender()
         found = (ipv6 and Endpoint(ipv6, pinned.wireguard_port), pair.located)
         public = {one.ip.version: one for one in found if one and is_nat_endpoint(pinned, *one)}
         if 4 in public and self._paths.is_behind_forwarding_router(public[4].ip):
             del public[4]
+        for narrow in self._paths.list_too_narrow(pair.public_key):
+            public.pop(narrow.version, None)
         round_trip_s = self._node.round_trips.get(self._paths.get_name(pair.relay.ip) or "", _UNKNOWN_ROUND_TRIP_S)
         return Offer(
             ipv4=public.get(4),
@@ -283,7 +287,8 @@ class HolePuncher:
                 is_in_doubt = watch.needs_test(status.rx_bytes, status.tx_bytes, monotonic())
                 if is_in_doubt and not await self._test(pair, status):
                     await self._fall_back(pair)
-        log.info("tunnel to %a: the direct path was lost", pair.name)
+        if not self._paths.list_too_narrow(pair.public_key):
+            log.info("tunnel to %a: the direct path was lost", pair.name)
         pair.schedule.on_lost(monotonic() - began_at, monotonic())
         pair.offer_at = monotonic() + liveness.TEST_S  # by then, the relay knows if that is due to a new address
 

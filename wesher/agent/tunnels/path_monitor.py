@@ -174,6 +174,22 @@ class PathMonitor:
             self._orders.append(partial(self._paths.reset, peer.public_key))
             self._request_sync()
 
+    def list_testable_peers(self) -> list[Peer]:
+        return [peer for peer in self._peers.values() if self._paths.is_testable(peer.public_key)]
+
+    def on_measured(self, public_key: bytes, endpoint: Address, width: float) -> None:
+        self._paths.on_measured(public_key, endpoint, width, monotonic())
+        self._changed.set()
+
+    def forget_widths(self) -> None:
+        self._paths.forget_widths()
+
+    def list_too_narrow(self, public_key: bytes) -> list[Address]:
+        return self._paths.list_too_narrow(public_key)
+
+    def list_names_avoiding_narrow_paths(self) -> set[str]:
+        return {peer.name for peer in self._peers.values() if self.list_too_narrow(peer.public_key)}
+
     def is_punched(self, public_key: bytes) -> bool:
         return self._paths.is_punched(public_key)
 
@@ -201,10 +217,14 @@ class PathMonitor:
         async with self.lock:  # the helper may still be at work on it
             pass
 
-    async def read_counters(self, within_s: float) -> Mapping[bytes, PeerStatus]:
-        """Return the next reading by public key, and have that made `within_s` seconds from now if possible."""
+    def request_reading(self, within_s: float = 0.0) -> None:
+        """Have WireGuard's counters read `within_s` seconds from now if possible."""
         self._reading_wanted_at = min(self._reading_wanted_at, monotonic() + within_s)
         self._changed.set()
+
+    async def read_counters(self, within_s: float) -> Mapping[bytes, PeerStatus]:
+        """Request a reading, and return the next one by public key."""
+        self.request_reading(within_s)
         await self._has_read.wait()
         return self._statuses
 

@@ -16,6 +16,7 @@ from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.hole_punching import HolePuncher
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
+from wesher.agent.tunnels.size_tests import SizeTester
 from wesher.host.addresses import read_interface_index
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.own_address import MoveBackoff
@@ -37,7 +38,7 @@ from wesher.swim.event import (
 )
 from wesher.swim.io import Endpoint
 from wesher.wire.extensions import HandshakeRequest, TunnelRequest
-from wesher.wire.traversal import TraversalMessage
+from wesher.wire.traversal import SizeProbe, TraversalMessage
 
 
 class Tunnels:
@@ -45,6 +46,7 @@ class Tunnels:
 
     peer_sync    chooses the peers and their paths, and sends them to the helper
     puncher      replaces the relayed paths between hidden nodes with direct ones
+    sizes        tests whether the paths carry full-sized packets
     conflicts    moves this node to another overlay address if a member has a better claim to it
     status       caches what WireGuard reports about the peers
     reporter     describes the tunnels to members that run `wesher why` or `wesher graph`
@@ -67,6 +69,7 @@ class Tunnels:
         self._retained.adopt(session.active_peers.values())
         self.peer_sync = PeerSync(helper, node, local_node, self._retained, gossip, gateways, core.known_nodes)
         self.puncher = HolePuncher(node, local_node, gossip, self.peer_sync.paths, is_enabled=config.allows_direct)
+        self.sizes = SizeTester(gossip, self.peer_sync.paths, core.rng, mtu=session.pinned.mtu, port=node.identity.port)
         self.conflicts = AddressConflictResolver(
             helper, node, local_node, self.peer_sync, core.known_nodes, MoveBackoff(core.rng), subnets
         )
@@ -94,6 +97,7 @@ class Tunnels:
             self.peer_sync.watch_helper(),
             self.peer_sync.paths.run(),
             self.puncher.run(),
+            self.sizes.run(),
             *([self._rendezvous.run()] if self._rendezvous else []),
             self.conflicts.run(),
             self._go_sessions.run(),
@@ -132,6 +136,8 @@ class Tunnels:
     def _on_traversal_message(self, message: TraversalMessage, source: Endpoint) -> None:
         if source.port != self._core.node.identity.port:
             return  # any user on the peer's host can send from its overlay address
+        if isinstance(message, SizeProbe):
+            self.sizes.on_probe(message, source)
         self.puncher.on_message(message, source)
         if self._rendezvous is not None:
             self._rendezvous.on_message(message, source)
@@ -143,5 +149,6 @@ class Tunnels:
 
     def on_host_moved(self) -> None:
         """Choose the paths again, because this host has a new address."""
+        self.peer_sync.paths.forget_widths()
         self.peer_sync.paths.reopen()
         self.peer_sync.request_sync()

@@ -52,6 +52,7 @@ class RelayReason(StrEnum):
     """Why a tunnel is relayed. `wesher status --json` and the metrics show the value."""
 
     BLOCKED = auto()  # one end can be dialled, but no WireGuard packet gets through
+    NARROW = auto()  # the direct path drops full-sized packets
     IDLE = auto()  # there has been no demand
     TRYING = auto()
     FAILED = auto()

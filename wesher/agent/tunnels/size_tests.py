@@ -1,0 +1,154 @@
+"""The task that tests whether tunnels carry full-sized packets. mesh/path_mtu.py has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from math import inf
+from random import Random
+from typing import Final
+
+from privhelper.addressing import Address
+from privhelper.protocol import Peer
+from wesher.agent.transport import GossipTransport
+from wesher.agent.tunnels.path_monitor import PathMonitor
+from wesher.agent.waiting import wait_for_event
+from wesher.faults import Fault, encode_names
+from wesher.host.clock import monotonic
+from wesher.mesh.path_mtu import WIDE, Measurement, Watch
+from wesher.mesh.peer_status import PeerStatus
+from wesher.options import MIN_MTU_IPV6
+from wesher.swim.io import Endpoint
+from wesher.wire.traversal import SizeProbe, encode_traversal
+
+MAX_RUNNING_TESTS: Final = 16
+"""Tests only start when WireGuard's counters are read, so this also limits what they cost in a large mesh."""
+
+MIN_ROUND_S: Final = 0.1
+MAX_ROUND_S: Final = 1.0
+
+_UDP_HEADER_BYTES: Final = {4: 28, 6: 48}  # with the IP header, by IP version
+
+log = logging.getLogger("agent")
+
+
+@dataclass(eq=False)
+class _Test:
+    """Only echoes with its random `token` count, so a peer can't prolong a test without receiving the packets."""
+
+    measurement: Measurement
+    token: int
+    answered: asyncio.Event = field(default_factory=asyncio.Event)
+    is_over: bool = False
+
+
+@dataclass(eq=False, slots=True)
+class _Tunnel:
+    peer: Peer
+    watch: Watch = field(default_factory=Watch)
+    test: _Test | None = None
+
+
+class SizeTester:
+    """Tests the tunnels against `mtu`, gives `paths` the verdicts, and answers the peers' tests. `port` is gossip's."""
+
+    def __init__(self, gossip: GossipTransport, paths: PathMonitor, rng: Random, *, mtu: int, port: int) -> None:
+        self._gossip = gossip
+        self._paths = paths
+        self._rng = rng
+        self._mtu = mtu
+        self._port = port
+        self._tunnels: dict[Address, _Tunnel] = {}  # by overlay address
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    @property
+    def problem(self) -> str:
+        """The encoded fault if some tunnels have no wide path, else "". Relayed tunnels are left out while there are
+        others, because they are usually narrow for the same reason, and the same fix cures them."""
+        narrow = [tunnel for tunnel in self._tunnels.values() if tunnel.watch.settled != WIDE]
+        narrow = [tunnel for tunnel in narrow if not tunnel.peer.relay_port] or narrow
+        if not narrow:
+            return ""
+        width = int(min(tunnel.watch.settled for tunnel in narrow))
+        is_too_low = narrow[0].peer.overlay_addr.version == 6 and width < MIN_MTU_IPV6
+        fault = Fault.NO_PATH_FOR_IPV6 if is_too_low else Fault.NO_WIDE_PATH
+        return fault.encode(encode_names(sorted(tunnel.peer.name for tunnel in narrow)), width)
+
+    async def run(self) -> None:
+        """Finish and start tests at each reading of WireGuard's counters, until cancelled. A test lies between two
+        readings, which show whether the tunnel has stayed on one path."""
+        try:
+            while True:
+                statuses = await self._paths.read_counters(within_s=inf)
+                self._update_tunnels()
+                self._finish_tests(statuses, monotonic())
+                self._start_tests(statuses, monotonic())
+        finally:
+            for task in self._tasks:
+                task.cancel()
+
+    def on_probe(self, probe: SizeProbe, source: Endpoint) -> None:
+        tunnel = self._tunnels.get(source.ip)
+        test = None if tunnel is None else tunnel.test
+        if not probe.is_echo:
+            self._gossip.send(source, encode_traversal(replace(probe, mtu=self._mtu, is_echo=True)))
+            is_idle = test is None or test.is_over
+            if tunnel and is_idle and tunnel.watch.on_peer_testing(monotonic(), is_in_doubt=probe.is_in_doubt):
+                self._paths.request_reading()
+        elif test is not None and test.token == probe.token and not test.is_over:
+            test.measurement.on_echo(probe.length + _UDP_HEADER_BYTES[source.ip.version], probe.mtu)
+            if test.measurement.is_round_answered:
+                test.answered.set()
+
+    def _update_tunnels(self) -> None:
+        before, self._tunnels = self._tunnels, {}
+        for peer in self._paths.list_testable_peers():
+            tunnel = before.get(peer.overlay_addr)
+            if tunnel is None or tunnel.peer.public_key != peer.public_key:
+                tunnel = _Tunnel(peer)
+            tunnel.peer, self._tunnels[peer.overlay_addr] = peer, tunnel
+
+    def _finish_tests(self, statuses: Mapping[bytes, PeerStatus], now: float) -> None:
+        for tunnel in self._tunnels.values():
+            if tunnel.test is None or not tunnel.test.is_over:
+                continue
+            peer, watch, test, tunnel.test = tunnel.peer, tunnel.watch, tunnel.test, None
+            status = statuses.get(peer.public_key)
+            if status and status.endpoint and watch.finish(test.measurement.width, status.endpoint, now):
+                self._paths.on_measured(peer.public_key, status.endpoint, watch.width)
+                if watch.width not in (WIDE, test.measurement.last_width):
+                    log.info("tunnel to %a: this path drops packets larger than %d bytes", peer.name, watch.width)
+
+    def _start_tests(self, statuses: Mapping[bytes, PeerStatus], now: float) -> None:
+        gossip_bytes, self._gossip.tunnelled_bytes = self._gossip.tunnelled_bytes, Counter()
+        due = []
+        for address, tunnel in self._tunnels.items():
+            status = statuses.get(tunnel.peer.public_key)
+            if status is not None and status.endpoint is not None and status.last_handshake:
+                tunnel.watch.observe(status.tx_bytes, gossip_bytes[address], self._mtu)
+                # The route to a relayed peer has a lower MTU, which would hide that a direct path is narrow.
+                has_stale_route = tunnel.peer.relay_port and tunnel.peer.endpoint != status.endpoint
+                if tunnel.test is None and not has_stale_route and tunnel.watch.is_due(status.endpoint, now):
+                    due.append((tunnel, status.endpoint))
+        due.sort(key=lambda one: (not one[0].watch.is_urgent, one[0].watch.tested_at))
+        for tunnel, endpoint in due[: MAX_RUNNING_TESTS - len(self._tasks)]:
+            tunnel.test = _Test(tunnel.watch.begin(endpoint, self._mtu, now), self._rng.getrandbits(32))
+            task = asyncio.create_task(self._send_rounds(tunnel.test, Endpoint(tunnel.peer.overlay_addr, self._port)))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _send_rounds(self, test: _Test, to: Endpoint) -> None:
+        measurement, header_bytes = test.measurement, _UDP_HEADER_BYTES[to.ip.version]
+        while sizes := measurement.begin_round():
+            test.answered.clear()
+            for size in sizes:
+                probe = SizeProbe(size - header_bytes, test.token, self._mtu, is_in_doubt=measurement.is_in_doubt)
+                self._gossip.send(to, encode_traversal(probe))
+            await wait_for_event(test.answered, MAX_ROUND_S)
+            await asyncio.sleep(MIN_ROUND_S)  # for the rest of the round's echoes
+        test.is_over = True
+        if measurement.width not in (None, WIDE):
+            self._paths.request_reading()

@@ -1,0 +1,211 @@
+"""Whether a tunnel's path carries full-sized packets. One that silently drops them is *narrow*: handshakes, gossip and
+pings all work on it, and every download hangs.
+
+Only the tunnel itself can show that, since WireGuard's packets may be fragmented where others aren't. So a test sends
+datagrams through it, which the peer's agent echoes at the same size. It thereby covers both directions, and because it
+uses the larger of the two nodes' MTUs, both ends reach the same verdict and neither pulls the tunnel back.
+
+    Watch          when to test, and what to report
+    Measurement    one test
+    NarrowPaths    what paths.py remembers of the verdicts, and where a narrow tunnel goes next
+
+Sizes are those of IP packets inside the tunnel, and times are on the node's monotonic clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Address
+
+WIDE: Final = inf
+"""The width of a path that carries the MTU. That of any other is the largest packet that passes, in bytes."""
+
+SMALL_BYTES: Final = 64
+STEP_BYTES: Final = 16  # WireGuard pads to a multiple of this, so no test can be more precise
+MIN_WIDTH_BYTES: Final = 576  # every IP path carries this, so a lower limit is a firewall's or a lie
+MAX_PEER_MTU_BYTES: Final = 9000  # limits what a peer can make this node send
+
+CONFIRMATIONS: Final = 10
+"""A path is narrow once this many rounds in a row have echoed one size and nothing larger. Random loss hits a packet of
+nearly full size as often as a full one, so however heavy it is, it can't fake that more than once in 2**10 tests. With
+20 % loss in each direction, it is twice in a million."""
+
+MAX_ROUNDS: Final = 30
+MAX_UNANSWERED_ROUNDS: Final = 3
+
+RETEST_S: Final = 10.0
+"""The time between two tests of a tunnel that carries large packets."""
+
+MIN_RETEST_S: Final = 0.5
+"""The same if the peer has found a wide path in doubt, so that both ends see it narrow before either of them leaves."""
+
+MAX_RETEST_S: Final = 300.0
+"""An idle narrow path is tested at growing intervals up to this, to notice a repair. An idle wide one never is."""
+
+SETTLED_S: Final = 8.0
+"""A tunnel that has stayed on a narrow path for this long has found no better one at either end."""
+
+LEAVE_DELAY_S: Final = 1.0  # lets the peer finish its own test
+
+AVOID_S: Final = 900.0
+"""How long a tunnel keeps away from a narrow path. Trying it again holds up large packets for a few seconds."""
+
+FIRST_SEARCH_DELAY_S: Final = 60.0
+"""While a tunnel has no wide path, it tries the others again after a delay that doubles from this up to AVOID_S."""
+
+
+@dataclass(slots=True)
+class Measurement:
+    """One test, in rounds. `mtu` is this node's, and `last_width` the result of the last test on the same path."""
+
+    mtu: int
+    last_width: float = WIDE
+    largest_echo: int = 0
+    is_round_answered: bool = False
+    _rounds: int = 0
+    _confirmations: int = 0
+
+    @property
+    def width(self) -> float | None:
+        """The result, or None while there is none. Silence is no evidence: the peer may be unable to answer."""
+        if self.largest_echo >= self.mtu:
+            return WIDE
+        is_confirmed = self._confirmations >= (1 if self.largest_echo == self.last_width else CONFIRMATIONS)
+        return self.largest_echo if is_confirmed and self.largest_echo >= MIN_WIDTH_BYTES else None
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether small packets have come back, but no full-sized one so far."""
+        return 0 < self.largest_echo < self.mtu
+
+    def begin_round(self) -> list[int]:
+        """Return the sizes to send now, largest first, or none if the test is over."""
+        if self.width is not None or self._rounds >= (MAX_ROUNDS if self.largest_echo else MAX_UNANSWERED_ROUNDS):
+            return []
+        self._rounds, self.is_round_answered = self._rounds + 1, False
+        if not self.largest_echo:
+            return [self.mtu, SMALL_BYTES] if self.last_width == WIDE else [self.mtu, int(self.last_width), SMALL_BYTES]
+        # Each round settles one more binary digit of the width.
+        larger = (self.largest_echo + (STEP_BYTES << shift) for shift in reversed(range(self.mtu.bit_length())))
+        return [self.mtu, *(size for size in larger if size < self.mtu), self.largest_echo]
+
+    def on_echo(self, size: int, peer_mtu: int) -> None:
+        if not self.largest_echo:
+            self.mtu = max(self.mtu, min(peer_mtu, MAX_PEER_MTU_BYTES))
+        if size > self.largest_echo:
+            self.largest_echo, self._confirmations, self.is_round_answered = size, 0, True
+        elif size == self.largest_echo and not self.is_round_answered:
+            self._confirmations, self.is_round_answered = self._confirmations + 1, True
+
+
+@dataclass(slots=True)
+class Watch:
+    """Schedules the tests of one tunnel: one for each new path, and more only while it is narrow or in heavy use.
+
+    endpoint    WireGuard's endpoint during the last test
+    width       its result
+    settled     the width to report, which stays while the tunnel tries another path"""
+
+    endpoint: Address | None = None
+    width: float = WIDE
+    settled: float = WIDE
+    tested_at: float = -inf
+    is_urgent: bool = False
+    _narrow_since: float = inf
+    _has_evidence: bool = False
+    _tx_bytes: int = 0
+
+    def observe(self, tx_bytes: int, gossip_bytes: int, mtu: int) -> None:
+        """Take WireGuard's counter, and the agent's own share of it since the last reading. If the rest adds up to a
+        full-sized packet, then it may have been one."""
+        self.is_urgent |= tx_bytes - self._tx_bytes - gossip_bytes >= mtu
+        self._tx_bytes = tx_bytes
+
+    def on_peer_testing(self, now: float, *, is_in_doubt: bool) -> bool:
+        """Return whether the peer's test calls for one from this end right away."""
+        is_wide = self.width == WIDE
+        is_wanted = is_in_doubt or not is_wide
+        if is_wanted and now >= self.tested_at + (MIN_RETEST_S if is_wide and self._has_evidence else RETEST_S):
+            self.is_urgent, self.tested_at = True, -inf
+            return True
+        return False
+
+    def is_due(self, endpoint: Address, now: float) -> bool:
+        if endpoint != self.endpoint:
+            return True
+        if self.is_urgent:
+            return now >= self.tested_at + RETEST_S
+        interval_s = min(max(RETEST_S, (now - self._narrow_since) / 4), MAX_RETEST_S)
+        return self.width != WIDE and now >= self.tested_at + interval_s
+
+    def begin(self, endpoint: Address, mtu: int, now: float) -> Measurement:
+        if endpoint != self.endpoint:
+            self.endpoint, self.width, self._narrow_since = endpoint, WIDE, inf
+        self.tested_at, self.is_urgent = now, False
+        return Measurement(mtu, self.width)
+
+    def finish(self, width: float | None, endpoint: Address | None, now: float) -> bool:
+        """Take the result of a test that has ended at `endpoint`, and return whether it says something about that."""
+        if endpoint != self.endpoint:
+            self.endpoint = None
+            return False
+        self._has_evidence, self.width = width is not None, width or WIDE
+        self._narrow_since = inf if self.width == WIDE else min(self._narrow_since, now)
+        if self.width == WIDE or now >= self._narrow_since + SETTLED_S:
+            self.settled = self.width
+        return self._has_evidence
+
+
+class _Mark(NamedTuple):
+    width: float  # 0 for a path that has been tried, but not measured
+    made_at: float
+
+
+@dataclass(slots=True)
+class NarrowPaths:
+    """The narrow paths of one tunnel, by WireGuard's endpoint. At `leaves_at`, it is time to call `choose`."""
+
+    leaves_at: float = inf
+    _marks: dict[Address, _Mark] = field(default_factory=dict)
+    _search_delay_s: float = FIRST_SEARCH_DELAY_S
+
+    def on_measured(self, endpoint: Address, width: float, now: float, delay_s: float) -> None:
+        """Record a verdict about the current path. With a `delay_s`, this end lets the peer act first."""
+        if width == WIDE:
+            self._marks.pop(endpoint, None)
+            self.leaves_at, self._search_delay_s = inf, FIRST_SEARCH_DELAY_S
+        else:
+            self._marks[endpoint], self.leaves_at = _Mark(width, now), now + LEAVE_DELAY_S + delay_s
+
+    def expire(self, now: float) -> None:
+        if self._marks:
+            self._marks = {endpoint: mark for endpoint, mark in self._marks.items() if now < mark.made_at + AVOID_S}
+
+    def is_narrow(self, endpoint: Address | None) -> bool:
+        return self._get_width(endpoint) != WIDE
+
+    def list_avoided(self, current: Address | None) -> list[Address]:
+        """Return the narrow paths that are no wider than the `current` one."""
+        limit = self._get_width(current)
+        return [endpoint for endpoint, mark in self._marks.items() if endpoint != current and 0 < mark.width <= limit]
+
+    def choose(self, current: Address, others: Iterable[Address], now: float) -> Address:
+        """Return the first of `others` that is worth a try, or else the widest path. A tie keeps the `current` one."""
+        candidates = [current, *others]
+        stale = [one for one, mark in self._marks.items() if now >= mark.made_at + self._search_delay_s]
+        if all(one in self._marks for one in candidates) and any(one in stale for one in candidates):
+            self._marks = {current: self._marks[current]}
+            self._search_delay_s = min(2 * self._search_delay_s, AVOID_S)
+        best = max(candidates, key=lambda one: self._marks[one].width if one in self._marks else WIDE)
+        if best != current:
+            self._marks[best] = _Mark(0, now)  # in case it turns out to be silent
+        return best
+
+    def _get_width(self, endpoint: Address | None) -> float:
+        """A path counts as wide until a test has shown otherwise."""
+        mark = None if endpoint is None else self._marks.get(endpoint)
+        return WIDE if mark is None else mark.width or WIDE
