@@ -90,11 +90,12 @@ class Ports:
         factory: Callable[[], asyncio.BaseProtocol],
         peer: tuple[str, int] | None = None,
         here: tuple[str, int] | None = None,
-    ) -> None:
+    ) -> _Transport:
         protocol = factory()
         assert isinstance(protocol, asyncio.Protocol)
         self._transports[number] = transport = _Transport(self, number, protocol, peer, here)
         protocol.connection_made(transport)
+        return transport
 
     # --- interface to the process
 
@@ -138,8 +139,8 @@ class Ports:
                 self.hang_up(number)
         if self.loop.is_dead or number not in self.streams:
             raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
-        self._open(number, factory)
-        return self._transports[number], self._transports[number].protocol
+        transport = self._open(number, factory)  # its protocol may have closed it already
+        return transport, transport.protocol
 
     def write(self, number: int, data: bytes) -> None:
         """Send data on a stream."""
