@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.diagnosis import findings
+from tests.e2e.diagnosis import findings, why
 from tests.e2e.homes import DIRECT, build_homes
 from tests.e2e.mesh import await_mesh
 from tests.e2e.remedies import Machine
@@ -24,7 +24,7 @@ def narrow(router: Router, limit_bytes: int) -> None:
 
 
 def carries(node: Node, other: Node, packet_bytes: int) -> bool:
-    options = "-c", "1", "-W", "1", "-M", "do", "-s", str(packet_bytes - 28)
+    options = "-c", "1", "-W", "1", "-s", str(packet_bytes - 28)
     return node.run("ping", *options, other.name, check=False).returncode == 0
 
 
@@ -52,6 +52,7 @@ def test_a_line_that_no_path_fits_through_is_reported_with_the_largest_mtu(make_
     await_mesh(lab.nodes)
 
     line = machines[1].find(expect(Fault.NO_WIDE_PATH, names=server.name, number=1344))
+    assert "--mtu 1344" in why(laptop, server.name).remedy
     for machine in machines:
         machine.follow(line)
 

@@ -229,6 +229,7 @@ class TunnelExaminer:
     def _test_tunnel(self, peer: ListedPeer) -> LocalTests:
         """Test the tunnel to a peer, its route and its name. This takes some seconds if the peer does not answer."""
         overlay, mtu = peer.overlay_addr, self._read_mtu()
+        narrow = [problem for problem in self._status.problems if problem.fault is Fault.NO_WIDE_PATH]
         with ThreadPoolExecutor(2) as pool:
             through = [pool.submit(measure_round_trip, overlay, size) for size in (None, mtu)] if overlay else []
             proofs = self._proofs if peer.name in self._proofs else prove_tunnels([peer], self._daemon)
@@ -239,6 +240,8 @@ class TunnelExaminer:
                 ping_ban=describe_ping_ban() if overlay and not can_ping(overlay) else "",
                 tunnel_ms=tunnel_ms,
                 full_size_ms=full_size_ms,
+                mtu=mtu,
+                fitting_mtu=next((int(str(problem.values["number"])) for problem in narrow), None),
                 named_addr=resolve(peer.name.raw),
                 has_other_hosts_file=self._has_other_hosts_file(),
             )

@@ -21,6 +21,7 @@ from wesher.faults import Diagnosis, Fault, qualify_commands
 from wesher.text import Colour, Line, Name, Span, format_duration
 
 _SAFE_PACKET_BYTES: Final = 1360  # nearly every path on the internet carries packets of this size
+_LOWEST_MTU: Final = 576
 
 
 class StepState(StrEnum):
@@ -53,7 +54,8 @@ class LocalTests:
     proof            whether the tunnel works
     ping_ban         why this process can't send pings, or empty if it can
     tunnel_ms        round-trip time of a ping through the tunnel; None without an answer
-    full_size_ms     the same for a packet as large as the tunnel's MTU
+    full_size_ms     the same for a packet of `mtu` bytes
+    fitting_mtu      the MTU that the agent recommends, if it has found narrow paths
     named_addr       what the far end's name resolves to on this host
     has_other_hosts_file    whether that answer came from a container's own hosts file, and so means nothing
     """
@@ -65,6 +67,8 @@ class LocalTests:
     ping_ban: str = ""
     tunnel_ms: float | None
     full_size_ms: float | None
+    mtu: int
+    fitting_mtu: int | None = None
     named_addr: str | None
     has_other_hosts_file: bool = False
 
@@ -337,7 +341,9 @@ def _check_packet_size(facts: TunnelFacts) -> Step:
         return good("full-size packets get through too")
     path_mtu = None if local.outer is None else local.outer.max_packet_bytes
     version = 4 if facts.far.addr is None else facts.far.addr.ip.version
-    mtu = compute_overlay_mtu(path_mtu or _SAFE_PACKET_BYTES, version)
+    # The probe outside the tunnel only covers one direction, so it may find nothing wrong.
+    guesses = (compute_overlay_mtu(size, version) for size in (path_mtu, _SAFE_PACKET_BYTES) if size)
+    mtu = local.fitting_mtu or next((guess for guess in guesses if guess < local.mtu), _LOWEST_MTU)
     return broken(Fault.LARGE_PACKETS_LOST(mtu=mtu))
 
 

@@ -27,6 +27,7 @@ TESTS = LocalTests(
     proof=Proof(1.0),
     tunnel_ms=1.0,
     full_size_ms=1.0,
+    mtu=1420,
     named_addr="10.0.0.2",
 )
 FACTS = TunnelFacts(
@@ -105,7 +106,8 @@ def test_all_steps_are_good_if_all_is_well():
         (change(proof=Proof(None, True, False)), "tunnel", "on this host: open the ports"),
         (change(proof=Proof()), "tunnel", "on both hosts; on this host: open the ports"),
         (change(proof=Proof(), outer=outer(is_wireguard_port_closed=True)), "tunnel", "on b, open this port"),
-        (change(full_size_ms=None), "packet size", "--mtu 1420"),
+        (change(full_size_ms=None), "packet size", "--mtu 1300"),
+        (change(full_size_ms=None, fitting_mtu=1408), "packet size", "--mtu 1408"),
         (change(full_size_ms=None, outer=outer(max_packet_bytes=1400)), "packet size", "--mtu 1340"),
         (replace(FACTS, hosts_refusal=Fault.HOSTS_RESERVED()), "name", "rename that host"),
         (replace(change(outer=SILENT, answers_echo=False), far=GONE), "gossip", "check that b is up"),
