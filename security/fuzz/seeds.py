@@ -48,7 +48,7 @@ from wesher.wire.extensions import (
 from wesher.wire.keyring import Keyring
 from wesher.wire.limits import MAX_EXTENSION_MESSAGES
 from wesher.wire.messages import MessageType, PushPull
-from wesher.wire.traversal import Go, Locate, Located, Offer, Probe, Ready, encode_traversal
+from wesher.wire.traversal import Go, Locate, Located, Offer, Probe, Ready, SizeProbe, encode_traversal
 
 CORPUS = Path(__file__).parent / "corpus"
 GOLDEN = Path(__file__).parents[2] / "tests" / "golden"
@@ -157,7 +157,7 @@ def _traversal_messages() -> Iterator[bytes]:
         Offer(declines=True),
     )
     others = Locate(), Located(endpoint), Ready(endpoint[0], 300), Go(endpoint[0]), Probe(wants_answer=True)
-    for message in offers + others:
+    for message in (*offers, *others, SizeProbe(36, 7, 1420)):
         yield encode_traversal(message)
 
 
