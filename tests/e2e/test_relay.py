@@ -48,7 +48,16 @@ while True:
 """
 """Sends up to 4,000 packets per second. Many more would overflow the sender's own interface."""
 
-FLOOD_S = 12  # longer than it takes to declare a silent node failed
+SURGE = """
+import socket
+sender = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+sender.setsockopt(socket.SOL_UDP, 103, 32)  # UDP_SEGMENT
+while True:
+    sender.sendto(b"\\4".ljust(32, b"\\0") * 64, ("127.0.0.1", 7946))
+"""
+"""Sends data packets to the relay on this machine, 64 with each call, which is far cheaper than reading them."""
+
+SURGE_S = 12  # longer than it takes to declare a silent node failed
 
 PING_AT_FULL_SIZE = """
 import ipaddress, sys
@@ -98,8 +107,8 @@ def count_overflows(node: Node) -> list[int]:
 
 
 def test_a_flood_that_saturates_a_relay_gets_nobody_declared_failed(make_lab: Callable[[int], Lab]) -> None:
-    """WireGuard can't deliver enough packets to saturate an agent on the same machine, so the agent gets only a part
-    of the CPU time that the flood costs it: first too little to forward it, and then too little even to read it."""
+    """WireGuard can't deliver enough packets to saturate an agent on the same machine, so the agent first gets only
+    a part of the CPU time that the flood costs it. Then it gets all it can, and more packets than it can even read."""
     lab = make_lab(4)
     relay, sender, receiver, other = lab.nodes
     make_public(relay)
@@ -113,17 +122,22 @@ def test_a_flood_that_saturates_a_relay_gets_nobody_declared_failed(make_lab: Ca
     time.sleep(2)
     needed_share = (read_cpu_seconds(agent) - used_s) / 2
 
-    relayed, arrived = count_relayed(relay), count_arrived(relay)
-    with limit_cpu(agent, needed_share / 3):
-        time.sleep(5)
-    relayed, arrived = count_relayed(relay) - relayed, count_arrived(relay) - arrived
+    for divisor in (2, 3, 5, 8, 12):  # how little is too little depends on how well the agent has batched so far
+        relayed, arrived = count_relayed(relay), count_arrived(relay)
+        with limit_cpu(agent, needed_share / divisor):
+            time.sleep(3)
+        relayed, arrived = count_relayed(relay) - relayed, count_arrived(relay) - arrived
+        if relayed < arrived * 0.75:
+            break
+    else:
+        pytest.fail("the agent was never saturated")
     answered = len(pinging.answered) / max(pinging.answered)
     print(f"{relayed} of {arrived} packets were relayed, and {answered:.0%} of the other pair's pings answered")
-    assert relayed < arrived * 0.9, "the agent was saturated"
     assert answered > relayed / arrived, "a ping passes the relay twice, and still fares better than the flood"
 
-    with limit_cpu(agent, needed_share / 8):
-        time.sleep(FLOOD_S)
+    surge = relay.start_program(sys.executable, "-c", SURGE)
+    time.sleep(SURGE_S)
+    surge.kill()
     overflows = count_overflows(relay)
     print(f"dropped by the kernel: {overflows}")
     assert overflows[-1] > 0, "the agent couldn't read the flood"
