@@ -55,7 +55,9 @@ def test_a_machine_joins_through_port_443_alone_and_passes_the_port_on(make_lab:
 
     laptop.start_program(*shlex.split(prepared.stdout.splitlines()[-1])[1:])
     until(lambda: status(laptop), 10, "the laptop is up")
-    until(lambda: status(laptop)["mesh"]["size"] == 2, 10, "the laptop has joined")
+    assert " is in the mesh" in join(laptop, token).stdout
+    until(lambda: server.ping(laptop.name), 10, "the server reaches the laptop")
+    assert status(laptop)["problems"] == []
     assert decode_token(invite(laptop)).lasting_contacts == [contact]
 
 

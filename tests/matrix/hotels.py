@@ -25,7 +25,8 @@ def visit_network_without_udp(world: World, computer: Computer, checks: Checks) 
 
 
 def visit_network_with_only_443(world: World, computer: Computer, checks: Checks) -> float:
-    """The machine has joined at home, and learns the port there. The rule must survive what happens to the relay."""
+    """The machine learns the port from a token at home, and stays in through reboots at both ends. It then loses the
+    setting, and gets back in with `wesher set` while it is cut off."""
     relay = world.first
 
     def localize(commands: str) -> str:
@@ -44,12 +45,14 @@ def visit_network_with_only_443(world: World, computer: Computer, checks: Checks
             one.boot()
             _check_tunnel_over_tcp(world, computer, checks, f"after a reboot of {one.name}")
     _await_udp(world, computer)
+
     computer.run("wesher set join=")
-    computer.run(localize(pages.BLOCKED_UDP.find("sudo wesher set join+=")))
-    computer.run(localize(pages.BLOCKED_UDP.find("sudo wesher why")))
+    with _allow_only_tcp(world, computer, 443):
+        computer.run(localize(pages.BLOCKED_UDP.find("sudo wesher set join+=")))
+        _check_tunnel_over_tcp(world, computer, checks, "after the port was set by hand")
     relay.run(pages.BLOCKED_UDP.find("sudo systemctl disable"))
     relay.run("! nft list ruleset | grep 'dport 443'")
-    return time.monotonic()
+    return _await_udp(world, computer)
 
 
 @contextmanager
