@@ -35,7 +35,7 @@ table ip cloud {{
         oifname wan iifname inside accept
         ct state established,related accept
         ip protocol icmp accept
-        tcp dport 7946-7947 accept  # a second mesh has the next ports
+        tcp dport {{ {tcp_ports} }} accept
         udp dport {{ 7946-7947, 51820-51821 }} accept
     }}
     chain out {{
@@ -72,6 +72,7 @@ class Cloud(Gateway):
     def __init__(self, lab: Lab, nodes: Sequence[Node] = (), *, hairpin: bool = True) -> None:
         super().__init__(lab)
         self._hairpin = hairpin
+        self._tcp_ports = ["7946-7947"]  # a second mesh has the next ports
         self._servers: list[Server] = []
         self._tunnels: dict[Server, str] = {}
         for node in nodes:
@@ -105,6 +106,11 @@ class Cloud(Gateway):
         self.router.ip(f"address replace {address}/32 dev wan")
         self._translate()
 
+    def open_tcp_port(self, port: int) -> None:
+        """Open another port in the security group."""
+        self._tcp_ports.append(str(port))
+        self._translate()
+
     def count_tunnel_packets(self) -> TunnelPackets:
         """Return the number of packets since the last change of an address."""
         text = self.router.nft("list counters")
@@ -128,4 +134,6 @@ class Cloud(Gateway):
                 outward.append(f"ip saddr {own} udp sport 51820 ip saddr set {tunnels}")
             inward.append(f"ip daddr {public} meta mark set 1 ip daddr set {own}")
             outward.append(f"ip saddr {own} ip saddr set {public}")
-        self.router.nft(RULES.format(inward="\n".join(inward), outward="\n".join(outward)))
+        self.router.nft(
+            RULES.format(tcp_ports=", ".join(self._tcp_ports), inward="\n".join(inward), outward="\n".join(outward))
+        )

@@ -11,7 +11,7 @@ from typing import Final
 from tests.lab import pages, until
 from tests.matrix.checks import HEAL_S, Checks
 from tests.matrix.computer import Computer
-from tests.matrix.sites import Home
+from tests.matrix.sites import CloudRegion, Home
 from tests.matrix.world import World
 
 LOOPBACK: Final = "127.0.0.1"
@@ -27,12 +27,14 @@ def visit_network_without_udp(world: World, computer: Computer, checks: Checks) 
 def visit_network_with_only_443(world: World, computer: Computer, checks: Checks) -> float:
     """The machine learns the port from a token at home, and stays in through reboots at both ends. It then loses the
     setting, and gets back in with `wesher set` while it is cut off."""
-    relay = world.first
+    relay, cloud = world.first, world.sites[world.first.name]
+    assert isinstance(cloud, CloudRegion)
 
     def localize(commands: str) -> str:
         return commands.replace("db1.example.com", str(world.get_contact(relay.name)))
 
     relay.run(pages.BLOCKED_UDP.find("sudo tee"))
+    cloud.open_tcp_port(443)
     token = relay.run(localize(pages.BLOCKED_UDP.find("sudo wesher invite")))
     computer.run(pages.BLOCKED_UDP.find("sudo wesher join"), piped=token)
     for change in ("reload", "restart"):

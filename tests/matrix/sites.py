@@ -89,6 +89,9 @@ class CloudRegion:
     def move(self, computer: Computer, step: int = 1) -> None:
         self._cloud.move(self._instances[computer.name], step)
 
+    def open_tcp_port(self, port: int) -> None:
+        self._cloud.open_tcp_port(port)
+
 
 class CloudWithDns(CloudRegion):
     """A cloud that keeps a DNS name up to date for each server, such as db1.example.com."""
