@@ -149,6 +149,23 @@ def test_a_laptop_that_has_given_up_all_paths_while_offline_gets_through_in_a_ho
         trip.world.expect_healing()
 
 
+@pytest.mark.parametrize(("offline_s", "has_owner"), [(30, True), (300, False)])
+def test_a_laptop_that_has_written_off_the_server_gets_back_in_after_a_restart_without_udp(
+    cluster: Cluster, offline_s: int, has_owner: bool
+) -> None:
+    """It remembers that the server has failed, and only the server can refute that, so it has to be told over TCP."""
+    cluster.owner = Owner(net=cluster.overlay_net) if has_owner else None
+    trip = Trip(cluster, blocks_udp=False)
+    trip.world.expect_calm()
+    trip.world.cut(lambda sender, receiver, _: trip.laptop.host in (sender, receiver))
+    cluster.run(offline_s)
+    trip.world.stop(trip.laptop)
+    trip.hotel.blocks_udp = True
+    trip.world.mend()
+    trip.laptop.power_on()
+    trip.world.expect_healing()
+
+
 def test_the_other_relay_takes_over_when_one_dies(cluster: Cluster) -> None:
     trip = Trip(cluster, servers=2)
     trip.world.expect_calm()

@@ -377,11 +377,14 @@ class Membership:
 
         If that is its old address, accept its new one. A probe would never find the old one silent, because a server
         keeps its private address when it learns its public one. If it is no longer in the table, make it refute its
-        death at `source`, because the address that it advertises may be out of reach."""
+        death at `source`, because the address that it advertises may be out of reach. UDP may be blocked, so the next
+        push/pull tells it too."""
         known, ended = self._members.get(message.node), self._get_ended_incarnation(message.node, now)
         if known is None and ended >= message.incarnation:
-            to = self._outbox.address(Member.from_alive(message, now))._replace(endpoint=source)
+            member = Member.from_alive(message, now)
+            to = self._outbox.address(member)._replace(endpoint=source)
             self._outbox.send_exactly(to, Suspect(ended, message.node, self._identity.name))
+            self._outbox.add_to_next_join(source, replace(member, incarnation=ended, state=NodeState.DEAD))
         elif known is not None and not known.is_live and known.endpoint == source:
             self._on_alive(message, now, is_holder_gone=True)
 

@@ -59,6 +59,7 @@ class Outbox:
         self._actions: list[Action] = []
         self._last_push_pull: tuple[object, bytes] = (None, b"")  # what it was made from, and the encoded message
         self._last_ciphertext: tuple[bytes | None, bytes] = (None, b"")  # the cluster key, and that message under it
+        self._join_extras: dict[Endpoint, Member] = {}
         self._last_digest: tuple[object, bytes] = (None, b"")  # the revision of the members, and their digest
 
     @property
@@ -149,6 +150,19 @@ class Outbox:
             self._last_push_pull = inputs, encode(make_push_pull(self._members, join=join, user_state=user_state))
             self._last_ciphertext = None, b""
         return self._last_push_pull[1]
+
+    def add_to_next_join(self, to: Endpoint, gone: Member) -> None:
+        """List a member that is no longer in the table in the next request to join the node at `to`."""
+        if len(self._join_extras) >= self._config.max_members:  # mostly stale by now
+            self._join_extras.clear()
+        self._join_extras[to] = gone
+
+    def encode_join(self, to: Endpoint, *, user_state: bytes) -> bytes:
+        """Return the request to join the node at `to`, with any member from `add_to_next_join` that is still gone."""
+        gone = self._join_extras.pop(to, None)
+        if gone is None or self._members.get(gone.name) is not None:
+            return self.encode_push_pull(join=True, user_state=user_state)
+        return encode(make_push_pull([*self._members, gone], join=True, user_state=user_state))
 
     @property
     def member_digest(self) -> bytes:

@@ -201,8 +201,9 @@ class Streams:
             return encode(make_view_query(exchange.report_request))
         if exchange.is_brief:
             return self._outbox.encode_brief_push_pull((), user_state=self._server.make_user_state(is_brief=True))
-        join = exchange.purpose is StreamPurpose.JOIN
-        return self._outbox.encode_push_pull(join=join, user_state=self._server.make_user_state())
+        if exchange.purpose is StreamPurpose.JOIN and exchange.endpoint is not None:
+            return self._outbox.encode_join(exchange.endpoint, user_state=self._server.make_user_state())
+        return self._outbox.encode_push_pull(join=False, user_state=self._server.make_user_state())
 
     def _on_data(self, stream: int, data: bytes, now: float) -> list[StreamResult]:
         """Buffer `data`. Once the message is complete, serve it or take it as the answer, and close the stream unless
