@@ -194,3 +194,18 @@ def test_no_carrier_is_opened_to_a_node_that_does_not_offer_it(
     trip.hotel.blocks_udp = True
     cluster.run(90)
     assert not trip.opened
+
+
+def test_a_relay_that_was_reached_through_another_gets_its_own_carrier_so_that_it_can_serve(cluster: Cluster) -> None:
+    """Only the first server has IPv6, so it is the only relay for a desk without IPv4."""
+    trip = Trip(cluster, blocks_udp=False, servers=2)
+    world, (first, second) = trip.world, trip.servers
+    desk = world.add_computer(world.add_site(Kind.HOME, IPV6))
+    world.join(desk)
+    world.block(trip.laptop, first, is_total=True)
+    trip.hotel.blocks_udp = True
+    cluster.run(40)
+    assert trip.laptop.read_peer(first)["relay"] == second.name
+    world.mend()
+    cluster.until(lambda: trip.laptop.describe_path(first) == "over TCP", within=60, what="a carrier")
+    world.expect_healing()

@@ -371,7 +371,11 @@ class PathMonitor:
         relays = [peer for peer in peers if reach[peer.name].advertised and self._accepts_carriers(peer, members)]
         addresses = {peer.name: list_addresses(peer.name) for peer in relays}
         best = heapq.nsmallest(MAX_CARRIED_RELAYS, (peer for peer in relays if addresses[peer.name]), key=rank)
-        return {peer.name: reach[peer.name]._replace(tcp_addresses=addresses[peer.name]) for peer in best}
+        lacks_udp = not any(one.advertised and one.working for one in reach.values())
+        return {
+            peer.name: reach[peer.name]._replace(tcp_addresses=addresses[peer.name], prefers_tcp=lacks_udp)
+            for peer in best
+        }
 
     def _accepts_carriers(self, peer: Peer, members: Mapping[str, Member]) -> bool:
         node = members.get(peer.name) or self._known_nodes.get(peer.name)
