@@ -30,7 +30,7 @@ from wesher.mesh.known_doors import KnownDoor
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.saved_state import SavedLocalNode, SavedNode, SavedState, render_state
 from wesher.swim.io import Endpoint
-from wesher.wire.carrier import PREAMBLE, encode_packets
+from wesher.wire.carrier import encode_packets
 from wesher.wire.codec import encode
 from wesher.wire.compression import decompress_message
 from wesher.wire.extensions import (
@@ -163,7 +163,7 @@ def _traversal_messages() -> Iterator[bytes]:
 
 def _carriers() -> Iterator[bytes]:
     for size in (0, 40, 255):
-        yield bytes([size]) + PREAMBLE + encode_packets([b"\x01" + bytes(147), b"\x04" + bytes(31)])
+        yield bytes([size]) + encode_packets([b"\x01" + bytes(147), b"\x04" + bytes(31)])
 
 
 def _code_streams() -> Iterator[bytes]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -22,15 +23,15 @@ from tests.e2e.hotel import (
     read_path,
     read_peer,
 )
-from tests.e2e.mesh import await_mesh, read_metrics, start, states
-from tests.e2e.owned_mesh import OWNED, Begin, approve, start_approved, with_and_without_owner
+from tests.e2e.mesh import CLUSTER_KEY, await_mesh, read_metrics, start, states
+from tests.e2e.owned_mesh import OWNED, Begin, approve, key_of, start_approved, with_and_without_owner
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Backbone, Daemon, Lab, Pinging, Router, connect_ipv6, make_public, until
 from tests.lab.faults import expect
 from tests.lab.namespaces import inside
 from wesher.faults import Fault
 from wesher.mesh.carrier_admission import MAX_CARRIERS, Standing
-from wesher.wire.carrier import PREAMBLE, encode_packets
+from wesher.wire.carrier import encode_packets, encode_preamble
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -46,6 +47,11 @@ def check_in(hotel: Hotel, begin: Begin, port: int = 7946, contact: str = "") ->
     begin(hotel.laptop, "--join", f"{contact or hotel.server.address}:{port}")
     hotel.await_pings("the laptop is in")
     return daemon
+
+
+def is_closed(connection: socket.socket) -> bool:
+    """A relay sends nothing to a connection that isn't a peer's, so only its end makes it readable."""
+    return bool(select.select([connection], [], [], 0)[0])
 
 
 def assert_nobody_has_failed(daemon: Daemon, since: int) -> None:
@@ -152,27 +158,38 @@ def test_a_saturated_and_lossy_uplink_gets_nobody_declared_failed(lab: Lab, begi
     assert set(carriers) & set(hotel.list_carriers())
 
 
-@pytest.mark.guards("T-93")
+@pytest.mark.guards("T-93", "F-176")
 @pytest.mark.parametrize("begin", [start, pytest.param(start_approved, marks=pytest.mark.nightly)])
 def test_a_strangers_connections_displace_only_each_other(lab: Lab, begin: Begin) -> None:
     """The stranger is in the same hotel, so the relay can't tell it from the laptop by its address."""
     hotel = build_hotel(lab)
-    daemon = check_in(hotel, begin)
+    daemon, relay_key = check_in(hotel, begin), key_of(hotel.server)
     stranger = lab.add_node()
     hotel.router.add(stranger)
 
     def count_descriptors() -> int:
         return len(os.listdir(f"/proc/{daemon.agent_pid}/fd"))
 
+    def connect(held: ExitStack, cluster_key: bytes, nonce: bytes) -> socket.socket:
+        with inside(stranger.inside):
+            connection = held.enter_context(socket.create_connection((hotel.server.address, 7946), 10))
+        with suppress(ConnectionError):
+            connection.sendall(encode_preamble(cluster_key, relay_key, nonce) + encode_packets([bytes(32)] * 200))
+        return connection
+
     before, pinging = count_descriptors(), Pinging(hotel.laptop.start_program, hotel.server.name, 0.05)
     with ExitStack() as held:
+        strangers = [connect(held, os.urandom(32), os.urandom(16)) for _ in range(5)]
+        first, *replays = [connect(held, CLUSTER_KEY, b"an overheard one") for _ in range(5)]
+        until(lambda: all(map(is_closed, (*strangers, *replays))), 4, "they are refused")
+        assert not is_closed(first), "or the others have only timed out"
+    with ExitStack() as held:
         for _ in range(500):
-            with inside(stranger.inside):
-                connection = held.enter_context(socket.create_connection((hotel.server.address, 7946), 10))
-            with suppress(ConnectionError):
-                connection.sendall(PREAMBLE + encode_packets([b"\x04" + bytes(31)] * 200))
+            connect(held, CLUSTER_KEY, os.urandom(16))
         room = 2 * MAX_CARRIERS[Standing.SILENT]
-        until(lambda: room - 8 <= count_descriptors() - before <= room + 8, 4, "the strangers' room is full")
+        until(
+            lambda: room - 8 <= count_descriptors() - before <= room + 8, 4, "with the cluster key, it fills its room"
+        )
         assert pinging.losses() == set()
         until(lambda: count_descriptors() - before <= 4, 20, "their time is up")
 

@@ -18,7 +18,7 @@ from tests.sim.world.traffic import Traffic
 from wesher.agent import local_node
 from wesher.agent.tunnels import path_monitor
 from wesher.swim.io import Endpoint, StreamData
-from wesher.wire.carrier import PREAMBLE
+from wesher.wire.carrier import HEADER
 
 IPV4, IPV6, BOTH = (4,), (6,), (4, 6)
 
@@ -54,7 +54,7 @@ class Trip:
 
     def _note(self, host: Host, packet: Packet) -> None:
         event = getattr(packet.payload, "event", None)
-        if host is self.laptop.host and isinstance(event, StreamData) and event.data.startswith(PREAMBLE):
+        if host is self.laptop.host and isinstance(event, StreamData) and event.data.startswith(HEADER):
             self.opened.add(packet.source)
 
     def measure_pause(self, to: Computer, seconds: float) -> float:

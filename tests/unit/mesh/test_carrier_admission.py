@@ -8,7 +8,7 @@ from ipaddress import ip_address
 import pytest
 
 from privhelper.addressing import Address
-from wesher.mesh.carrier_admission import MAX_CARRIERS, Standing, find_surplus
+from wesher.mesh.carrier_admission import MAX_CARRIERS, HandshakeLimit, Standing, find_surplus
 
 
 @dataclass(eq=False)
@@ -45,3 +45,28 @@ def test_one_network_displaces_only_its_own_carriers_and_keeps_nobody_out(standi
 def test_no_flood_displaces_a_carrier_that_has_got_further(honest: Standing, hostile: Standing, sources: str) -> None:
     carrier = Carrier(ip_address("44.0.0.1"), honest)
     assert carrier in flood([carrier], sources, hostile)
+
+
+INITIATION, WITH_COOKIE = b"\x01" + bytes(147), b"\x01" + b"c" * 147
+
+
+@pytest.mark.guards("F-175")
+@pytest.mark.parametrize("standing", Standing)
+def test_a_flood_of_handshakes_leaves_wireguards_allowance_to_the_others(standing: Standing) -> None:
+    limit, flooder = HandshakeLimit(), Carrier(ip_address("44.6.6.6"), standing)
+    assert sum(limit.admit(WITH_COOKIE, flooder, tick / 1000) for tick in range(2500)) == 5
+    assert limit.admit(WITH_COOKIE, Carrier(ip_address("44.0.0.1"), Standing.SILENT), 2.5)
+    assert limit.admit(WITH_COOKIE, Carrier(flooder.remote, Standing.CONFIRMED), 2.5)
+    assert all(limit.admit(packet, flooder, 2.5) for packet in (INITIATION, b"\x04" + b"d" * 147))
+
+
+def test_a_botnet_cannot_keep_a_confirmed_carrier_from_renewing_its_session() -> None:
+    limit = HandshakeLimit()
+    bots = [Carrier(ip_address(f"2a01:{number}::1"), Standing.SILENT) for number in range(1000)]
+    assert sum(limit.admit(WITH_COOKIE, bot, tick / 1000) for tick, bot in enumerate(bots)) < 12
+    assert limit.admit(WITH_COOKIE, Carrier(ip_address("44.0.0.1"), Standing.CONFIRMED), 0.999)
+
+
+def test_laptops_in_one_hotel_may_retry_at_the_same_moment() -> None:
+    limit = HandshakeLimit()
+    assert all(limit.admit(WITH_COOKIE, Carrier(ip_address("44.0.0.1"), Standing.SILENT), 7.0) for _ in range(3))

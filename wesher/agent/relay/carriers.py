@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import secrets
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -25,22 +26,33 @@ from typing import Final
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
 from privhelper.rules import LOOPBACK, is_foreign_unicast
+from wesher.agent.local_node import LocalNode
 from wesher.host.addresses import connect_on_loopback, find_source_address
 from wesher.host.clock import monotonic
-from wesher.mesh.carrier_admission import GRACE_S, Standing, find_surplus
+from wesher.mesh.carrier_admission import GRACE_S, MAX_NONCES, HandshakeLimit, Standing, find_surplus
 from wesher.mesh.peer_status import PeerStatus
-from wesher.wire.carrier import MAX_PACKET_BYTES, PREAMBLE, PacketReader, encode_packets
+from wesher.wire.carrier import (
+    MAX_PACKET_BYTES,
+    NONCE_BYTES,
+    PREAMBLE_BYTES,
+    PacketReader,
+    encode_packets,
+    encode_preamble,
+    read_preamble,
+)
 from wesher.wire.errors import WireError
+from wesher.wire.keyring import Keyring
 
 _MAX_UNSENT_BYTES: Final = 32 * 1024
 """Both here and in the kernel. Beyond that, packets are dropped as a router would, because a queue only adds delay."""
 
 _BATCH_PACKETS: Final = 64  # in each direction, before the event loop gets to run something else
 
-_MAX_UNCONFIRMED_PACKETS: Final = 128
-"""After this many, a relay stops reading from a carrier until it knows that a peer is at the other end."""
+_MAX_WAITING_PACKETS: Final = 4  # for a connection
 
-_MAX_WAITING_PACKETS: Final = 8  # for a connection
+_CREDIT_PACKETS: Final = {Standing.SILENT: 2 * _MAX_WAITING_PACKETS, Standing.ANSWERED: 128, Standing.CONFIRMED: inf}
+"""How many packets a relay reads from a carrier before that has to reach the next standing."""
+
 _DIAL_TIMEOUT_S: Final = 4.0  # the kernel repeats a SYN after 1 and 3 s
 _REDIAL_INTERVAL_S: Final = 0.5
 
@@ -53,12 +65,12 @@ Connect = Callable[[Callable[[], asyncio.Protocol], Address], Awaitable[None]]
 class _Carrier(asyncio.Protocol):
     """One end: it passes packets between the local WireGuard and the connection to `remote`. Raises OSError."""
 
-    def __init__(self, wireguard_port: int, remote: Address, *, is_accepted: bool) -> None:
+    def __init__(self, wireguard_port: int, remote: Address) -> None:
         self.remote = remote
         self._loop = asyncio.get_running_loop()
         self._stream: asyncio.Transport | None = None
-        self._reader = PacketReader(expects_preamble=is_accepted)
-        self._credit: float = _MAX_UNCONFIRMED_PACKETS if is_accepted else inf
+        self._reader = PacketReader()
+        self._credit = inf
         self._udp = connect_on_loopback(wireguard_port)
         self.port: int = self._udp.getsockname()[1]
         self._loop.add_reader(self._udp, self._on_wireguard_readable)
@@ -90,7 +102,7 @@ class _Carrier(asyncio.Protocol):
             self._hang_up()
             return
         self._credit -= len(packets)
-        for packet in packets:
+        for packet in filter(self._admit, packets):
             with suppress(OSError):  # as on any network, a packet may get lost
                 self._udp.send(packet)
         if len(packets) < limit:
@@ -99,6 +111,9 @@ class _Carrier(asyncio.Protocol):
         self._stream.pause_reading()
         if self._credit:
             self._loop.call_soon(self._pass_to_wireguard)
+
+    def _admit(self, _packet: bytes) -> bool:
+        return True
 
     def _on_wireguard_readable(self) -> None:
         packets = []
@@ -126,17 +141,19 @@ class _AcceptedCarrier(_Carrier):
         self,
         wireguard_port: int,
         remote: Address,
+        handshakes: HandshakeLimit,
         on_answered: Callable[[], None],
         on_lost: Callable[[_AcceptedCarrier], None],
     ) -> None:
-        super().__init__(wireguard_port, remote, is_accepted=True)
-        self.standing = Standing.SILENT
+        super().__init__(wireguard_port, remote)
+        self.standing, self._credit = Standing.SILENT, _CREDIT_PACKETS[Standing.SILENT]
         self.accepted_at = monotonic()
+        self._handshakes = handshakes
         self._on_answered = on_answered
         self._on_lost = on_lost
 
-    def confirm(self) -> None:
-        is_paused, self._credit, self.standing = not self._credit, inf, Standing.CONFIRMED
+    def promote(self, standing: Standing) -> None:
+        is_paused, self._credit, self.standing = not self._credit, _CREDIT_PACKETS[standing], standing
         if is_paused:
             self._pass_to_wireguard()
 
@@ -144,19 +161,30 @@ class _AcceptedCarrier(_Carrier):
         self._stream = None
         self._on_lost(self)
 
+    def _admit(self, packet: bytes) -> bool:
+        return self._handshakes.admit(packet, self, monotonic())
+
     def _send(self, packets: Sequence[bytes]) -> None:
-        if self.standing is Standing.SILENT and any(packet and packet[0] != _COOKIE_TYPE for packet in packets):
-            self.standing = Standing.ANSWERED
-            self._on_answered()
         super()._send(packets)
+        if self.standing is Standing.SILENT and any(packet and packet[0] != _COOKIE_TYPE for packet in packets):
+            self.promote(Standing.ANSWERED)
+            self._on_answered()
 
 
 class _DialledCarrier(_Carrier):
     """The hidden node's end, which connects whenever it has a packet and no connection. It calls `on_lost` when one
     that has worked is lost, because until this end sends again, the relay can't reach it."""
 
-    def __init__(self, wireguard_port: int, remote: Address, connect: Connect, on_lost: Callable[[], object]) -> None:
-        super().__init__(wireguard_port, remote, is_accepted=False)
+    def __init__(
+        self,
+        wireguard_port: int,
+        remote: Address,
+        connect: Connect,
+        make_preamble: Callable[[], bytes],
+        on_lost: Callable[[], object],
+    ) -> None:
+        super().__init__(wireguard_port, remote)
+        self._make_preamble = make_preamble
         self._connect = connect
         self._on_lost = on_lost
         self._dialling: asyncio.Task[None] | None = None
@@ -173,8 +201,8 @@ class _DialledCarrier(_Carrier):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         assert self._stream is not None  # noqa: S101 - just set
-        self._reader = PacketReader(expects_preamble=False)
-        self._stream.write(PREAMBLE + encode_packets(self._waiting))
+        self._reader = PacketReader()
+        self._stream.write(self._make_preamble() + encode_packets(self._waiting))
         self._waiting.clear()
 
     def data_received(self, data: bytes) -> None:
@@ -205,26 +233,28 @@ class _DialledCarrier(_Carrier):
 
 
 class Carriers:
-    """This node's carriers, to and from the WireGuard at `wireguard_port`.
+    """The carriers of `local_node`, whose cluster keys are in `keyring`.
 
-    get_own_address    returns this node's overlay address
     request_reading    is called when `needs_reading` has become true
     on_lost            is called with the public key of a relay that must be sent a packet
     """
 
     def __init__(
         self,
-        wireguard_port: int,
+        local_node: LocalNode,
+        keyring: Keyring,
         connect: Connect,
-        get_own_address: Callable[[], Address],
         request_reading: Callable[[], None],
         on_lost: Callable[[bytes], None],
     ) -> None:
-        self._wireguard_port = wireguard_port
+        self._local_node = local_node
+        self._wireguard_port = local_node.session.pinned.wireguard_port
+        self._keyring = keyring
         self._connect = connect
-        self._get_own_address = get_own_address
         self._request_reading = request_reading
         self._on_lost = on_lost
+        self._handshakes = HandshakeLimit()
+        self._nonces: deque[bytes] = deque(maxlen=MAX_NONCES)
         self._accepted: dict[int, _AcceptedCarrier] = {}  # by port, the oldest first
         self._dialled: dict[bytes, _DialledCarrier] = {}  # by the relay's public key
 
@@ -251,9 +281,8 @@ class Carriers:
                 self._dialled.pop(key).close()
         for key in sorted(addresses.keys() - self._dialled.keys()):
             with suppress(OSError):  # out of file descriptors, or loopback is down
-                self._dialled[key] = _DialledCarrier(
-                    self._wireguard_port, addresses[key], self._connect_outside, partial(self._on_lost, key)
-                )
+                hooks = partial(self._make_preamble, key), partial(self._on_lost, key)
+                self._dialled[key] = _DialledCarrier(self._wireguard_port, addresses[key], self._dial, *hooks)
         return [self._with_carrier(peer, addresses) for peer in peers]
 
     def _with_carrier(self, peer: Peer, addresses: Mapping[bytes, Address]) -> Peer:
@@ -262,30 +291,36 @@ class Carriers:
             return replace(peer, nat_port=self._dialled[key].port)
         return replace(peer, endpoint=addresses[key]) if key in addresses else peer  # UDP is all there is
 
-    async def _connect_outside(self, make_protocol: Callable[[], asyncio.Protocol], remote: Address) -> None:
+    def _make_preamble(self, relay_key: bytes) -> bytes:
+        return encode_preamble(self._keyring.keys()[0], relay_key, secrets.token_bytes(NONCE_BYTES))
+
+    async def _dial(self, make_protocol: Callable[[], asyncio.Protocol], remote: Address) -> None:
         if not is_foreign_unicast(remote) or self._is_tunnelled(remote):
             raise OSError(errno.EHOSTUNREACH, "not an address outside this host and its tunnels")
         await self._connect(make_protocol, remote)
 
     def _is_tunnelled(self, remote: Address) -> bool:
         """A carrier that ran through a tunnel could end up carrying itself."""
-        return find_source_address(remote) == self._get_own_address()
+        return find_source_address(remote) == self._local_node.session.address
 
     # --- the relay's side
 
     def accept(self, stream: asyncio.Transport, remote: Address, data: bytes) -> None:
-        """Take over a connection from `remote`, on which `data` has arrived so far."""
-        carrier = None
-        if not self._is_tunnelled(remote):
+        """Take over a connection from `remote`. `data` is what has arrived so far, which must be the whole preamble at
+        least. It is sent as one small segment, so no honest node is turned away for that."""
+        carrier, nonce = None, read_preamble(data, self._keyring.keys(), self._local_node.session.pinned.public_key)
+        if nonce is not None and nonce not in self._nonces and not self._is_tunnelled(remote):
+            self._nonces.append(nonce)
+            hooks = self._on_answered, self._close
             with suppress(OSError):
-                carrier = _AcceptedCarrier(self._wireguard_port, remote, self._on_answered, self._close)
+                carrier = _AcceptedCarrier(self._wireguard_port, remote, self._handshakes, *hooks)
         if carrier is None:
             stream.abort()
             return
         self._accepted[carrier.port] = carrier
         stream.set_protocol(carrier)
         carrier.connection_made(stream)
-        carrier.data_received(data)
+        carrier.data_received(data[PREAMBLE_BYTES:])
         self._close_surplus(Standing.SILENT)
 
     def observe(self, statuses: Iterable[PeerStatus], now: float) -> None:
@@ -296,7 +331,7 @@ class Carriers:
         in_use = {status.port for status in statuses if status.endpoint == LOOPBACK}
         for carrier in list(self._accepted.values()):
             if carrier.port in in_use:
-                carrier.confirm()
+                carrier.promote(Standing.CONFIRMED)
             elif carrier.standing is Standing.CONFIRMED or now >= carrier.accepted_at + GRACE_S:
                 self._close(carrier)
         self._close_surplus(Standing.CONFIRMED)

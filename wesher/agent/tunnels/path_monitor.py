@@ -108,9 +108,9 @@ class PathMonitor:
         self._reaches: Collection[Reach] = ()
         self._shared_ip: Address | None = None  # the public address, if a hidden neighbour sends from it too
         self.carriers = Carriers(
-            pinned.wireguard_port,
+            local_node,
+            node.keyring,
             lambda make_protocol, ip: gossip.dialler.connect(make_protocol, Endpoint(ip, node.identity.port)),
-            lambda: local_node.session.address,
             self._changed.set,
             lambda public_key: self._send_into_tunnels([public_key]),
         )
