@@ -289,10 +289,10 @@ def _format_since(peer: ListedPeer) -> str:
 
 def _find_gossip_fault(peer: ListedPeer) -> Diagnosis | None:
     """Return a fault if the peer is suspected, or unreachable over TCP or UDP. Gossip only reaches a node behind NAT
-    through its tunnel, which is tested separately."""
+    through its tunnel, which is tested separately, and the same goes for a tunnel over TCP."""
     if peer.state == "suspect" and (peer.since_s is None or peer.since_s >= MIN_SUSPECTED_S):
         return Fault.SUSPECT(name=peer.name)
-    if peer.is_hidden:
+    if peer.is_hidden or peer.path_reason == "over_tcp":
         return None
     closed = (("UDP", peer.missed_pings, MIN_MISSED_PINGS), ("TCP", peer.failed_dials, MIN_FAILED_DIALS))
     is_default_port = peer.gossip_addr is not None and peer.gossip_addr.port == _DEFAULT_CLUSTER_PORT

@@ -228,9 +228,10 @@ def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
     if asking.tunnel is None or asking.tunnel.is_tcp_open is None:
         return unknown(f"{asking.name} has not reported whether it reaches {target.name}")
     closed = [] if asking.tunnel.is_tcp_open else ["TCP"]
-    closed += ["UDP"] if asking.tunnel.missed_pings >= MIN_MISSED_PINGS else []
+    is_over_tcp = facts.is_over_tcp or asking.tunnel.is_over_tcp  # which it only is after many pings were missed
+    closed += ["UDP"] if asking.tunnel.missed_pings >= MIN_MISSED_PINGS and not is_over_tcp else []
     if not closed:
-        how = "through the tunnel" if facts.is_over_tcp or asking.tunnel.is_over_tcp else "over TCP and UDP"
+        how = "through the tunnel" if is_over_tcp or facts.is_hidden(target) else "over TCP and UDP"
         return good(f"{asking.name} reaches {target.name} {how}")
     if facts.is_hidden(target) and not (facts.local and facts.local.proof.works):
         return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")

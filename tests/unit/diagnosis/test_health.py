@@ -50,6 +50,7 @@ def find_degraded(answer: dict[str, Any]) -> list[str]:
         status(peer(), peer(name="node-c", gossip_addr="192.0.2.3:7946")),
         status(peer(state="suspect", since_s=2.9)),
         status(peer(**DESK, missed_pings=9, failed_dials=9)),
+        status(peer(path="direct", path_reason="over_tcp", missed_pings=9, failed_dials=9)),
     ],
 )
 def test_a_healthy_idle_or_intended_state_is_not_degraded(answer):
