@@ -77,6 +77,11 @@ class AgentConfig:
     sandbox_remark: str | None = None
     """A warning about the sandbox, for the agent to log."""
 
+    @property
+    def is_address_fixed(self) -> bool:
+        """Whether an option names the address to advertise, or its interface. Other nodes then have no say in it."""
+        return not self.is_advertised_addr_automatic or bool(self.bind_iface)
+
     def to_json(self) -> bytes:
         return json.dumps(asdict(self), default=_to_json_string).encode("ascii")
 

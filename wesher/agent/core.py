@@ -113,8 +113,8 @@ class Core:
             door=door,
         )
         self.gossip = GossipTransport(self.node, *sockets, on_event)
-        is_choosing = config.is_advertised_addr_automatic and not config.bind_iface
-        chosen = None if is_choosing else saved.local_node.gossip_addr if saved.local_node else ""
+        last_chosen = saved.local_node.gossip_addr if saved.local_node else ""
+        chosen = last_chosen if config.is_address_fixed else None
         self.local_node = LocalNode(
             self.node,
             self.gossip,

@@ -176,8 +176,7 @@ class PlannedStart:
     @property
     def is_address_fixed(self) -> bool:
         """Whether the options determine the address that this node advertises."""
-        config = self.config
-        return bool(config.advertised_addr and (config.bind_iface or not config.is_advertised_addr_automatic))
+        return bool(self.config.advertised_addr) and self.config.is_address_fixed
 
     @property
     def probe_settings(self) -> ProbeSettings:

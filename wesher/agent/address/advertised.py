@@ -63,7 +63,7 @@ def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: 
 
     An address that the user has set comes with an empty reason. Otherwise the last run's address is kept if the host
     still has it: members know this node by it, and Go 0.2.6 refuses a new one for a minute, even after a leave."""
-    if not config.is_advertised_addr_automatic or config.bind_iface:
+    if config.is_address_fixed:
         return config.advertised_addr, ""
     if saved.local_node is None and saved.meta_format:  # the Go wesher's state; it chose by the same rules
         return config.advertised_addr, "the Go wesher advertised this address"
@@ -201,7 +201,7 @@ class AddressAdvertiser:
         """Advertise this host's public address in the other IP version. Only members can see a translated address
         (outer.py), so one that they have reported is kept as long as the host has a private one."""
         identity, self._alternate_checked_at = self._node.identity, monotonic()
-        if not self._config.is_advertised_addr_automatic or self._config.bind_iface:
+        if self._config.is_address_fixed:
             return
         found = next((ip for ip in find_default_route_sources() if ip.version != identity.own_ip.version), None)
         known = identity.alternate_ip

@@ -88,7 +88,6 @@ class OuterAddress:
     _rng: Random
 
     def __post_init__(self) -> None:
-        self._is_automatic = self._config.is_advertised_addr_automatic and not self._config.bind_iface
         self._witness: Address | None = None  # the member whose answer counts
         self._is_dialled = False  # a request from the Internet has arrived at the advertised address
         self._asked: set[Address] = set()  # the addresses of live members that have already been asked
@@ -101,7 +100,7 @@ class OuterAddress:
     def restore(self, saved: SavedLocalNode | None) -> None:
         """Advertise what the last run had learned, until a member says otherwise."""
         own = self._node.identity.own_ip
-        if saved is None or not self._is_automatic:
+        if saved is None or self._config.is_address_fixed:
             return
         translated = ip_address(saved.translated_addr) if saved.translated_addr else None
         if saved.is_hidden:
@@ -117,7 +116,7 @@ class OuterAddress:
         member's request, and should advertise it by the time this node joins."""
         is_settled = self._witness is not None or self._node.identity.is_hidden  # a hidden address works in any case
         is_newly_approved = self._has_asked_unsigned and bool(self._local_node.ownership.chain)
-        if not self._is_automatic or (is_settled and not is_newly_approved):
+        if self._config.is_address_fixed or (is_settled and not is_newly_approved):
             return
         found = await self._resolve_contacts()
         known = [(ip_address(node.gossip_addr), node) for node in self._known_nodes.nodes]
@@ -158,14 +157,14 @@ class OuterAddress:
 
     def ask_soon(self) -> None:
         """Schedule a query for as soon as the rate limit allows. Does nothing if the user has fixed the address."""
-        self._is_wanted = self._is_automatic
+        self._is_wanted = not self._config.is_address_fixed
         self._changed.set()
 
     def on_address_request(self, request: AddressRequest) -> None:
         """Learn this node's address from a member that has reached it there. The request may be a lie, so it counts
         only while no member on the Internet can be asked instead."""
         identity, dialled, witness = self._node.identity, request.dialled, self._witness
-        if not self._is_automatic:
+        if self._config.is_address_fixed:
             return
         if dialled.version != identity.own_ip.version:
             if identity.alternate_ip is None and not identity.is_hidden and not is_private(dialled):
