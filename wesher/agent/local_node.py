@@ -297,6 +297,11 @@ class LocalNode:
         self.subnets = subnets
         self.advertise()
 
+    def advertise_alternate_address(self, address: Address | None) -> None:
+        """Advertise this node's public address in the other IP version, or that it has none."""
+        self._node.identity.alternate_ip = address
+        self.advertise()
+
     def advertise(self) -> None:
         """Advertise the metadata again if any of it has changed."""
         identity = self._node.identity

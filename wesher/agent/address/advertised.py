@@ -209,8 +209,7 @@ class AddressAdvertiser:
             is_translated = known is not None and known.version == found.version == 4
             found = known if is_translated else None
         if found != known:
-            identity.alternate_ip = found
-            self._local_node.advertise()
+            self._local_node.advertise_alternate_address(found)
 
     def _discover_on_link(self) -> None:
         """While no member is live, look for some on the local link, with backoff. They may all have new addresses."""

@@ -168,8 +168,8 @@ class OuterAddress:
             return
         if dialled.version != identity.own_ip.version:
             if identity.alternate_ip is None and not identity.is_hidden and not is_private(dialled):
-                identity.alternate_ip = dialled  # if all members with that IP version are hidden, none can be asked
-                self._local_node.advertise()
+                # If all members with that IP version are hidden, none can be asked.
+                self._local_node.advertise_alternate_address(dialled)
             return
         is_public = not is_private(dialled) and not is_same_link(request.source or dialled, identity.own_ip)
         self._is_dialled |= is_public
@@ -258,8 +258,7 @@ class OuterAddress:
         if reached := [
             report.source for _, report in other_version if report.is_reached and not is_private(report.source)
         ]:
-            identity.alternate_ip = reached[0]
-            self._local_node.advertise()
+            self._local_node.advertise_alternate_address(reached[0])
         if answers:
             decisive = choose_answer(answers, identity.own_ip)
             self._witness = decisive.asked
