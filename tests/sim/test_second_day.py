@@ -20,7 +20,7 @@ from tests.sim.world.internet import ANSWERED_FLOW_S, FORWARDED_PORTS, UNANSWERE
 from tests.sim.world.second_day import EVENTS, World, move
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
-from wesher.agent.address.outer import OuterAddress
+from wesher.agent.address.nat_detection import NatDetector
 from wesher.mesh.metadata import decode
 from wesher.mesh.paths import Paths
 from wesher.swim.io import Endpoint
@@ -90,7 +90,7 @@ def test_nobody_forgets_the_address_that_worked_when_a_server_advertises_a_wrong
     world = start(cluster, Kind.CLOUD, Kind.HOME, Kind.HOME)
     cluster.run(5)
     world.stop(world.hub)
-    monkeypatch.setattr(OuterAddress, "restore", lambda *_: None)
+    monkeypatch.setattr(NatDetector, "restore", lambda *_: None)
     world.hub.power_on()
     world.expect_healing()
     world.expect_calm()

@@ -81,7 +81,7 @@ def test_a_member_that_misleads_the_hub_about_its_address_does_not_replace_its_d
     server, lie = stolen.node._server, AddressReport(proxy.address, is_reached=True)
     send = server.send_address_report
     server.send_address_report = lambda check, _: send(check, lie)
-    hub.life.loop.call_soon(hub.agent.addresses.outer.ask_soon)
+    hub.life.loop.call_soon(hub.agent.addresses.nat_detector.ask_soon)
     hub.life.loop.wake()
 
     def has_the_proxy_as_a_door() -> bool:

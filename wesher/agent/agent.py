@@ -91,7 +91,7 @@ class Agent:
         self.keys = Keys(core, helper, self.member_log, log_limit, self._on_statements_applied)
         self.original = OriginalSearch(core, helper, self._saved_own)
         self.addresses = Addresses(core, interfaces, self.tunnels.on_host_moved)
-        self.discovery = MemberDiscovery.from_core(core, self.addresses.outer.ask_before_join)
+        self.discovery = MemberDiscovery.from_core(core, self.addresses.nat_detector.ask_before_join)
         self.missed_leaves = MissedLeaves(core, self.tunnels.release)
         self.leave = LeaveCommand(core.node, core.gossip, helper, signals, has_owner=bool(session.pinned.owners))
         self.api = ControlApi(
@@ -106,7 +106,7 @@ class Agent:
         Raise HelperGone if the helper exits, and AddressGone if the host loses the address that gossip is bound to.
         """
         try:
-            self.addresses.outer.restore(self._saved_own)
+            self.addresses.nat_detector.restore(self._saved_own)
             if await self._wait_until_admissible():
                 await self._start_gossip()
                 has_left = await self._run_tasks_then_stop_gossip()
@@ -144,7 +144,7 @@ class Agent:
         core.gossip.ignored_ip = core.local_node.session.address
         await core.gossip.start()
         log.debug("%s is %s", ascii(core.node.identity.name), core.local_node.session.address)
-        await self.addresses.outer.ask_before_join()
+        await self.addresses.nat_detector.ask_before_join()
         core.gossip.ignored_ip = None
 
     async def _run_tasks_then_stop_gossip(self) -> bool:

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, TypeVar
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
 from wesher.agent.address.advertised import choose_advertised_address, find_fixed_address
-from wesher.agent.address.outer import AddressAnswer, choose_answer, is_private_path
+from wesher.agent.address.nat_detection import AddressAnswer, choose_answer, is_private_path
 from wesher.agent.config import AgentConfig
 from wesher.agent.state import EMPTY_STATE, StartError, StateFile, read_state
 from wesher.diagnosis.contacts import ContactResult, probe_contacts_as_agent
@@ -156,7 +156,7 @@ class PlannedStart:
 
     @cached_property
     def address_report(self) -> AddressReport | None:
-        """What the nodes in --join say about this node's address (wesher/agent/address/outer.py), or None if none has
+        """What the nodes in --join say about this node's address (wesher/agent/address/nat_detection.py), or None if none has
         answered or the address is fixed. The first access may probe them."""
         own, _ = self.advertised_addr
         results = [best for result in self.contact_results if (best := result.best_result) is not None]

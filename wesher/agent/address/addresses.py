@@ -1,4 +1,4 @@
-"""Wires together the two parts that choose this node's advertised address: advertised.py and outer.py."""
+"""Wires together the two parts that choose this node's advertised address: advertised.py and nat_detection.py."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from wesher.agent.address.advertised import AddressAdvertiser
-from wesher.agent.address.outer import OuterAddress
+from wesher.agent.address.nat_detection import NatDetector
 from wesher.agent.core import Core
 from wesher.host.addresses import InterfaceReader
 from wesher.swim.event import (
@@ -26,33 +26,33 @@ from wesher.wire.extensions import AddressRequest
 class Addresses:
     """This node's address, seen from both sides. `on_moved` is called when the host's own address has changed.
 
-    advertiser   follows the addresses of the host's interfaces
-    outer        asks other nodes how they reach this one, which detects NAT and firewalls
+    advertiser     follows the addresses of the host's interfaces
+    nat_detector   asks other nodes how they reach this one, which detects NAT and firewalls
     """
 
     def __init__(self, core: Core, interfaces: InterfaceReader, on_moved: Callable[[], None]) -> None:
         config, node, gossip, local_node = core.config, core.node, core.gossip, core.local_node
         self._on_moved = on_moved
-        self.outer = OuterAddress(config, node, gossip, local_node, core.known_nodes, core.rng)
+        self.nat_detector = NatDetector(config, node, gossip, local_node, core.known_nodes, core.rng)
         self.advertiser = AddressAdvertiser(
             config, interfaces, node, gossip, local_node, core.known_nodes, self._on_host_address_changed, core.rng
         )
 
     def tasks(self) -> list[Coroutine[Any, Any, None]]:
-        return [self.advertiser.run(), self.outer.run()]
+        return [self.advertiser.run(), self.nat_detector.run()]
 
     def on_event(self, event: Event) -> None:
-        """Recheck the outer address if it may be wrong or a better member appears, and learn from address requests."""
+        """Detect NAT again if the result may be wrong or a better member appears, and learn from address requests."""
         match event:
             case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
-                self.outer.on_member_changed(event.member)
+                self.nat_detector.on_member_changed(event.member)
             case LocalNodeSuspected() | PingsMissed():
-                self.outer.ask_soon()
+                self.nat_detector.ask_soon()
             case PushPullFinished() if not event.failure and event.responder:
-                self.outer.on_push_pull_answered(event.endpoint.ip)
+                self.nat_detector.on_push_pull_answered(event.endpoint.ip)
             case ReportRequested(AddressRequest() as request):
-                self.outer.on_address_request(request)
+                self.nat_detector.on_address_request(request)
 
     def _on_host_address_changed(self) -> None:
-        self.outer.ask_soon()
+        self.nat_detector.ask_soon()
         self._on_moved()

@@ -199,7 +199,7 @@ class AddressAdvertiser:
 
     def _update_alternate(self) -> None:
         """Advertise this host's public address in the other IP version. Only members can see a translated address
-        (outer.py), so one that they have reported is kept as long as the host has a private one."""
+        (nat_detection.py), so one that they have reported is kept as long as the host has a private one."""
         identity, self._alternate_checked_at = self._node.identity, monotonic()
         if self._config.is_address_fixed:
             return

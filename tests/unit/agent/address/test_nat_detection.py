@@ -7,7 +7,7 @@ from ipaddress import ip_address
 import pytest
 
 from privhelper.addressing import Address
-from wesher.agent.address.outer import AddressAnswer, choose_answer, is_conclusive
+from wesher.agent.address.nat_detection import AddressAnswer, choose_answer, is_conclusive
 from wesher.swim.member import Identity
 from wesher.wire.extensions import AddressReport
 

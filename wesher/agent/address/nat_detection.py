@@ -1,4 +1,4 @@
-"""NAT detection: learning this node's outer address, the one that others see, and whether they can connect to it.
+"""NAT detection: learning the address at which others see this node, and whether they can connect to it.
 
 A cloud server sees only the private address that its public one is translated to, and a node behind NAT or a firewall
 can't accept connections at all. Neither can tell that by itself, so unless its address is configured, a node asks a few
@@ -77,7 +77,7 @@ class AddressAnswer(NamedTuple):
 
 
 @dataclass(eq=False)
-class OuterAddress:
+class NatDetector:
     """Asks members how they reach this node, and advertises the address that their answers call for."""
 
     _config: AgentConfig
