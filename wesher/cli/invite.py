@@ -22,7 +22,6 @@ from wesher.cli.owner import owner_key_option
 from wesher.control.answers import InvitationData
 from wesher.control.daemon import Daemon
 from wesher.faults import qualify_commands, use_service
-from wesher.host.bind_address import is_private
 from wesher.host.reader import delegate, keep_root
 from wesher.host.release import find_release
 from wesher.host.running_helper import find_helper_service
@@ -40,6 +39,7 @@ from wesher.options import (
 )
 from wesher.owner.mesh import encode_key, open_mesh
 from wesher.owner.tokens import issue_token, list_tokens, parse_pattern
+from wesher.swim.io import is_private
 from wesher.text import format_table
 
 

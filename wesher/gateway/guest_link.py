@@ -30,13 +30,13 @@ from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.names import service as names
 from wesher.gateway.rules import NAMES_PORT
 from wesher.gateway.settings import adopt_running_rules, read_forwarding, read_overlays
-from wesher.host.bind_address import is_private
 from wesher.host.files import prepare_file, read_text
 from wesher.host.programs import find_own_command, run_program
 from wesher.host.release import ROOT, find_release
 from wesher.host.systemd import has_systemd
 from wesher.messages import CommandError, UserError
 from wesher.options import GUESTS_FILE, parse_accepted_routes
+from wesher.swim.io import is_private
 
 SERVICE: Final = f"wg-quick@{GUESTS_INTERFACE}"
 _DROP_IN_DIR: Final = f"/etc/systemd/system/{SERVICE}.service.d"

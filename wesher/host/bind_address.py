@@ -12,15 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address, IPv4Network
-from typing import Final
+from ipaddress import IPv4Address
 
 from privhelper.addressing import Address
 from privhelper.rules import is_foreign_unicast
 from wesher.host.addresses import InterfaceAddress, InterfaceKind
-
-_CGNAT_NETWORK: Final = IPv4Network("100.64.0.0/10")
-"""Carrier-grade NAT (RFC 6890). To Python it is neither private nor global; to the Go wesher it is not public."""
+from wesher.swim.io import is_private
 
 
 class NoAddress(Exception):
@@ -123,11 +120,6 @@ def _rank(
         entry.prefix == entry.address.max_prefixlen,  # may be a service address that moves between hosts
         is_private(entry.address),
     )
-
-
-def is_private(address: Address) -> bool:
-    """Return whether only hosts of the same network can reach the address."""
-    return address.is_private or (address.version == 4 and address in _CGNAT_NETWORK)
 
 
 def encode_address(address: Address) -> bytes:

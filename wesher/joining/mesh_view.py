@@ -29,14 +29,13 @@ from privhelper.owner import revocation_statement
 from wesher.control.answers import Base64, ClusterKey, ContactAnswer, GossipAddress
 from wesher.diagnosis.probes import OtherClusterKey, exchange
 from wesher.diagnosis.unprivileged import call_unprivileged
-from wesher.host.bind_address import is_private
 from wesher.host.clock import seconds_since_2020
 from wesher.host.users import Credentials
 from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.metadata import is_hidden, read_public_key
 from wesher.mesh.statements import read_chain
 from wesher.options import Contact
-from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.io import Endpoint, is_private, make_endpoint
 from wesher.swim.view_query import decode_user_state, make_view_query, read_reports
 from wesher.text import Name
 from wesher.wire.extensions import KeyRecord, TunnelRequest

@@ -16,7 +16,6 @@ from typing import NoReturn
 
 from wesher.control.answers import NodeStatus
 from wesher.faults import Diagnosis, Fault
-from wesher.host.bind_address import is_private
 from wesher.joining.mesh_view import NOT_WESHER, OTHER_KEY, UNRESOLVED, MeshView, view_mesh
 from wesher.joining.self_signing import SelfSigning
 from wesher.joining.service import InstalledService
@@ -25,6 +24,7 @@ from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
 from wesher.mesh.saved_state import SavedState
 from wesher.messages import CommandError
 from wesher.options import Contact
+from wesher.swim.io import is_private
 from wesher.text import abbreviate_list
 
 

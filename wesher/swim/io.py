@@ -1,4 +1,4 @@
-"""The network actions that `Node` (node.py) returns to the agent, and the events that the agent reports back.
+"""Endpoints, the network actions that `Node` (node.py) returns to the agent, and the events that it reports back.
 
 Streams are numbered: `Node` gives even numbers to those it dials, and the agent odd ones to those it accepts.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
 ALL_ON_LINK: Final[dict[int, IPv4Address | IPv6Address]] = {
@@ -15,6 +15,9 @@ ALL_ON_LINK: Final[dict[int, IPv4Address | IPv6Address]] = {
     6: IPv6Address("ff02::1"),
 }
 """The addresses of all hosts on a link, for both IP versions. No router forwards packets for them."""
+
+_CGNAT_NETWORK: Final = IPv4Network("100.64.0.0/10")
+"""Carrier-grade NAT (RFC 6890). To Python it is neither private nor global; to the Go wesher it is not public."""
 
 
 class Endpoint(NamedTuple):
@@ -45,6 +48,17 @@ def _read_address(addr: bytes) -> IPv4Address | IPv6Address:
     ip = ip_address(addr)
     mapped = ip.ipv4_mapped if isinstance(ip, IPv6Address) else None
     return mapped or ip
+
+
+def is_private(address: IPv4Address | IPv6Address) -> bool:
+    """Return whether only hosts of the same network can reach the address."""
+    return address.is_private or (address.version == 4 and address in _CGNAT_NETWORK)
+
+
+def is_same_link(one: IPv4Address | IPv6Address, other: IPv4Address | IPv6Address) -> bool:
+    """Return whether both addresses are in one /24 (IPv4) or /64 (IPv6), and so probably on one link."""
+    bits = 24 if one.version == 4 else 64
+    return one.version == other.version and (int(one) ^ int(other)) >> (one.max_prefixlen - bits) == 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,13 +23,13 @@ from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.faults import Fault
 from wesher.host.addresses import InterfaceReader, find_default_route_sources, find_source_address, is_of_this_host
-from wesher.host.bind_address import encode_address, find_vpn_interfaces, is_private, list_usable_addresses
+from wesher.host.bind_address import encode_address, find_vpn_interfaces, list_usable_addresses
 from wesher.host.clock import monotonic
 from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, Backoff
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import is_hidden
 from wesher.mesh.saved_state import SavedNode, SavedState
-from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.io import Endpoint, is_private, make_endpoint
 from wesher.swim.member import Identity
 from wesher.swim.node import Node
 

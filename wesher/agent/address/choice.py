@@ -19,8 +19,7 @@ from itertools import islice
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.host.bind_address import is_private
-from wesher.swim.io import Endpoint
+from wesher.swim.io import Endpoint, is_private, is_same_link
 from wesher.swim.member import Identity
 
 MAX_ROUTE_LOOKUPS: Final = 32
@@ -72,12 +71,6 @@ def _find_ipv4(advertised: Address, host: Host, live: Sequence[Endpoint], untrie
     source = find_best_source((ipv4_members,), host.find_source, untried, version=4)
     is_near = source is not None and all(is_same_link(at.ip, source) or is_same_link(at.ip, advertised) for at in live)
     return source if is_near else None
-
-
-def is_same_link(one: Address, other: Address) -> bool:
-    """Return whether both addresses are in one /24 (IPv4) or /64 (IPv6), and so probably on one link."""
-    bits = 24 if one.version == 4 else 64
-    return one.version == other.version and (int(one) ^ int(other)) >> (one.max_prefixlen - bits) == 0
 
 
 def find_best_source(

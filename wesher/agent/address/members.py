@@ -11,10 +11,9 @@ from collections.abc import Iterable
 
 from privhelper.addressing import Address, Network
 from privhelper.rules import covers
-from wesher.agent.address.choice import is_same_link
 from wesher.host.addresses import find_source_address
-from wesher.host.bind_address import is_private
 from wesher.mesh.metadata import decode_or_none
+from wesher.swim.io import is_private, is_same_link
 from wesher.swim.member import Identity
 
 

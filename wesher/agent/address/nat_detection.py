@@ -33,7 +33,6 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from wesher.agent.address.advertised import resolve_contacts
-from wesher.agent.address.choice import is_same_link
 from wesher.agent.config import AgentConfig
 from wesher.agent.dialler import HEAD_START_S
 from wesher.agent.discovery.join import list_endpoints
@@ -41,12 +40,11 @@ from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.waiting import wait_for_event
 from wesher.host.addresses import find_source_address, is_of_this_host
-from wesher.host.bind_address import is_private
 from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import has_claim, is_hidden, is_revoked
 from wesher.mesh.saved_state import LastState, SavedLocalNode
-from wesher.swim.io import Endpoint
+from wesher.swim.io import Endpoint, is_private, is_same_link
 from wesher.swim.member import Identity, Member
 from wesher.swim.node import Node
 from wesher.swim.view_query import CALLBACK_TIMEOUT_S

@@ -33,11 +33,10 @@ from wesher.agent.subnets import Subnets
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.faults import CommandRefused, Fault
-from wesher.host.bind_address import is_private
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.metadata import decode_or_none, is_hidden, is_transient
 from wesher.options import Contact, describe_value, is_dns_name, parse_shared_contact
-from wesher.swim.io import Endpoint
+from wesher.swim.io import Endpoint, is_private
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.text import escape_name

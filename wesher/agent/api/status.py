@@ -23,14 +23,13 @@ from privhelper.protocol import Peer
 from privhelper.rules import LOOPBACK
 from wesher.agent.tunnels.session import HelperSession
 from wesher.faults import Fault, read_fault
-from wesher.host.bind_address import is_private
 from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked, read_prefix_length, read_public_key
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import Refusal
 from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.mesh.traversal.attempts import RelayReason
-from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.io import Endpoint, is_private, make_endpoint
 from wesher.swim.member import Member
 from wesher.version import VERSION
 from wesher.wire.messages import NodeState

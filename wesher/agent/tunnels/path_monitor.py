@@ -23,7 +23,6 @@ from typing import Final
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import is_carried, is_nat_endpoint
-from wesher.agent.address.choice import is_same_link
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.local_node import LocalNode
 from wesher.agent.relay.carriers import Carriers
@@ -31,14 +30,13 @@ from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.waiting import wait_for_event
-from wesher.host.bind_address import is_private
 from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden, read_overlay_addr
 from wesher.mesh.paths import Path, Paths, Reach, RelayPeer
 from wesher.mesh.peer_status import PeerStatus
 from wesher.options import DISCARD_PORT
-from wesher.swim.io import Endpoint
+from wesher.swim.io import Endpoint, is_private, is_same_link
 from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.wire.messages import NodeState
