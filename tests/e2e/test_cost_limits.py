@@ -39,7 +39,7 @@ IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over th
             {"asyncio", "h11", "msgpack", "privhelper.server", "wesher.control.client"},
             id="launcher",
         ),
-        pytest.param(AGENT, 369, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
+        pytest.param(AGENT, 370, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
     ],
 )
 @pytest.mark.smoke

@@ -20,12 +20,11 @@ from typing import Final, NamedTuple, TypeVar
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
 from wesher.agent.address.advertised import choose_advertised_address, find_fixed_address
-from wesher.agent.address.nat_detection import AddressAnswer, choose_answer, is_private_path
 from wesher.agent.config import AgentConfig
 from wesher.agent.state import EMPTY_STATE, StartError, StateFile, read_state
 from wesher.diagnosis.contacts import ContactResult, probe_contacts_as_agent
 from wesher.diagnosis.probes import ProbeSettings
-from wesher.host.addresses import InterfaceReader
+from wesher.host.addresses import InterfaceReader, is_of_this_host
 from wesher.host.bind_address import BindAddress
 from wesher.host.users import SETUID, BadUsers, Credentials, has_capability, resolve_helper_service_users
 from wesher.launcher.keys import BadKeyFile
@@ -43,6 +42,7 @@ from wesher.launcher.plan import (
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.start_options import StartOptions
 from wesher.mesh.cluster_keys import ClusterKeys
+from wesher.mesh.nat import AddressAnswer, choose_answer, is_private_path
 from wesher.mesh.saved_state import SavedState
 from wesher.swim.io import Endpoint, make_endpoint
 from wesher.wire.extensions import AddressReport
@@ -156,7 +156,7 @@ class PlannedStart:
 
     @cached_property
     def address_report(self) -> AddressReport | None:
-        """What the nodes in --join say about this node's address (wesher/agent/address/nat_detection.py), or None if none has
+        """What the nodes in --join say about this node's address (wesher/mesh/nat.py), or None if none has
         answered or the address is fixed. The first access may probe them."""
         own, _ = self.advertised_addr
         results = [best for result in self.contact_results if (best := result.best_result) is not None]
@@ -166,7 +166,7 @@ class PlannedStart:
             if found.own_ip is not None
         ]
         valid = [one for one in reports if not is_private_path(*one)]
-        return choose_answer(valid, own.ip).report if own is not None and valid else None
+        return choose_answer(valid, own.ip, is_of_this_host).report if own is not None and valid else None
 
     def is_ipv6_advertised(self) -> bool:
         """Return whether this node would advertise an IPv6 address. The first call may probe the nodes in --join."""

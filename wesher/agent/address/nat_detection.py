@@ -2,18 +2,8 @@
 
 A cloud server sees only the private address that its public one is translated to, and a node behind NAT or a firewall
 can't accept connections at all. Neither can tell that by itself, so unless its address is configured, a node asks a few
-members to call it back before it joins them (address requests in wire/extensions.py).
-
-    the answer                            the node is    it advertises
-    reached at an address of this host    public         this host's own address
-    reached at another address            public         that address, with its own as the local address
-    not reached                           hidden         its overlay address, with its own as the local address
-    none, or only from Go members         public         this host's own address
-
-If the answers differ, the farthest member wins: the Internet beats another private network, which beats this link.
-Among private networks, a member that sees a translated address beats one that doesn't, because a hypervisor reaches its
-virtual machine directly but translates the address for everyone else. An answer over the other IP version says little
-about the advertised address, but it does reveal the node's alternate one.
+members to call it back before it joins them (address requests in wire/extensions.py). mesh/nat.py decides what
+follows from the answers.
 
 The node asks again when a farther member appears, after a suspicion or missed pings, when its own address changes, and
 every ten minutes while it is hidden. The result is saved across reboots, because there may be nobody to ask afterwards:
@@ -29,7 +19,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from math import inf
 from random import Random
-from typing import Final, NamedTuple
+from typing import Final
 
 from privhelper.addressing import Address
 from wesher.agent.address.advertised import resolve_contacts
@@ -43,12 +33,27 @@ from wesher.host.addresses import find_source_address, is_of_this_host
 from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import has_claim, is_hidden, is_revoked
+from wesher.mesh.nat import (
+    AddressAnswer,
+    Advertisement,
+    Decision,
+    Distance,
+    Facts,
+    Findings,
+    is_conclusive,
+    is_final,
+    judge_answers,
+    judge_neighbours,
+    judge_request,
+    measure_distance,
+    recall_advertisement,
+)
 from wesher.mesh.saved_state import LastState, SavedLocalNode
-from wesher.swim.io import Endpoint, is_private, is_same_link
-from wesher.swim.member import Identity, Member
+from wesher.swim.io import Endpoint, is_private
+from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.swim.view_query import CALLBACK_TIMEOUT_S
-from wesher.wire.extensions import AddressReport, AddressRequest
+from wesher.wire.extensions import AddressRequest
 from wesher.wire.messages import PushNodeState
 
 MAX_ASKED: Final = 3  # members that are asked at the same time
@@ -61,17 +66,7 @@ KNOCK_TIMEOUT_S: Final = 1.0  # in a mesh with an owner, a request may have to w
 HIDDEN_INTERVAL_S: Final = 600.0
 """How often a hidden node asks again, in case the router or firewall has started to let connections in."""
 
-_ROUTED: Final = (False, True)
-"""The distance of a member with a private address on another link (`measure_distance`)."""
-
 log = logging.getLogger("agent")
-
-
-class AddressAnswer(NamedTuple):
-    """A member's report, and the address at which that member was asked."""
-
-    asked: Address
-    report: AddressReport
 
 
 @dataclass(eq=False)
@@ -86,8 +81,7 @@ class NatDetector:
     _rng: Random
 
     def __post_init__(self) -> None:
-        self._witness: Address | None = None  # the member whose answer counts
-        self._is_dialled = False  # a request from the Internet has arrived at the advertised address
+        self._findings = Findings()
         self._asked: set[Address] = set()  # the addresses of live members that have already been asked
         self._new: Address | None = None  # an address to ask first
         self._asked_at = -inf
@@ -97,14 +91,10 @@ class NatDetector:
 
     def restore(self, saved: SavedLocalNode | None) -> None:
         """Advertise what the last run had learned, until a member says otherwise."""
-        own = self._node.identity.own_ip
         if saved is None or self._config.is_address_fixed:
             return
-        translated = ip_address(saved.translated_addr) if saved.translated_addr else None
-        if saved.is_hidden:
-            self._local_node.change_address(self._local_node.session.address, local_ip=own, is_hidden=True)
-        elif translated is not None and translated.version == own.version and is_private(own):
-            self._local_node.change_address(translated, local_ip=own)
+        if last := recall_advertisement(saved, self._node.identity.own_ip, self._local_node.session.address):
+            self._local_node.change_address(last.address, local_ip=last.local_ip, is_hidden=last.is_hidden)
 
     async def ask_before_join(self) -> None:
         """Detect NAT by asking the contacts and some remembered members, unless that is settled. If only Go members
@@ -112,7 +102,8 @@ class NatDetector:
 
         A node that has just been approved asks again, because a cloud server learns its own public address only from a
         member's request, and should advertise it by the time this node joins."""
-        is_settled = self._witness is not None or self._node.identity.is_hidden  # a hidden address works in any case
+        # A hidden address works in any case.
+        is_settled = self._findings.witness is not None or self._node.identity.is_hidden
         is_newly_approved = self._has_asked_unsigned and bool(self._local_node.ownership.chain)
         if self._config.is_address_fixed or (is_settled and not is_newly_approved):
             return
@@ -122,7 +113,7 @@ class NatDetector:
         found += [at for ip, node in known if not is_hidden(ip, node.meta) for at in (ip, node.proven_ip) if at]
         others = [ip for ip in self._drop_revoked(found) if not is_of_this_host(ip) and self._has_route(ip)]
         referrals = await self._ask_and_advertise(others[:MAX_ASKED]) if others else []
-        if referrals and self._witness is None:
+        if referrals and self._findings.witness is None:
             self._rng.shuffle(referrals)
             await self._ask_and_advertise(
                 sorted(dict.fromkeys(referrals), key=self._measure_distance, reverse=True)[:MAX_ASKED]
@@ -159,33 +150,9 @@ class NatDetector:
         self._changed.set()
 
     def on_address_request(self, request: AddressRequest) -> None:
-        """Learn this node's address from a member that has reached it there. The request may be a lie, so it counts
-        only while no member on the Internet can be asked instead."""
-        identity, dialled, witness = self._node.identity, request.dialled, self._witness
-        if self._config.is_address_fixed:
-            return
-        if dialled.version != identity.own_ip.version:
-            if identity.alternate_ip is None and not identity.is_hidden and not is_private(dialled):
-                # If all members with that IP version are hidden, none can be asked.
-                self._local_node.advertise_alternate_address(dialled)
-            return
-        is_public = not is_private(dialled) and not is_same_link(request.source or dialled, identity.own_ip)
-        self._is_dialled |= is_public
-        if dialled == identity.endpoint.ip:
-            return
-        if (
-            witness
-            and witness.version == dialled.version
-            and not is_private(witness)
-            and self._is_advertised_by_member(witness)
-        ):
-            if is_public:
-                self.ask_soon()
-            return
-        is_plausible = is_public if is_of_this_host(dialled) else is_private(identity.own_ip)
-        if is_plausible and (is_public or not identity.is_hidden):
-            self._witness = None
-            self._advertise(dialled, is_reached=True)
+        """Learn this node's address from a member that has reached it there."""
+        if not self._config.is_address_fixed:
+            self._apply(judge_request(self._node.identity, self._findings, request, self._gather_facts()))
 
     def _get_next_query_time(self) -> float:
         """Return the monotonic time of the next query, or infinity."""
@@ -236,49 +203,53 @@ class NatDetector:
                 if found.address is None or not is_conclusive(found.endpoint.ip, found.address, identity):
                     continue
                 answers.append(AddressAnswer(found.endpoint.ip, found.address))
-                is_best = rank_answer(answers[-1], identity.own_ip) == (farthest, farthest == _ROUTED, True)
-                if is_best and answers[-1].asked.version == identity.own_ip.version == 4:
-                    break  # no other answer can outrank this one
+                if is_final(answers[-1], farthest, identity.own_ip, is_of_this_host):
+                    break
         except TimeoutError:
             pass
         finally:
             for each in tasks:
                 each.cancel()
-        self._apply_answers(members, answers)
+        facts = self._gather_facts()
+        self._apply(judge_answers(identity, self._findings, answers, facts))
+        self._apply(judge_neighbours(identity, self._findings, members, facts))
         return referrals
 
-    def _apply_answers(self, asked: Sequence[Address], answers: Sequence[AddressAnswer]) -> None:
-        """Update the advertised and the alternate address from the `answers` that the members in `asked` gave."""
-        identity = self._node.identity
-        is_translated = identity.local_ip is not None and not identity.is_hidden
-        other_version = [answer for answer in answers if answer.asked.version != identity.own_ip.version]
-        answers = [answer for answer in answers if answer not in other_version]
-        if reached := [
-            report.source for _, report in other_version if report.is_reached and not is_private(report.source)
-        ]:
-            self._local_node.advertise_alternate_address(reached[0])
-        if answers:
-            decisive = choose_answer(answers, identity.own_ip)
-            self._witness = decisive.asked
-            if not is_private(decisive.asked):
-                identity.has_refusing_router = decisive.report.is_refused
-            # A neighbour sees neither the public address, nor the router that keeps the Internet out.
-            is_settled = is_translated or (identity.is_hidden and self._knows_member_on_internet())
-            if not (is_private(decisive.asked) and is_settled):
-                self._advertise(decisive.report.source, is_reached=decisive.report.is_reached)
-        elif other_version:
-            self._witness = self._witness or other_version[0].asked
-            if not (reached or is_translated or self._is_dialled):
-                self._advertise(identity.own_ip, is_reached=False)
-        if is_private(identity.endpoint.ip) and any(map(self._is_translated_neighbour, asked)):
-            self._advertise(identity.own_ip, is_reached=False)
+    def _apply(self, decision: Decision) -> None:
+        self._findings = decision.findings
+        self._node.identity.has_refusing_router = decision.findings.has_refusing_router
+        if decision.alternate_ip is not None:
+            self._local_node.advertise_alternate_address(decision.alternate_ip)
+        if decision.advertisement is not None:
+            self._advertise(decision.advertisement)
+        if decision.needs_query:
+            self.ask_soon()
 
-    def _is_translated_neighbour(self, ip: Address) -> bool:
-        """Return whether the member at this public address shares a private network with this node. If so, the mesh
-        spans the Internet, where this node's private address is useless, even though a router without hairpin NAT keeps
-        the two from detecting that."""
+    def _advertise(self, advertisement: Advertisement) -> None:
+        address, local_ip, is_hidden = advertisement
+        if address == self._node.identity.endpoint.ip:
+            return
+        if is_hidden:
+            log.info("%s is behind NAT or a firewall, so this node will gossip through its tunnels", local_ip)
+        elif local_ip is None:
+            log.info("this node is reachable at its own address %s", address)
+        else:
+            log.info("this node is reachable at %s, which is translated to %s", address, local_ip)
+        self._local_node.change_address(address, local_ip=local_ip, is_hidden=is_hidden)
+        self._changed.set()
+
+    def _gather_facts(self) -> Facts:
+        return Facts(
+            self._local_node.session.address,
+            is_of_this_host,
+            self._is_advertised_by_member,
+            self._is_reached_privately,
+            self._knows_member_on_internet,
+        )
+
+    def _is_reached_privately(self, ip: Address) -> bool:
         members = (member for member in self._node.get_live_others() if member.endpoint.ip == ip)
-        return not is_private(ip) and any(is_private(self._node.locate(member).ip) for member in members)
+        return any(is_private(self._node.locate(member).ip) for member in members)
 
     def _knows_member_on_internet(self) -> bool:
         known = ((ip_address(node.gossip_addr), node.meta) for node in self._known_nodes.nodes)
@@ -294,24 +265,6 @@ class NatDetector:
             and self._can_answer(member)
             and self._local_node.ownership.is_admitted(member.name, member.meta)
         ]
-
-    def _advertise(self, seen: Address, *, is_reached: bool) -> None:
-        """Advertise the address for a node that is `seen` there, by the module's table, unless nothing changes."""
-        identity = self._node.identity
-        self._is_dialled &= is_reached
-        own, is_own = identity.own_ip, is_of_this_host(seen)
-        address = self._local_node.session.address if not is_reached else own if is_own else seen
-        if address == identity.endpoint.ip:
-            return
-        if not is_reached:
-            log.info("%s is behind NAT or a firewall, so this node will gossip through its tunnels", own)
-        elif is_own:
-            log.info("this node is reachable at its own address %s", own)
-        else:
-            log.info("this node is reachable at %s, which is translated to %s", seen, own)
-        local_ip = None if address == own else own
-        self._local_node.change_address(address, local_ip=local_ip, is_hidden=not is_reached)
-        self._changed.set()
 
     @staticmethod
     def _can_answer(member: Member) -> bool:
@@ -338,43 +291,12 @@ class NatDetector:
         return any(at.ip == ip for member in self._node.get_live_others() for at in list_endpoints(member))
 
     def _outranks_witness(self, ip: Address) -> bool:
-        return self._witness is None or self._rank(ip) > self._rank(self._witness)
+        witness = self._findings.witness
+        return witness is None or self._rank(ip) > self._rank(witness)
 
-    def _rank(self, ip: Address) -> tuple[bool, bool, bool]:
-        """Return a sort key for whom to ask: on the Internet, then in this node's IP version, then on another link."""
-        is_on_internet, is_on_other_link = self._measure_distance(ip)
-        return is_on_internet, ip.version == self._node.identity.own_ip.version, is_on_other_link
+    def _rank(self, ip: Address) -> tuple[bool, bool, Distance]:
+        """Return a sort key for whom to ask: at a public address, then in this node's IP version, then farthest."""
+        return not is_private(ip), ip.version == self._node.identity.own_ip.version, self._measure_distance(ip)
 
-    def _measure_distance(self, ip: Address) -> tuple[bool, bool]:
+    def _measure_distance(self, ip: Address) -> Distance:
         return measure_distance(ip, self._node.identity.own_ip)
-
-
-def choose_answer(answers: Iterable[AddressAnswer], own: Address) -> AddressAnswer:
-    """Return the answer that counts for a host with the address `own`."""
-    return max(answers, key=lambda one: rank_answer(one, own))
-
-
-def rank_answer(answer: AddressAnswer, own: Address) -> tuple[tuple[bool, bool], bool, bool]:
-    """Return a sort key for an answer, on a host with the address `own`: the member's distance, then, in private
-    networks, whether it sees a translated address, and last whether it reaches this node."""
-    distance = measure_distance(answer.asked, own)
-    is_translated = distance == _ROUTED and not is_of_this_host(answer.report.source)
-    return distance, is_translated, answer.report.is_reached
-
-
-def measure_distance(ip: Address, own: Address) -> tuple[bool, bool]:
-    """Return how far away a member is: whether it is on the Internet, and whether it is on another link."""
-    return not is_private(ip), not is_same_link(ip, own)
-
-
-def is_conclusive(asked: Address, report: AddressReport, identity: Identity) -> bool:
-    """Return whether the report from the member at `asked` shows how others reach this node. A failed callback to a
-    former address doesn't, because this node refuses to answer there."""
-    is_refused = not report.is_reached and report.source != identity.own_ip and identity.is_former_ip(report.source)
-    return not (is_refused or is_private_path(asked, report))
-
-
-def is_private_path(asked: Address, report: AddressReport) -> bool:
-    """Return whether a request to a public address arrived from a private one. The member is then a neighbour, and
-    doesn't see the address that a cloud translates."""
-    return is_private(report.source) and not is_private(asked)
