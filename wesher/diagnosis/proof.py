@@ -137,7 +137,8 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
         proof = Proof(None, infer_packet_arrival(near[1:], far), infer_packet_arrival(far, near), refusal or None)
         if answer is not None and proof.comes_back:
             return Proof(answer)
-        is_certain = False in proof or (proof.works and (proof.arrives or is_repeated))
+        is_broken = proof.arrives is False or proof.comes_back is False
+        is_certain = is_broken or (proof.works and (proof.arrives or is_repeated))
         if is_certain or ends[0].state == "failed" or (refusal and len(far) > 2):  # a new node needs a moment
             return proof
         if time.monotonic() >= deadline:
