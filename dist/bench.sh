@@ -8,8 +8,8 @@ if ((EUID != 0)); then
   echo "bench.sh: this script creates network namespaces and must be run as root: sudo dist/bench.sh" >&2
   exit 1
 fi
-# shellcheck source=dist/setup.sh
-source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+# shellcheck source=dist/dev/setup.sh
+source "$(dirname "${BASH_SOURCE[0]}")/dev/setup.sh"
 packages+=(iperf3 git patchelf debian-archive-keyring)
 install_packages
 make_venv bench

@@ -16,8 +16,8 @@ umask 022
 unset CDPATH
 export LC_ALL=C.UTF-8
 checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
-# shellcheck source=dist/debian.sh
-source "$checkout/dist/debian.sh"
+# shellcheck source=dist/dev/debian.sh
+source "$checkout/dist/dev/debian.sh"
 
 # Debian 13's wireguard-go (0.0.20231211) sends some IPv6 packets to the wrong peer if the host has IPv4 peers too.
 suite=trixie python=python3.13 wireguard_go_suite=bookworm
@@ -249,7 +249,7 @@ add_wesher() {
   install -m 644 "$checkout/dist/release/copyright" "$usr/share/doc/wesher"
   install -m 755 "$checkout/dist/wesher-owner" "$tree/bin"
   mkdir -p "$usr/share/man/man1"
-  run_python "$checkout/dist/manpages.py" "$usr/share/man/man1"
+  run_python "$checkout/dist/dev/manpages.py" "$usr/share/man/man1"
   gzip -9n "$usr"/share/man/man1/*
   for row in bash:bash-completion/completions/wesher fish:fish/vendor_completions.d/wesher.fish \
     zsh:zsh/site-functions/_wesher zsh:zsh/vendor-completions/_wesher; do # Debian's zsh looks in the second

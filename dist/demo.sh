@@ -3,8 +3,8 @@
 # processes with their privileges. It uses sudo unless you are root, and leaves nothing behind except a few Debian
 # packages and /var/cache/wesher/run.
 set -euo pipefail
-# shellcheck source=dist/setup.sh
-source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+# shellcheck source=dist/dev/setup.sh
+source "$(dirname "${BASH_SOURCE[0]}")/dev/setup.sh"
 if ! become_root; then
   say "this script creates network namespaces, so it needs root or sudo"
   exit 1

@@ -4,8 +4,8 @@
 # and with wireguard-go. Their files and the releases are cached in /var/cache/wesher/deploy. Without arguments, it runs
 # the `deploy` level, two files at a time per CPU.
 set -euo pipefail
-# shellcheck source=dist/setup.sh
-source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+# shellcheck source=dist/dev/setup.sh
+source "$(dirname "${BASH_SOURCE[0]}")/dev/setup.sh"
 
 if ((EUID != 0)); then
   say "this script boots test machines and must be run as root: sudo dist/test-deploy.sh"

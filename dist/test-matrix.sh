@@ -3,8 +3,8 @@
 # systemd, and put every machine through reboots, power cuts and other everyday events (tests/matrix). An interrupted
 # run resumes where it stopped. Results and logs are kept in /var/cache/wesher/matrix.
 set -euo pipefail
-# shellcheck source=dist/setup.sh
-source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+# shellcheck source=dist/dev/setup.sh
+source "$(dirname "${BASH_SOURCE[0]}")/dev/setup.sh"
 
 if ((EUID != 0)); then
   say "this script boots test machines and must be run as root: sudo dist/test-matrix.sh"

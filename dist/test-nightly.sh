@@ -5,8 +5,8 @@
 #
 # It also fails if a release in dist/out is outdated, so keep the latest published .run files there.
 set -euo pipefail
-# shellcheck source=dist/setup.sh
-source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+# shellcheck source=dist/dev/setup.sh
+source "$(dirname "${BASH_SOURCE[0]}")/dev/setup.sh"
 
 if [[ ! $* =~ ^(--seeds [0-9]+( --first-seed [0-9]+)?)?$ ]]; then
   say "usage: sudo dist/test-nightly.sh [--seeds N [--first-seed S]]"
@@ -27,7 +27,7 @@ WESHER_TEST_ENVIRONMENT=lowest "$checkout/dist/test.sh" tests/unit/cli/test_main
   -m "not nightly" || status=$?
 "$checkout/dist/test-release.sh" || status=$?
 for file in "$checkout"/dist/out/*.run; do
-  [[ ! -e $file ]] || "$checkout/dist/outdated.sh" "$file" || status=$?
+  [[ ! -e $file ]] || "$checkout/dist/dev/outdated.sh" "$file" || status=$?
 done
 cd "$checkout"
 (($# == 0)) || "$cache/dev/bin/python" -m tests.sim --jobs "$(nproc)" "$@" || status=$?

@@ -4,8 +4,8 @@
 #
 # Nothing is installed: the release is overlaid on /opt in a mount namespace that only this run can see.
 set -euo pipefail
-# shellcheck source=dist/setup.sh
-source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+# shellcheck source=dist/dev/setup.sh
+source "$(dirname "${BASH_SOURCE[0]}")/dev/setup.sh"
 
 if ((EUID != 0)); then
   say "this script mounts an overlay on /opt and must be run as root: sudo dist/test-release.sh"

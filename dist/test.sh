@@ -5,8 +5,8 @@
 #
 # The script first installs what the chosen tests need. tests/levels.py says which command runs which tests.
 set -euo pipefail
-# shellcheck source=dist/setup.sh
-source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+# shellcheck source=dist/dev/setup.sh
+source "$(dirname "${BASH_SOURCE[0]}")/dev/setup.sh"
 
 is_live=
 if [[ $* == --unprivileged ]]; then

@@ -17,8 +17,8 @@ read -ra engine <<<"${ENGINE:-podman}"
 for program in mmdebstrap "${engine[0]}"; do
   command -v "$program" >/dev/null || { say "$program is not installed; run: apt install $program"; exit 1; }
 done
-# shellcheck source=dist/debian.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../debian.sh"
+# shellcheck source=dist/dev/debian.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../dev/debian.sh"
 
 options=()
 while read -r setting; do options+=(--aptopt="$setting"); done < <(apt_settings)

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from dist.reference import DIRECTORY, make_pages
+from dist.dev.reference import DIRECTORY, make_pages
 from tests.golden.interfaces import list_commands, list_json_fields
 
 PAGES = make_pages()
@@ -14,7 +14,7 @@ PAGES = make_pages()
 
 @pytest.mark.parametrize("name", PAGES)
 def test_a_generated_page_is_up_to_date(name: str) -> None:
-    assert PAGES[name] == (DIRECTORY / name).read_text(), "regenerate the pages: python -m dist.reference"
+    assert PAGES[name] == (DIRECTORY / name).read_text(), "regenerate the pages: python -m dist.dev.reference"
 
 
 def test_the_json_page_names_every_field_and_value_under_its_command() -> None:

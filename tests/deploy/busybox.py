@@ -19,4 +19,4 @@ def make_busybox_system(factory: MachineFactory, architecture: str, *options: st
         subprocess.run([HERE / "busybox.sh", directory, architecture, *options], check=True, stdin=subprocess.DEVNULL)
 
     name = "+".join(("busybox", architecture, *options))
-    return factory.use_cache(name, read_files("tests/deploy/busybox.sh", "dist/debian.sh"), fill)
+    return factory.use_cache(name, read_files("tests/deploy/busybox.sh", "dist/dev/debian.sh"), fill)

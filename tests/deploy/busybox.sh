@@ -5,8 +5,8 @@
 set -euo pipefail
 export LC_ALL=C
 umask 022
-# shellcheck source=dist/debian.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../../dist/debian.sh"
+# shellcheck source=dist/dev/debian.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../../dist/dev/debian.sh"
 cd "$1"
 
 # The first package is empty, and depends on the newest kernel.

@@ -270,7 +270,7 @@ class MachineFactory:
 
     def __enter__(self) -> MachineFactory:
         CACHE.mkdir(parents=True, exist_ok=True)
-        inputs = [HERE / "root.sh", CHECKOUT / "dist/debian.sh"]
+        inputs = [HERE / "root.sh", CHECKOUT / "dist/dev/debian.sh"]
         self._base = self.use_cache(self.suite, b"\0".join(path.read_bytes() for path in inputs), self._make_base)
         with open_lock("deploy-runs") as runs:
             fcntl.flock(runs, fcntl.LOCK_EX)  # so no other run removes this directory before it is locked

@@ -24,8 +24,8 @@ ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64"}[subprocess.getoutp
 
 SOURCES: Final = (
     *("wesher", "privhelper", "pyproject.toml", "LICENSE"),
-    *(f"dist/{name}" for name in "build.sh apt.sh debian.sh manpages.py requirements.txt release systemd".split()),
-    "dist/wesher-owner",
+    *(f"dist/{name}" for name in "build.sh requirements.txt release systemd wesher-owner".split()),
+    *(f"dist/dev/{name}" for name in "apt.sh debian.sh manpages.py".split()),
 )
 """Everything that goes into a release."""
 

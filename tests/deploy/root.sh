@@ -4,8 +4,8 @@
 set -euo pipefail
 export LC_ALL=C
 umask 022
-# shellcheck source=dist/debian.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../../dist/debian.sh"
+# shellcheck source=dist/dev/debian.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../../dist/dev/debian.sh"
 directory=$(cd "$1" && pwd) suite=$2
 root=$directory/root
 packages=(

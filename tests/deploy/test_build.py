@@ -90,7 +90,7 @@ def test_a_release_is_outdated_if_debian_has_a_newer_package(
     (tmp_path / "licenses/PACKAGES").write_text("".join(f"{name} {version}\n" for name, version in versions.items()))
     file = tmp_path / f"wesher-{NOW}-1-{ARCHITECTURE}.run"
     file.write_bytes(b"#!/bin/sh\n#archive\n" + subprocess.check_output(["tar", "-cz", "./licenses"], cwd=tmp_path))
-    done = subprocess.run([CHECKOUT / "dist/outdated.sh", file], capture_output=True, text=True, check=False)
+    done = subprocess.run([CHECKOUT / "dist/dev/outdated.sh", file], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (status, "")
     assert [line.partition(",")[0] for line in done.stdout.splitlines()] == [f"{file.name} has libc6 {libc}"] * status
 

@@ -22,7 +22,7 @@ from tests.lab.namespaces import ENV, Namespaces, children, direct_children, is_
 from tests.lab.until import bound, until
 
 PRIVATE = ("/run", "/var/lib", "/tmp", "/dev/shm")
-VENVS = ("/var/cache/wesher/dev", "/var/cache/wesher/run")  # made by dist/setup.sh
+VENVS = ("/var/cache/wesher/dev", "/var/cache/wesher/run")  # made by dist/dev/setup.sh
 
 NODE = f"""
 mount -t tmpfs -o mode=0755 tmpfs /run
@@ -79,7 +79,7 @@ def default_hosts(name: str, number: int, nodes: int, host: str = PLAIN) -> byte
 
 
 def wesher_command() -> str:
-    """Return the `wesher` to test: WESHER_BIN, or else the one in a virtual environment that dist/setup.sh made."""
+    """Return the `wesher` to test: WESHER_BIN, or else the one in a virtual environment that dist/dev/setup.sh made."""
     candidates = (
         [os.environ["WESHER_BIN"]] if os.environ.get("WESHER_BIN") else [f"{venv}/bin/wesher" for venv in VENVS]
     )

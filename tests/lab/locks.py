@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Final, TextIO
 
 DIRECTORY: Final = Path("/var/cache/wesher/locks")
-"""dist/setup.sh has its lock files there too."""
+"""dist/dev/setup.sh has its lock files there too."""
 
 
 def open_lock(name: str) -> TextIO:

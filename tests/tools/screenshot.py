@@ -1,4 +1,4 @@
-"""Draw the README's picture: `dist/screenshot.sh`.
+"""Draw the README's picture: `dist/dev/screenshot.sh`.
 
 A laptop and a NAS in different homes share a mesh with two public servers. Each command in the picture is run as shown,
 on a terminal of the laptop, and its output is not edited.

@@ -224,7 +224,7 @@ def _make_readable(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 def _fingerprint() -> str:
     """Return 16 digits that change with the sources of the image."""
-    sources = [path.read_bytes() for path in (*sorted(IMAGE.iterdir()), CHECKOUT / "dist/debian.sh")]
+    sources = [path.read_bytes() for path in (*sorted(IMAGE.iterdir()), CHECKOUT / "dist/dev/debian.sh")]
     versions = sorted(f"{package.name} {package.version}" for package in _packages())
     return hashlib.sha256(b"\0".join([*sources, *map(str.encode, versions)])).hexdigest()[:16]
 

@@ -18,7 +18,7 @@ CHECKOUT = Path(__file__).parents[3]
 def make_pages(directory: Path, epoch: int = 86400) -> dict[str, str]:
     """Return the text of each page by its name, made as an installer does it."""
     subprocess.run(
-        [sys.executable, CHECKOUT / "dist/manpages.py", directory],
+        [sys.executable, CHECKOUT / "dist/dev/manpages.py", directory],
         env=os.environ | {"SOURCE_DATE_EPOCH": str(epoch), "PYTHONPATH": str(CHECKOUT)},
         check=True,
         timeout=60,

@@ -12,8 +12,8 @@ set -euo pipefail
 export LC_ALL=C
 umask 022
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-# shellcheck source=dist/debian.sh
-source "$here/../../../dist/debian.sh"
+# shellcheck source=dist/dev/debian.sh
+source "$here/../../../dist/dev/debian.sh"
 directory=$(cd "$1" && pwd)
 variant=${2-}
 archives=$directory/../archives

@@ -4,7 +4,7 @@
 # make_debian SUITE ROOT ARCHIVES PACKAGES [MMDEBSTRAP-OPTION]...: bootstrap Debian in the directory ROOT, without
 # documentation, translations or apt's files. PACKAGES is comma-separated, and downloads are cached in ARCHIVES.
 
-# shellcheck source=dist/apt.sh
+# shellcheck source=dist/dev/apt.sh
 source "$(dirname "${BASH_SOURCE[0]}")/apt.sh"
 
 # Print this host's apt mirrors for the release $1. The list is empty until `apt-get update` has run, because apt can't

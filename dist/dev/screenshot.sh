@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# sudo dist/screenshot.sh: regenerate docs/screenshot.svg, the README's picture, from a real mesh in network namespaces.
+# sudo dist/dev/screenshot.sh: regenerate docs/screenshot.svg, the README's picture, from a real mesh in namespaces.
 set -euo pipefail
 if ((EUID != 0)); then
-  echo "screenshot.sh: this script creates network namespaces and must be run as root: sudo dist/screenshot.sh" >&2
+  echo "screenshot.sh: this script creates network namespaces and must be run as root: sudo dist/dev/screenshot.sh" >&2
   exit 1
 fi
-# shellcheck source=dist/setup.sh
+# shellcheck source=dist/dev/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 packages+=(nftables libcap2-bin)
 install_packages

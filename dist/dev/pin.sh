@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# dist/pin.sh: update dist/requirements.txt to the newest versions that pyproject.toml allows, with the hashes of the
-# wheels that dist/build.sh bundles for amd64 and arm64. python-prctl comes from Debian instead. This needs no root.
+# dist/dev/pin.sh: update dist/requirements.txt to the newest versions that pyproject.toml allows, with the hashes of
+# the wheels that dist/build.sh bundles for amd64 and arm64. python-prctl comes from Debian instead. This needs no root.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")"
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
 python=3.13
 machines=(x86_64 aarch64)
 
@@ -35,7 +35,7 @@ for machine in "${machines[@]}"; do
 done
 {
   echo "# What wesher runs with. Pinned and hashed for CPython $python on ${machines[*]}."
-  echo "# Made by: dist/pin.sh"
+  echo "# Made by: dist/dev/pin.sh"
   list_pins
 } >"$work/new"
 mv "$work/new" requirements.txt

@@ -4,9 +4,9 @@
 # the checkout. Callers must `set -euo pipefail`, then run `install_packages` and `make_venv` with `run`, `dev`, `bench`
 # or `lowest` (the oldest dependencies that pyproject.toml allows).
 umask 022
-checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-# shellcheck source=dist/apt.sh
-source "$checkout/dist/apt.sh"
+checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+# shellcheck source=dist/dev/apt.sh
+source "$checkout/dist/dev/apt.sh"
 cache=/var/cache/wesher
 python=/usr/bin/python3 # not the one in PATH, which other users may not be allowed to run
 packages=(

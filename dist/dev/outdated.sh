@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# dist/outdated.sh FILE.run [--mirror URL]: list the Debian packages in a release that Debian has updated since, and
+# dist/dev/outdated.sh FILE.run [--mirror URL]: list the Debian packages in a release that Debian has updated since, and
 # fail if there are any. Nothing else updates them on users' machines, so the answer is to publish a new build.
 #
-# The wheels are not checked: dist/pin.sh updates those.
+# The wheels are not checked: dist/dev/pin.sh updates those.
 set -euo pipefail
 
 fail() {
@@ -12,14 +12,14 @@ fail() {
 
 file=${1-}
 [[ $file =~ -(amd64|arm64)\.run$ && -f $file ]] ||
-  fail "usage: dist/outdated.sh wesher-VERSION-N-ARCH.run [--mirror URL]"
+  fail "usage: dist/dev/outdated.sh wesher-VERSION-N-ARCH.run [--mirror URL]"
 architecture=${BASH_REMATCH[1]}
 bundled=$(sed '1,/^#archive$/d' "$file" | tar -xzO ./licenses/PACKAGES 2>/dev/null) ||
   fail "$file is not a complete release"
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-"$(dirname "${BASH_SOURCE[0]}")/build.sh" --output "$work" --inputs "$work" "${@:2}" "$architecture" inputs ||
+"$(dirname "${BASH_SOURCE[0]}")/../build.sh" --output "$work" --inputs "$work" "${@:2}" "$architecture" inputs ||
   fail "cannot download Debian's packages"
 
 status=0
