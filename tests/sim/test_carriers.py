@@ -209,3 +209,24 @@ def test_a_relay_that_was_reached_through_another_gets_its_own_carrier_so_that_i
     world.mend()
     cluster.until(lambda: trip.laptop.describe_path(first) == "over TCP", within=60, what="a carrier")
     world.expect_healing()
+
+
+def test_what_a_laptop_could_not_gossip_without_udp_follows_as_soon_as_it_has_a_carrier(cluster: Cluster) -> None:
+    """A push/pull leaves it to datagrams to bring the other node any approvals that it lacks."""
+    cluster.owner = owner = Owner(net=cluster.overlay_net)
+    trip = Trip(cluster)
+    server, neighbour = trip.world.hub, trip.world.add_computer(trip.hotel)  # the gossip is spent on this one
+    trip.world.join(neighbour)
+    cluster.run(3)
+    cluster.publish(server, neighbour.get_certificate(owner))
+    trip.world.expect_healing()
+    for attempt in range(4):  # a regular push/pull may happen to come in time
+        trip.world.stop(server)
+        cluster.run(30)
+        approval = owner.approve(f"new{attempt}", bytes([attempt + 9]) * 32, bytes(32), f"10.77.9.{attempt + 1}")
+        cluster.publish(trip.laptop, approval)
+        cluster.run(30)
+        server.power_on()
+        cluster.until(lambda: server.describe_path(trip.laptop) == "over TCP", within=30, what="a carrier")
+        cluster.run(4)
+        assert server.agent.core.local_node.ownership.has_statement(approval)

@@ -105,6 +105,7 @@ class PathMonitor:
         self._checked_at = self._keepalives_sent_at = -inf
         self._reaches: Collection[Reach] = ()
         self._shared_ip: Address | None = None  # the public address, if a hidden neighbour sends from it too
+        self._caught_up: set[str] = set()  # the relays that gossip reaches through a carrier
         self.carriers = Carriers(
             local_node,
             node.keyring,
@@ -140,6 +141,7 @@ class PathMonitor:
         if opening < inf:
             asyncio.get_running_loop().call_later(opening - now, self._request_sync)
         carried = self._paths.list_carried()
+        self._catch_up([peer for peer in chosen if peer.public_key in carried], members)
         self._offer_addresses({peer.name for peer in chosen if peer.relay_port or peer.public_key in carried})
         return tuple(self.carriers.assign(chosen, carried))
 
@@ -374,6 +376,14 @@ class PathMonitor:
             peer.name: reach[peer.name]._replace(tcp_addresses=addresses[peer.name], prefers_tcp=lacks_udp)
             for peer in best
         }
+
+    def _catch_up(self, carried: Iterable[Peer], members: Mapping[str, Member]) -> None:
+        """Do a push/pull with each relay once gossip gets through its carrier. Until then, all datagrams were lost."""
+        working = self._node.working_addresses
+        reached = {peer.name for peer in carried if working.get(peer.name) == peer.overlay_addr} & members.keys()
+        for name in sorted(reached - self._caught_up):
+            self._node.join([members[name].endpoint], monotonic())
+        self._caught_up = reached
 
     def _accepts_carriers(self, peer: Peer, members: Mapping[str, Member]) -> bool:
         node = members.get(peer.name) or self._known_nodes.get(peer.name)
