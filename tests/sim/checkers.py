@@ -41,6 +41,7 @@ from wesher.swim.name_takeovers import MAX_TAKEOVERS
 from wesher.swim.node import Node
 from wesher.swim.prober import MAX_PROXIED_PINGS
 from wesher.swim.stream_table import MAX_STREAMS
+from wesher.wire import traversal
 from wesher.wire.errors import WireError
 from wesher.wire.extensions import ForgetMessage, KeyRecord, StatementList
 from wesher.wire.limits import MAX_COMPOUND_PARTS, UDP_BUFFER_SIZE
@@ -216,6 +217,9 @@ def first_incarnation(machine: Machine, life: Life, *, forged: bool) -> Iterator
 
 def datagram(node: Node, data: bytes) -> Iterator[str]:
     """Report faults of a datagram that a node sends."""
+    if data.startswith(traversal.MAGIC):  # not gossip, but a test of a tunnel, which encrypts it
+        traversal.decode_traversal(data)
+        return
     if len(data) > UDP_BUFFER_SIZE:
         yield f"a datagram of {len(data)} bytes"
     try:
