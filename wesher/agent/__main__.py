@@ -10,5 +10,6 @@ sys.modules["ssl"] = None  # type: ignore[assignment]
 
 from wesher.agent.process import main  # noqa: E402 - this imports asyncio
 
+gc.freeze()  # later collections skip them too
 gc.enable()
 main()
