@@ -5,14 +5,27 @@ bits are the low bits of the name's FNV-1a-128 hash. If two names collide, one o
 which mixes the attempt number into the hash.
 """
 
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import Final
 
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
+MAX_NAME: Final = 64  # bytes in a node name: Linux's HOST_NAME_MAX
+
 MAX_ATTEMPT: Final = 15
 """Sixteen attempts are enough for any net that isn't nearly full, and few enough for the helper to try them all."""
+
+NOT_HOSTS: Final = (
+    ip_network("0.0.0.0/8"),  # "this network"
+    ip_network("127.0.0.0/8"),  # loopback
+    ip_network("224.0.0.0/3"),  # multicast and reserved
+    ip_network("::/96"),  # unspecified, loopback and IPv4-compatible
+    ip_network("::ffff:0:0/96"),  # IPv4-mapped
+    ip_network("fe80::/10"),  # link-local
+    ip_network("ff00::/8"),  # multicast
+)
+"""The ranges that can't contain an endpoint. 169.254.0.0/16 can, because two hosts joined by a cable use it."""
 
 _FNV_OFFSET: Final = 0x6C62272E07BB014262B821756295C58D
 _FNV_PRIME: Final = 0x0000000001000000000000000000013B
@@ -55,3 +68,8 @@ def _hash_attempt(name_digest: int, attempt: int) -> int:
 def _hash_to_address(net: Network, digest: int) -> Address:
     host_bits = net.max_prefixlen - net.prefixlen
     return net.network_address + (digest & ((1 << host_bits) - 1))
+
+
+def is_foreign_unicast(address: Address) -> bool:
+    """Return whether `address` could be another host's unicast address."""
+    return not any(address in network for network in NOT_HOSTS)

@@ -47,7 +47,6 @@ LAYOUTS: Final = {  # `Np` is a length byte followed by up to N - 1 bytes
 }
 MAX_PEER_RECORDS: Final = 64
 MAX_REQUEST_BYTES: Final = 2 + MAX_PEER_RECORDS * LAYOUTS[Op.SET_PEER].size
-MAX_NAME: Final = 64  # bytes in a node name: Linux's HOST_NAME_MAX
 
 REPLY: Final = struct.Struct("!B B H")
 CHUNK_BYTES: Final = 1 << 16

@@ -11,7 +11,7 @@ from enum import IntEnum
 from ipaddress import IPv4Address, IPv6Network, ip_network
 from typing import Final
 
-from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
+from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge, is_foreign_unicast
 from privhelper.options import Pinned
 from privhelper.owner import get_prefix_length, is_certified, list_revocable_keys
 from privhelper.protocol import LEARNED, Peer, Violation
@@ -186,16 +186,6 @@ def covers(networks: Iterable[Network], address: Address) -> bool:
 
 # --- endpoints -------------------------------------------------------------------------------------------------------
 
-NOT_HOSTS: Final = (
-    ip_network("0.0.0.0/8"),  # "this network"
-    ip_network("127.0.0.0/8"),  # loopback
-    ip_network("224.0.0.0/3"),  # multicast and reserved
-    ip_network("::/96"),  # unspecified, loopback and IPv4-compatible
-    ip_network("::ffff:0:0/96"),  # IPv4-mapped
-    ip_network("fe80::/10"),  # link-local
-    ip_network("ff00::/8"),  # multicast
-)
-"""The ranges that can't contain an endpoint. 169.254.0.0/16 can, because two hosts joined by a cable use it."""
 
 LOOPBACK: Final = IPv4Address("127.0.0.1")
 MIN_NAT_PORT: Final = 1024
@@ -216,11 +206,6 @@ def is_carried(peer: Peer) -> bool:
     gains is WireGuard's source port.
     """
     return peer.nat_port >= MIN_NAT_PORT and peer.endpoint == LOOPBACK
-
-
-def is_foreign_unicast(address: Address) -> bool:
-    """Return whether `address` could be another host's unicast address."""
-    return not covers(NOT_HOSTS, address)
 
 
 def is_nat_endpoint(pinned: Pinned, address: Address, port: int) -> bool:

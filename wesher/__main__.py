@@ -15,9 +15,12 @@ def main() -> None:
         return
     gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
     from wesher.cli.main import main as run_command  # noqa: PLC0415
+    from wesher.host.reader import ReaderFinished  # noqa: PLC0415
 
     try:
         run_command()
+    except ReaderFinished as finished:
+        os._exit(finished.code)  # nothing is left to do, and Python's own cleanup takes a twentieth of `wesher status`
     finally:
         gc.freeze()  # or Python would scan everything on its way out
 

@@ -502,7 +502,11 @@ class Fault(Enum):
     def __init__(self, cause: str, remedy: str) -> None:
         self.cause = cause
         self.remedy = remedy
-        self.fields = tuple(dict.fromkeys(re.findall(r"\{(\w+)", cause + remedy)))
+
+    @property
+    def fields(self) -> tuple[str, ...]:
+        """The names in braces, in the order of the text."""
+        return tuple(dict.fromkeys(re.findall(r"\{(\w+)", self.cause + self.remedy)))
 
     def __call__(self, **values: object) -> Diagnosis:
         return Diagnosis(self, values)

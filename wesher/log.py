@@ -17,44 +17,24 @@ import traceback
 from contextlib import suppress
 from typing import Final
 
-JOURNAL: Final = "JOURNAL_STREAM"  # systemd.exec(5): the device and inode of a standard error that is the journal
+from wesher.journal import Priority, is_journal, journal_prefix
 
 _STANDARD_ERROR: Final = 2
 _UNPRINTABLE: Final = re.compile(r"[^ -~]")
 
-# Each level's syslog(3) priority, and its name in `--log-level`. Any other level counts as an error.
+# Each level's priority, and its name in `--log-level`. Any other level counts as an error.
 _LEVELS: Final = {
-    logging.DEBUG: (7, "debug"),
-    logging.INFO: (6, "info"),
-    logging.WARNING: (4, "warn"),
+    logging.DEBUG: (Priority.DEBUG, "debug"),
+    logging.INFO: (Priority.INFO, "info"),
+    logging.WARNING: (Priority.WARNING, "warn"),
 }
-_ERROR: Final = (3, "error")
+_ERROR: Final = (Priority.ERROR, "error")
 
 
 def configure(level: str, form: str) -> None:
     """Set up logging with the values of --log-level and --log-format."""
     logging.basicConfig(level=level.upper(), handlers=[StandardError(form)], force=True)
     logging.raiseExceptions = False  # a record that can't be formatted is lost, and does no further harm
-
-
-def is_journal() -> bool:
-    """Return whether standard error is connected to systemd's journal."""
-    return os.environ.get(JOURNAL) == file_identity(_STANDARD_ERROR)
-
-
-def file_identity(fd: int) -> str:
-    """Return the device and inode of an open file in the format of JOURNAL_STREAM, or "" if `fd` is closed."""
-    try:
-        info = os.fstat(fd)
-    except OSError:
-        return ""
-    return f"{info.st_dev}:{info.st_ino}"
-
-
-def journal_prefix(level: int) -> str:
-    """Return the prefix that sets a line's priority in the journal, such as `<6>`, or "" for any other log."""
-    priority, _ = _LEVELS.get(level, _ERROR)
-    return f"<{priority}>" if is_journal() else ""
 
 
 class StandardError(logging.Handler):
@@ -71,7 +51,8 @@ class StandardError(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            prefix = journal_prefix(record.levelno)
+            priority, _ = _LEVELS.get(record.levelno, _ERROR)
+            prefix = journal_prefix(priority)
             text = "".join(f"{prefix}{line}\n" for line in self.format(record).split("\n"))
             if self._is_torn:
                 text = "\n" + text

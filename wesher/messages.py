@@ -5,13 +5,12 @@ Commands use these instead of the log, as does any code that runs before logging
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from contextlib import suppress
 
 from wesher.faults import qualify_commands
-from wesher.log import JOURNAL, file_identity, is_journal, journal_prefix
+from wesher.journal import JOURNAL, Priority, file_identity, is_journal, journal_prefix
 
 
 class UserError(Exception):
@@ -31,17 +30,17 @@ class NotPossibleInContainer(CommandError):
 
 
 def warn(text: str) -> None:
-    _print_message("warning", text, logging.WARNING)
+    _print_message("warning", text, Priority.WARNING)
 
 
 def error(text: str) -> None:
     """Print the reason why the process is about to exit."""
-    _print_message("error", text, logging.ERROR)
+    _print_message("error", text, Priority.ERROR)
 
 
-def _print_message(kind: str, text: str, level: int) -> None:
+def _print_message(kind: str, text: str, priority: Priority) -> None:
     with suppress(OSError):  # a lost terminal must not stop the work halfway
-        print(f"{journal_prefix(level)}wesher: {kind}: {qualify_commands(text)}", file=sys.stderr, flush=True)
+        print(f"{journal_prefix(priority)}wesher: {kind}: {qualify_commands(text)}", file=sys.stderr, flush=True)
 
 
 def explain_open_error(error: OSError, path: str) -> str:

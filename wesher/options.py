@@ -17,13 +17,11 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from itertools import combinations
 from typing import Any, Final, NamedTuple
 
-from privhelper.addressing import Address, Network
+from privhelper.addressing import MAX_NAME, NOT_HOSTS, Address, Network, is_foreign_unicast
 from privhelper.options import AcceptedSubnet, AccessRule
-from privhelper.protocol import MAX_NAME
-from privhelper.rules import NOT_HOSTS, is_foreign_unicast
 from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.swim.config import PROFILES
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.limits import CLUSTER_KEY_SIZE
 
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")

@@ -15,7 +15,7 @@ Graph = Mapping[str, Set[str]]
 LAYERS = tuple(  # each may import only those before it
     f"wesher.{name}"
     for name in """
-    version text faults bounded_json log messages
+    version text faults bounded_json journal log messages
     wire swim mesh options
     host control gateway agent launcher owner diagnosis check settings joining installer cli __main__
     """.split()
@@ -38,6 +38,8 @@ PURE = (
     "wesher.cli.graph.model",
     "wesher.cli.graph.text",
     "wesher.control.answers",
+    "wesher.control.command_answers",
+    "wesher.control.public_answers",
     "wesher.bounded_json",
     "wesher.faults",
     "wesher.gateway.guests",
@@ -60,7 +62,7 @@ PURE = (
 )
 SHARED = {  # the helper's modules that each part may import; the launcher may import all of them, and other parts none
     "wesher.mesh": {"addressing", "options", "owner", "protocol", "rules"},
-    "wesher.options": {"addressing", "options", "protocol", "rules"},
+    "wesher.options": {"addressing", "options"},
     "wesher.host": {"addressing", "netlink", "options", "rules", "sandbox", "wireguard"},
     "wesher.control": {"addressing"},
     "wesher.gateway": {"addressing", "host_networks", "netlink", "options", "rtnetlink", "rules"},

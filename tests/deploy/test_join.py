@@ -20,8 +20,8 @@ from tests.deploy.releases import RUN, Layers, Way
 from tests.lab import Lab, pages, until
 from tests.lab.owner import Owner, as_argument
 from wesher.control import daemon as control
-from wesher.control.answers import AcceptedStatements
 from wesher.control.client import post
+from wesher.control.command_answers import AcceptedStatements
 from wesher.joining.token import TokenContact, decode_token, encode_token
 from wesher.owner.mesh import parse_node_keys
 from wesher.wire.extensions import SignedStatement

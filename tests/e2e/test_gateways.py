@@ -13,7 +13,7 @@ from tests.e2e.split import Split, start_agent, start_split
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.faults import expect
 from tests.lab.office import Office
-from wesher.control.answers import MemberList
+from wesher.control.command_answers import MemberList
 from wesher.faults import Fault
 from wesher.gateway.verdicts import VERDICTS_FILE
 

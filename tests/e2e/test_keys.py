@@ -26,7 +26,7 @@ from tests.e2e.mesh import (
 )
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.faults import expect
-from wesher.control.answers import Keys
+from wesher.control.command_answers import Keys
 from wesher.faults import Fault
 
 pytestmark = pytest.mark.root

@@ -19,7 +19,7 @@ from tests.lab import Lab, Node, until, wesher_command
 from tests.lab.faults import expect, expect_cause
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
-from wesher.control.answers import MemberList
+from wesher.control.command_answers import MemberList
 from wesher.faults import Fault
 from wesher.messages import CommandError
 from wesher.owner.mesh import parse_node_keys

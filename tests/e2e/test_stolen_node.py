@@ -35,7 +35,7 @@ from tests.lab import Daemon, Lab, Node, until
 from tests.lab.compression import compress_message
 from tests.lab.faults import expect
 from tests.lab.owner import Owner
-from wesher.control.answers import Keys
+from wesher.control.command_answers import Keys
 from wesher.faults import Fault
 from wesher.host.clock import seconds_since_2020
 from wesher.mesh import metadata

@@ -19,7 +19,7 @@ from tests.e2e.owned_mesh import gossip_key_of, key_of, publish
 from tests.lab import Daemon, Lab, Node, until, wesher_command
 from tests.lab.faults import Wording, as_wording, expect, expect_cause
 from tests.lab.owner import Owner
-from wesher.control.answers import MemberList
+from wesher.control.command_answers import MemberList
 from wesher.faults import Fault
 from wesher.joining.token import TokenContact, decode_token, encode_token
 from wesher.messages import CommandError

@@ -30,7 +30,7 @@ from wesher.check.start import Finding, Level
 from wesher.cli import check, guest, status, why
 from wesher.cli.main import cli
 from wesher.cli.options import make_click_option
-from wesher.control import answers
+from wesher.control import answers, command_answers
 from wesher.diagnosis.steps import Step, StepState
 from wesher.faults import Fault
 from wesher.gateway.guest_link import GuestTunnel
@@ -47,11 +47,11 @@ _JSON_TYPES: Final = {bool: "boolean", int: "number", float: "number", str: "str
 
 _PRINTED_ANSWERS: Final = {
     "status": answers.NodeStatus,
-    "members": answers.MemberList,
-    "graph": answers.GraphReport,
-    "events": answers.Event,
-    "key show": answers.Key,
-    "key list": answers.Keys,
+    "members": command_answers.MemberList,
+    "graph": command_answers.GraphReport,
+    "events": command_answers.Event,
+    "key show": command_answers.Key,
+    "key list": command_answers.Keys,
 }
 """The commands whose --json prints the daemon's answer."""
 
@@ -142,7 +142,7 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
 
     host: dict[str, Any] = {
         "cli.status._complete_status": None,
-        "cli.status._read_guests_file": "",
+        "cli.status.read_guests_file": "",
         "diagnosis.examiner.TunnelExaminer": MagicMock(explain_status=lambda: [_TEXT]),
         "diagnosis.saved_ruleset.find_saved_access_rules": [],
     }
@@ -154,7 +154,7 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
         "gateway.guests.read_guests": guests,
         "gateway.guest_link.lock_file": MagicMock(),
         "gateway.guest_link.read_tunnels": {"key": GuestTunnel(_TEXT, 1)},
-        "cli.status._read_guests_file": _TEXT,
+        "cli.status.read_guests_file": _TEXT,
         "cli.status._read_status": None,
         "cli.status.to_json": {},  # the daemon's part is listed above
     }

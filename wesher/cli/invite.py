@@ -19,7 +19,7 @@ import click
 from privhelper.addressing import Network
 from wesher.cli.options import pass_daemon
 from wesher.cli.owner import owner_key_option
-from wesher.control.answers import InvitationData
+from wesher.control.command_answers import InvitationData
 from wesher.control.daemon import Daemon
 from wesher.faults import qualify_commands, use_service
 from wesher.host.reader import delegate, keep_root

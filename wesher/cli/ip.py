@@ -12,8 +12,10 @@ import click
 
 from privhelper.addressing import Address
 from wesher.cli.options import complete_member, pass_daemon
-from wesher.control.answers import MemberList, NodeStatus, PublicStatus
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import MemberList
 from wesher.control.daemon import Daemon
+from wesher.control.public_answers import PublicStatus
 from wesher.faults import Fault, qualify_commands
 from wesher.host.addresses import InterfaceReader, find_source_address
 from wesher.messages import CommandError

@@ -20,7 +20,7 @@ from click.core import ParameterSource
 from wesher.bounded_json import to_json
 from wesher.cli.options import OptionType, pass_daemon
 from wesher.cli.terminal import MAX_NAMES, POLL_INTERVAL_S, wait_for_nodes
-from wesher.control.answers import Key, Keys, ReplacedKey, Rotation, UsedKey
+from wesher.control.command_answers import Key, Keys, ReplacedKey, Rotation, UsedKey
 from wesher.control.daemon import Daemon
 from wesher.host.clock import EPOCH_2020
 from wesher.launcher.keys import read_key_file

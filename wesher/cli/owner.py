@@ -20,7 +20,8 @@ from privhelper.owner import certificate_statement, revocation_statement
 from wesher.cli.key import wait_option
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import wait_for_nodes
-from wesher.control.answers import ListedMember, MemberList, NodeStatus, StatementSet
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import ListedMember, MemberList, StatementSet
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.remedies import describe_given_address, join_keys, make_approve_command, read_own_range
 from wesher.faults import Fault

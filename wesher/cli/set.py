@@ -18,7 +18,8 @@ from privhelper.rules import matches_name
 from wesher.agent.state import StateFile
 from wesher.cli.gateway import gateway
 from wesher.cli.options import complete_service
-from wesher.control.answers import MemberList, NodeStatus
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import MemberList
 from wesher.control.daemon import Daemon
 from wesher.faults import use_interface, use_service
 from wesher.gateway.exits import find_local_overlaps

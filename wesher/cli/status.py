@@ -1,47 +1,28 @@
-"""The commands `wesher status`, `members`, `events`, `leave` and `forget`, and the tables that they print.
-
-Problems come first, followed by the nodes that have one. On a terminal, the least useful columns are dropped until a
-table fits. Anywhere else it keeps all of them, because scripts and bug reports need them.
-"""
+"""The command `wesher status`. Problems come first, followed by the nodes that have one."""
 
 from __future__ import annotations
 
 import json
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
-from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from wesher.bounded_json import to_json
-from wesher.cli.options import complete_missing_member, pass_daemon
+from wesher.cli.options import pass_daemon
+from wesher.cli.tables import DEGRADED_URGENCY, URGENCY, format_ranked_table
 from wesher.cli.terminal import render, show_text
-from wesher.control.answers import (
-    Event,
-    Forgotten,
-    Left,
-    ListedMember,
-    ListedPeer,
-    ListedRoute,
-    ListedSubnet,
-    MemberList,
-    NodeStatus,
-    PublicMember,
-    PublicPeer,
-    PublicStatus,
-    PublicView,
-)
+from wesher.control.answers import ListedPeer, ListedRoute, ListedSubnet, NodeStatus
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.health import find_admission_fault, is_peer_degraded, list_stale_tunnels
 from wesher.diagnosis.paths import summarize_path
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
 from wesher.host.reader import delegate
-from wesher.host.release import is_in_container
 from wesher.messages import UserError
 from wesher.options import GUESTS_FILE
 from wesher.text import (
@@ -50,14 +31,13 @@ from wesher.text import (
     Name,
     abbreviate_list,
     colour_lines,
-    drop_columns,
-    escape_name,
     fold,
     format_duration,
     format_size,
-    format_table,
-    shorten,
 )
+
+if TYPE_CHECKING:
+    from wesher.control.public_answers import PublicPeer, PublicStatus
 
 EXIT_DEGRADED: Final = 4  # `status --check` or `why` found a problem
 
@@ -67,25 +47,11 @@ _STATUS_COLUMNS: Final = ("NAME", "STATE", "OVERLAY", "ENDPOINT", "HANDSHAKE", "
 _STATUS_PRIORITY: Final = ("NAME", "STATE", "HANDSHAKE", "OVERLAY", "RTT", "RX", "TX", "ENDPOINT")
 _PUBLIC_STATUS_COLUMNS: Final = ("NAME", "STATE", "OVERLAY", "PATH", "HANDSHAKE", "RTT")
 _PUBLIC_STATUS_PRIORITY: Final = ("NAME", "STATE", "OVERLAY", "HANDSHAKE", "RTT", "PATH")
-_MEMBERS_COLUMNS: Final = ("NAME", "STATE", "ADDRESS", "OVERLAY", "VERSION", "KEY", "SINCE", "SEEN", "OWNER")
-_MEMBERS_PRIORITY: Final = ("NAME", "STATE", "OWNER", "VERSION", "SEEN", "OVERLAY", "ADDRESS", "SINCE", "KEY")
 
 _SUBNETS_COLUMNS: Final = ("SUBNET", "GATEWAY", "OTHER GATEWAYS")
 _ROUTES_COLUMNS: Final = ("ADVERTISED SUBNET", "HEALTH CHECK", "RESULT")
 _WAITING_COLUMNS: Final = ("WAITING FOR APPROVAL", "FROM", "SINCE")
 _GUESTS_PRIORITY: Final = ("GUEST", "HANDSHAKE", "ADDRESS", "MAY REACH", "ENDPOINT")
-
-_MAX_NAME_CHARS: Final = 32
-"""Names are truncated to this on a terminal, which always leaves room for a few more columns."""
-
-_SHOWN_KEY_CHARS: Final = 8
-"""Enough of a public key to tell nodes apart, and to find it in the output of wg(8)."""
-
-_URGENCY: Final = {"failed": 0, "suspect": 1, "alive": 3, "left": 4, "revoked": 4, "absent": 4}
-_DEGRADED_URGENCY: Final = 2
-"""Rows are sorted by urgency, lowest number first. A live node with a problem comes before the healthy ones."""
-
-_COLOURS: Final = {0: Colour.WRONG, 1: Colour.DOUBTFUL, _DEGRADED_URGENCY: Colour.DOUBTFUL}
 
 
 @click.command()
@@ -123,7 +89,7 @@ def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
         show_text(_render_status(_read_status(daemon), daemon))
 
 
-def _read_guests_file() -> str:
+def read_guests_file() -> str:
     """Return the text of the guests' file, or "" if there is none or this isn't root. The agent knows no guests."""
     with suppress(OSError), open(GUESTS_FILE, encoding="utf-8", errors="replace") as file:
         return file.read()
@@ -132,7 +98,7 @@ def _read_guests_file() -> str:
 
 @delegate
 def _describe_guests() -> dict[str, list[dict[str, Any]]]:
-    if text := _read_guests_file():
+    if text := read_guests_file():
         from wesher.cli.guest import describe_guests  # noqa: PLC0415 - most nodes have no guests
         from wesher.gateway.guests import read_guests  # noqa: PLC0415
 
@@ -148,7 +114,7 @@ def is_guest(name: str) -> bool:
 def _render_status(status: NodeStatus | PublicStatus, daemon: Daemon) -> str:
     """The access rules come from the helper, which enforces them. Only a mesh with an owner can have any."""
     rules = None if status.node.approved is None else daemon.settings.find("allow")
-    if isinstance(status, PublicStatus):
+    if not isinstance(status, NodeStatus):
         return render(status, partial(format_status, access_rules=rules or ""))
     return render(status, partial(_format_status_with_guests, access_rules=rules or ""))
 
@@ -168,8 +134,8 @@ def _format_waiting(status: NodeStatus, max_width: int | None) -> Iterator[Line]
     if not status.waiting:
         return
     cells = ((str(one.name), str(one.source), format_duration(one.since_s)) for one in status.waiting)
-    rows = [(_URGENCY["alive"], row) for row in cells]
-    yield from _format_ranked_table(_WAITING_COLUMNS, _WAITING_COLUMNS, rows, max_width)
+    rows = [(URGENCY["alive"], row) for row in cells]
+    yield from format_ranked_table(_WAITING_COLUMNS, _WAITING_COLUMNS, rows, max_width)
     hint = (
         "anyone with the cluster key can ask; to approve a node, get its fingerprint from `wesher join` or `wesher "
         "status` on that node, and run: wesher-owner HOST approve NAME FINGERPRINT"
@@ -184,8 +150,8 @@ def _format_status_with_guests(status: NodeStatus, max_width: int | None, *, acc
         yield from fold(_split_words(f"warning: {overlap}"), max_width)
     table, problem = _tabulate_guests()
     if table:
-        rows = [(_URGENCY["alive"], row) for row in table[1:]]
-        yield from _format_ranked_table(table[0], _GUESTS_PRIORITY, rows, max_width)
+        rows = [(URGENCY["alive"], row) for row in table[1:]]
+        yield from format_ranked_table(table[0], _GUESTS_PRIORITY, rows, max_width)
     if problem:
         yield from colour_lines(fold(_split_words(f"problem: {qualify_commands(problem)}"), max_width), Colour.WRONG)
 
@@ -193,7 +159,7 @@ def _format_status_with_guests(status: NodeStatus, max_width: int | None, *, acc
 @delegate
 def _tabulate_guests() -> tuple[list[tuple[str, ...]], str]:
     """Return the guests' table with its headings, and what is wrong with their link. Either may be empty."""
-    if not (text := _read_guests_file()):
+    if not (text := read_guests_file()):
         return [], ""
     from wesher.cli.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
     from wesher.gateway import guest_link  # noqa: PLC0415
@@ -235,7 +201,7 @@ def _find_host_problems(interface: str) -> list[str]:
 
     use_service(find_helper_service(interface))
     findings: list[str] = []
-    if text := _read_guests_file():
+    if text := read_guests_file():
         from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
 
         findings += map(qualify_commands, find_problems(text))
@@ -282,113 +248,6 @@ def _watch_status(daemon: Daemon) -> None:
         pass
 
 
-@click.command()
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
-@pass_daemon
-def members(as_json: bool, daemon: Daemon) -> None:
-    """Lists this node and every node it remembers. `kept` means that the tunnel to a failed node is still in place.
-
-    Any user can run this, but only root and the agent's group see keys and gossip addresses.
-    """
-    answer = daemon.get_or_public_view(MemberList)
-    show_text(json.dumps({"members": to_json(answer.members)}, indent=2) if as_json else render(answer, format_members))
-
-
-@click.command()
-@click.option("--json", "as_json", is_flag=True, help="Print each event as a line of JSON.")
-@click.option("--no-follow", is_flag=True, help="Exit after printing the events of the last hour.")
-@click.option("--new", "is_new_only", is_flag=True, help="Skip the events of the last hour.")
-@pass_daemon
-def events(as_json: bool, no_follow: bool, is_new_only: bool, daemon: Daemon) -> None:
-    """Prints the events of the last hour, then follows new ones until you press Ctrl-C. Events include a node joining,
-    failing, returning, leaving, or being forgotten, approved or revoked; a new cluster key; a subnet switching
-    gateways; and problems on this node.
-
-    Needs root or the agent's group. Exits with status 3 if the daemon is not running or stops.
-    """
-    if no_follow and is_new_only:
-        raise click.UsageError("--new cannot be used with --no-follow; pass only one of them")
-    subpath = "/old" if no_follow else "/new" if is_new_only else ""
-    try:
-        for event in daemon.stream(Event, subpath, is_endless=not no_follow):
-            click.echo(json.dumps(to_json(event)) if as_json else format_event(event))
-    except KeyboardInterrupt:
-        return
-    if not no_follow:  # like `docker events`, so that a script or a service manager notices the gap
-        raise DaemonNotRunning("the daemon has stopped; run this command again once it is back")
-
-
-def format_event(event: Event) -> str:
-    """Return a line such as `2026-12-23 07:12:01 node3 joined at 192.0.2.13`, in local time."""
-    at = datetime.fromisoformat(event.time).astimezone()
-    member = "" if event.member is None else f"{event.member} "
-    address = "" if event.address is None else f" at {event.address}"
-    separator = " " if event.kind == "subnet" else ": "  # the detail starts with the subnet
-    detail = "" if event.detail is None else f"{separator}{event.detail}"
-    return f"{at:%Y-%m-%d %H:%M:%S}  {member}{event.kind}{address}{detail}"
-
-
-@click.command()
-@pass_daemon
-def leave(daemon: Daemon) -> None:
-    """Returns once the tunnels and their routes are gone. Needs root or the agent's group, and exits with
-    status 1 if leaving fails. In a mesh without an owner, the other nodes forget this one and release its name.
-
-    As root, it also disables the service, so that the node stays out after a reboot, removes the other nodes'
-    names and unblocks their addresses. It does so even if the daemon is not running.
-    """
-    from wesher.joining.next_boot import NextBoot  # noqa: PLC0415 - would slow down `wesher status`
-    from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root  # noqa: PLC0415
-    from wesher.owner.reminders import remind_of_own_approval  # noqa: PLC0415
-
-    if is_in_container():
-        from wesher.cli.container import refuse_to_leave_while_running  # noqa: PLC0415
-
-        refuse_to_leave_while_running(daemon)
-    next_boot = NextBoot.read(daemon)
-    reminders = remind_of_own_approval(daemon, next_boot.key_dir)
-    failure = None
-    try:
-        daemon.post(Left, {})
-        done = "this node has left the mesh: its tunnels are removed, and the daemon is stopping"
-    except KeyboardInterrupt:
-        raise click.ClickException("interrupted, but the daemon is still leaving the mesh; see its log") from None
-    except UserError as error:
-        failure = error
-        done = "the daemon was not running; the tunnels are removed, and the nodes' overlay addresses are unblocked"
-    was_enabled = next_boot.disable_service()
-    was_blocked = unblock_as_root(daemon.interface)
-    next_boot.forget_addresses()
-    if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
-        raise failure
-    for line in (done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):
-        click.echo(qualify_commands(line))
-    if _read_guests_file():
-        click.echo(qualify_commands("this host still serves its guests; see: sudo wesher guest list"))
-
-
-@click.command()
-@pass_daemon
-@click.argument("name", shell_complete=complete_missing_member)
-def forget(name: str, daemon: Daemon) -> None:
-    """NAME must have failed or left. Every node removes its tunnel to it and stops trying to reconnect.
-
-    This doesn't keep the node from coming back. For that, the owner has to revoke it or, in a mesh without an owner,
-    you have to replace the cluster key.
-
-    Needs root or the agent's group.
-    """
-    from wesher.owner.reminders import find_member, remind_of_approval  # noqa: PLC0415 - would slow down `status`
-
-    member = find_member(daemon, name)
-    if member is not None and member.state == "absent":
-        done = f"nothing is left of {escape_name(name)} except its certificate"
-    else:
-        daemon.post(Forgotten, {"name": name})
-        done = f"this node has forgotten {escape_name(name)}; the other nodes will do the same"
-    click.echo("\n".join([done, *remind_of_approval(member)]))
-
-
 def format_status(
     status: NodeStatus | PublicStatus, max_width: int | None = None, *, access_rules: str = ""
 ) -> Iterator[Line]:
@@ -414,32 +273,23 @@ def format_status(
         yield from colour_lines(fold(_split_words(text), max_width), Colour.WRONG)
     if status.routes:
         routes = [_make_route_row(route) for route in status.routes]
-        yield from _format_ranked_table(_ROUTES_COLUMNS, _ROUTES_COLUMNS, routes, max_width)
+        yield from format_ranked_table(_ROUTES_COLUMNS, _ROUTES_COLUMNS, routes, max_width)
     if status.subnets:
         subnets = [_make_subnet_row(accepted, status) for accepted in status.subnets]
-        yield from _format_ranked_table(_SUBNETS_COLUMNS, _SUBNETS_COLUMNS, subnets, max_width)
+        yield from format_ranked_table(_SUBNETS_COLUMNS, _SUBNETS_COLUMNS, subnets, max_width)
     if isinstance(status, NodeStatus):
         rows = [(_rank_peer(peer, status), _make_peer_row(peer, status)) for peer in status.peers]
-        yield from _format_ranked_table(_STATUS_COLUMNS, _STATUS_PRIORITY, rows, max_width)
+        yield from format_ranked_table(_STATUS_COLUMNS, _STATUS_PRIORITY, rows, max_width)
     else:
-        rows = [(_URGENCY[peer.state], _make_public_peer_row(peer)) for peer in status.peers]
-        yield from _format_ranked_table(_PUBLIC_STATUS_COLUMNS, _PUBLIC_STATUS_PRIORITY, rows, max_width)
+        rows = [(URGENCY[peer.state], _make_public_peer_row(peer)) for peer in status.peers]
+        yield from format_ranked_table(_PUBLIC_STATUS_COLUMNS, _PUBLIC_STATUS_PRIORITY, rows, max_width)
 
 
 def _list_problems(status: NodeStatus | PublicStatus) -> list[Diagnosis]:
-    if isinstance(status, PublicStatus):  # one line stands for all the problems that are withheld
+    if not isinstance(status, NodeStatus):  # one line stands for all the problems that are withheld
         return [*{problem.fault: problem for problem in status.problems}.values()]
     stale = [] if find_admission_fault(status) else list_stale_tunnels(status)
     return [*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])]
-
-
-def format_members(answer: MemberList | PublicView, max_width: int | None = None) -> Iterator[Line]:
-    """Yield the lines of `wesher members`. `max_width` is as for `format_status`."""
-    has_owner = any(member.approved is not None for member in answer.members)
-    is_shown = {"OWNER": has_owner} | dict.fromkeys(("ADDRESS", "KEY"), isinstance(answer, MemberList))
-    columns = [column for column in _MEMBERS_COLUMNS if is_shown.get(column, True)]
-    rows = [(_URGENCY[member.state], _make_member_row(member, columns)) for member in answer.members]
-    return _format_ranked_table(columns, _MEMBERS_PRIORITY, rows, max_width)
 
 
 def _split_words(text: str) -> list[str]:
@@ -452,25 +302,7 @@ def _rank_peer(peer: ListedPeer, status: NodeStatus) -> int:
     """Return a peer's urgency. A live one is degraded if `status --check` would name it, or if its tunnel was tried and
     never completed a handshake."""
     has_problem = is_peer_degraded(peer) or _format_handshake(peer, status) == "never"
-    return _DEGRADED_URGENCY if peer.state == "alive" and has_problem else _URGENCY[peer.state]
-
-
-def _format_ranked_table(
-    columns: Sequence[str],
-    by_priority: Sequence[str],
-    ranked_rows: Iterable[tuple[int, tuple[str, ...]]],
-    max_width: int | None,
-) -> Iterator[Line]:
-    """Yield a table from pairs of urgency and row, sorted and coloured by urgency."""
-    ordered = sorted(ranked_rows)
-    rows: Sequence[Sequence[str]] = [columns, *(row for _, row in ordered)]
-    if max_width is not None:
-        by_priority = [column for column in by_priority if column in columns]
-        rows = drop_columns([(shorten(row[0], _MAX_NAME_CHARS), *row[1:]) for row in rows], by_priority, max_width)
-    heading, *lines = format_table(rows)
-    yield heading
-    for line, (urgency, _) in zip(lines, ordered, strict=True):
-        yield from colour_lines([line], _COLOURS.get(urgency))
+    return DEGRADED_URGENCY if peer.state == "alive" and has_problem else URGENCY[peer.state]
 
 
 def _describe_refusals(status: NodeStatus | PublicStatus, max_names: int | None) -> Iterator[str]:
@@ -487,9 +319,9 @@ def _describe_refusals(status: NodeStatus | PublicStatus, max_names: int | None)
 def _make_route_row(route: ListedRoute) -> tuple[int, tuple[str, ...]]:
     """Return the urgency and the row of a subnet that this node advertises."""
     if route.health_check is None:
-        return _URGENCY["alive"], (str(route.subnet), "-", "-")
+        return URGENCY["alive"], (str(route.subnet), "-", "-")
     if route.failing_for_s is None:
-        return _URGENCY["alive"], (str(route.subnet), str(route.health_check), "ok")
+        return URGENCY["alive"], (str(route.subnet), str(route.health_check), "ok")
     return 0, (str(route.subnet), str(route.health_check), f"failing for {format_duration(route.failing_for_s)}")
 
 
@@ -507,12 +339,12 @@ def _make_subnet_row(accepted: ListedSubnet, status: NodeStatus | PublicStatus) 
     if accepted.gateway is None:
         is_own = any(route.subnet.overlaps(accepted.subnet) for route in status.routes)
         absence = "-" if accepted.absent_gateway is None else f"{accepted.absent_gateway} (down)"
-        urgency, cells = (_URGENCY["alive"], ("this node", "-")) if is_own else (0, ("none", absence))
+        urgency, cells = (URGENCY["alive"], ("this node", "-")) if is_own else (0, ("none", absence))
         return urgency, (str(accepted.subnet), *cells)
     others = abbreviate_list([describe(other.name, is_unhealthy=other.unhealthy) for other in accepted.others])
     gateway = describe(accepted.gateway, is_unhealthy=accepted.unhealthy)
     is_good = gateway == str(accepted.gateway)
-    return _URGENCY["alive"] if is_good else 1, (str(accepted.subnet), gateway, others or "-")
+    return URGENCY["alive"] if is_good else 1, (str(accepted.subnet), gateway, others or "-")
 
 
 def _make_peer_row(peer: ListedPeer, status: NodeStatus) -> tuple[str, ...]:
@@ -557,34 +389,3 @@ def _format_handshake(peer: ListedPeer, status: NodeStatus) -> str:
         return "-"
     is_unused = peer.state == "alive" and peer.tx_bytes == 0 and status.node.keepalive_s == 0
     return "idle" if is_unused else "never"
-
-
-def _make_member_row(member: ListedMember | PublicMember, columns: Iterable[str]) -> tuple[str, ...]:
-    cells = {
-        "NAME": str(member.name),
-        "STATE": f"{member.state}, kept" if member.retained else member.state,
-        "OVERLAY": str(member.overlay_addr or "-"),
-        "VERSION": member.version or "-",
-        "SINCE": "-" if member.since_s is None else format_duration(member.since_s),
-        "SEEN": _format_last_seen(member),
-        "OWNER": _format_approval(member),
-    }
-    if isinstance(member, ListedMember):
-        cells["ADDRESS"] = "hidden" if member.is_hidden else str(member.gossip_addr or "-")
-        cells["KEY"] = (member.public_key or "-")[:_SHOWN_KEY_CHARS]
-    return tuple(cells[column] for column in columns)
-
-
-def _format_approval(member: ListedMember | PublicMember) -> str:
-    if member.state == "revoked":
-        return "-"
-    if not member.approved:
-        return "unapproved"
-    return "approved" if member.token is None else "token"
-
-
-def _format_last_seen(member: ListedMember | PublicMember) -> str:
-    """Return when the member was last alive, such as `now` or `5m ago`, or `-` if that is unknown."""
-    if member.state in ("alive", "suspect"):
-        return "now"
-    return "-" if member.last_seen_s is None else f"{format_duration(member.last_seen_s)} ago"

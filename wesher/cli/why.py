@@ -14,10 +14,10 @@ from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.diagnosis.examiner import TunnelExaminer
-from wesher.diagnosis.paths import describe_path, try_direct_path
+from wesher.diagnosis.paths import describe_path
 from wesher.diagnosis.proof import Proof, prove_tunnels
 from wesher.diagnosis.steps import StepState, find_cause, format_steps
-from wesher.diagnosis.targets import examine_pair, examine_target
+from wesher.diagnosis.targets import examine_pair, examine_target, try_direct_path
 from wesher.gateway.names.contacts import find_own_line
 from wesher.host.addresses import find_source_address
 from wesher.messages import CommandError

@@ -1,38 +1,27 @@
-"""The daemon's answers, as the commands see them. docs/reference/json.md explains the fields.
+"""The daemon's status as the commands see it, and the types of its fields. docs/reference/json.md explains them.
 
 The command may be root while the agent is compromised, so every field has a type that can hold neither a shell command
 nor a control character (wesher/bounded_json.py). A class with a PATH is the whole answer to the request for that path.
-"""
 
-from __future__ import annotations
+Each class takes almost a millisecond to create, so those that `wesher status` can do without are in command_answers.py
+and public_answers.py.
+"""
 
 import re
 from base64 import b64decode
-from calendar import monthrange
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Annotated, ClassVar, Final, Literal
 
 from privhelper.addressing import Network
 from wesher.faults import Diagnosis, Explanation, Fault, read_fault, read_reason
-from wesher.options import (
-    Contact,
-    is_dns_name,
-    parse_cluster_key,
-    parse_overlay_net,
-    parse_owners,
-    parse_shared_contact,
-)
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.text import Name
-from wesher.wire.extensions import SignedStatement
 from wesher.wire.limits import MAX_NAME_BYTES
 
 _read_port: Final = range(1 << 16).index
-_read_errno: Final = range(134).index
-_read_gossip_time: Final = range(1 << 32).index
-"""Each of these returns a number within its range unchanged, and raises ValueError for any other."""
+"""Returns a number within its range unchanged, and raises ValueError for any other."""
 
 
 def _read_name(text: str) -> Name:
@@ -59,19 +48,7 @@ def _read_endpoint(text: str) -> Endpoint:
     return Endpoint(_read_address(host.strip("[]")), _read_port(int(port)))
 
 
-def _validate_dns_name(text: str) -> str:
-    if not is_dns_name(text):
-        raise ValueError("not a DNS name")
-    return text
-
-
-def _validate_owners(text: str) -> str:
-    if text:
-        parse_owners(text)
-    return text
-
-
-def _make_pattern_validator(pattern: str) -> Callable[[str], str]:
+def make_pattern_validator(pattern: str) -> Callable[[str], str]:
     compiled = re.compile(pattern)
 
     def read(text: str) -> str:
@@ -82,20 +59,8 @@ def _make_pattern_validator(pattern: str) -> Callable[[str], str]:
     return read
 
 
-def _read_base64(text: str) -> bytes:
+def read_base64(text: str) -> bytes:
     return b64decode(text, validate=True)
-
-
-def _read_statement(text: str) -> SignedStatement:
-    return SignedStatement.from_bytes(_read_base64(text))
-
-
-def _validate_time(text: str) -> str:
-    if re.fullmatch(r"2[0-9]{3}(?:-[0-9]{2}){2}T(?:[01][0-9]|2[0-3])(?::[0-5][0-9]){2}Z", text) is None:
-        raise ValueError("not a valid time")
-    if not 1 <= int(text[8:10]) <= monthrange(int(text[:4]), int(text[5:7]))[1]:
-        raise ValueError("not a valid day")
-    return text
 
 
 MemberName = Annotated[Name, _read_name]
@@ -104,15 +69,11 @@ Subnet = Annotated[Network, _read_network]
 GossipAddress = Annotated[Endpoint, _read_endpoint]
 Problem = Annotated[Diagnosis, read_fault]
 Reason = Annotated[Explanation, read_reason]
-Word = Annotated[str, _make_pattern_validator("[a-z]{1,16}")]
-Version = Annotated[str, _make_pattern_validator("(?:go )?[0-9A-Za-z.+~_-]{1,16}")]
-Fingerprint = Annotated[str, _make_pattern_validator("[0-9a-f]{8}")]
-PublicKey = Annotated[str, _make_pattern_validator("[0-9A-Za-z+/]{0,43}=?")]
-ClusterKey = Annotated[bytes, parse_cluster_key]
-Base64 = Annotated[bytes, _read_base64]
-Time = Annotated[str, _validate_time]
+Word = Annotated[str, make_pattern_validator("[a-z]{1,16}")]
+Version = Annotated[str, make_pattern_validator("(?:go )?[0-9A-Za-z.+~_-]{1,16}")]
+PublicKey = Annotated[str, make_pattern_validator("[0-9A-Za-z+/]{0,43}=?")]
+Base64 = Annotated[bytes, read_base64]
 Port = Annotated[int, _read_port]
-ErrorNumber = Annotated[int, _read_errno]
 State = Literal["alive", "suspect", "failed", "left", "revoked", "absent"]
 PathReason = Literal[
     "over_tcp",  # for the tunnel itself, or the one to its relay
@@ -161,7 +122,7 @@ class RefusedMember:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _NamedMember:
+class NamedMember:
     """What both root and other users see of a member."""
 
     name: MemberName
@@ -174,7 +135,7 @@ class _NamedMember:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _KnownMember(_NamedMember):
+class KnownMember(NamedMember):
     gossip_addr: GossipAddress | None
     public_key: PublicKey | None
     meta_format: Version | None
@@ -186,7 +147,7 @@ class _KnownMember(_NamedMember):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ListedPeer(_KnownMember):
+class ListedPeer(KnownMember):
     """Another member, and the tunnel to it."""
 
     endpoint: Address | None
@@ -268,288 +229,6 @@ class NodeStatus:
     routes: tuple[ListedRoute, ...]
     peers: tuple[ListedPeer, ...]
     waiting: tuple[ListedRequest, ...] = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StatusAfterTraversal(NodeStatus):
-    """The answer to a request for a direct path."""
-
-    PATH: ClassVar = "/direct"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ListedMember(_KnownMember):
-    """A member that this node remembers, or the node itself. `subnets` are those it advertises."""
-
-    subnets: tuple[Subnet, ...]
-    certificate: Base64 | None
-    token: MemberName | None = None  # the pattern of the token that has admitted it, such as web-*
-    incarnation: int | None
-    last_seen_s: float | None
-    in_gossip: bool | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemberList:
-    """The answer to `wesher members`."""
-
-    PATH: ClassVar = "/members"
-
-    members: tuple[ListedMember, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublicNode:
-    """The public part of an OwnNode. The other `Public` classes also keep the names and types of root's fields."""
-
-    name: MemberName
-    overlay_addr: Address
-    hidden: bool
-    interface: MemberName
-    wireguard_port: Port
-    backend: Word
-    uptime_s: float
-    approved: bool | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublicPeer(_NamedMember):
-    relay: MemberName | None
-    path: Literal["direct", "relayed"] | None
-    path_reason: PathReason | None
-    last_handshake_s: float | None
-    rtt_ms: float | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublicMember(_NamedMember):
-    subnets: tuple[Subnet, ...]
-    token: MemberName | None
-    last_seen_s: float | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublicStatus:
-    version: Version
-    node: PublicNode
-    mesh: MeshCounts
-    problems: tuple[Problem, ...]
-    refused: tuple[RefusedMember, ...]
-    subnets: tuple[ListedSubnet, ...]
-    routes: tuple[ListedRoute, ...]
-    peers: tuple[PublicPeer, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublicView:
-    """What every local user can read (wesher/agent/api/public.py)."""
-
-    status: PublicStatus
-    members: tuple[PublicMember, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Observer:
-    """One member's report. `sees` and `handshakes` have an entry for each of the graph's `names`."""
-
-    name: MemberName
-    failure: Reason
-    sees: tuple[State | None, ...] | None
-    handshakes: tuple[float | None, ...] | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GraphReport:
-    """The answer to `wesher graph`."""
-
-    PATH: ClassVar = "/graph"
-
-    from_: MemberName
-    names: tuple[MemberName, ...]
-    observers: tuple[Observer, ...]
-    not_asked: int
-    names_left_out: int
-
-    def __post_init__(self) -> None:
-        rows = (row for observer in self.observers for row in (observer.sees, observer.handshakes) if row is not None)
-        if (
-            sorted({*self.names}) != [*self.names]
-            or not {observer.name for observer in self.observers} <= {*self.names}
-            or any(len(row) != len(self.names) for row in rows)
-        ):
-            raise ValueError("an inconsistent graph")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
-    """A line of `wesher events`."""
-
-    PATH: ClassVar = "/events"
-
-    time: Time
-    kind: Word
-    member: MemberName | None
-    address: Address | None
-    detail: Problem | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Key:
-    """The answer to `wesher key show`."""
-
-    PATH: ClassVar = "/key"
-
-    cluster_key: ClusterKey = field(repr=False)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ListedKey:
-    """A cluster key that this node holds, and the members that lack it or don't use it."""
-
-    fingerprint: Fingerprint
-    state: Literal["in_use", "pending", "replaced"]
-    epoch: Annotated[int, _read_gossip_time] | None
-    seconds_left: float | None
-    without: tuple[MemberName, ...]
-    unknown: tuple[MemberName, ...]
-    not_using: tuple[MemberName, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Keys:
-    """The answer to `wesher key list`."""
-
-    PATH: ClassVar = "/keys"
-
-    size: int
-    go_nodes: tuple[MemberName, ...]
-    failed: tuple[MemberName, ...]
-    keys: tuple[ListedKey, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Rotation:
-    """The answer to the first step of `wesher key rotate`."""
-
-    PATH: ClassVar = "/key/rotate"
-
-    new: bool
-    fingerprint: Fingerprint | None
-    grace: int
-    failed: tuple[MemberName, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UsedKey:
-    """The answer to the second step of `wesher key rotate`."""
-
-    PATH: ClassVar = "/key/use"
-
-    fingerprint: Fingerprint
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReplacedKey:
-    """The answer to `wesher key rotate --key-file`."""
-
-    PATH: ClassVar = "/key/replace"
-
-    fingerprint: Fingerprint
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StatementSet:
-    """The owners' statements, as far as the daemon admits to them. No signature has been checked."""
-
-    PATH: ClassVar = "/signed"
-
-    statements: tuple[Annotated[SignedStatement, _read_statement], ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AcceptedStatements:
-    """The acknowledgement of an owner's signed statements."""
-
-    PATH: ClassVar = "/statements"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ContactAnswer:
-    """A member through which a new node can join."""
-
-    name: MemberName
-    addr: Address
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class InvitationData:
-    """The answer to `wesher invite`. Its settings are never trusted, only compared with the configured ones."""
-
-    PATH: ClassVar = "/invitation"
-
-    cluster_key: ClusterKey = field(repr=False)
-    contacts: tuple[ContactAnswer, ...]
-    overlay_net: Annotated[Network, parse_overlay_net]
-    cluster_port: Port
-    wireguard_port: Port
-    hosts_suffix: MemberName
-    owner: Annotated[str, _validate_owners]
-    name: MemberName
-    hidden: bool
-    dns_names: tuple[Annotated[str, _validate_dns_name], ...]
-    port_contacts: tuple[Annotated[Contact, parse_shared_contact], ...] = ()  # those in --join with another port
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Tunnel:
-    """One member's report on its tunnel to another (`TunnelReport` in wesher/wire/extensions.py)."""
-
-    last_handshake_s: int | None
-    rx_bytes: int
-    tx_bytes: int
-    missed_pings: int
-    is_tcp_open: bool | None
-    source_ip: Address | None
-    refusal: Reason
-    open_ports: tuple[tuple[Port, Port], ...] | None = None
-
-    @property
-    def is_over_tcp(self) -> bool:
-        return self.source_ip is not None and self.source_ip.is_loopback
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class End:
-    """One end of a tunnel (wesher/agent/api/topology.py)."""
-
-    name: MemberName
-    addr: GossipAddress | None
-    failure: Reason
-    state: State | None
-    tunnel: Tunnel | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TunnelEnds:
-    """The answer to `wesher why`: the near end, and the far one."""
-
-    PATH: ClassVar = "/tunnel"
-
-    ends: tuple[End, End]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Left:
-    """The answer to `wesher leave`."""
-
-    PATH: ClassVar = "/leave"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Forgotten:
-    """The answer to `wesher forget`."""
-
-    PATH: ClassVar = "/forget"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,15 +17,18 @@ import socket
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from typing import Any, ClassVar, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeVar
 
 from wesher.bounded_json import WrongForm, parse_json
-from wesher.control.answers import Failure, PublicView
+from wesher.control.answers import Failure
 from wesher.control.socket import connect_control_socket
 from wesher.faults import Fault, get_interface_option
 from wesher.host.reader import delegate, drop_root_after_opening
 from wesher.host.release import is_in_container
 from wesher.messages import CommandError, UserError
+
+if TYPE_CHECKING:
+    from wesher.control.public_answers import PublicView
 
 _REQUEST_TIMEOUT_S: Final = 10.0  # for a whole query: connection, request and answer
 
@@ -45,7 +48,7 @@ _STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})\b")
 
 
 class Answer(Protocol):
-    """A class in answers.py that is the whole answer to the request for PATH."""
+    """A class in answers.py or command_answers.py that is the whole answer to the request for PATH."""
 
     PATH: ClassVar[str]
 
@@ -69,7 +72,8 @@ class AccessDenied(ControlSocketError):
 
 def get_public_view(path: str) -> PublicView:
     """Return a fresh view from the public file at `path`. Raises like `get`."""
-    from wesher.control.public_file import request_view  # noqa: PLC0415 - root doesn't need it
+    from wesher.control.public_answers import PublicView  # noqa: PLC0415 - root needs neither
+    from wesher.control.public_file import request_view  # noqa: PLC0415
 
     with _translate_errors(path, _REQUEST_TIMEOUT_S):
         body = request_view(path, _REQUEST_TIMEOUT_S, _MAX_ANSWER_BYTES)

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from wesher.control import client
-from wesher.control.answers import PublicView
 from wesher.control.client import AccessDenied, Answer, DaemonNotRunning
 from wesher.host.reader import delegate
 from wesher.options import OPTIONS_BY_NAME
 
 if TYPE_CHECKING:
+    from wesher.control.public_answers import PublicView
     from wesher.host.running_helper import ConfiguredSettings
 
 _HELPER_DIRECTORY: Final = "/run/wesher-priv"

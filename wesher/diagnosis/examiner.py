@@ -14,14 +14,8 @@ from itertools import compress
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.control.answers import (
-    End,
-    InvitationData,
-    Key,
-    ListedPeer,
-    NodeStatus,
-    TunnelEnds,
-)
+from wesher.control.answers import ListedPeer, NodeStatus
+from wesher.control.command_answers import End, InvitationData, Key, TunnelEnds
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.carriers import find_udp_peer, list_carried
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault, probe_contacts_as_agent

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from wesher.control.answers import ListedPeer, NodeStatus, OwnNode
 from wesher.faults import Diagnosis, Fault, NameList
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.text import Name, abbreviate_list, format_duration
 
 if TYPE_CHECKING:  # only `status --check` needs the tests, which are slow to import

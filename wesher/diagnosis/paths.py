@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from wesher.control.answers import ListedPeer, NodeStatus, PathReason, PublicPeer, StatusAfterTraversal
-from wesher.control.daemon import Daemon
-from wesher.text import Name, format_duration
+from wesher.control.answers import ListedPeer, PathReason
+from wesher.text import format_duration
+
+if TYPE_CHECKING:
+    from wesher.control.public_answers import PublicPeer
 
 _REASONS: Final[dict[PathReason, tuple[str, str]]] = {
     "reachable":  ("", ""),
@@ -25,16 +27,6 @@ _REASONS: Final[dict[PathReason, tuple[str, str]]] = {
     "unanswered": ("no answer to NAT traversal", "{name} or the relay has not answered during NAT traversal"),
 }  # fmt: skip
 """The short and the long text for each reason."""
-
-_HOPELESS: Final = ("blocked", "disabled", "over_tcp")
-
-
-def try_direct_path(daemon: Daemon, status: NodeStatus, name: Name) -> NodeStatus:
-    """Have the agent attempt NAT traversal to a relayed peer, as traffic would, and return the status afterwards."""
-    peer = next((peer for peer in status.peers if peer.name == name), None)
-    if peer is None or peer.state != "alive" or peer.path != "relayed" or peer.path_reason in _HOPELESS:
-        return status
-    return daemon.post(StatusAfterTraversal, {"name": name.raw})
 
 
 def summarize_path(peer: ListedPeer | PublicPeer) -> str:

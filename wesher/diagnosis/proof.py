@@ -23,7 +23,8 @@ from itertools import pairwise
 from resource import RLIMIT_NOFILE, getrlimit, setrlimit
 from typing import Final, NamedTuple
 
-from wesher.control.answers import ListedPeer, NodeStatus, Tunnel, TunnelEnds
+from wesher.control.answers import ListedPeer, NodeStatus
+from wesher.control.command_answers import Tunnel, TunnelEnds
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.echo import measure_round_trip
 from wesher.faults import Diagnosis

@@ -12,7 +12,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
-from wesher.control.answers import End
+from wesher.control.command_answers import End
 from wesher.diagnosis.contacts import find_contact_fault
 from wesher.diagnosis.health import MIN_MISSED_PINGS, SESSION_LIFETIME_S, classify_broken_tunnel
 from wesher.diagnosis.probes import EndpointResult, compute_overlay_mtu

@@ -22,7 +22,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Final
 
-from wesher.control.answers import ListedMember, ListedRoute, ListedSubnet, MemberList, NodeStatus
+from wesher.control.answers import ListedRoute, ListedSubnet, NodeStatus
+from wesher.control.command_answers import ListedMember, MemberList, StatusAfterTraversal
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.diagnosis.examiner import TunnelExaminer, resolve
@@ -35,6 +36,8 @@ from wesher.swim.io import Endpoint
 from wesher.text import Name, abbreviate_list
 
 _ANSWER_TIMEOUT_S: Final = 3.0
+
+_HOPELESS: Final = ("blocked", "disabled", "over_tcp")
 
 
 def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Name, dict[str, Step]]:
@@ -199,3 +202,11 @@ def _probe_host(target: Endpoint) -> Step | None:
     except OSError:
         return None
     return good(f"{target.ip} responded on port {target.port} in {(time.monotonic() - begin) * 1000:.1f} ms")
+
+
+def try_direct_path(daemon: Daemon, status: NodeStatus, name: Name) -> NodeStatus:
+    """Have the agent attempt NAT traversal to a relayed peer, as traffic would, and return the status afterwards."""
+    peer = next((peer for peer in status.peers if peer.name == name), None)
+    if peer is None or peer.state != "alive" or peer.path != "relayed" or peer.path_reason in _HOPELESS:
+        return status
+    return daemon.post(StatusAfterTraversal, {"name": name.raw})

@@ -21,7 +21,8 @@ from ipaddress import ip_address, ip_interface, ip_network
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
-from wesher.control.answers import InvitationData, NodeStatus
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import InvitationData
 from wesher.control.daemon import Daemon
 from wesher.gateway import state, upkeep
 from wesher.gateway.exits import is_catch_all

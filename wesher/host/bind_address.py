@@ -14,8 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 
-from privhelper.addressing import Address
-from privhelper.rules import is_foreign_unicast
+from privhelper.addressing import Address, is_foreign_unicast
 from wesher.host.addresses import InterfaceAddress, InterfaceKind
 from wesher.swim.io import is_private
 

@@ -48,6 +48,12 @@ terminal type an answer into root's shell, or change its clipboard."""
 _T = TypeVar("_T")
 
 
+class ReaderFinished(SystemExit):
+    """The reader has carried out the command, and root's process has printed and flushed all of its output."""
+
+    code: int
+
+
 class _Delegated(NamedTuple):
     function: Callable[[bytes], object]
     is_slow: bool
@@ -137,13 +143,13 @@ def keep_root() -> None:
 @contextmanager
 def drop_root_after_opening() -> Iterator[None]:
     """If this command still needs a reader, start it, and drop its privileges at the end of the block. Root's process
-    never enters the block, and raises SystemExit once the reader has finished."""
+    never enters the block, and raises ReaderFinished instead."""
     if not _process.needs_reader:
         yield
         return
     _process.needs_reader = False
     if (status := _fork(_process.late_imports)) is not None:
-        sys.exit(status)
+        raise ReaderFinished(status)
     _process.is_opening = True
     try:
         yield
@@ -174,7 +180,7 @@ def _is_root() -> bool:
 
 def _fork(late_imports: Sequence[str]) -> int | None:
     """Return None in the new reader, which is still root. In root's process, serve it and return its exit status."""
-    for name in ("array", "pickle", *(() if _is_installation_public() else late_imports)):
+    for name in ("array", "pickle", "wesher.host.users", *(() if _is_installation_public() else late_imports)):
         import_module(name)
     try:
         roots_end, readers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -26,7 +26,8 @@ from typing import Final, TypeVar
 
 from privhelper.addressing import Address
 from privhelper.owner import revocation_statement
-from wesher.control.answers import Base64, ClusterKey, ContactAnswer, GossipAddress
+from wesher.control.answers import Base64, GossipAddress
+from wesher.control.command_answers import ClusterKey, ContactAnswer
 from wesher.diagnosis.probes import OtherClusterKey, exchange
 from wesher.diagnosis.unprivileged import call_unprivileged
 from wesher.host.clock import seconds_since_2020

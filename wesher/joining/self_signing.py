@@ -17,7 +17,8 @@ from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Network, derive
 from privhelper.owner import certificate_statement, is_signed
-from wesher.control.answers import NodeStatus, StatementSet
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import StatementSet
 from wesher.joining.service import InstalledService
 from wesher.joining.token import Invitation
 from wesher.mesh.metadata import check_room_for_token

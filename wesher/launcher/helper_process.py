@@ -29,6 +29,7 @@ from wesher.host.running_helper import publish_settings
 from wesher.host.syscalls import make_memfd
 from wesher.host.users import Credentials, set_resource_limits
 from wesher.host.wireguard import Backend
+from wesher.journal import JOURNAL
 from wesher.launcher import spawn
 from wesher.launcher.keys import NodeKeys
 from wesher.launcher.sandbox.landlock import Grants
@@ -50,7 +51,6 @@ from wesher.launcher.wireguard.link import (
 )
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
-from wesher.log import JOURNAL
 from wesher.options import OPTIONS_BY_NAME, SANDBOX_OFF, describe_value
 
 HELPER_MODULE: Final = "privhelper"

@@ -25,10 +25,10 @@ from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from privhelper.addressing import Address
+from privhelper.addressing import MAX_NAME, Address
 from privhelper.options import Pinned
 from privhelper.owner import PROOF, get_prefix_length
-from privhelper.protocol import LEARNED, MAX_NAME, Peer
+from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import HostsVerdict, PeerVerdict, add_suffix, judge_peer
 from wesher.faults import Fault
 from wesher.mesh.address_claims import Claimant

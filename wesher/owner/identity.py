@@ -9,7 +9,8 @@ from typing import Final
 
 from privhelper.addressing import Address, is_derived
 from privhelper.owner import certificate_statement, revocation_statement
-from wesher.control.answers import NodeStatus, StatementSet
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import StatementSet
 from wesher.control.daemon import Daemon
 from wesher.faults import Fault
 from wesher.launcher.keys import NodeKeys, encode_node_key, make_node_key

@@ -16,14 +16,8 @@ from typing import Final
 from privhelper.addressing import Network
 from privhelper.owner import is_certified, is_signed
 from privhelper.protocol import Peer
-from wesher.control.answers import (
-    AcceptedStatements,
-    InvitationData,
-    ListedMember,
-    MemberList,
-    NodeStatus,
-    StatementSet,
-)
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import AcceptedStatements, InvitationData, ListedMember, MemberList, StatementSet
 from wesher.control.daemon import Daemon
 from wesher.faults import use_service
 from wesher.host.running_helper import find_helper_service

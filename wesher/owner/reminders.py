@@ -10,7 +10,8 @@ import os
 from contextlib import suppress
 from glob import glob
 
-from wesher.control.answers import ListedMember, MemberList, NodeStatus
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import ListedMember, MemberList
 from wesher.control.daemon import Daemon
 from wesher.gateway.guests import read_guests
 from wesher.host.files import read_text

@@ -18,7 +18,8 @@ from collections.abc import Iterator
 
 from privhelper.addressing import Address, Network
 from privhelper.owner import PROOF, Proof
-from wesher.control.answers import ListedMember, MemberList, NodeStatus, StatementSet
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import ListedMember, MemberList, StatementSet
 from wesher.control.daemon import Daemon
 from wesher.messages import CommandError
 from wesher.options import parse_overlay_net, parse_owners

@@ -23,10 +23,9 @@ from typing import Final
 
 from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
-from privhelper.addressing import Network
+from privhelper.addressing import MAX_NAME, Network
 from privhelper.owner import PROOF, Proof, is_signed, revocation_statement, token_statement, wrap_statement
-from privhelper.protocol import MAX_NAME
-from wesher.control.answers import AcceptedStatements, InvitationData, ListedMember, MemberList, StatementSet
+from wesher.control.command_answers import AcceptedStatements, InvitationData, ListedMember, MemberList, StatementSet
 from wesher.control.daemon import Daemon
 from wesher.faults import qualify_commands
 from wesher.host.addresses import find_default_route_sources

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from privhelper.addressing import Address
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
-from wesher.control.answers import ListedMember
+from wesher.control.command_answers import ListedMember
 from wesher.gateway.guests import Guest, select_rules
 from wesher.gateway.rules import NAMES_PORT
 from wesher.host.addresses import find_source_address, is_of_this_host

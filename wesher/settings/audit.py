@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 
 from privhelper.options import AccessRule
 from privhelper.rules import covers
-from wesher.control.answers import ListedMember
+from wesher.control.command_answers import ListedMember
 from wesher.gateway.guests import Guest, select_rules
 from wesher.options import describe_value
 from wesher.settings.access import is_named

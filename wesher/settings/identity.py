@@ -22,7 +22,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.control.answers import AcceptedStatements, Forgotten, MemberList, NodeStatus, OwnNode
+from wesher.control.answers import NodeStatus, OwnNode
+from wesher.control.command_answers import AcceptedStatements, Forgotten, MemberList
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.proof import prove_tunnels
 from wesher.host.instance import Settings

@@ -13,7 +13,8 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.control.answers import ListedPeer, NodeStatus, TunnelEnds
+from wesher.control.answers import ListedPeer, NodeStatus
+from wesher.control.command_answers import TunnelEnds
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.echo import measure_round_trip
 from wesher.diagnosis.health import list_expected_tunnels

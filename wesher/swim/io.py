@@ -10,6 +10,8 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
+from wesher.swim.endpoint import Endpoint as Endpoint  # noqa: PLC0414 - part of this module's interface
+
 ALL_ON_LINK: Final[dict[int, IPv4Address | IPv6Address]] = {
     4: IPv4Address("255.255.255.255"),
     6: IPv6Address("ff02::1"),
@@ -18,16 +20,6 @@ ALL_ON_LINK: Final[dict[int, IPv4Address | IPv6Address]] = {
 
 _CGNAT_NETWORK: Final = IPv4Network("100.64.0.0/10")
 """Carrier-grade NAT (RFC 6890). To Python it is neither private nor global; to the Go wesher it is not public."""
-
-
-class Endpoint(NamedTuple):
-    """The IP address and port of a node, as sockets need them."""
-
-    ip: IPv4Address | IPv6Address
-    port: int
-
-    def __str__(self) -> str:
-        return f"[{self.ip}]:{self.port}" if self.ip.version == 6 else f"{self.ip}:{self.port}"
 
 
 class Correspondent(NamedTuple):

@@ -10,7 +10,8 @@ version. Promises:
 
 from dataclasses import astuple
 
-from privhelper.protocol import MAX_NAME, Peer, Violation, decode_request
+from privhelper.addressing import MAX_NAME
+from privhelper.protocol import Peer, Violation, decode_request
 from wesher.agent.tunnels.helper_client import encode_request
 
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from wesher.bounded_json import parse_json
 from wesher.cli.terminal import style_line
-from wesher.control import answers
+from wesher.control import answers, command_answers
 from wesher.text import Line
 
 Formatter = Callable[..., Iterable[Line]]
@@ -28,7 +28,8 @@ def show(formatter: Formatter, answer: Mapping[str, Any], *width: int | None) ->
 
 def show_coloured(formatter: Formatter, answer: Mapping[str, Any], *width: int | None) -> list[str]:
     """Return the lines as a terminal gets them."""
-    kind = getattr(answers, next(iter(formatter.__annotations__.values())).split()[0])  # root's, in a union
+    name = next(iter(formatter.__annotations__.values())).split()[0]  # root's, in a union
+    kind = (vars(answers) | vars(command_answers))[name]
     return [*map(style_line, formatter(read(kind, answer), *width))]
 
 

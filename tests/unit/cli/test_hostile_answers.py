@@ -19,7 +19,7 @@ from tests.unit.cli.fake_daemon import serving
 from tests.unit.command_line import Run
 from wesher.bounded_json import WrongForm, parse_json, to_json
 from wesher.cli.main import cli
-from wesher.control import answers
+from wesher.control import answers, command_answers
 from wesher.joining.token import decode_token
 
 TRAPS = (
@@ -46,7 +46,8 @@ EXAMPLES = (
 )
 """Valid texts. Each type accepts at least one of them."""
 
-KINDS = {kind.PATH: kind for kind in vars(answers).values() if is_dataclass(kind) and hasattr(kind, "PATH")}
+DECLARED = vars(answers) | vars(command_answers)
+KINDS = {kind.PATH: kind for kind in DECLARED.values() if is_dataclass(kind) and hasattr(kind, "PATH")}
 
 COMMAND_PATHS = (
     "/leave",
@@ -173,7 +174,7 @@ def test_each_field_is_checked(path: str) -> None:
 
 def show_texts(value: Any) -> Iterator[str]:
     """Yield the text of each field, as a command would print it."""
-    if type(value).__module__ == answers.__name__:
+    if type(value).__module__ in (answers.__name__, command_answers.__name__):
         yield from (text for field in fields(value) for text in show_texts(getattr(value, field.name)))
     elif type(value) is tuple:
         yield from (text for one in value for text in show_texts(one))
@@ -194,7 +195,7 @@ LIES: Mapping[str, Any] = {
 @pytest.mark.parametrize("setting", [None, *LIES])
 def test_a_token_has_only_settings_of_the_administrator(ask_daemon: Run, tmp_path: Path, setting: str | None) -> None:
     """If the agent reports another one, there is no token."""
-    answer = make_value(answers.InvitationData, "node-b")
+    answer = make_value(command_answers.InvitationData, "node-b")
     if setting is not None:
         answer |= {setting: LIES[setting]}
     with serving(tmp_path, {"/invitation": answer}):

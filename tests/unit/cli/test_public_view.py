@@ -22,7 +22,9 @@ from tests.unit.command_line import Run
 from wesher.agent.api.public import build_public_view
 from wesher.bounded_json import parse_json, to_json
 from wesher.control import client
-from wesher.control.answers import MemberList, NodeStatus, PublicView
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import MemberList
+from wesher.control.public_answers import PublicView
 from wesher.control.public_file import STARTING, encode_view
 from wesher.faults import Fault
 from wesher.host import reader

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import ip_address
 from typing import Any
 
-from wesher.control.answers import Tunnel
+from wesher.control.command_answers import Tunnel
 from wesher.diagnosis.probes import EndpointResult
 from wesher.faults import read_reason
 from wesher.swim.io import Endpoint

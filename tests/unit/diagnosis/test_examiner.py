@@ -14,7 +14,8 @@ from tests.unit.cli.shown import read, show
 from tests.unit.cli.status_answers import peer, status
 from tests.unit.diagnosis.samples import DESK, OUTER, REPORT, make_hidden
 from wesher.cli.status import format_status
-from wesher.control.answers import End, ListedPeer, NodeStatus, TunnelEnds
+from wesher.control.answers import ListedPeer, NodeStatus
+from wesher.control.command_answers import End, TunnelEnds
 from wesher.control.daemon import Daemon
 from wesher.diagnosis import examiner as tunnel_examiner
 from wesher.diagnosis.contacts import ContactResult

@@ -14,7 +14,8 @@ from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.shown import read
 from tests.unit.cli.status_answers import peer, status
 from tests.unit.diagnosis.samples import REPORT
-from wesher.control.answers import NodeStatus, Tunnel
+from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import Tunnel
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.proof import infer_packet_arrival, measure_connect_times, prove_tunnels
 from wesher.messages import CommandError

@@ -12,7 +12,7 @@ import pytest
 
 from tests.unit.diagnosis.samples import HERE, OUTER, REPORT, THERE
 from wesher.cli.terminal import style_line
-from wesher.control.answers import End
+from wesher.control.command_answers import End
 from wesher.diagnosis.probes import EndpointResult
 from wesher.diagnosis.proof import Proof
 from wesher.diagnosis.steps import LocalTests, StepState, TunnelFacts, examine, find_cause, format_steps

@@ -12,6 +12,7 @@ import pytest
 
 from privhelper.log import Log
 from wesher import log as shared
+from wesher.journal import JOURNAL, file_identity
 from wesher.options import LOG_FORMATS, LOG_LEVELS
 
 
@@ -24,7 +25,7 @@ def test_the_helper_writes_the_same_lines_as_the_agent(
 ) -> None:
     record = logging.LogRecord("helper", getattr(logging, level.upper()), __file__, 1, message, (), None)
     record.created = 1_769_860_800.0078
-    environment = {shared.JOURNAL: shared.file_identity(2) if is_journal else "0:0", "TZ": "XST-5"}
+    environment = {JOURNAL: file_identity(2) if is_journal else "0:0", "TZ": "XST-5"}
     try:
         with mock.patch.dict(os.environ, environment), mock.patch.object(time, "time", return_value=record.created):
             time.tzset()

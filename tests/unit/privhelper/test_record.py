@@ -16,8 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper import record as module
+from privhelper.addressing import MAX_NAME
 from privhelper.names import Names
-from privhelper.protocol import MAX_NAME
 from privhelper.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record, RevokedKeys
 from tests.contract.fakes import FakeHosts
 from tests.unit.privhelper.helper_with_fakes import OWNED, A, B, by_token, signed

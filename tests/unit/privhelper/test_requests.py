@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper import protocol
+from privhelper.addressing import MAX_NAME
 from privhelper.protocol import LAYOUTS, VERSION, Event, Op, Peer, Topic, Violation, decode_request, encode_reply
 from tests.unit.privhelper.strategies import peers
 from wesher.agent.tunnels.helper_client import encode_request
@@ -43,7 +44,7 @@ def test_the_numbers_in_the_messages_change_only_with_the_version() -> None:
         list(zip("TERMINATE RELOAD CHANGED REPAIRED".split(), range(129, 133), strict=True)),
     ]
     assert [LAYOUTS[op].size for op in Op] == [9, 1, 334, 33, 0, 96, 0]
-    assert (VERSION, protocol.MAX_REQUEST_BYTES, protocol.MAX_NAME, protocol.CHUNK_BYTES) == (9, 21378, 64, 65536)
+    assert (VERSION, protocol.MAX_REQUEST_BYTES, MAX_NAME, protocol.CHUNK_BYTES) == (9, 21378, 64, 65536)
 
 
 def test_a_peer_and_a_reply_have_the_documented_layout() -> None:

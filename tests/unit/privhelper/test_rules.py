@@ -16,7 +16,7 @@ from nacl.bindings import crypto_scalarmult
 from nacl.exceptions import RuntimeError as SodiumError
 from nacl.public import PrivateKey
 
-from privhelper.addressing import Address, Network, derive
+from privhelper.addressing import Address, Network, derive, is_foreign_unicast
 from privhelper.host_networks import select_plausible_lans
 from privhelper.options import Pinned
 from privhelper.protocol import LEARNED, Peer
@@ -25,7 +25,6 @@ from privhelper.rules import (
     PeerVerdict,
     Surroundings,
     add_suffix,
-    is_foreign_unicast,
     is_low_order,
     is_nat_endpoint,
     judge_host_name,

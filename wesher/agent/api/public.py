@@ -1,7 +1,7 @@
 """The public view: what every local user may see of `status` and `members`, and the task that keeps it in its file.
 
 The view is an allowlist, so a new field stays private until it is added here and to the `Public` classes in
-control/answers.py. Never add a key, an address outside the mesh or a traffic counter.
+control/public_answers.py. Never add a key, an address outside the mesh or a traffic counter.
 
 The agent reads nothing that a user has written. All that a user can do is open the file (control/public_file.py), and
 the kernel merges any number of those events into one.

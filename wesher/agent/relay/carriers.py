@@ -23,9 +23,9 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, is_foreign_unicast
 from privhelper.protocol import Peer
-from privhelper.rules import LOOPBACK, is_foreign_unicast
+from privhelper.rules import LOOPBACK
 from wesher.agent.local_node import LocalNode
 from wesher.host.addresses import connect_on_loopback, find_source_address
 from wesher.host.clock import monotonic

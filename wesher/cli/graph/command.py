@@ -11,7 +11,7 @@ from wesher.cli.graph.dot import format_graph_as_dot
 from wesher.cli.graph.text import format_graph_as_text
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import render, show_text
-from wesher.control.answers import GraphReport
+from wesher.control.command_answers import GraphReport
 from wesher.control.daemon import Daemon
 
 

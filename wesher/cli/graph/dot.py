@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from wesher.cli.graph.model import Graph, Pair
-from wesher.control.answers import GraphReport
+from wesher.control.command_answers import GraphReport
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.text import format_duration, shorten
 

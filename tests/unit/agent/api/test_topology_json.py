@@ -11,7 +11,7 @@ from tests.unit.cli import graphs
 from tests.unit.cli.shown import read
 from tests.unit.swim.virtual_network import PORT, START, endpoint
 from wesher.agent.api.topology import MAX_UNKNOWN_NAMES, build_graph
-from wesher.control.answers import GraphReport
+from wesher.control.command_answers import GraphReport
 from wesher.swim.event import ViewQueryFinished
 from wesher.swim.member import Member
 from wesher.wire.extensions import Handshake

@@ -16,7 +16,7 @@ from wesher.bounded_json import WrongForm
 from wesher.cli.graph.dot import RED, format_graph_as_dot, quote_dot
 from wesher.cli.graph.model import Graph, Pair
 from wesher.cli.graph.text import MAX_MATRIX_MEMBERS, format_graph_as_text
-from wesher.control.answers import GraphReport
+from wesher.control.command_answers import GraphReport
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 
 FORMATTERS = (format_graph_as_text, format_graph_as_dot)

@@ -1,0 +1,52 @@
+"""The command `wesher leave`."""
+
+from __future__ import annotations
+
+import click
+
+from wesher.cli.options import pass_daemon
+from wesher.cli.status import read_guests_file
+from wesher.control.client import DaemonNotRunning
+from wesher.control.command_answers import Left
+from wesher.control.daemon import Daemon
+from wesher.faults import qualify_commands
+from wesher.host.release import is_in_container
+from wesher.joining.next_boot import NextBoot
+from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root
+from wesher.messages import UserError
+from wesher.owner.reminders import remind_of_own_approval
+
+
+@click.command()
+@pass_daemon
+def leave(daemon: Daemon) -> None:
+    """Returns once the tunnels and their routes are gone. Needs root or the agent's group, and exits with
+    status 1 if leaving fails. In a mesh without an owner, the other nodes forget this one and release its name.
+
+    As root, it also disables the service, so that the node stays out after a reboot, removes the other nodes'
+    names and unblocks their addresses. It does so even if the daemon is not running.
+    """
+    if is_in_container():
+        from wesher.cli.container import refuse_to_leave_while_running  # noqa: PLC0415
+
+        refuse_to_leave_while_running(daemon)
+    next_boot = NextBoot.read(daemon)
+    reminders = remind_of_own_approval(daemon, next_boot.key_dir)
+    failure = None
+    try:
+        daemon.post(Left, {})
+        done = "this node has left the mesh: its tunnels are removed, and the daemon is stopping"
+    except KeyboardInterrupt:
+        raise click.ClickException("interrupted, but the daemon is still leaving the mesh; see its log") from None
+    except UserError as error:
+        failure = error
+        done = "the daemon was not running; the tunnels are removed, and the nodes' overlay addresses are unblocked"
+    was_enabled = next_boot.disable_service()
+    was_blocked = unblock_as_root(daemon.interface)
+    next_boot.forget_addresses()
+    if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
+        raise failure
+    for line in (done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):
+        click.echo(qualify_commands(line))
+    if read_guests_file():
+        click.echo(qualify_commands("this host still serves its guests; see: sudo wesher guest list"))

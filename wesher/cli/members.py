@@ -1,0 +1,101 @@
+"""The commands `wesher members` and `wesher forget`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import click
+
+from wesher.bounded_json import to_json
+from wesher.cli.options import complete_missing_member, pass_daemon
+from wesher.cli.tables import URGENCY, format_ranked_table
+from wesher.cli.terminal import render, show_text
+from wesher.control.command_answers import Forgotten, ListedMember, MemberList
+from wesher.control.daemon import Daemon
+from wesher.control.public_answers import PublicMember, PublicView
+from wesher.owner.reminders import find_member, remind_of_approval
+from wesher.text import (
+    Line,
+    escape_name,
+    format_duration,
+)
+
+_MEMBERS_COLUMNS: Final = ("NAME", "STATE", "ADDRESS", "OVERLAY", "VERSION", "KEY", "SINCE", "SEEN", "OWNER")
+_MEMBERS_PRIORITY: Final = ("NAME", "STATE", "OWNER", "VERSION", "SEEN", "OVERLAY", "ADDRESS", "SINCE", "KEY")
+
+_SHOWN_KEY_CHARS: Final = 8
+"""Enough of a public key to tell nodes apart, and to find it in the output of wg(8)."""
+
+
+@click.command()
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+@pass_daemon
+def members(as_json: bool, daemon: Daemon) -> None:
+    """Lists this node and every node it remembers. `kept` means that the tunnel to a failed node is still in place.
+
+    Any user can run this, but only root and the agent's group see keys and gossip addresses.
+    """
+    answer = daemon.get_or_public_view(MemberList)
+    show_text(json.dumps({"members": to_json(answer.members)}, indent=2) if as_json else render(answer, format_members))
+
+
+@click.command()
+@pass_daemon
+@click.argument("name", shell_complete=complete_missing_member)
+def forget(name: str, daemon: Daemon) -> None:
+    """NAME must have failed or left. Every node removes its tunnel to it and stops trying to reconnect.
+
+    This doesn't keep the node from coming back. For that, the owner has to revoke it or, in a mesh without an owner,
+    you have to replace the cluster key.
+
+    Needs root or the agent's group.
+    """
+    member = find_member(daemon, name)
+    if member is not None and member.state == "absent":
+        done = f"nothing is left of {escape_name(name)} except its certificate"
+    else:
+        daemon.post(Forgotten, {"name": name})
+        done = f"this node has forgotten {escape_name(name)}; the other nodes will do the same"
+    click.echo("\n".join([done, *remind_of_approval(member)]))
+
+
+def format_members(answer: MemberList | PublicView, max_width: int | None = None) -> Iterator[Line]:
+    """Yield the lines of `wesher members`. `max_width` is the terminal's width, if there is one."""
+    has_owner = any(member.approved is not None for member in answer.members)
+    is_shown = {"OWNER": has_owner} | dict.fromkeys(("ADDRESS", "KEY"), isinstance(answer, MemberList))
+    columns = [column for column in _MEMBERS_COLUMNS if is_shown.get(column, True)]
+    rows = [(URGENCY[member.state], _make_member_row(member, columns)) for member in answer.members]
+    return format_ranked_table(columns, _MEMBERS_PRIORITY, rows, max_width)
+
+
+def _make_member_row(member: ListedMember | PublicMember, columns: Iterable[str]) -> tuple[str, ...]:
+    cells = {
+        "NAME": str(member.name),
+        "STATE": f"{member.state}, kept" if member.retained else member.state,
+        "OVERLAY": str(member.overlay_addr or "-"),
+        "VERSION": member.version or "-",
+        "SINCE": "-" if member.since_s is None else format_duration(member.since_s),
+        "SEEN": _format_last_seen(member),
+        "OWNER": _format_approval(member),
+    }
+    if isinstance(member, ListedMember):
+        cells["ADDRESS"] = "hidden" if member.is_hidden else str(member.gossip_addr or "-")
+        cells["KEY"] = (member.public_key or "-")[:_SHOWN_KEY_CHARS]
+    return tuple(cells[column] for column in columns)
+
+
+def _format_approval(member: ListedMember | PublicMember) -> str:
+    if member.state == "revoked":
+        return "-"
+    if not member.approved:
+        return "unapproved"
+    return "approved" if member.token is None else "token"
+
+
+def _format_last_seen(member: ListedMember | PublicMember) -> str:
+    """Return when the member was last alive, such as `now` or `5m ago`, or `-` if that is unknown."""
+    if member.state in ("alive", "suspect"):
+        return "now"
+    return "-" if member.last_seen_s is None else f"{format_duration(member.last_seen_s)} ago"

@@ -1,0 +1,46 @@
+"""The tables of `wesher status` and `wesher members`, whose rows are sorted and coloured by urgency.
+
+On a terminal, the least useful columns are dropped until a table fits. Anywhere else it keeps all of them, because
+scripts and bug reports need them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from wesher.text import (
+    Colour,
+    Line,
+    colour_lines,
+    drop_columns,
+    format_table,
+    shorten,
+)
+
+_MAX_NAME_CHARS: Final = 32
+"""Names are truncated to this on a terminal, which always leaves room for a few more columns."""
+
+URGENCY: Final = {"failed": 0, "suspect": 1, "alive": 3, "left": 4, "revoked": 4, "absent": 4}
+DEGRADED_URGENCY: Final = 2
+"""Rows are sorted by urgency, lowest number first. A live node with a problem comes before the healthy ones."""
+
+_COLOURS: Final = {0: Colour.WRONG, 1: Colour.DOUBTFUL, DEGRADED_URGENCY: Colour.DOUBTFUL}
+
+
+def format_ranked_table(
+    columns: Sequence[str],
+    by_priority: Sequence[str],
+    ranked_rows: Iterable[tuple[int, tuple[str, ...]]],
+    max_width: int | None,
+) -> Iterator[Line]:
+    """Yield a table from pairs of urgency and row, sorted and coloured by urgency."""
+    ordered = sorted(ranked_rows)
+    rows: Sequence[Sequence[str]] = [columns, *(row for _, row in ordered)]
+    if max_width is not None:
+        by_priority = [column for column in by_priority if column in columns]
+        rows = drop_columns([(shorten(row[0], _MAX_NAME_CHARS), *row[1:]) for row in rows], by_priority, max_width)
+    heading, *lines = format_table(rows)
+    yield heading
+    for line, (urgency, _) in zip(lines, ordered, strict=True):
+        yield from colour_lines([line], _COLOURS.get(urgency))
