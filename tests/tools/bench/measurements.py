@@ -16,7 +16,7 @@ from tests.tools.bench.large_mesh import measure_large_join, measure_large_mesh
 from tests.tools.bench.modules import measure_modules
 from tests.tools.bench.nat_traversal import measure_nat_matrix, measure_two_homes
 from tests.tools.bench.nebula import Nebula
-from tests.tools.bench.node import Program, measure_mesh, measure_node, measure_throughput
+from tests.tools.bench.node import Program, measure_commands, measure_mesh, measure_node, measure_throughput
 from tests.tools.bench.relay import measure_packet_cost, measure_relayed_transfer
 from tests.tools.bench.table import Result
 
@@ -62,7 +62,8 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
     meshes = [size for size in mesh_sizes for _ in range(3 if size <= SMALL else 1)]
     joins = [*(size for size in JOIN_SIZES if size < members), members]
     return {
-        "node": Measurement(is_wesher, [measure_node] * 5, [measure_node]),
+        "commands": Measurement(is_wesher, [measure_commands] * 7, [measure_commands]),
+        "node": Measurement(is_wesher, [measure_node] * 9, [measure_node]),
         "throughput": Measurement(
             is_wesher, [partial(measure_throughput, seconds=5)] * 3, [partial(measure_throughput, seconds=1)]
         ),

@@ -3,9 +3,10 @@
 import json
 import os
 import signal
+import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +21,21 @@ from tests.tools.bench.table import OURS, REFERENCE, Result
 SETTLE_S = 5  # after a change, members have news for each other
 
 MAX_VICTIMS = 3  # nodes that are killed in a mesh
+
+COMMAND_RATIOS = {"--version": 0.3, "--help": None, "status": 0.7}
+"""The highest ratio of each command's CPU time to the baseline's."""
+
+MAX_REGRESSION = 1.1  # the highest ratio for a start, an idle minute and the memory
+
+COMMAND_RUNS = 9
+
+TIMER = """
+import os, subprocess, sys
+_, status, usage = os.wait4(subprocess.Popen(sys.argv[1:], stdout=subprocess.DEVNULL).pid, 0)
+print(usage.ru_utime + usage.ru_stime)
+sys.exit(status != 0)
+"""
+"""The program that prints the CPU time of a command and its children, without what it takes to enter the node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,22 +83,27 @@ class Program:
         return name not in managed_names(node)
 
 
-def measure_node(program: Program) -> Iterator[Result]:
-    """Measure the commands, and a node that joins another one."""
+def measure_commands(program: Program) -> Iterator[Result]:
+    """Measure the commands in a mesh of two. The best run counts, because whatever else runs can only add to it."""
     with Lab(2) as lab:
         member, node = lab.nodes
-        program.prepare(member)
-        program.start(member)
-        until(lambda: member.run("ss", "-Hltn", "sport = :7946").stdout, 20, "the first node listens")
-        time.sleep(SETTLE_S)
-        for command in ("--version", "--help"):
-            run = partial(member.run, program.path, command, check=not program.is_go)
-            yield Result(f"wesher {command}, s", time_call(run))
-        if not program.is_go:  # which would start a daemon
-            yield Result("wesher status, s", time_call(partial(member.run, program.path, "status")), aim=0.15)
+        start_first(program, member)
+        join(program, node, member)
+        for command, max_ratio in COMMAND_RATIOS.items():
+            if command != "status" or not program.is_go:  # which would start a daemon
+                run = partial(member.run, sys.executable, "-Sc", TIMER, program.path, command, check=not program.is_go)
+                best_s = min(float(run().stdout) for _ in range(COMMAND_RUNS))
+                yield Result(f"CPU time of wesher {command}, ms", 1000 * best_s, max_ratio=max_ratio)
 
-        yield Result("a new node starts and pings a member by name, s", join(program, node, member), aim=0.4)
-        yield Result("CPU time of the new node until then, s", cpu_seconds(node), aim=0.6)
+
+def measure_node(program: Program) -> Iterator[Result]:
+    """Measure a node that joins another one."""
+    with Lab(2) as lab:
+        member, node = lab.nodes
+        start_first(program, member)
+        time.sleep(SETTLE_S)
+        yield Result("a new node starts and pings a member by name, s", join(program, node, member))
+        yield Result("CPU time of the new node until then, s", cpu_seconds(node), max_ratio=MAX_REGRESSION)
         node.daemons[-1].signal(signal.SIGTERM)
         node.daemons[-1].wait(30)
         yield Result("a node restarts and pings a member by name, s", join(program, node, member))
@@ -90,7 +111,7 @@ def measure_node(program: Program) -> Iterator[Result]:
         time.sleep(SETTLE_S)
         memory = read_memory(node)
         total = sum(memory.values()) - memory.get("wireguard-go", 0)
-        yield Result("memory of an idle node without wireguard-go, MB", total, aim=55)
+        yield Result("memory of an idle node without wireguard-go, MB", total, aim=55, max_ratio=MAX_REGRESSION)
         for role, size in () if program.is_go else memory.items():
             yield Result(f"  {role}, MB", size)
 
@@ -125,7 +146,7 @@ def measure_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]
             program.start(node, *(() if node is lab.nodes[0] else ("--join", lab.nodes[0].address)))
         until(lambda: all(len(managed_names(node)) == size - 1 for node in lab.nodes), 300, "all nodes have all peers")
         took = time.perf_counter() - began
-        yield Result("all nodes start at once and have all peers, s", took, size, aim={50: 25}.get(size))
+        yield Result("all nodes start at once and have all peers, s", took, size)
 
         time.sleep(SETTLE_S)
         work, sent = cpu_seconds(*lab.nodes), sent_bytes(*lab.nodes)
@@ -133,7 +154,8 @@ def measure_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]
         work, sent = cpu_seconds(*lab.nodes) - work, sent_bytes(*lab.nodes) - sent
         assert_all_have_peers(lab.nodes)
         minutes = size * idle_s / 60
-        yield Result("CPU time of an idle node in a minute, s", work / minutes, size, aim=0.1)
+        max_ratio = {3: MAX_REGRESSION}.get(size)
+        yield Result("CPU time of an idle node in a minute, s", work / minutes, size, max_ratio=max_ratio)
         yield Result("sent by an idle node in a minute, kB", sent / minutes / 1000, size)
 
         alive = list(lab.nodes)
@@ -150,6 +172,12 @@ def measure_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]
             yield Result("a node is killed and all others notice, s", took, size, aim={10: 6}.get(size))
 
 
+def start_first(program: Program, node: Node) -> None:
+    program.prepare(node)
+    program.start(node)
+    until(lambda: node.run("ss", "-Hltn", "sport = :7946").stdout, 20, "the first node listens")
+
+
 def join(program: Program, node: Node, member: Node) -> float:
     """Start a node, and return the seconds until a member answers a ping to its name."""
     ping = ("ping", "-n", "-c1", "-i0.01", "-w20", member.name)  # with -w, ping sends until there is an answer
@@ -158,13 +186,6 @@ def join(program: Program, node: Node, member: Node) -> float:
     program.start(node, "--join", member.address)
     until(lambda: member.name in managed_names(node), 60, "the member has a name", interval=0.002)
     until(lambda: node.run(*ping, check=False).returncode == 0, 60, "the ping is answered")
-    return time.perf_counter() - began
-
-
-def time_call(act: Callable[[], object]) -> float:
-    """Return the seconds that a function takes."""
-    began = time.perf_counter()
-    act()
     return time.perf_counter() - began
 
 
