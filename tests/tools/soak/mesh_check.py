@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from privhelper.addressing import MAX_ATTEMPT, derive
-from tests.e2e.mesh import INTERFACE, managed_names, overlay_addresses, overlay_routes
+from tests.e2e.mesh import INTERFACE, managed_names, overlay_addresses, overlay_routes, status
 from tests.tools.soak.machine import Machine
 
 BANNER = f"# ! managed automatically by wesher interface {INTERFACE}"
@@ -138,6 +138,10 @@ def find_lost_names(machine: Machine, before: Mapping[str, str], releasable: Col
     names = managed_names(machine.node)
     taken = {*names.values(), *overlay_routes(machine.node), *overlay_addresses(machine.node), *releasable}
     return {name: address for name, address in before.items() if name not in names and address not in taken}
+
+
+def list_failed_names(machine: Machine) -> set[str]:
+    return {peer["name"] for peer in status(machine.node).get("peers", ()) if peer["state"] == "failed"}
 
 
 def find_status_problem(machine: Machine, size: int) -> str:

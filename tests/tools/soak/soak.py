@@ -411,6 +411,7 @@ class Soak:
         while True:
             if not (problems := mesh_check.find_problems(self.machines)):
                 self.log("devices, routes and hosts files are right")
+                self._forget_former_names()
                 size = len(self.machines)
                 find_status_problem = (
                     (machine, mesh_check.find_status_problem(machine, size)) for machine in self.machines
@@ -426,6 +427,17 @@ class Soak:
             if time.monotonic() - begin > limit:
                 raise AssertionError(f"not right within {limit:.0f} s: {'; '.join(problems)}")
             time.sleep(0.5)
+
+    def _forget_former_names(self) -> None:
+        """Follow the advice of `status --check` for the old name of a renamed machine. If no member has accepted its
+        leave, as happens just after a crash or a cut, nothing tells it from a machine that has failed."""
+        former_names = {name for machine in self.machines for name in machine.former_names}
+        for machine in self.machines if former_names else ():
+            for name in former_names & mesh_check.list_failed_names(machine):
+                self.releasable |= {address for one in self._names_seen.values() if (address := one.get(name))}
+                done = machine.node.wesher("forget", name, check=False)
+                self.log(f"{machine.name}: forget {name}: {done.returncode}")
+                self.happened["forget a former name"] += 1
 
     def _find_missed_revocations(self) -> list[str]:
         owner = self._owner
