@@ -64,6 +64,9 @@ class AdmissionControl:
     def record_answer(self, name: str, ip: IPv4Address | IPv6Address) -> None:
         """Record that a member answered directly at `ip`, and credit it with `ip` unless a live member came first."""
         self._unanswered_names.pop(name, None)
+        if len(self._name_by_ip) > len(self._members):  # some members have moved or gone
+            held = {(member.endpoint.ip, member.name) for member in self._members}
+            self._name_by_ip = dict(entry for entry in self._name_by_ip.items() if entry in held)
         if self._find_other_at_ip(name, ip) is None:
             self._name_by_ip[ip] = name
 

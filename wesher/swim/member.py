@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
+from typing import Final
 
 from wesher.swim.io import ALL_ON_LINK, Endpoint, make_endpoint
 from wesher.wire.limits import VSN
 from wesher.wire.messages import Alive, Dead, NodeState, Ping, PushNodeState
+
+MAX_FORMER_ENDPOINTS: Final = 64
+"""A host may get a new address every day for years, but no member lags this many addresses behind."""
 
 
 @dataclass(slots=True)
@@ -20,8 +24,8 @@ class Identity:
     port: int
     vsn: bytes = VSN
     """The protocol versions of this node and its application. Nodes of other applications are ignored."""
-    former_endpoints: set[Endpoint] = field(default_factory=set)
-    """Earlier endpoints of this node, which other members may still use."""
+    former_endpoints: list[Endpoint] = field(default_factory=list)
+    """Earlier endpoints of this node, which other members may still use. The latest comes last."""
     is_reached: bool = False  # a member has reached this node at `addr`
     other_reached_ip: IPv4Address | IPv6Address | None = None
     """The last other address of this host at which a member has reached this node."""
@@ -51,9 +55,9 @@ class Identity:
         self, addr: bytes, local_ip: IPv4Address | IPv6Address | None = None, *, is_hidden: bool = False
     ) -> None:
         """Switch to `addr`, remember the old endpoint, and forget where members have reached this node."""
-        self.former_endpoints.add(self.endpoint)
+        former = [*self.former_endpoints, self.endpoint]
         self.addr, self.local_ip, self.is_hidden = addr, local_ip, is_hidden
-        self.former_endpoints.discard(self.endpoint)
+        self.former_endpoints = [one for one in former if one != self.endpoint][-MAX_FORMER_ENDPOINTS:]
         self.is_reached, self.other_reached_ip = False, None
 
     def record_reached_at(self, local_ip: IPv4Address | IPv6Address | None) -> None:

@@ -187,9 +187,9 @@ def test_an_identity_remembers_its_former_addresses():
     """If the node returns to an address, this address is no longer a former one."""
     me = Identity("a", HERE.ip.packed, PORT)
     me.change_address(THERE.ip.packed)
-    assert (me.endpoint, me.former_endpoints) == (THERE, {HERE})
+    assert (me.endpoint, me.former_endpoints) == (THERE, [HERE])
     me.change_address(HERE.ip.packed)
-    assert (me.endpoint, me.former_endpoints) == (HERE, {THERE})
+    assert (me.endpoint, me.former_endpoints) == (HERE, [THERE])
 
 
 def test_an_identity_records_at_which_addresses_members_reach_it():
@@ -281,7 +281,7 @@ def test_a_node_whose_new_address_a_cloud_translates_leaves_its_local_one_for_tw
 )
 def test_only_a_ping_for_the_advertised_address_can_be_for_a_former_one(state, ping, at, is_former):
     """A node still answers detours at its local address and at its address in the other IP version."""
-    me = Identity("a", THERE.ip.packed, PORT, former_endpoints={HERE}, **state)
+    me = Identity("a", THERE.ip.packed, PORT, former_endpoints=[HERE], **state)
     assert me.is_for_former_address(ping, None, at) is is_former
 
 
