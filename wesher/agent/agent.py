@@ -154,6 +154,7 @@ class Agent:
                 *self.tunnels.tasks(),
                 *self.keys.tasks(),
                 self.core.local_node.keep_saving(),
+                self.core.keep_trimming_caches(),
                 self.discovery.run(),
                 self.missed_leaves.run(),
                 *self.addresses.tasks(),

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import secrets
 import socket
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from privhelper.owner import is_signed
 from wesher.agent.config import AgentConfig
 from wesher.agent.local_node import LocalNode, encode_own_metadata
 from wesher.agent.state import StartError, StateFile
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.session import HelperSession
+from wesher.caches import trim_caches
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.known_doors import KnownDoors
@@ -49,6 +52,8 @@ from wesher.wire.limits import NONCE_SIZE
 
 if TYPE_CHECKING:
     from wesher.swim.door import Door
+
+TRIM_INTERVAL_S: Final = 300.0  # too short for much to accumulate
 
 
 class Core:
@@ -137,6 +142,13 @@ class Core:
         local_node.host_name = host_name if local_node.ownership.has_owner and host_name != self.node.me.name else ""
         if not self._is_claim_saved or local_node.host_name != former:
             await local_node.save()
+
+    async def keep_trimming_caches(self) -> None:
+        while True:
+            await asyncio.sleep(TRIM_INTERVAL_S)
+            metadata = self.known_nodes.get_metadata(self.node.members())
+            self.local_node.ownership.keep_verified(metadata)
+            trim_caches(len(metadata), is_signed)
 
     def on_event(self, event: Event) -> None:
         """Update the known nodes, and schedule a save and a check of the metadata format where `event` needs them."""

@@ -45,11 +45,11 @@ import struct
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
-from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 
 from privhelper.addressing import MAX_ATTEMPT, Network
 from privhelper.owner import PROOF, Proof, list_revocable_keys
+from wesher.caches import cache_per_node
 from wesher.mesh import gob
 from wesher.mesh.advertised_subnets import AdvertisedSubnet, decode_subnets, encode_subnets
 from wesher.mesh.gob import GobError, GobValue
@@ -350,7 +350,7 @@ def has_claim(data: bytes) -> bool:
     return meta is not None and meta.claim is not None
 
 
-@lru_cache(maxsize=8000)  # twice the highest --max-peers; metadata rarely changes, and is read at every event
+@cache_per_node  # metadata rarely changes, and is read at every event
 def _decode_cached(data: bytes) -> NodeMeta | MetaFault:
     """Return the metadata or the fault. Faults are cached because invalid metadata is read at every event too."""
     try:

@@ -14,7 +14,7 @@ certificates. A node that is revoked itself admits nobody, so it removes its tun
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import Final
 
@@ -219,6 +219,14 @@ class Ownership:
         """Return whether `authenticate` can decide without checking a signature."""
         found = read_chain(chain)
         return found is None or self._is_revoked(found) or self._was_checked(found)
+
+    def keep_verified(self, metadata: Mapping[str, bytes]) -> None:
+        """Forget the checks of all certificates except those in this `metadata`, which is keyed by the node's name."""
+        self._verified = {
+            one: None
+            for one in self._verified
+            if one == read_advertised_certificate(one.name, metadata.get(one.name, b""))
+        }
 
     def _validate(self, found: Certificate | None) -> Certificate | None:
         if found is None or self._is_revoked(found) or is_low_order(found.gossip_key):

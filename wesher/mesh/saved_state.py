@@ -25,11 +25,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, NoReturn, TypeAlias, TypeVar, cast
 
 from wesher.bounded_json import check_limits
+from wesher.caches import cache_per_node
 from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
 from wesher.mesh.known_doors import KnownDoor
 from wesher.mesh.metadata import FINGERPRINT_SIZE, MetaFormat, is_valid_attempt
@@ -50,7 +50,7 @@ bits. A partial key lacks the padding. Text inside another field can't match, as
 
 _PARTLY_KNOWN_REMARK = "ignoring a part that this version does not recognize"
 
-_read_address = lru_cache(maxsize=MAX_NODES)(ip_address)  # every membership change reads all the addresses
+_read_address = cache_per_node(ip_address)  # every membership change reads all the addresses
 
 _Json: TypeAlias = "bool | int | float | str | list[_Json] | dict[str, _Json] | None"
 _T = TypeVar("_T")

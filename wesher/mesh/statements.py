@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import lru_cache
 from hashlib import blake2b
 from ipaddress import ip_address, ip_network
 from typing import Final
@@ -33,13 +32,13 @@ from privhelper.owner import (
     token_statement,
 )
 from privhelper.protocol import Peer
+from wesher.caches import cache_per_node
 from wesher.mesh.metadata import decode_or_none
 from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.wire.extensions import Chain, SignedStatement
 from wesher.wire.limits import DIGEST_SIZE
 
 _KEY_BYTES: Final = 32
-_MAX_CACHED: Final = 8192  # a node has 8001 members at most
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +119,7 @@ def read_chain(chain: Chain) -> Certificate | None:
     return _read_chain(chain) if 1 <= len(chain) <= 2 else None
 
 
-@lru_cache(maxsize=_MAX_CACHED)  # every envelope has one
+@cache_per_node  # every envelope has one
 def _read_chain(chain: Chain) -> Certificate | None:
     match [read_statement(signed) for signed in chain]:
         case [Certificate() as one]:
@@ -130,7 +129,7 @@ def _read_chain(chain: Chain) -> Certificate | None:
     return None
 
 
-@lru_cache(maxsize=_MAX_CACHED)  # every packet to a member needs it
+@cache_per_node  # every packet to a member needs it
 def read_advertised_certificate(name: str, meta: bytes) -> Certificate | None:
     """Return the certificate in the metadata of the node `name`, if it has one, without checking any signature."""
     found = decode_or_none(meta)

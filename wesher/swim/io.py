@@ -6,10 +6,10 @@ Streams are numbered: `Node` gives even numbers to those it dials, and the agent
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
+from wesher.caches import cache_per_node
 from wesher.swim.endpoint import Endpoint as Endpoint  # noqa: PLC0414 - part of this module's interface
 
 ALL_ON_LINK: Final[dict[int, IPv4Address | IPv6Address]] = {
@@ -35,7 +35,7 @@ def make_endpoint(addr: bytes, port: int) -> Endpoint:
     return Endpoint(_read_address(addr), port)
 
 
-@lru_cache(maxsize=4096)  # without the port, or every accepted connection would add an entry
+@cache_per_node  # without the port, or every accepted connection would add an entry
 def _read_address(addr: bytes) -> IPv4Address | IPv6Address:
     ip = ip_address(addr)
     mapped = ip.ipv4_mapped if isinstance(ip, IPv6Address) else None

@@ -15,12 +15,12 @@ only a node with an owner imports it.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Final, NamedTuple
 
 from nacl import bindings as sodium
 from nacl.exceptions import CryptoError
 
+from wesher.caches import cache_per_node
 from wesher.wire.errors import Reason, WireError
 from wesher.wire.extensions import Chain, SignedStatement, encode_statements
 from wesher.wire.limits import SIGNATURE_SIZE
@@ -30,8 +30,6 @@ NONCE_SIZE: Final = 24
 _TAG_SIZE: Final = 16
 
 MAX_CHAIN_LENGTH: Final = 2  # a certificate, and the token that has signed it
-
-_MAX_CACHED_PAIRS: Final = 8192  # a node has 8001 members at most
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +80,7 @@ class GossipKey:
     def __init__(self, private_key: bytes) -> None:
         self.public_key: bytes = sodium.crypto_scalarmult_base(private_key)
         self._private_key = private_key
-        self._get_pair_keys = lru_cache(maxsize=_MAX_CACHED_PAIRS)(self._derive_pair_keys)
+        self._get_pair_keys = cache_per_node(self._derive_pair_keys)
 
     def seal(self, message: bytes, chain: Chain, receiver: bytes, nonce: bytes, request_nonce: bytes = b"") -> Envelope:
         """Encrypt `message` for the public gossip key `receiver`, which must not have a low order. `chain` is this

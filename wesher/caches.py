@@ -1,0 +1,35 @@
+"""Caches of what is computed about each node, such as its decoded metadata.
+
+They have room for the largest mesh. In a small one, they would therefore spend weeks filling up with nodes that have
+restarted or gone, so the agent empties any cache that has outgrown its mesh.
+"""
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from weakref import WeakSet
+
+if TYPE_CHECKING:
+    from functools import _lru_cache_wrapper
+
+MAX_ENTRIES: Final = 8192  # a node has 8001 members at most
+
+MAX_ENTRIES_PER_NODE: Final = 4
+"""More than a node needs at any one time, so that only changes can cause a cache to be emptied."""
+
+_T = TypeVar("_T")
+
+_caches: "WeakSet[_lru_cache_wrapper[Any]]" = WeakSet()
+
+
+def cache_per_node(function: Callable[..., _T]) -> "_lru_cache_wrapper[_T]":
+    cached = lru_cache(maxsize=MAX_ENTRIES)(function)
+    _caches.add(cached)
+    return cached
+
+
+def trim_caches(node_count: int, *others: "_lru_cache_wrapper[Any]") -> None:
+    """Empty each cache, ours and these `others`, that has more entries than so many nodes can be using."""
+    for cache in (*_caches, *others):
+        if cache.cache_info().currsize > MAX_ENTRIES_PER_NODE * node_count:
+            cache.cache_clear()
