@@ -154,6 +154,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         failed = (task for task in self._tasks if task.done() and task._log_traceback)  # type: ignore[attr-defined]
         return [{"exception": task.exception()} for task in failed]
 
+    def list_pending(self) -> list[object]:
+        """Return the timers and the tasks that are still to run."""
+        timers = [timer for _, _, timer in self._timers if not timer.cancelled()]
+        return [*timers, *(task for task in self._tasks if not task.done())]
+
     # --- iterations
 
     def wake(self, *, blind: bool = False) -> None:

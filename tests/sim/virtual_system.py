@@ -89,7 +89,9 @@ class _RelayIndexFile:
 
     def __init__(self, _path: str) -> None:
         self._indexes: list[Index] = _process().files.setdefault("relay", [])
-        self.add = self._indexes.append
+
+    def add(self, index: Index) -> None:
+        self._indexes.append(index)
 
     def load(self) -> list[Index]:
         return [index for index in self._indexes if index.expires_at > _process().time()]
