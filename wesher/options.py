@@ -563,8 +563,8 @@ META_FORMATS: Final = ("auto", "0.2", "0.3")
 
 AGENT_OPTIONS: Final = (
     Option("join", "HOST,...", "", parse_join, OptionGroup.FIRST_START,
-        "Join the mesh through these nodes, by name or address. With HOST:PORT, TCP connections to that node try PORT "
-        "as well as the cluster port. Default: the nodes known from the last run, or a new mesh on the first start."),
+        "Join the mesh through these nodes, by name or address. HOST:PORT adds a second TCP port to try. Default: the "
+        "nodes known from the last run, or a new mesh on the first start."),
     Option("cluster-key-file", "FILE", "", str, OptionGroup.FIRST_START,
         "Read the base64 cluster key from FILE. Default: the saved key, or a new key on the first start."),
     Option("cluster-key", "KEY", "", parse_cluster_key, OptionGroup.FIRST_START,
