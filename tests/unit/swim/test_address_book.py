@@ -7,6 +7,7 @@ from ipaddress import ip_address
 
 import pytest
 
+from tests.unit.steps import counting_steps
 from tests.unit.swim.single_node import (
     HERE,
     LAN,
@@ -221,3 +222,18 @@ def test_the_port_that_a_silent_member_pings_from_counts_only_once_it_has_acked(
         if to == lent:
             node.receive_datagram(sealed(Ack(ping.seq_no if is_acked else 7)), lent, now)
     assert wait_for_ping(node)[1] == (lent if is_acked else endpoint(2))
+
+
+def test_an_ack_from_another_address_takes_no_more_work_in_a_larger_mesh() -> None:
+    def count_steps_for_one_ack(size: int) -> int:
+        node = make_node_with(*(f"n{number}" for number in range(size)))
+        node.set_addresses({one.name: [LOCAL + at] for at, one in enumerate(node.get_live_others())})
+        *earlier, (source, last) = take_messages(node, Ping)
+        for to, ping in earlier:
+            node.receive_datagram(sealed(Ack(ping.seq_no)), to, START)
+        with counting_steps() as steps:
+            node.receive_datagram(sealed(Ack(last.seq_no)), source, START)
+        assert len(node.working_addresses) == size
+        return steps.count
+
+    assert count_steps_for_one_ack(200) < 1.5 * count_steps_for_one_ack(10)

@@ -1,0 +1,29 @@
+"""Measuring work in a way that gives the same result on every machine, however busy it is."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+
+@dataclass
+class Steps:
+    count: int = 0
+
+    def trace(self, *_: object) -> Any:
+        self.count += 1
+        return self.trace
+
+
+@contextmanager
+def counting_steps() -> Iterator[Steps]:
+    """Count the lines, calls and returns that this thread runs during the block."""
+    steps, former = Steps(), sys.gettrace()
+    sys.settrace(steps.trace)
+    try:
+        yield steps
+    finally:
+        sys.settrace(former)
