@@ -4,7 +4,7 @@
     a handshake, after a reset                     the caller's patience     SILENT
     data, which at least a keepalive follows       KEEPALIVE_PATIENCE_S      SILENT
     a test packet, because gossip raised doubts    BRIEF_PATIENCE_S          TEST_FAILED
-    nothing, for lack of a usable endpoint         at most PATIENCE_S        SILENT
+    nothing, for lack of a usable endpoint         usually PATIENCE_S        SILENT
 
 The test packet goes to a closed port, so the peer's kernel answers even while its agent is down. A firewall inside the
 tunnel may drop it, though. A failed test therefore only justifies a handshake.
@@ -60,6 +60,7 @@ class Silence:
         self._counters = 0, 0
         self._last_handshake = 0
         self._patience_s: float | None = None
+        self._handshake_due_at = -inf
         self._deadline = inf
         self._verdict_at_deadline = Verdict.SILENT
         self._is_doubted = False
@@ -101,7 +102,8 @@ class Silence:
     def start(self, now: float) -> None:
         """Start the countdown that `restart` has prepared, if there is one."""
         if self._patience_s is not None:
-            self._expect(now + self._patience_s, Verdict.SILENT)
+            self._handshake_due_at = now + self._patience_s
+            self._expect(self._handshake_due_at, Verdict.SILENT)
             self._patience_s, self._observed_at = None, now
 
     def stop(self) -> None:
@@ -115,7 +117,8 @@ class Silence:
 
     def on_no_endpoint(self, now: float) -> None:
         """Make sure that a deadline is running. With nowhere to send, WireGuard would never miss a reply."""
-        deadline = now + (BRIEF_PATIENCE_S if self.verdict is Verdict.WORKS else PATIENCE_S)
+        works = self.verdict is Verdict.WORKS
+        deadline = now + BRIEF_PATIENCE_S if works else max(now + PATIENCE_S, self._handshake_due_at)
         if self.verdict is not Verdict.SILENT and deadline + self._delay_s < self._deadline:
             self._expect(deadline, Verdict.SILENT)
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from privhelper.protocol import LEARNED
+from privhelper.protocol import LEARNED, Peer
 from tests.unit.mesh.path_model import (
     ANSWERING,
     HIDDEN,
@@ -30,13 +30,16 @@ from tests.unit.mesh.path_model import (
     Node,
 )
 from wesher.mesh.paths import (
+    FIRST_PACKET_SPREAD_PER_PEER_S,
     FIRST_RETRY_DELAY_S,
     HIGHER_KEY_DELAY_S,
     OPENING_DELAY_S,
     REST_S,
     Path,
+    Paths,
     Reach,
 )
+from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, KEEPALIVE_PATIENCE_S, PATIENCE_S
 
 
@@ -385,3 +388,19 @@ def test_no_history_leaves_a_tunnel_stuck(reach: Reach, key: bytes, is_hidden: b
         if node.device["peer"].endpoint not in node.working:
             run_with_watchdog(node, 1)
     assert node.device["peer"].endpoint in node.working
+
+
+# --- large meshes
+
+
+@pytest.mark.parametrize("is_peer_hidden", [False, True])
+def test_no_tunnel_of_a_large_mesh_is_given_up_before_its_first_packet(is_peer_hidden: bool) -> None:
+    """A hidden peer sends that packet itself, and spreads its own in the same way."""
+    paths, last_packet_at = Paths(LOWER), HIGHER_KEY_DELAY_S + 4000 * FIRST_PACKET_SPREAD_PER_PEER_S
+    peers = [Peer(b"\x80" + n.to_bytes(31), PUBLIC + n, PEER.overlay_addr + n, f"n{n}") for n in range(4000)]
+    reach = {p.name: HIDDEN if is_peer_hidden else Reach([p.endpoint], p.endpoint, is_live=True) for p in peers}
+    paths.choose(peers, reach, (), 0.0, is_hidden=False)
+    paths.on_applied(0.0)
+    idle = [PeerStatus(peer.public_key, None if is_peer_hidden else peer.endpoint, 0, 0, 0) for peer in peers]
+    paths.observe(idle, 1.0)
+    assert [paths.observe(idle, last_packet_at + wait_s)[0] for wait_s in (0.0, PATIENCE_S)] == [False, True]

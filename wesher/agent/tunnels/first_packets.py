@@ -21,18 +21,16 @@ from typing import Final
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
 from wesher.agent.local_node import LocalNode
+from wesher.mesh.paths import FIRST_PACKET_SPREAD_PER_PEER_S
 from wesher.options import DISCARD_PORT
 
 LOWER_KEY_DELAY_S: Final = 0.3
 HIGHER_KEY_DELAY_S: Final = 0.9
 """The pause at the end with the lower public key, and at the end with the higher one."""
 
-MAX_JITTER_PER_PEER_S: Final = 0.005
-"""What each peer adds to the longest random delay, which spreads a thousand handshakes over 5 s."""
-
 MAX_JITTER_PER_MOVED_PEER_S: Final = 0.04
-"""The same for peers that have moved to a relay, because when a relay fails, the next one gets the handshakes of every
-pair. Only idle tunnels wait; busy ones start their handshake at once."""
+"""What each peer adds to the longest random delay for peers that have moved to a relay, because when a relay fails, the
+next one gets the handshakes of every pair. Only idle tunnels wait; busy ones start their handshake at once."""
 
 MAX_MOVED_JITTER_S: Final = 4.0  # the handshake must come before the path counts as failed (mesh/paths.py)
 
@@ -43,7 +41,7 @@ def schedule_first_packets(
     """Schedule a packet to each of `new_peers`, and to each of `reset_peers`, which have lost their sessions. The
     delays grow with `peer_count`, the total number of peers."""
     for peer in new_peers:
-        _schedule_packet(local_node, peer, MAX_JITTER_PER_PEER_S * peer_count)
+        _schedule_packet(local_node, peer, FIRST_PACKET_SPREAD_PER_PEER_S * peer_count)
     for peer in reset_peers:
         jitter_s = min(MAX_JITTER_PER_MOVED_PEER_S * peer_count, MAX_MOVED_JITTER_S) if peer.relay_port else 0.0
         _schedule_packet(local_node, peer, jitter_s)

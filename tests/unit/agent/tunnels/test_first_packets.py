@@ -14,10 +14,10 @@ from wesher.agent.tunnels import first_packets
 from wesher.agent.tunnels.first_packets import (
     HIGHER_KEY_DELAY_S,
     LOWER_KEY_DELAY_S,
-    MAX_JITTER_PER_PEER_S,
     schedule_first_packets,
     send_into_tunnel,
 )
+from wesher.mesh.paths import FIRST_PACKET_SPREAD_PER_PEER_S
 
 LOW, HIGH = b"\x01" * 32, b"\x02" * 32
 HERE, THERE = IPv4Address("127.0.0.1"), IPv4Address("10.1.2.3")
@@ -37,8 +37,8 @@ def compute_delays(monkeypatch: pytest.MonkeyPatch, own: bytes, other: bytes, ne
 def test_the_two_ends_of_a_tunnel_send_at_different_times(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each end would answer the handshake of the other, and forget its own."""
     (lower,), (higher,) = compute_delays(monkeypatch, LOW, HIGH, 1, 2), compute_delays(monkeypatch, HIGH, LOW, 1, 2)
-    assert LOWER_KEY_DELAY_S <= lower <= LOWER_KEY_DELAY_S + 2 * MAX_JITTER_PER_PEER_S
-    assert HIGHER_KEY_DELAY_S <= higher <= HIGHER_KEY_DELAY_S + 2 * MAX_JITTER_PER_PEER_S
+    assert LOWER_KEY_DELAY_S <= lower <= LOWER_KEY_DELAY_S + 2 * FIRST_PACKET_SPREAD_PER_PEER_S
+    assert HIGHER_KEY_DELAY_S <= higher <= HIGHER_KEY_DELAY_S + 2 * FIRST_PACKET_SPREAD_PER_PEER_S
     assert higher - lower > 0.5
 
 
