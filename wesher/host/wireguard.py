@@ -26,41 +26,50 @@ class Backend(IntEnum):
     USERSPACE = 2  # wireguard-go
 
 
+class PeerParser:
+    """Parses one description after another. That of an idle peer stays the same, and is parsed only once."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._known: dict[bytes, PeerStatus] = {}
+
+    def parse(self, description: bytes) -> dict[bytes, PeerStatus]:
+        """Return each peer's status by public key. Raises ValueError: wireguard-go faces the network, and may lie."""
+        is_kernel = self._backend is Backend.KERNEL
+        parts = (
+            [part for _, part in each_attribute(description)] if is_kernel else description.split(b"\npublic_key=")[1:]
+        )
+        parse_part = _parse_element if is_kernel else _parse_section
+        statuses = [self._known.get(part) or parse_part(part) for part in parts]
+        self._known = dict(zip(parts, statuses, strict=True))
+        found: dict[bytes, PeerStatus] = {}
+        for status in statuses:
+            first = found.setdefault(status.public_key, status)
+            if first is not status:  # the kernel continues a peer with many allowed IPs in the next element
+                found[status.public_key] = replace(first, allowed_ips=first.allowed_ips | status.allowed_ips)
+        return found
+
+
 def parse_peers(description: bytes, backend: Backend) -> dict[bytes, PeerStatus]:
-    """Return each peer's status by its public key. Raises ValueError: wireguard-go faces the network, and may lie."""
-    if backend is Backend.KERNEL:
-        return _parse_attributes(description)
-    _, *sections = description.decode("ascii").split("\npublic_key=")
-    return {status.public_key: status for status in map(_parse_section, sections)}
+    return PeerParser(backend).parse(description)
 
 
-def _parse_attributes(description: bytes) -> dict[bytes, PeerStatus]:
-    found: dict[bytes, PeerStatus] = {}
-    for peer in _list_elements(description):
-        key = peer[wireguard.PEER_KEY]
-        allowed_ips = frozenset(
-            (ip_address(allowed[wireguard.IP_ADDRESS]), unpack_int(allowed[wireguard.IP_PREFIX]))
-            for allowed in _list_elements(peer.get(wireguard.ALLOWED_IPS, b""))
-        )
-        if key in found:  # a peer with many allowed IPs continues in the next element
-            found[key] = replace(found[key], allowed_ips=found[key].allowed_ips | allowed_ips)
-            continue
-        endpoint, port = _unpack_endpoint(peer[wireguard.ENDPOINT]) if wireguard.ENDPOINT in peer else (None, 0)
-        found[key] = PeerStatus(
-            public_key=key,
-            endpoint=endpoint,
-            port=port,
-            last_handshake=unpack_int(peer.get(_LAST_HANDSHAKE, b"")[:8]),  # the seconds of a timespec
-            rx_bytes=unpack_int(peer.get(_RX_BYTES, b"")),
-            tx_bytes=unpack_int(peer.get(_TX_BYTES, b"")),
-            keepalive_s=unpack_int(peer.get(wireguard.KEEPALIVE, b"")),
-            allowed_ips=allowed_ips,
-        )
-    return found
-
-
-def _list_elements(array: bytes) -> list[dict[int, bytes]]:
-    return [attributes(element) for _, element in each_attribute(array)]
+def _parse_element(element: bytes) -> PeerStatus:
+    peer = attributes(element)
+    networks = (attributes(one) for _, one in each_attribute(peer.get(wireguard.ALLOWED_IPS, b"")))
+    endpoint, port = _unpack_endpoint(peer[wireguard.ENDPOINT]) if wireguard.ENDPOINT in peer else (None, 0)
+    return PeerStatus(
+        public_key=peer[wireguard.PEER_KEY],
+        endpoint=endpoint,
+        port=port,
+        last_handshake=unpack_int(peer.get(_LAST_HANDSHAKE, b"")[:8]),  # the seconds of a timespec
+        rx_bytes=unpack_int(peer.get(_RX_BYTES, b"")),
+        tx_bytes=unpack_int(peer.get(_TX_BYTES, b"")),
+        keepalive_s=unpack_int(peer.get(wireguard.KEEPALIVE, b"")),
+        allowed_ips=frozenset(
+            (ip_address(one[wireguard.IP_ADDRESS]), unpack_int(one[wireguard.IP_PREFIX])) for one in networks
+        ),
+    )
 
 
 def _unpack_endpoint(sockaddr: bytes) -> tuple[Address, int]:
@@ -69,9 +78,9 @@ def _unpack_endpoint(sockaddr: bytes) -> tuple[Address, int]:
     return ip_address(address), int.from_bytes(port, "big")
 
 
-def _parse_section(section: str) -> PeerStatus:
+def _parse_section(section: bytes) -> PeerStatus:
     """Parse the UAPI's lines about one peer, from the value of `public_key` on."""
-    key, *lines = section.split()
+    key, *lines = section.decode("ascii").split()
     pairs = [line.split("=", 1) for line in lines]
     fields = dict(pairs)
     public_key = bytes.fromhex(key)

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 import pytest
 
 from privhelper.netlink import attribute, nested
-from wesher.host.wireguard import Backend, parse_peers
+from wesher.host.wireguard import Backend, PeerParser, parse_peers
 from wesher.mesh.peer_status import PeerStatus
 
 FIRST, SECOND, THIRD = (bytes([byte]) * 32 for byte in (0x11, 0x22, 0x33))
@@ -82,6 +82,16 @@ NETLINK = b"".join(  # the numbers are those of linux/wireguard.h
 def test_a_reading_has_every_peer(backend: Backend, description: bytes) -> None:
     assert parse_peers(description, backend) == {peer.public_key: peer for peer in PEERS}
     assert parse_peers(b"", backend) == {}
+
+
+@pytest.mark.parametrize(
+    ("backend", "description"), [(Backend.USERSPACE, UAPI), (Backend.KERNEL, NETLINK)], ids=["UAPI", "netlink"]
+)
+def test_only_the_peers_of_the_last_reading_are_reused(backend: Backend, description: bytes) -> None:
+    parser = PeerParser(backend)
+    first, second, empty, later = map(parser.parse, (description, description, b"", description))
+    assert (second, empty, later) == (first, {}, first)
+    assert first[PEERS[-1].public_key] is second[PEERS[-1].public_key] is not later[PEERS[-1].public_key]
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from privhelper.addressing import MAX_ATTEMPT, Address, Network
 from privhelper.options import Pinned, parse_pinned
 from privhelper.protocol import LAYOUTS, Event, Op, Peer, Topic
 from privhelper.rules import HostsVerdict, PeerVerdict
-from wesher.host.wireguard import Backend, parse_peers
+from wesher.host.wireguard import Backend, PeerParser
 from wesher.mesh.peer_status import PeerStatus
 
 _GONE: Final = -1  # in place of a reply's errno, if the connection was lost
@@ -81,6 +81,7 @@ class HelperClient:
     """A client on `connection`, a SEQPACKET socket. `on_event` is called for each event."""
 
     _pinned: PinnedPolicy
+    _parser: PeerParser
 
     def __init__(self, connection: socket.socket, on_event: Callable[[Event], None]) -> None:
         self._on_event = on_event
@@ -99,6 +100,7 @@ class HelperClient:
     async def read_greeting(self) -> PinnedPolicy:
         """This must be the first request. The refusal is EPROTONOSUPPORT if the helper speaks another version."""
         self._pinned = PinnedPolicy.from_json(await self._read(Topic.GREETING))
+        self._parser = PeerParser(self._pinned.backend)
         return self._pinned
 
     async def read_active_peers(self) -> list[Peer]:
@@ -112,8 +114,9 @@ class HelperClient:
 
     async def read_counters(self) -> dict[bytes, PeerStatus]:
         """Return what WireGuard reports about each peer, by public key."""
+        description = await self._read(Topic.COUNTERS)
         try:
-            return parse_peers(await self._read(Topic.COUNTERS), self._pinned.backend)
+            return self._parser.parse(description)
         except ValueError:
             raise HelperRefused(Op.READ, EPROTO) from None
 
