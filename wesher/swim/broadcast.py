@@ -28,7 +28,7 @@ class BroadcastQueue:
     def __init__(self) -> None:
         self._by_subject: dict[Hashable, _Broadcast] = {}
         self._in_order: list[_Broadcast] = []
-        """Kept sorted, because a node that joins a large mesh queues all members."""
+        """Kept sorted, because two large meshes that merge queue all their members."""
         self._number = 0
 
     def __len__(self) -> int:
@@ -50,12 +50,14 @@ class BroadcastQueue:
     def take(self, max_bytes: int, retransmit_limit: int, *, is_counted: bool = True) -> list[bytes]:
         """Return as many messages as fit in `max_bytes`, allowing 2 bytes of overhead for each. A message stays queued
         until it has been returned `retransmit_limit` times, not counting calls with `is_counted=False`."""
-        taken = []
-        for item in self._in_order:
-            cost = len(item.data) + COMPOUND_PART_OVERHEAD_BYTES
-            if cost <= max_bytes:
-                max_bytes -= cost
+        taken, at = [], 0
+        while at < len(self._in_order):
+            item, room = self._in_order[at], max_bytes - COMPOUND_PART_OVERHEAD_BYTES
+            if len(item.data) <= room:
                 taken.append(item)
+                max_bytes, at = room - len(item.data), at + 1
+            else:  # jump to the longest that fits among those sent as often, or else to those sent once more
+                at = bisect_left(self._in_order, (item.transmits, -room), at + 1)
         for item in taken:
             transmits = item.transmits + is_counted
             if transmits >= retransmit_limit:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.unit.steps import counting_steps
 from wesher.swim.broadcast import BroadcastQueue
 
 BUDGET = 1369
@@ -114,3 +115,13 @@ def test_each_message_is_sent_up_to_its_limit_if_there_is_space(items, limit):
         sent += taken
     assert sorted(sent) == sorted(data for data in dict(items).values() for _ in range(limit))
     assert len(queue) == 0
+
+
+def test_filling_a_packet_takes_no_more_work_with_a_longer_queue():
+    def count_steps_for_one_packet(length: int) -> int:
+        queue = make_queue(*((str(number), b"x" * 200) for number in range(length)), ("short", b"x"))
+        with counting_steps() as steps:
+            assert queue.take(BUDGET, 4)[-1] == b"x"
+        return steps.count
+
+    assert count_steps_for_one_packet(2000) == count_steps_for_one_packet(20)
