@@ -204,7 +204,7 @@ class Mesh:
     # --- what happens without the agent
 
     def check(self) -> None:
-        """Drop the peers that the rules now refuse, and let names and blocked addresses expire. This runs every 30 s,
+        """Drop the peers that the rules now refuse, and let names and blocked addresses expire. This runs regularly,
         and soon after any change to the host's networks."""
         try:
             try_all(self._drop_refused, self._expire)

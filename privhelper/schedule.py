@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import Final
 
 CHECK_INTERVAL_S: Final = 30.0  # nothing reports changes to WireGuard's settings or the hosts file, so we have to poll
+PEERS_PER_INTERVAL: Final = 400  # more stretch that interval in proportion, because a check judges them all again
 SETTLE_S: Final = 0.1  # between a notification and the check, because changes often come in bursts
 
 FIRST_PAUSE_S: Final = 1.0
@@ -32,7 +33,7 @@ class Schedule:
     def on_change(self, now: float) -> None:
         self.check_at = min(self.check_at, max(self._rest_until, now + SETTLE_S))
 
-    def on_checked(self, began: float, ended: float, *, has_found: bool) -> None:
+    def on_checked(self, began: float, ended: float, *, has_found: bool, peer_count: int = 0) -> None:
         was_paused = not self.may_repair(began)
         if not was_paused:
             if has_found:
@@ -42,6 +43,7 @@ class Schedule:
                 self._pause_s = FIRST_PAUSE_S
             self._repair_from = ended + self._pause_s
         self._rest_until = ended + min(REST_FACTOR * (ended - began), LONGEST_PAUSE_S)
+        interval_s = CHECK_INTERVAL_S * max(1.0, peer_count / PEERS_PER_INTERVAL)
         # After a repair, look again when the pause is over, to see whether the repair has lasted.
-        due_at = self._repair_from if has_found or was_paused else ended + CHECK_INTERVAL_S
+        due_at = self._repair_from if has_found or was_paused else ended + interval_s
         self.check_at = max(due_at, self._rest_until)

@@ -251,7 +251,7 @@ class Server:
             if repaired:
                 self.log.warning("repaired: " + ", ".join(repaired))
             has_found = bool(repaired)
-        self._schedule.on_checked(began, time.monotonic(), has_found=has_found)
+        self._schedule.on_checked(began, time.monotonic(), has_found=has_found, peer_count=len(self.mesh.peers.by_key))
 
         if self._handle_replaced_hosts_file() or has_found:
             self._send_news(Event.REPAIRED)

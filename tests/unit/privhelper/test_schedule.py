@@ -25,6 +25,15 @@ def test_a_quiet_host_is_checked_at_once_and_then_every_thirty_seconds() -> None
     assert run_checks(schedule, 3, has_found=False) == [30, 30, 30]
 
 
+@pytest.mark.parametrize(("peer_count", "interval_s"), [(400, 30), (1000, 75)])
+def test_many_peers_stretch_the_regular_check_only(peer_count: int, interval_s: int) -> None:
+    schedule = Schedule()
+    schedule.on_checked(0, 0, has_found=False, peer_count=peer_count)
+    assert schedule.check_at == interval_s
+    schedule.on_change(1)
+    assert schedule.check_at == 1.1
+
+
 def test_a_stream_of_notifications_brings_the_check_forward_and_never_postpones_it() -> None:
     schedule = Schedule()
     run_checks(schedule, 1, has_found=False)
