@@ -157,5 +157,5 @@ def test_a_revoked_nodes_last_address_locks_no_instance_out(world: World) -> Non
     hub, stolen, *_ = world.computers
     world.cluster.publish(hub, world.cluster.owner.revoke(stolen.node_key))
     world.cluster.run(20)
-    protected = hub.agent.tunnels.peer_sync._list_underlay_addresses(hub.node.members())
+    protected = hub.agent.tunnels.peer_sync._list_underlay_addresses()
     assert hub.agent.core.known_nodes.get(stolen.name).gossip_addr not in protected

@@ -133,10 +133,12 @@ class GossipTransport:
             self.relay.queues.forget(lambda _: True)
         self._peer_addrs, self._overlay_addr = peer_addrs, own_addr
 
-    def set_relay_clients(self, active_peers: Iterable[Peer]) -> None:
-        """If this node is a relay, have it serve every peer that isn't itself set to use a relay."""
+    def set_relay_clients(self, peers: Iterable[Peer], instead_of: Iterable[Address] | None = None) -> None:
+        """If this node is a relay, have it serve those of `peers` that aren't themselves set to use a relay. They
+        replace other clients as in `PacketRelay.set_clients`."""
         if self.relay is not None:
-            self.relay.set_clients({peer.overlay_addr: peer.public_key for peer in active_peers if not peer.relay_port})
+            keys = {peer.overlay_addr: peer.public_key for peer in peers if not peer.relay_port}
+            self.relay.set_clients(keys, instead_of)
 
     async def start(self) -> None:
         """Start receiving, and send whatever the node has queued."""

@@ -10,8 +10,7 @@ hosts file they would get another address from the DNS, and talk to it unencrypt
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping
 from math import ceil
 from typing import Final
 
@@ -34,19 +33,16 @@ class NewNames:
         """Return when `defer` will stop waiting for a handshake, or None if no name is deferred."""
         return min((deadline for _, deadline in self._deferred.values()), default=None)
 
-    def defer(self, peers: Sequence[Peer], is_remembered: Callable[[str], object], now: float) -> tuple[Peer, ...]:
-        """Return `peers` with `is_name_deferred` up to date. A name without a peer stays known for as long as it
-        `is_remembered`."""
+    def defer(self, peers: Mapping[str, Peer], is_remembered: Callable[[str], object], now: float) -> set[str]:
+        """Return the deferred names among `peers`. A name without a peer stays known while it `is_remembered`."""
         self._known |= {name for name, (_, deadline) in self._deferred.items() if now >= deadline}
-        names = {peer.name for peer in peers}
-        self._known -= {name for name in self._known - names if not is_remembered(name)}
+        self._known -= {name for name in self._known.difference(peers) if not is_remembered(name)}
         before, self._deferred = self._deferred, {}
-        for peer in peers:
-            if peer.name not in self._known:
-                # Rounded, so that many nodes that have appeared together cost the helper only one more set.
-                _, deadline = before.get(peer.name, (b"", ceil(now + MAX_DEFERRAL_S)))
-                self._deferred[peer.name] = peer.public_key, deadline
-        return tuple(map(self._mark, peers))
+        for name in peers.keys() - self._known:
+            # Rounded, so that many nodes that have appeared together cost the helper only one more set.
+            _, deadline = before.get(name, (b"", ceil(now + MAX_DEFERRAL_S)))
+            self._deferred[name] = peers[name].public_key, deadline
+        return set(self._deferred)
 
     def observe(self, statuses: Mapping[bytes, PeerStatus]) -> bool:
         """Stop deferring the names whose tunnels have had a handshake, and return whether there were any. `statuses` is
@@ -56,7 +52,3 @@ class NewNames:
         for name in ready:
             del self._deferred[name]
         return bool(ready)
-
-    def _mark(self, peer: Peer) -> Peer:
-        is_deferred = peer.name in self._deferred
-        return peer if peer.is_name_deferred == is_deferred else replace(peer, is_name_deferred=is_deferred)

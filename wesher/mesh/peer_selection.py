@@ -17,12 +17,15 @@ takes up no slot, but is still sent, because the reason may go away.
 
 Retained peers (retention.py) get only what no live member does, with one exception: one with a recent handshake keeps
 its address, since only gossip says that it has failed.
+
+Below the limit, a member that shares no claim with any other is judged by itself. `PeerSelector` relies on that to
+apply these rules only to the members that have changed, the retained peers, and the few that have a rival.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from privhelper.addressing import MAX_NAME, Address
@@ -32,7 +35,7 @@ from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import HostsVerdict, PeerVerdict, add_suffix, judge_peer
 from wesher.faults import Fault
 from wesher.mesh.address_claims import Claimant
-from wesher.mesh.metadata import AddressClaim, MetaError, MetaFault, NodeMeta, decode
+from wesher.mesh.metadata import AddressClaim, MetaError, MetaFault, NodeMeta, decode, decode_or_none
 from wesher.swim.member import Member
 from wesher.text import escape_name
 
@@ -134,12 +137,135 @@ def select_peers(
     overflow = [make_refusal(peer.name, PeerVerdict.TOO_MANY) for peer in others]
     wanted = sorted((*placed, *kept), key=lambda peer: peer.name)
     claims_to = Counter(peer.overlay_addr for peer in (*(peer for peer, _ in candidates.values()), *without_member))
+    contested = {address for address, count in claims_to.items() if count > 1}
     return PeerSelection(
         tuple(wanted),
         tuple(sorted((*refused, *losers, *overflow), key=lambda r: r.name)),
-        any(claims_to[peer.overlay_addr] > 1 for peer in active_peers.values()),
+        bool(contested) and any(peer.overlay_addr in contested for peer in active_peers.values()),
         bool(others),
     )
+
+
+class PeerSelector:
+    """Keeps the result of `select_peers` up to date, for the members that `get_member` and `rank_members` return.
+    `list_underlay` is only called while there are nodes that a token has admitted."""
+
+    def __init__(
+        self,
+        get_member: Callable[[str], Member | None],
+        rank_members: Callable[[], Sequence[Member]],
+        list_underlay: Callable[[], Set[str]] = frozenset,
+    ) -> None:
+        self.is_contested = self.is_over_limit = False  # see PeerSelection
+        self._get_member = get_member
+        self._rank_members = rank_members
+        self._list_underlay = list_underlay
+        self._policy: Policy | None = None
+        self._claims = _Claims()
+        self._refusals: dict[str, Refusal] = {}
+        self._retained_names: Set[str] = frozenset()
+        self._underlay: Set[str] = frozenset()
+
+    @property
+    def refused(self) -> list[Refusal]:
+        return [self._refusals[name] for name in sorted(self._refusals)]
+
+    def start_over(self) -> None:
+        """Have the next `select` judge every member."""
+        self._policy = None
+
+    def select(
+        self,
+        changed: Set[str],
+        policy: Policy,
+        active_peers: Mapping[str, Peer],
+        retained: Sequence[Peer] = (),
+        keys_with_recent_handshake: Collection[bytes] = (),
+        refused_by_helper: Collection[str] = (),
+    ) -> dict[str, Peer | None]:
+        """Return the wanted peer, or None, for the names of the members that have `changed` since the last call, and
+        for every other name whose outcome may be different now."""
+        kept = {peer.name: peer for peer in retained}
+        names = {*changed, *kept, *self._retained_names, *self._claims.list_rivals()}
+        was_crowded, self._retained_names = len(self._claims) > policy.pinned.max_peers, kept.keys()
+        self._record_claims(names, kept, policy.pinned)
+        if policy != self._policy or was_crowded or len(self._claims) > policy.pinned.max_peers:
+            members = self._rank_members()
+            names.update(self._claims, self._refusals, (member.name for member in members))
+            self._policy, self._claims = policy, _Claims()
+            self._record_claims(names, kept, policy.pinned)
+            self._update_underlay()
+        else:
+            names.update(self._claims.list_rivals(), self._claims.list_holders(self._update_underlay()))
+            members = list(filter(None, map(self._get_member, sorted(names))))
+        found = select_peers(
+            members, policy, active_peers, retained, keys_with_recent_handshake, refused_by_helper, self._underlay
+        )
+        self.is_contested, self.is_over_limit = found.is_contested, found.is_over_limit
+        for name in names:
+            self._refusals.pop(name, None)
+        self._refusals.update((refusal.name, refusal) for refusal in found.refused)
+        return dict.fromkeys(sorted(names)) | {peer.name: peer for peer in found.peers}
+
+    def _update_underlay(self) -> Set[str]:
+        """Return the addresses that have joined or left the underlay."""
+        former, self._underlay = self._underlay, self._list_underlay() if self._claims.transient else frozenset()
+        return former ^ self._underlay
+
+    def _record_claims(self, names: Iterable[str], retained: Mapping[str, Peer], pinned: Pinned) -> None:
+        for name in names:
+            member, peers = self._get_member(name), [retained[name]] if name in retained else []
+            is_live = member is not None and member.is_live and name != pinned.node_name
+            if member is not None and is_live and (meta := decode_or_none(member.meta)) is not None:
+                peers.append(build_peer(name, member.endpoint.ip, meta, pinned))
+            self._claims.replace(name, peers, pinned)
+
+
+class _Claims:
+    """Who claims each key, name and address in the overlay net, whether or not the claim is acceptable. An endpoint in
+    that net counts as a claim, because a retained peer must not capture it."""
+
+    def __init__(self) -> None:
+        self.transient: set[str] = set()  # the names that come with a token
+        self._by_name: dict[str, tuple[bytes | str, ...]] = {}
+        self._holders: dict[bytes | str, list[str]] = {}
+        self._shared: set[bytes | str] = set()
+
+    def __len__(self) -> int:
+        return len(self._by_name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._by_name)
+
+    def list_holders(self, claims: Iterable[bytes | str]) -> list[str]:
+        return [name for claim in claims for name in self._holders.get(claim, ())]
+
+    def list_rivals(self) -> list[str]:
+        return self.list_holders(self._shared)
+
+    def replace(self, name: str, peers: Collection[Peer], pinned: Pinned) -> None:
+        """Replace the claims of `name` with those of `peers`."""
+        self._remove(name)
+        if not peers:
+            return
+        addresses = (ip for peer in peers for ip in (peer.overlay_addr, peer.endpoint) if ip in pinned.overlay_net)
+        self._by_name[name] = tuple({name.lower(), *(peer.public_key for peer in peers), *map(str, addresses)})
+        for claim in self._by_name[name]:
+            if claim in self._holders:
+                self._shared.add(claim)
+            self._holders.setdefault(claim, []).append(name)
+        if pinned.owners and any(map(get_prefix_length, peers)):
+            self.transient.add(name)
+
+    def _remove(self, name: str) -> None:
+        self.transient.discard(name)
+        for claim in self._by_name.pop(name, ()):
+            holders = self._holders[claim]
+            holders.remove(name)
+            if len(holders) == 1:
+                self._shared.discard(claim)
+            elif not holders:
+                del self._holders[claim]
 
 
 def _split_at_limit(
@@ -158,10 +284,11 @@ def make_refusal(name: str, verdict: PeerVerdict | HostsVerdict) -> Refusal:
     return Refusal(name, hosts_reason=Fault[f"HOSTS_{verdict.name}"].encode())
 
 
-def find_double_names(peers: Sequence[Peer], pinned: Pinned) -> set[str]:
+def find_double_names(names: Collection[str], pinned: Pinned) -> set[str]:
     """Return each name `a` that --hosts-suffix would turn into `a.suffix`, if that is another peer's full name."""
-    full_names = {peer.name.lower() for peer in peers if "." in peer.name}
-    return {peer.name for peer in peers if "." not in peer.name and add_suffix(pinned, peer.name).lower() in full_names}
+    full_names = {name.lower() for name in names if "." in name} if pinned.hosts_suffix else ()
+    short_names = (name for name in names if "." not in name) if full_names else ()
+    return {name for name in short_names if add_suffix(pinned, name).lower() in full_names}
 
 
 def make_peer(member: Member, policy: Policy) -> tuple[Peer, AddressClaim | None] | Refusal:

@@ -74,9 +74,13 @@ class RetainedPeers:
         self._leaving.pop(name, None)
         self._forgotten.add(name)
 
+    def list_names(self) -> list[str]:
+        return [*self._failed, *self._leaving, *self._adopted]
+
     def update(self, members: Iterable[Member], active_peers: Mapping[str, Peer], now: float) -> tuple[Peer, ...]:
-        """Update the retained peers from gossip's full list of `members`, and return them. `active_peers` holds, by
-        name, the peers that the helper last accepted, or at startup those that it already had."""
+        """Update the retained peers from gossip's `members`, and return them. A live member only has to be listed if
+        it is in `list_names`. `active_peers` holds, by name, the peers that the helper last accepted, or at startup
+        those that it already had."""
         known = {member.name: member for member in members}
         self._forgotten &= {name for name, member in known.items() if not member.is_live}
         self._update_failed(known, active_peers, now)

@@ -152,6 +152,7 @@ class Members:
         self._gone: dict[str, Member] = {}
         self._ring: list[str] = []
         self._next = 0
+        self._watches: list[set[str]] = []
 
     def __len__(self) -> int:
         return len(self._by_name)
@@ -167,6 +168,16 @@ class Members:
         """The members that are dead or have left."""
         return list(self._gone.values())
 
+    def watch(self) -> set[str]:
+        """Return a set of all names, which from now on gets the name of every member that is added, changed or removed.
+        The caller takes out those that it has dealt with."""
+        self._watches.append(set(self._by_name))
+        return self._watches[-1]
+
+    def mark_changed(self, name: str) -> None:
+        for names in self._watches:
+            names.add(name)
+
     def put(self, member: Member) -> None:
         """Add or replace a member. A new one gets a random probe slot, so that nodes don't all probe it at once."""
         if member.name not in self._by_name:
@@ -179,6 +190,7 @@ class Members:
         else:
             self._gone[member.name] = member
         self.revision = object()
+        self.mark_changed(member.name)
 
     def sample(self, count: int, is_eligible: Callable[[Member], bool]) -> list[Member]:
         """Return up to `count` distinct eligible members, chosen at random."""
@@ -219,6 +231,7 @@ class Members:
         del self._by_name[name]
         self._gone.pop(name, None)
         self.revision = object()
+        self.mark_changed(name)
         at = self._ring.index(name)
         del self._ring[at]
         self._next -= at < self._next

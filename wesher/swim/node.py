@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address
 from math import inf
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from wesher.swim.address_book import MAX_MISSED_PINGS, AddressBook
@@ -83,6 +84,7 @@ from wesher.wire.messages import (
     Nack,
     NodeState,
     Ping,
+    PushNodeState,
     PushPull,
     Suspect,
     UserMessage,
@@ -105,10 +107,16 @@ doubles, which keeps the load on public members low even if a relay with hundred
 NAME_RETRY_INTERVAL_S: Final = 3.0
 """How soon a transient node asks again if its name is taken. It usually replaces a namesake that has just vanished."""
 
+MAX_REPEATED_MEMBERS: Final = 100
+"""A lone node that joins a larger mesh doesn't gossip the members that it is told about. They already know each other,
+and its own news would have to share the packets with them for minutes."""
+
 MAX_UNSIGNED_NODES: Final = 100
 """The rest of a packet or push/pull is ignored after this many unadmitted nodes, because each check takes 0.3 ms. An
 honest member passes on such nodes only if it has different owners or exceptions. For its sake, a long push/pull is read
 in random order, so that every signed node in it is found eventually."""
+
+_get_news: Final = attrgetter("incarnation", "state", "addr", "port", "meta", "vsn")
 
 
 class Node:
@@ -247,17 +255,32 @@ class Node:
         """Return all known members, this node included."""
         return list(self._members)
 
+    def get_member(self, name: str) -> Member | None:
+        return self._members.get(name)
+
+    def watch_members(self) -> set[str]:
+        """Return a set as `Members.watch` does. A new working address counts as a change too."""
+        return self._members.watch()
+
+    def get_gone(self) -> list[Member]:
+        """Return the members that are dead or have left."""
+        return self._members.gone
+
     def get_live_others(self) -> list[Member]:
         return [member for member in self._others() if member.is_live]
+
+    def has_live_others(self) -> bool:
+        return any(member.is_live for member in self._others())
 
     def rank_members(self) -> list[Member]:
         """Return all known members by rank (admission.py). If there are too many, the first ones get a tunnel."""
         return self._admission.rank_members()
 
-    def get_answered_keys(self) -> dict[str, bytes]:
+    def get_answered_keys(self, among: Iterable[str] | None = None) -> dict[str, bytes]:
         """Map each member that has answered at its address to the cluster key of the last ping that it answered
         directly. The key is empty if only intermediaries got an answer."""
-        names = (member.name for member in self._others() if self._admission.has_answered(member))
+        members = self._others() if among is None else filter(None, map(self._members.get, among))
+        names = (member.name for member in members if self._admission.has_answered(member))
         return {name: self._prober.working_keys.get(name, b"") for name in names}
 
     def get_ended_incarnations(self) -> list[tuple[str, int]]:
@@ -387,7 +410,7 @@ class Node:
         direct_recipients    the names of members that are not Go nodes (address_change.py)
         """
         if not self._leave_broadcast.has_begun and addr != self.identity.addr:
-            if is_hidden and not self.identity.is_hidden and self.get_live_others():
+            if is_hidden and not self.identity.is_hidden and self.has_live_others():
                 self._hasten_push_pull(now)  # the members have been gossiping to an address that they can't reach
             self.identity.change_address(addr, local_ip, is_hidden=is_hidden)
             self._membership.advertise_address(self.me.meta if meta is None else meta, direct_recipients, now)
@@ -395,7 +418,7 @@ class Node:
             self._events.append(AddressesChanged())
 
     def set_addresses(self, candidates: Mapping[str, Sequence[IPv4Address | IPv6Address]]) -> None:
-        """Set the addresses at which members may be reached, the best first, and try the new ones (address_book.py)."""
+        """Set the addresses at which these members may be reached, best first, and try new ones (address_book.py)."""
         for name in self._address_book.set_candidates(candidates):
             self._prober.try_addresses(name)
 
@@ -654,7 +677,8 @@ class Node:
     def _merge(self, exchange: PushPull, now: float) -> None:
         """Apply a push/pull's entries as gossip messages, and then its extension messages."""
         self.counters.update(error.code for error in exchange.rejected)
-        entries, unsigned = list(exchange.nodes), self.counters["not signed"]
+        entries = [entry for entry in exchange.nodes if not self._is_known_alive(entry)]
+        unsigned, was_alone = self.counters["not signed"], len(self._members) == 1
         if len(entries) > MAX_UNSIGNED_NODES:
             self._rng.shuffle(entries)
         for entry in entries:
@@ -665,9 +689,17 @@ class Node:
                 self.counters["protocol version"] += 1
             else:
                 self._membership.on_message(message, now)
+        if was_alone and len(self._members) > MAX_REPEATED_MEMBERS:
+            for member in self._others():
+                self._outbox.broadcasts.drop(member.name)
         # This comes after the entries, because a member that is alive must not be forgotten.
         if is_extension_payload(exchange.user_state):
             self._on_extension_messages(exchange.user_state, now)
+
+    def _is_known_alive(self, entry: PushNodeState) -> bool:
+        """Return whether `entry` is about an alive member, and says nothing new. In a quiet mesh, all of them are."""
+        known = self._members.get(entry.name)
+        return known is not None and known.state is NodeState.ALIVE and _get_news(known) == _get_news(entry)
 
     # --- regular tasks
 
@@ -734,8 +766,7 @@ class Node:
 
     def _finish_leave_if_done(self, now: float) -> None:
         is_done = self.identity.name not in self._outbox.broadcasts
-        has_others = any(member.is_live for member in self._others())
-        if self._leave_broadcast.try_finish(now, is_broadcast_done=is_done, has_live_members=has_others):
+        if self._leave_broadcast.try_finish(now, is_broadcast_done=is_done, has_live_members=self.has_live_others()):
             self._events.append(LeaveFinished())
 
     def _others(self) -> Iterable[Member]:

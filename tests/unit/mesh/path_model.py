@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import ip_address
+from math import inf
+from typing import Any
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
@@ -35,11 +38,52 @@ def may_punch(address: Address, port: int) -> bool:
     return address.is_global and port >= 1024
 
 
+class TwinPaths:
+    """Two `Paths` that must always agree. One is told only what has changed, and the other is told everything, so that
+    it looks at every tunnel. Every test of the rules thereby shows that settled tunnels can be left alone."""
+
+    def __init__(self, key: bytes, rank_relay: Callable[[str], int]) -> None:
+        self._lazy, self._thorough = Paths(key, may_punch, rank_relay), Paths(key, may_punch, rank_relay)
+        self._told: dict[bytes, object] = {}
+        self._chosen: dict[bytes, Peer] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        def call(*args: object, **kwargs: object) -> object:
+            lazy, thorough = (getattr(paths, name)(*args, **kwargs) for paths in (self._lazy, self._thorough))
+            assert lazy == thorough
+            return lazy
+
+        return call
+
+    @property
+    def check_at(self) -> float:
+        assert self._lazy.check_at == min((one.check_at for one in self._thorough._tunnels.values()), default=inf)
+        return self._lazy.check_at
+
+    def choose(
+        self, peers: list[Peer], reach: dict[str, Reach], relays: list[RelayPeer], now: float, *, is_hidden: bool
+    ) -> list[Peer]:
+        by_key = {relay.public_key: relay for relay in relays}
+        told = {peer.public_key: (peer, reach[peer.name], by_key.get(peer.public_key), is_hidden) for peer in peers}
+        changed = [peer for peer in peers if told[peer.public_key] != self._told.get(peer.public_key)]
+        gone, self._told = self._told.keys() - told.keys(), told
+        self._chosen = {key: peer for key, peer in self._chosen.items() if key not in gone}
+        for peer in self._lazy.choose(changed, reach, relays, now, is_hidden=is_hidden, gone=gone):
+            self._chosen[peer.public_key] = peer
+        chosen = self._thorough.choose(peers, reach, relays, now, is_hidden=is_hidden, gone=gone)
+        assert {(peer, peer.is_reset) for peer in self._chosen.values()} == {(peer, peer.is_reset) for peer in chosen}
+        assert self._describe(self._lazy) == self._describe(self._thorough)
+        return chosen
+
+    def _describe(self, paths: Paths) -> object:
+        return {key: (replace(one, silence=None), vars(one.silence)) for key, one in paths._tunnels.items()}
+
+
 class Node:
     """A node with the tunnel to PEER and to two relays. Packets pass on the paths in `working`."""
 
     def __init__(self, reach: Reach, *, key: bytes = LOWER, is_hidden: bool = False) -> None:
-        self.key, self.paths, self.is_hidden, self.now = key, Paths(key, may_punch), is_hidden, 0.0
+        self.key, self.paths, self.is_hidden, self.now = key, TwinPaths(key, self._rank_relay), is_hidden, 0.0
         self.peers = [PEER, R1, R2]
         self.reach = {"peer": reach} | {
             r.name: Reach([r.endpoint], r.endpoint, r.endpoint, {4}, True) for r in (R1, R2)
@@ -66,6 +110,10 @@ class Node:
             self.chosen[peer.name] = path
         self.paths.on_applied(self.now)
 
+    def _rank_relay(self, name: str) -> int:
+        key = next(peer.public_key for peer in self.peers if peer.name == name)
+        return [relay.public_key for relay in self.relays].index(key)
+
     def roam(self, endpoint: Address, name: str = "peer", port: int = WIREGUARD_PORT) -> None:
         self.device[name] = replace(self.device[name], endpoint=endpoint, port=port)
 
@@ -79,7 +127,7 @@ class Node:
 
     def restart_agent(self) -> None:
         """Forget everything, while the helper and WireGuard carry on."""
-        self.paths = Paths(self.key, may_punch)
+        self.paths = TwinPaths(self.key, self._rank_relay)
         self.paths.adopt(self.device.values())
         self.paths.observe(self.device.values(), self.now)
         self.choose()

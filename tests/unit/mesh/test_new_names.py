@@ -15,7 +15,7 @@ A, B = (Peer(name.encode() * 32, ip_address("44.0.0.1"), ip_address("10.0.0.1"),
 
 
 def list_deferred(names: NewNames, *peers: Peer, now: float = 0.0, remembered: Collection[str] = ()) -> list[str]:
-    return [peer.name for peer in names.defer(peers, remembered.__contains__, now) if peer.is_name_deferred]
+    return sorted(names.defer({peer.name: peer for peer in peers}, remembered.__contains__, now))
 
 
 def make_reading(peer: Peer, last_handshake: int) -> dict[bytes, PeerStatus]:

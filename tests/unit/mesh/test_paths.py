@@ -353,6 +353,7 @@ EVENTS: dict[str, Callable[[Node], object]] = {
     "the punched path is given up": lambda node: node.end_punch(keeps_session=False),
     "the routers forget the hole": lambda node: node.working.discard(NAT),
     "the peer's probes get through": lambda node: node.path and node.roam(NAT, port=NAT_PORT),
+    "the direct path is narrow": lambda node: node.paths.on_measured(PEER.public_key, PUBLIC, 1300, node.now),
     "the agent restarts": Node.restart_agent,
 }
 

@@ -207,8 +207,9 @@ def test_members_that_are_gone_leave_no_data() -> None:
     node = make_node_with(*names)
     for name in names:
         node.set_addresses({name: [LOCAL]})
+        node.set_addresses({name: []})
     assert len(take_messages(node, Ping)) == 50
-    assert len(node._address_book._pings) == 1
+    assert not any(value for value in vars(node._address_book).values() if isinstance(value, dict))
 
 
 @pytest.mark.parametrize("is_acked", [False, True])
@@ -237,3 +238,18 @@ def test_an_ack_from_another_address_takes_no_more_work_in_a_larger_mesh() -> No
         return steps.count
 
     assert count_steps_for_one_ack(200) < 1.5 * count_steps_for_one_ack(10)
+
+
+def test_a_watch_is_told_of_every_change_to_a_member_or_its_working_address() -> None:
+    node = make_node_with("b", "c")
+    changed = node.watch_members()
+    assert changed == {"a", "b", "c"}
+    for change in (
+        lambda: make_neighbour(node, "b"),
+        lambda: node.set_addresses({"b": []}),
+        lambda: node.receive_datagram(sealed(Dead(1, "b", "b")), endpoint(2), START),
+        lambda: node.forget("b", START),
+    ):
+        changed.clear()
+        change()
+        assert changed == {"b"}

@@ -18,10 +18,13 @@ from tests.unit.swim.single_node import (
     STRANGER,
     alive,
     discard_output,
+    entry,
     make_node_with,
     sealed,
+    stream,
     take_messages,
     take_packets,
+    take_stream_actions,
     wait_for_ping,
 )
 from tests.unit.swim.virtual_network import PORT, START, TODAY, endpoint, make_node
@@ -29,7 +32,19 @@ from wesher.swim.io import Connect, Endpoint, SendDatagram, StreamAccepted, Stre
 from wesher.swim.node import Node
 from wesher.wire.codec import encode
 from wesher.wire.keyring import Keyring
-from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, Message, Nack, NodeState, Ping, Suspect, UserMessage
+from wesher.wire.messages import (
+    Ack,
+    Alive,
+    Dead,
+    IndirectPing,
+    Message,
+    Nack,
+    NodeState,
+    Ping,
+    PushPull,
+    Suspect,
+    UserMessage,
+)
 from wesher.wire.packet import encrypt_packet
 
 # --- its packets
@@ -291,3 +306,15 @@ def test_no_input_stops_the_timers_or_changes_the_nodes_identity(seed, steps):
         assert node.me.state is (NodeState.LEFT if leaving else NodeState.ALIVE)
         assert node.me.endpoint == HERE
         assert {n.name for n in node.members() if n.state is NodeState.SUSPECT} == set(node._membership._suspicions)
+
+
+@pytest.mark.parametrize(("known", "told", "repeated"), [((), 20, 20), ((), 150, 0), (("b",), 150, 150)])
+def test_only_a_lone_node_keeps_the_members_of_a_large_mesh_to_itself(known, told, repeated):
+    """A node that knows others may be the link between two meshes."""
+    node = make_node_with(*known)
+    node.join([endpoint(9)], START)
+    ((number, _),) = take_stream_actions(node)
+    answer = PushPull(True, tuple(entry(f"n{at}", at) for at in range(9, 9 + told)))
+    node.receive_stream(StreamConnected(number), START)
+    node.receive_stream(StreamData(number, stream(answer)), START)
+    assert (len(node.get_live_others()), node.queued_broadcasts) == (len(known) + told, repeated)

@@ -68,16 +68,17 @@ class PacketRelay:
         self._hash_limit = _SharedLimit(_MAX_HASHES_PER_SECOND, _MAX_HASHES_PER_SECOND)
         self.queues = RelayQueues()
 
-    def set_clients(self, keys: Mapping[Address, bytes]) -> None:
-        """Relay only between these nodes. `keys` maps their overlay addresses to their public keys."""
-        known = {(address, client.key): client for address, client in self._by_address.items()}
-        self._by_address = {
-            address: known.get((address, key)) or _Client(Endpoint(address, self._port), key)
-            for address, key in keys.items()
-        }
-        self._by_key = {client.key: client for client in self._by_address.values()}
-        kept = {address for address, key in keys.items() if (address, key) in known}
-        self.queues.forget(lambda lane: not kept >= {lane.sender, lane.receiver})
+    def set_clients(self, keys: Mapping[Address, bytes], instead_of: Iterable[Address] | None = None) -> None:
+        """Relay between these nodes, `instead_of` the clients with those addresses, or else instead of all others.
+        `keys` maps their overlay addresses to their public keys."""
+        affected = {*keys, *(self._by_address if instead_of is None else instead_of)}
+        gone = {ip for ip in affected if self.get_client_key(ip) not in (None, keys.get(ip))}
+        for address in gone:
+            self._by_key.pop(self._by_address.pop(address).key, None)
+        for address, key in keys.items():
+            if address not in self._by_address:
+                self._by_address[address] = self._by_key[key] = _Client(Endpoint(address, self._port), key)
+        self.queues.forget(lambda lane: not gone.isdisjoint((lane.sender, lane.receiver)))
 
     def get_client_key(self, address: Address) -> bytes | None:
         client = self._by_address.get(address)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
 
 from privhelper.addressing import Network
 from privhelper.options import AcceptedSubnet
@@ -41,21 +40,20 @@ class SubnetGateways:
         self._liveness = GatewayLiveness()
 
     def choose(
-        self, peers: Sequence[Peer], active_peers: Mapping[str, Peer], rejected_names: Collection[str]
-    ) -> tuple[Peer, ...]:
-        """Update `ranked`, report switches, and return `peers` with the subnets routed through each. `active_peers` are
-        those that the helper last accepted, by name, and `rejected_names` those that it refused."""
+        self, peers: Mapping[str, Peer], active_peers: Mapping[str, Peer], rejected_names: Collection[str]
+    ) -> Mapping[str, int]:
+        """Update `ranked`, report switches, and return `Peer.subnets` for each gateway in use. `active_peers` are those
+        that the helper last accepted, and `rejected_names` those that it refused."""
         if not self.accepted:
-            return tuple(peers)
-        usable = {peer.name: peer for peer in peers if peer.name not in rejected_names}
+            return {}
+        usable = {name: peer for name, peer in peers.items() if name not in rejected_names}
         candidates = self._update_candidates(usable, active_peers)
         before, self.ranked = self.ranked, rank_gateways(self.accepted, candidates, self._own_subnets)
         for one, old, new in zip(self.accepted, before, self.ranked, strict=True):
             old_name, new_name = (gateways[0].name if gateways else None for gateways in (old, new))
             if old_name != new_name:
                 self._on_switched(one.network, old_name, new_name)
-        bits = get_network_bits(self.ranked)
-        return tuple(replace(peer, subnets=bits.get(peer.name, 0)) for peer in peers)
+        return get_network_bits(self.ranked)
 
     def next_change(self) -> float | None:
         """Return the monotonic time at which `choose` is due even if nothing else happens, or None."""

@@ -84,6 +84,8 @@ class GoSessionRenewal:
             await self._changed.wait()
             self._changed.clear()
             await asyncio.sleep(first)
+            if all(has_claim(member.meta) for member in self._node.get_live_others()):
+                continue
             await self._renew()
             for seconds in others:
                 await wait_for_event(self._changed, seconds)

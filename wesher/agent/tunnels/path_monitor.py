@@ -70,7 +70,6 @@ class PathMonitor:
     `request_sync` asks the caller to run `choose` again. The caller must hold `lock` from `choose` until `on_applied`,
     so that no reading of WireGuard's counters straddles a reset.
 
-    hidden_peers    the peers that only hole punching could reach directly, by gossip endpoint
     carriers        the TCP connections that some tunnels run over
     setup_times_s   how long the helper took for the last few changes"""
 
@@ -85,7 +84,6 @@ class PathMonitor:
     ) -> None:
         pinned = local_node.session.pinned
         self.lock = asyncio.Lock()
-        self.hidden_peers: Mapping[Endpoint, Peer] = {}
         self.setup_times_s = deque([0.0], maxlen=3)
         self._gossip = gossip
         self._node = node
@@ -95,7 +93,15 @@ class PathMonitor:
         self._request_sync = request_sync
         self._addresses = MemberAddresses(node.identity, pinned.accepted_subnets)
         self._peers: Mapping[str, Peer] = {}
-        self._paths = Paths(pinned.public_key, partial(is_nat_endpoint, pinned))
+        self._names: dict[Address, str] = {}  # of those, by overlay address
+        self._wanted: dict[str, Peer] = {}  # the input of `choose`, from which the next six follow
+        self._reaches: dict[str, Reach] = {}
+        self._relays: dict[str, Member] = {}
+        self._suspect_relays: set[str] = set()
+        self._hidden_ports: dict[str, int] = {}  # the gossip ports of `hidden_peers`
+        self._hidden_neighbours: set[str] = set()  # the hidden peers that may be on this host's link
+        self._tcp_reaches: Mapping[str, Reach] = {}
+        self._paths = Paths(pinned.public_key, partial(is_nat_endpoint, pinned), self._rank_relay)
         self._orders: list[Callable[[], None]] = []  # changes to `_paths` that wait for the next `choose`
         self._statuses: Mapping[bytes, PeerStatus] = {}
         self._reading_wanted_at = inf
@@ -103,7 +109,6 @@ class PathMonitor:
         self._has_applied = asyncio.Event()
         self._changed = asyncio.Event()
         self._checked_at = self._keepalives_sent_at = -inf
-        self._reaches: Collection[Reach] = ()
         self._shared_ip: Address | None = None  # the public address, if a hidden neighbour sends from it too
         self._caught_up: set[str] = set()  # the relays that gossip reaches through a carrier
         self.carriers = Carriers(
@@ -119,45 +124,66 @@ class PathMonitor:
         """How long the helper usually takes for a change: the median, because one stall says little."""
         return sorted(self.setup_times_s)[len(self.setup_times_s) // 2]
 
-    async def choose(self, peers: Sequence[Peer], rejected_names: Collection[str] = ()) -> tuple[Peer, ...]:
-        """Return `peers` with their endpoints filled in, apply pending resets, and give gossip the members' other
-        addresses. Peers in `rejected_names` were refused by the helper, so can't be relays. Raises HelperGone."""
+    @property
+    def hidden_peers(self) -> Mapping[Endpoint, Peer]:
+        """The peers that only hole punching could reach directly, by gossip endpoint."""
+        peers = ((self._wanted[name], port) for name, port in self._hidden_ports.items())
+        return {Endpoint(peer.overlay_addr, port): peer for peer, port in peers}
+
+    async def choose(
+        self, changes: Mapping[str, Peer | None], rejected_names: Collection[str] = ()
+    ) -> dict[str, Peer | None]:
+        """Return `changes` with their endpoints filled in, along with any other peers whose path may have changed.
+        Apply pending resets, and give gossip these members' other addresses. Raises HelperGone.
+
+        `changes` has the wanted peer, or None, for each name that there is news about. If this node's own address has
+        changed, that is all of them. Peers in `rejected_names` were refused by the helper, so can't be relays."""
         if self._checked_at == -inf:
             statuses = await self._helper.read_status()
             self._paths.adopt(statuses)
             self._act_on_counters(statuses)
-        members, now = {member.name: member for member in self._node.members()}, monotonic()
-        reach = {peer.name: self._find_reach(peer, members.get(peer.name)) for peer in peers}
-        if self._node.identity.is_hidden:
-            reach |= self._allow_carriers(peers, members, reach)
-        relays = self._list_relays([peer for peer in peers if peer.name not in rejected_names], members, reach)
-        self._reaches = reach.values()
-        self._update_shared_ip(self._reaches)
-        self._update_hidden_peers(peers, members, reach)
+        is_node_hidden, now = self._node.identity.is_hidden, monotonic()
+        gone = [self._wanted[name].public_key for name in changes if name in self._wanted]
+        for name, peer in changes.items():
+            self._forget_peer(name)
+            if peer is not None:
+                self._record_peer(peer, may_relay=name not in rejected_names)
+        former, self._tcp_reaches = self._tcp_reaches, self._allow_carriers() if is_node_hidden else {}
+        names = self._wanted.keys() & {*changes, *self._suspect_relays, *former, *self._tcp_reaches}
+        reach = {name: self._tcp_reaches.get(name) or self._reaches[name] for name in names}
+        self._update_shared_ip()
         while self._orders:
             self._orders.pop(0)()
-        chosen = self._paths.choose(peers, reach, relays, now, is_hidden=self._node.identity.is_hidden)
+        peers = [self._wanted[name] for name in names]
+        chosen = self._paths.choose(peers, reach, self._list_relays(names), now, is_hidden=is_node_hidden, gone=gone)
         opening = self._paths.get_next_opening(now)
         if opening < inf:
             asyncio.get_running_loop().call_later(opening - now, self._request_sync)
         carried = self._paths.list_carried()
-        self._catch_up([peer for peer in chosen if peer.public_key in carried], members)
-        self._offer_addresses({peer.name for peer in chosen if peer.relay_port or peer.public_key in carried})
-        return tuple(self.carriers.assign(chosen, carried))
+        self._catch_up([peer for peer in chosen if peer.public_key in carried])
+        routed = dict.fromkeys(changes) | {peer.name: peer for peer in self.carriers.assign(chosen, carried)}
+        self._offer_addresses(routed, {peer.name for peer in chosen if peer.relay_port or peer.public_key in carried})
+        return routed
 
-    def on_applied(self, active_peers: Mapping[str, Peer]) -> None:
+    def on_applied(self, active_peers: Mapping[str, Peer], names: Collection[str]) -> None:
         """Record and log the paths in effect, and tell gossip and the relay which peers have a tunnel. Without one,
-        packets for an overlay address, which a member can choose, could reach a host on the local network."""
-        _log_paths(self._peers, active_peers)
-        self._peers = active_peers
+        packets for an overlay address, which a member can choose, could reach a host on the local network.
+
+        `names` are those that `choose` has returned, and any others that have changed in `active_peers`."""
+        before, self._peers = self._peers, active_peers
+        former = [before[name].overlay_addr for name in names if name in before]
+        peers = [active_peers[name] for name in (names if before else active_peers) if name in active_peers]
+        for address in former:
+            del self._names[address]
+        self._names.update((peer.overlay_addr, peer.name) for peer in peers)
+        for peer in peers:
+            self._log_path(before.get(peer.name), peer)
         self._send_into_tunnels(self._paths.on_applied(monotonic()))
-        self._gossip.set_tunnels(
-            {peer.overlay_addr for peer in active_peers.values()}, self._local_node.session.address
-        )
+        self._gossip.set_tunnels(self._names.keys(), self._local_node.session.address)
         # The transport leaves out the peers that are set to use a relay. This also drops those that WireGuard still
         # reaches through one.
-        clients = () if self._node.identity.is_hidden else self._paths.list_unrelayed(active_peers.values())
-        self._gossip.set_relay_clients(clients)
+        clients = () if self._node.identity.is_hidden else self._paths.list_unrelayed(peers)
+        self._gossip.set_relay_clients(clients, instead_of=former if before else None)
         self._changed.set()
         self._has_applied.set()
         self._has_applied.clear()
@@ -195,7 +221,7 @@ class PathMonitor:
 
     def is_carried(self, overlay_addr: Address) -> bool:
         """Return whether this node has moved the tunnel to the peer with this address to TCP."""
-        return any(is_carried(peer) and peer.overlay_addr == overlay_addr for peer in self._peers.values())
+        return overlay_addr in self._names and is_carried(self._peers[self._names[overlay_addr]])
 
     async def punch(self, public_key: bytes, endpoint: Endpoint) -> None:
         """Move a relayed tunnel to a hidden peer's public endpoint, and wait until WireGuard has that."""
@@ -230,14 +256,14 @@ class PathMonitor:
 
     def get_name(self, overlay_addr: Address | None) -> str | None:
         """Return the name of the peer that has this overlay address."""
-        return next((peer.name for peer in self._peers.values() if peer.overlay_addr == overlay_addr), None)
+        return None if overlay_addr is None else self._names.get(overlay_addr)
 
     def is_behind_forwarding_router(self, outer_ip: Address) -> bool:
         """Return whether this hidden node, which a relay sees at `outer_ip`, shares its router with a public node.
         That node may be down, or may not have noticed yet that the router has a new address."""
         if any(member.endpoint.ip == outer_ip for member in self._node.members()):
             return True
-        inner_ips = (peer.working for peer in self._reaches if peer.advertised not in (None, peer.working))
+        inner_ips = (peer.working for peer in self._reaches.values() if peer.advertised not in (None, peer.working))
         return any(ip is not None and is_same_link(ip, self._node.identity.own_ip) for ip in inner_ips)
 
     def on_member_suspected(self, member: Member) -> None:
@@ -270,7 +296,7 @@ class PathMonitor:
 
     def _get_next_check_time(self) -> float:
         stretch = max(1.0, len(self._peers) / PEERS_PER_INTERVAL)
-        interval_s = HIDDEN_CHECK_INTERVAL_S if self.hidden_peers else CHECK_INTERVAL_S
+        interval_s = HIDDEN_CHECK_INTERVAL_S if self._hidden_ports else CHECK_INTERVAL_S
         due = min(self._checked_at + stretch * interval_s, self._paths.check_at) if self._peers else inf
         due = -inf if self.carriers.needs_reading else min(due, self._reading_wanted_at)
         return max(due, self._checked_at + stretch * MIN_CHECK_INTERVAL_S)
@@ -279,25 +305,31 @@ class PathMonitor:
         is_needed = self._node.identity.is_hidden or self._shared_ip is not None
         return self._keepalives_sent_at + KEEPALIVE_INTERVAL_S if is_needed else inf
 
-    def _update_shared_ip(self, peers: Iterable[Reach]) -> None:
-        """Note whether this public node may share its router with a hidden one, and reopen its paths if that's news."""
-        own = self._node.identity
-        hidden = (ip for peer in peers if peer.advertised is None for ip in peer.addresses)
+    def _record_peer(self, peer: Peer, *, may_relay: bool) -> None:
+        name, own, member = peer.name, self._node.identity, self._node.get_member(peer.name)
+        reach = self._find_reach(peer, member)
+        self._wanted[name], self._reaches[name] = peer, reach
+        if own.is_hidden and reach.needs_traversal:
+            self._hidden_ports[name] = (member or own).port
         is_translated = own.local_ip is not None and not own.is_hidden
-        is_shared = is_translated and any(is_same_link(ip, own.own_ip) for ip in hidden)
-        before, self._shared_ip = self._shared_ip, own.endpoint.ip if is_shared else None
-        if is_shared and self._shared_ip != before:
-            self.reopen()
+        if is_translated and reach.advertised is None and any(is_same_link(ip, own.own_ip) for ip in reach.addresses):
+            self._hidden_neighbours.add(name)
+        if may_relay and member is not None and reach.is_live and reach.advertised and _is_relay(member):
+            self._relays[name] = member
+            if member.state is NodeState.SUSPECT:
+                self._suspect_relays.add(name)
 
-    def _update_hidden_peers(
-        self, peers: Iterable[Peer], members: Mapping[str, Member], reach: Mapping[str, Reach]
-    ) -> None:
-        own = self._node.identity
-        self.hidden_peers = {
-            Endpoint(peer.overlay_addr, members.get(peer.name, own).port): peer
-            for peer in peers
-            if own.is_hidden and reach[peer.name].needs_traversal
-        }
+    def _forget_peer(self, name: str) -> None:
+        for by_name in (self._wanted, self._reaches, self._relays, self._hidden_ports):
+            by_name.pop(name, None)
+        self._suspect_relays.discard(name)
+        self._hidden_neighbours.discard(name)
+
+    def _update_shared_ip(self) -> None:
+        """Note whether this public node may share its router with a hidden one, and reopen its paths if that's news."""
+        before, self._shared_ip = self._shared_ip, self._node.identity.endpoint.ip if self._hidden_neighbours else None
+        if self._shared_ip not in (None, before):
+            self.reopen()
 
     def _act_on_counters(self, statuses: Sequence[PeerStatus]) -> None:
         """Feed WireGuard's counters to the path logic, send the test packets it asks for, and resync if a path is due
@@ -313,7 +345,7 @@ class PathMonitor:
         self._has_read.clear()
 
     def _send_into_tunnels(self, public_keys: Collection[bytes]) -> None:
-        for peer in self._peers.values():
+        for peer in self._peers.values() if public_keys else ():
             if peer.public_key in public_keys:
                 send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
 
@@ -350,12 +382,10 @@ class PathMonitor:
             is_go_node=meta is None or meta.claim is None,
         )
 
-    def _allow_carriers(
-        self, peers: Iterable[Peer], members: Mapping[str, Member], reach: Mapping[str, Reach]
-    ) -> dict[str, Reach]:
-        """Return the `reach` of the relays that are worth trying over TCP, with their addresses for that. One whose
+    def _allow_carriers(self) -> dict[str, Reach]:
+        """Return the reach of the relays that are worth trying over TCP, with their addresses for that. One whose
         port is named in --join comes first, because that may be the only port that this network lets out."""
-        named, carried = self._gossip.dialler.other_ports, self._paths.list_carried()
+        named, carried, reach = self._gossip.dialler.other_ports, self._paths.list_carried(), self._reaches
         own_key = int.from_bytes(self._local_node.session.pinned.public_key)
 
         def list_addresses(name: str) -> list[Address]:
@@ -368,7 +398,7 @@ class PathMonitor:
             spread = own_key ^ int.from_bytes(key)  # so that hidden nodes don't all pick the same relays
             return best not in named, not reach[peer.name].is_live, key not in carried, is_private(best), spread
 
-        relays = [peer for peer in peers if reach[peer.name].advertised and self._accepts_carriers(peer, members)]
+        relays = [self._wanted[name] for name in reach if reach[name].advertised and self._accepts_carriers(name)]
         addresses = {peer.name: list_addresses(peer.name) for peer in relays}
         best = heapq.nsmallest(MAX_CARRIED_RELAYS, (peer for peer in relays if addresses[peer.name]), key=rank)
         lacks_udp = not any(one.advertised and one.working for one in reach.values())
@@ -377,16 +407,16 @@ class PathMonitor:
             for peer in best
         }
 
-    def _catch_up(self, carried: Iterable[Peer], members: Mapping[str, Member]) -> None:
+    def _catch_up(self, carried: Iterable[Peer]) -> None:
         """Do a push/pull with each relay once gossip gets through its carrier. Until then, all datagrams were lost."""
         working = self._node.working_addresses
-        reached = {peer.name for peer in carried if working.get(peer.name) == peer.overlay_addr} & members.keys()
-        for name in sorted(reached - self._caught_up):
-            self._node.join([members[name].endpoint], monotonic())
+        reached = {peer.name for peer in carried if working.get(peer.name) == peer.overlay_addr}
+        for member in filter(None, map(self._node.get_member, sorted(reached - self._caught_up))):
+            self._node.join([member.endpoint], monotonic())
         self._caught_up = reached
 
-    def _accepts_carriers(self, peer: Peer, members: Mapping[str, Member]) -> bool:
-        node = members.get(peer.name) or self._known_nodes.get(peer.name)
+    def _accepts_carriers(self, name: str) -> bool:
+        node = self._node.get_member(name) or self._known_nodes.get(name)
         meta = None if node is None else decode_or_none(node.meta)
         return meta is not None and meta.accepts_carriers
 
@@ -395,54 +425,45 @@ class PathMonitor:
         proven = None if saved is None or is_hidden(advertised, metadata) else saved.proven_ip
         return self._addresses.list(advertised, metadata, proven)
 
-    def _offer_addresses(self, relayed: Collection[str]) -> None:
-        """Tell gossip about members that have addresses besides the advertised one. For the members in `relayed` that
-        includes the overlay address: where a tunnel needs a relay, gossip may need the tunnel."""
-        candidates = {}
-        for member in self._node.get_live_others():
-            advertised = member.endpoint.ip
-            addresses = self._list_addresses(member.name, advertised, member.meta)
-            overlay = read_overlay_addr(member.meta)
-            if overlay is not None and (overlay == advertised or member.name in relayed):
-                addresses.append(overlay)
-            if addresses != [advertised]:
-                candidates[member.name] = addresses
-        self._node.set_addresses(candidates)
+    def _offer_addresses(self, names: Iterable[str], relayed: Collection[str]) -> None:
+        self._node.set_addresses({name: self._list_candidates(name, is_relayed=name in relayed) for name in names})
         self._gossip.process_output()
 
-    def _list_relays(
-        self, peers: Sequence[Peer], members: Mapping[str, Member], reach: Mapping[str, Reach]
-    ) -> list[RelayPeer]:
-        """Return the relays among `peers`, best first: those that respond directly, and then by round-trip time."""
-        found = [
-            (members[peer.name], peer)
-            for peer in peers
-            if reach[peer.name].is_live and reach[peer.name].advertised and _is_relay(members[peer.name])
-        ]
-        found = [(member, peer) for member, peer in found if not _is_long_suspect(member)] or found
+    def _list_candidates(self, name: str, *, is_relayed: bool) -> list[Address]:
+        """Return where gossip should look for a live member, if there is more than the advertised address. Where a
+        tunnel needs a relay, gossip may need the tunnel, so the overlay address is then among them."""
+        member = self._node.get_member(name)
+        if member is None or not member.is_live or name == self._node.identity.name:
+            return []
+        advertised, overlay = member.endpoint.ip, read_overlay_addr(member.meta)
+        addresses = self._list_addresses(name, advertised, member.meta)
+        if overlay is not None and (overlay == advertised or is_relayed):
+            addresses.append(overlay)
+        return [] if addresses == [advertised] else addresses
 
-        def rank(member: Member) -> tuple[bool, float, bool, str]:
-            round_trip = self._node.round_trips.get(member.name, inf)
-            return reach[member.name].working is None, round_trip, is_private(member.endpoint.ip), member.name
+    def _list_relays(self, names: Iterable[str]) -> list[RelayPeer]:
+        """Return the relays among `names`. One that has long been suspect only counts if all others have too."""
+        avoided = {name for name in self._suspect_relays if _is_long_suspect(self._relays[name])}
+        has_others = len(avoided) < len(self._relays)
+        return [self._describe_relay(n) for n in names if n in self._relays and not (has_others and n in avoided)]
 
-        found.sort(key=lambda relay: rank(relay[0]))
-        return [
-            RelayPeer(peer.public_key, Path(peer.overlay_addr, member.port), reach[peer.name].ip_versions)
-            for member, peer in found
-        ]
+    def _describe_relay(self, name: str) -> RelayPeer:
+        peer, port = self._wanted[name], self._relays[name].port
+        return RelayPeer(peer.public_key, Path(peer.overlay_addr, port), self._reaches[name].ip_versions)
 
+    def _rank_relay(self, name: str) -> tuple[bool, float, bool, str]:
+        """The best relays are those that respond directly, and then those with the shortest round-trip time."""
+        round_trip = self._node.round_trips.get(name, inf)
+        return self._reaches[name].working is None, round_trip, is_private(self._relays[name].endpoint.ip), name
 
-def _log_paths(before: Mapping[str, Peer], after: Mapping[str, Peer]) -> None:
-    """Log the tunnels that have moved. First paths and resets are routine, so they are logged at debug level."""
-    if before is after:
-        return
-    names = {peer.overlay_addr: peer.name for peer in after.values()}
-    for peer in after.values():
-        old = before.get(peer.name)
+    def _log_path(self, old: Peer | None, peer: Peer) -> None:
+        """Log a tunnel that has moved. First paths and resets are routine, so they are logged at debug level."""
+        if peer is old:
+            return
         has_moved = old is not None and (old.endpoint, old.relay_port) != (peer.endpoint, peer.relay_port)
         is_traversal = any(one and one.nat_port and not is_carried(one) for one in (peer, old))  # see hole_punching.py
         if peer.endpoint != LEARNED and not is_traversal and (has_moved or old is None or peer.is_reset):
-            path = f"relay {names.get(peer.endpoint)!a}" if peer.relay_port else peer.endpoint
+            path = f"relay {self._names.get(peer.endpoint)!a}" if peer.relay_port else peer.endpoint
             path = "TCP" if is_carried(peer) else path
             log.log(logging.INFO if has_moved else logging.DEBUG, "tunnel to %a: trying %s", peer.name, path)
 
@@ -453,4 +474,4 @@ def _is_relay(member: Member) -> bool:
 
 
 def _is_long_suspect(relay: Member) -> bool:
-    return relay.state is NodeState.SUSPECT and monotonic() >= relay.state_changed_at + SUSPECT_RELAY_S
+    return monotonic() >= relay.state_changed_at + SUSPECT_RELAY_S

@@ -1,7 +1,10 @@
 """The task that keeps the helper's peers in step with the membership.
 
 Changes are coalesced: a hundred joins that arrive while one set is being installed cause just one more. A slow helper
-delays peers, but never probes."""
+delays peers, but never probes.
+
+Each step is given only the names that there is news about, and adds those that it finds affected. Now and then all
+names are passed, which catches what nothing reports, such as a new route on this host, and would undo any drift."""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import is_revoked, is_transient
 from wesher.mesh.new_names import NewNames
-from wesher.mesh.peer_selection import PeerSelection, Refusal, find_double_names, make_refusal, select_peers
+from wesher.mesh.peer_selection import PeerSelector, Refusal, find_double_names, make_refusal
 from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.retention import RetainedPeers
 from wesher.swim.member import Member
@@ -53,6 +56,12 @@ MAX_NAME_WAIT_S: Final = 1.0
 
 AUDIT_INTERVAL_S: Final = 30.0
 """How often WireGuard's peers are compared with ours, since it reports no changes, and refused peers are retried."""
+
+PEERS_PER_AUDIT: Final = 1000  # more stretch that interval in proportion, as they do for the helper's own checks
+
+FULL_SYNC_INTERVAL_PER_MEMBER_S: Final = 0.15
+"""What each member adds to the time between two syncs of all names, so that these take the same small share of the
+CPU time in any mesh. Every push/pull is an occasion for one."""
 
 MAX_OVERLAPS: Final = 8
 """The most networks that are reported for overlapping the mesh. A stranger on the LAN can advertise thousands."""
@@ -100,13 +109,15 @@ class PeerSync:
         self._names_written = asyncio.Event()
         self._names_written.set()
         self._retained_peers: tuple[Peer, ...] = ()
-        self._last_applied: tuple[Peer, ...] | None = None
-        self._named: Collection[object] | None = None  # what the hosts file was last written for
-        self._resend_count = 0
+        self._changed_names = node.watch_members()
+        self._selector = PeerSelector(node.get_member, node.rank_members, self._list_underlay_addresses)
+        self._wanted: dict[str, Peer] = {}
+        self._marked_names: set[str] = set()  # of the gateways in use, and of the peers whose name is deferred
+        self._own_addresses: object = None  # as of the last sync of all names
+        self._full_sync_at = -inf
+        self._must_resend = True
         self._keys_with_handshake: frozenset[bytes] = frozenset()
         self._handshakes_read_at = -inf
-        self._is_contested = False
-        self._is_over_capacity = False
         self._rejected_names: frozenset[str] = frozenset()
         self._helper_refusals: tuple[Refusal, ...] = ()
         self._log_limit = LogRateLimit()
@@ -145,10 +156,13 @@ class PeerSync:
 
     def request_sync(self, *, resend: bool = False) -> None:
         """Wake the task to choose the peers again. With `resend`, it installs them even if the choice is the same."""
-        if resend:
-            self._last_applied = self._named = None
-            self._resend_count += 1
+        self._must_resend |= resend
         self._changed.set()
+
+    def request_full_sync(self) -> None:
+        """Like `request_sync`, but for a change that can affect any member."""
+        self._full_sync_at = -inf
+        self.request_sync()
 
     def on_helper_changed(self) -> None:
         """Find out which peers the helper has dropped by itself, and whether its verdicts have changed."""
@@ -156,7 +170,7 @@ class PeerSync:
 
     def on_interface_repaired(self) -> None:
         self.paths.reopen()  # if WireGuard was on another port meanwhile, the peers have learned that one
-        self._audit_at = -inf
+        self._audit_at = self._full_sync_at = -inf
         self._helper_changed.set()
         self.request_sync(resend=True)
 
@@ -198,7 +212,7 @@ class PeerSync:
         """Return whether installing the same peers again might have a different outcome."""
         is_audit_due = monotonic() >= self._audit_at
         if is_audit_due:
-            self._audit_at = monotonic() + AUDIT_INTERVAL_S
+            self._audit_at = monotonic() + AUDIT_INTERVAL_S * max(1.0, len(self.active_peers) / PEERS_PER_AUDIT)
         self._lans = await self._helper.read_lans()
         differences = (
             await self._installer.notice_drops(),
@@ -232,9 +246,9 @@ class PeerSync:
         times = [at for at in changes if at is not None]
         if self.failures:
             times.append(monotonic() + RETRY_INTERVAL_S)
-        if self._is_contested:
+        if self._selector.is_contested:
             times.append(self._handshakes_read_at + HANDSHAKE_CHECK_INTERVAL_S)
-        if self._is_over_capacity:
+        if self._selector.is_over_limit:
             times.append(monotonic() + CAPACITY_CHECK_INTERVAL_S)
         return max(0.05, min(times) - monotonic()) if times else None
 
@@ -242,59 +256,79 @@ class PeerSync:
         """Choose the peers, their paths and gateways, and apply them unless the helper has them already."""
         began_at = monotonic()
         forgotten = set(self._forgotten_names)  # any that come later may still be among these peers
-        selection = await self._select_with_handshakes()
-        peers = await self.paths.choose(selection.peers, self._rejected_names)
-        peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
-        if self._local_node.session.pinned.etc_hosts:
-            peers = self._new_names.defer(peers, self._known_nodes.get, monotonic())
-            doubles = self._find_double_names(peers)
-            peers = tuple(replace(peer, is_name_deferred=True) if peer.name in doubles else peer for peer in peers)
-        if peers != self._last_applied or forgotten or any(peer.is_reset for peer in peers):
-            self._last_applied, resend_count = None, self._resend_count
-            await self._apply(peers, forgotten)
+        must_resend, self._must_resend = self._must_resend, False
+        before = self.active_peers
+        routed = await self.paths.choose(await self._select_with_handshakes(), self._rejected_names)
+        if self._update_wanted(routed) or must_resend or forgotten:
+            await self._apply(forgotten, must_write_hosts=must_resend)
             self.paths.setup_times_s.append(monotonic() - began_at)
-            if not self.failures:
+            if self.failures:
+                self._must_resend = True
+            else:
                 self.synced.set()
                 self._forgotten_names -= forgotten
-                if resend_count == self._resend_count:  # otherwise something has changed meanwhile
-                    self._last_applied = peers
-        self.paths.on_applied(self.active_peers)
+        self.paths.on_applied(self.active_peers, sorted({*routed, *_list_differences(before, self.active_peers)}))
         # Refusals of retained peers aren't reported, but they are kept, so that the helper needn't be asked again.
         kept = {peer.name for peer in self._retained_peers}
         self._record_refusals(
-            (*selection.refused, *(refusal for refusal in self._helper_refusals if refusal.name not in kept))
+            (*self._selector.refused, *(refusal for refusal in self._helper_refusals if refusal.name not in kept))
         )
 
-    async def _select_with_handshakes(self) -> PeerSelection:
+    async def _select_with_handshakes(self) -> dict[str, Peer | None]:
         """Select the wanted peers. If an address is contested and the known handshakes are stale, reread them and
         select again."""
-        selection = self._select_peers()
-        self._is_over_capacity = selection.is_over_limit
-        self._is_contested = selection.is_contested
-        if selection.is_contested and monotonic() - self._handshakes_read_at >= HANDSHAKE_CHECK_INTERVAL_S:
+        changes = self._select_peers()
+        if self._selector.is_contested and monotonic() - self._handshakes_read_at >= HANDSHAKE_CHECK_INTERVAL_S:
             tunnels = await self._helper.read_status()
             self._handshakes_read_at = monotonic()
             self._keys_with_handshake = frozenset(t.public_key for t in tunnels if _is_recent(t.last_handshake))
-            selection = self._select_peers()
-        return selection
+            changes |= self._select_peers()
+        return changes
 
-    def _select_peers(self) -> PeerSelection:
-        """Update which absent members are retained, and return the wanted peers."""
-        members, ownership = list(self._node.rank_members()), self._local_node.ownership
-        retained = self._retention.update(members, self.active_peers, monotonic())
+    def _select_peers(self) -> dict[str, Peer | None]:
+        """Update which absent members are retained, and return the changes as `PeerSelector.select` does."""
+        node, ownership, now = self._node, self._local_node.ownership, monotonic()
+        own_addresses = node.identity.addr, node.identity.local_ip, node.identity.is_hidden
+        if now >= self._full_sync_at or own_addresses != self._own_addresses:
+            self._selector.start_over()
+            self._own_addresses = own_addresses
+            self._full_sync_at = now + FULL_SYNC_INTERVAL_PER_MEMBER_S * len(node.members())
+        members = [*node.get_gone(), *filter(None, map(node.get_member, self._retention.list_names()))]
+        retained = self._retention.update(members, self.active_peers, now)
         retained = tuple(peer for peer in retained if not ownership.is_displaced(peer))
         self._retained_peers = () if ownership.is_evicted else retained  # nobody answers a revoked node
-        return select_peers(
-            members,
+        changes = self._selector.select(
+            self._changed_names,
             self._local_node.session.build_policy(ownership.revoked),
             self.active_peers,
             self._retained_peers,
             self._keys_with_handshake,
             self._rejected_names,
-            self._list_underlay_addresses(members) if ownership.has_owner else (),
         )
+        self._changed_names.clear()
+        return changes
 
-    def _list_underlay_addresses(self, members: Sequence[Member]) -> set[str]:
+    def _update_wanted(self, routed: Mapping[str, Peer | None]) -> bool:
+        """Take over the `routed` peers, assign the subnets and defer new names. Return whether that is any news for the
+        helper. A peer that hasn't changed remains the same object, which makes it cheap to compare."""
+        wanted = self._wanted
+        before = {name: wanted.pop(name, None) for name in routed}
+        wanted.update((name, peer) for name, peer in routed.items() if peer is not None)
+        subnets = self.gateways.choose(wanted, self.active_peers, self._rejected_names)
+        deferred: set[str] = set()
+        if self._local_node.session.pinned.etc_hosts:
+            deferred = self._new_names.defer(wanted, self._known_nodes.get, monotonic()) | self._find_double_names()
+        formerly_marked, self._marked_names = self._marked_names, {*subnets, *deferred}
+        has_news = any(old is not None and name not in wanted for name, old in before.items())
+        for name in filter(wanted.__contains__, {*routed, *formerly_marked, *self._marked_names}):
+            peer, old = wanted[name], before.get(name, wanted[name])
+            if (peer.subnets, peer.is_name_deferred) != (subnets.get(name, 0), name in deferred):
+                peer = replace(peer, subnets=subnets.get(name, 0), is_name_deferred=name in deferred)
+            has_news = has_news or peer != old or peer.is_reset
+            wanted[name] = old if old is not None and peer == old and not (peer.is_reset or old.is_reset) else peer
+        return has_news
+
+    def _list_underlay_addresses(self) -> set[str]:
         """Return the known doors, and the addresses of the nodes that no token has admitted. That of an absent node
         counts only if it has answered there, or a member's lie would lock an instance out for days."""
         revoked = self._local_node.ownership.statements.revoked
@@ -303,35 +337,36 @@ class PeerSync:
         ]
         return {
             *(str(door.endpoint.ip) for door in self._local_node.doors.doors),
-            *(str(member.endpoint.ip) for member in members if not is_transient(member.meta)),
+            *(str(member.endpoint.ip) for member in self._node.members() if not is_transient(member.meta)),
             *(node.proven_addr for node in known),
         }
 
-    async def _apply(self, peers: Sequence[Peer], forgotten_names: Collection[str]) -> None:
+    async def _apply(self, forgotten_names: Collection[str], *, must_write_hosts: bool) -> None:
         """Install the peers, have the helper write the hosts file, and process its verdicts or `failures`."""
-        verdicts, failures = None, []
+        peers = [self._wanted[name] for name in sorted(self._wanted)]
+        active, refused, failures = self.active_peers, None, []
         try:
             verdicts = await self._installer.install(peers)
         except HelperRefused as refusal:
             failures.append(refusal)
-        # A change of path or a deferred newcomer leaves the names alone, and with many peers they are costly to write.
-        judged = zip(peers, verdicts or (), strict=False)
-        named = {(p.name, p.public_key, p.overlay_addr, p.certificate, v) for p, v in judged if not p.is_name_deferred}
-        was_named, self._named = self._named, named
+        else:
+            refused = {p.name: v for p, v in zip(peers, verdicts, strict=True) if v is not PeerVerdict.ACCEPTED}
+            active = {peer.name: peer for peer in peers if peer.name not in refused}
+        changes = [(self.active_peers.get(n), active.get(n)) for n in _list_differences(self.active_peers, active)]
         try:
-            if failures or named != was_named:
+            if must_write_hosts or failures or any(_describe_name(old) != _describe_name(new) for old, new in changes):
                 await self._write_hosts()
             if await self._release_held_names(forgotten_names):
                 await self._write_hosts()
         except HelperRefused as refusal:
             failures.append(refusal)
         self.failures = tuple(failures)
-        if failures:
-            self._named = None
         for failure in failures:
             log.error("the kernel refused %s: %s", failure.op.name.lower(), failure)
-        if verdicts is not None:  # only now, so that `active_peers` never runs ahead of the hosts file
-            self._process_verdicts(peers, verdicts)
+        if refused is not None:  # only now, so that `active_peers` never runs ahead of the hosts file
+            self.active_peers = active
+            self._schedule_first_packets(changes)
+            self._process_verdicts(refused)
 
     async def _write_hosts(self) -> None:
         """Have the helper write the hosts file, read its verdicts on names, and log once if the file was replaced."""
@@ -355,32 +390,33 @@ class PeerSync:
             await self._helper.drop_peer(key, is_forgotten=True)
         return bool(keys)
 
-    def _process_verdicts(self, peers: Sequence[Peer], verdicts: Sequence[PeerVerdict]) -> None:
-        """Record the verdicts on peers and names, schedule first packets, and resync if the refusals changed."""
-        judged = list(zip(peers, verdicts, strict=True))
-        before = {(peer.public_key, peer.overlay_addr) for peer in self.active_peers.values()}
-        self.active_peers = {peer.name: peer for peer, verdict in judged if verdict is PeerVerdict.ACCEPTED}
-        new = [peer for peer in self.active_peers.values() if (peer.public_key, peer.overlay_addr) not in before]
-        reset = [peer for peer in self.active_peers.values() if peer.is_reset]
-        schedule_first_packets(self._local_node, new, len(self.active_peers), reset)
-        acceptable = (PeerVerdict.ACCEPTED, PeerVerdict.TOO_MANY)
-        rejected_names = {p.name for p, v in judged if v not in acceptable}
+    def _schedule_first_packets(self, changes: Collection[tuple[Peer | None, Peer | None]]) -> None:
+        """`changes` has each active peer as it was, and as it is."""
+        before = {(old.public_key, old.overlay_addr) for old, _ in changes if old is not None}
+        peers = [peer for _, peer in changes if peer is not None]
+        new = [peer for peer in peers if (peer.public_key, peer.overlay_addr) not in before]
+        schedule_first_packets(self._local_node, new, len(self.active_peers), [peer for peer in peers if peer.is_reset])
+
+    def _process_verdicts(self, refused: Mapping[str, PeerVerdict]) -> None:
+        """Record the helper's refusals of peers and names, and resync if those of peers have changed."""
+        rejected_names = frozenset(name for name, verdict in refused.items() if verdict is not PeerVerdict.TOO_MANY)
         if rejected_names != self._rejected_names:
+            self._changed_names |= rejected_names ^ self._rejected_names
             self.request_sync()  # other members may take over as peers, gateways or relays
-        self._rejected_names = frozenset(rejected_names)
-        doubles = self._find_double_names(peers)
-        refusals = (self._explain_refusal(peer, verdict, doubles) for peer, verdict in judged)
+        self._rejected_names = rejected_names
+        doubles = self._find_double_names()
+        peers = (self._wanted[name] for name in sorted({*refused, *doubles, *self.names}) if name in self._wanted)
+        refusals = (self._explain_refusal(peer, refused.get(peer.name), doubles) for peer in peers)
         self._helper_refusals = tuple(filter(None, refusals))
 
-    def _find_double_names(self, peers: Sequence[Peer]) -> set[str]:
+    def _find_double_names(self) -> set[str]:
         """A peer that the helper has refused gets no line, so it must not cost another node its own."""
-        accepted = [peer for peer in peers if peer.name not in self._rejected_names]
-        return find_double_names(accepted, self._local_node.session.pinned)
+        return find_double_names(self._wanted.keys() - self._rejected_names, self._local_node.session.pinned)
 
-    def _explain_refusal(self, peer: Peer, verdict: PeerVerdict, doubles: Collection[str]) -> Refusal | None:
+    def _explain_refusal(self, peer: Peer, verdict: PeerVerdict | None, doubles: Collection[str]) -> Refusal | None:
         """Return why the peer has no tunnel or no name, or None if it has both. The helper reports an accepted subnet
         as a local network, so that case is told apart here."""
-        if verdict is PeerVerdict.ACCEPTED:
+        if verdict is None:
             if peer.is_name_deferred and peer.name in doubles:
                 return Refusal(peer.name, hosts_reason=Fault.HOSTS_DOUBLE.encode())
             report = self.names.get(peer.name)
@@ -401,6 +437,19 @@ class PeerSync:
                 reason = read_fault(refusal.peer_reason or refusal.hosts_reason)
                 log.warning("node %s: %s%s", ascii(refusal.name), what, reason.cause)
         self.refused = refused
+
+
+def _list_differences(before: Mapping[str, Peer], after: Mapping[str, Peer]) -> list[str]:
+    """Return the names whose peer has been added, replaced or removed."""
+    if before is after:
+        return []
+    return [*(name for name, peer in after.items() if before.get(name) is not peer), *before.keys() - after.keys()]
+
+
+def _describe_name(peer: Peer | None) -> object:
+    """Return what a peer's line in the hosts file depends on. With many peers that file is costly to write, and neither
+    a change of path nor a deferred newcomer calls for it."""
+    return None if peer is None or peer.is_name_deferred else (peer.public_key, peer.overlay_addr, peer.certificate)
 
 
 def _is_recent(last_handshake: int) -> bool:

@@ -151,4 +151,4 @@ class Tunnels:
         """Choose the paths again, because this host has a new address."""
         self.peer_sync.paths.forget_widths()
         self.peer_sync.paths.reopen()
-        self.peer_sync.request_sync()
+        self.peer_sync.request_full_sync()

@@ -63,9 +63,8 @@ class Client:
 
     def choose_relay(self) -> str | None:
         """Return the name of the relay that the node chooses for the peer."""
-        peers = list(self.peers.values())
-        (chosen,) = (peer for peer in asyncio.run(self.paths.choose(peers)) if peer.name == "peer")
-        return next((peer.name for peer in peers if peer.overlay_addr == chosen.endpoint), None)
+        chosen = asyncio.run(self.paths.choose(self.peers))["peer"]
+        return next((peer.name for peer in self.peers.values() if peer.overlay_addr == chosen.endpoint), None)
 
 
 EITHER_END = pytest.mark.parametrize("own_key", [bytes(32), b"\xff" * 32], ids=["lower", "higher"])

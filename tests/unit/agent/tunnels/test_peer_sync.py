@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import selectors
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from functools import partial, wraps
+from functools import partial
 from ipaddress import ip_address, ip_network
+from math import inf
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from privhelper.addressing import Address, derive
 from privhelper.protocol import Op, Peer
 from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
 from tests.unit.agent.owned_node import running
 from tests.unit.agent.relay_packets import make_initiation, new_index
-from tests.unit.mesh.members import NET, POLICY, hide, key, member
+from tests.unit.mesh.members import NET, POLICY, hide, key, member, metadata
 from tests.unit.real_helper import DirectClient, Helper
+from tests.unit.steps import counting_steps
+from tests.unit.virtual_time import TURN_S, in_virtual_time
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels import peer_sync
@@ -30,38 +34,16 @@ from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.peer_sync import AUDIT_INTERVAL_S, MAX_OVERLAPS, RETRY_INTERVAL_S, PeerSync
 from wesher.faults import Fault
 from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.metadata import RELAY_FLAG, AddressClaim
 from wesher.mesh.new_names import MAX_DEFERRAL_S
 from wesher.mesh.peer_selection import Refusal, make_refusal, select_peers
 from wesher.mesh.retention import RetainedPeers
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity, Member
+from wesher.wire.messages import NodeState
 
 MOMENT_S = 0.01
 NAMES_WRITTEN_S = MAX_DEFERRAL_S + 2
-TURN_S = 0.0001
-"""What each iteration of the event loop takes, so that time passes even in a busy loop."""
-
-
-class ImpatientSelector(selectors.SelectSelector):
-    """It advances its clock instead of waiting."""
-
-    now = 1000.0
-
-    def select(self, timeout: float | None = None) -> list[Any]:
-        assert timeout is not None, "every task is waiting for another"
-        self.now += max(timeout, TURN_S)
-        return []
-
-
-def in_virtual_time(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    @wraps(test)
-    def run(*args: Any, **kwargs: Any) -> None:
-        selector = ImpatientSelector()
-        runner = asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selector))
-        with patch("time.monotonic", lambda: selector.now), runner:
-            runner.run(test(*args, **kwargs))
-
-    return run
 
 
 def address_of(name: str) -> Address:
@@ -83,26 +65,46 @@ def count_syncs(helper: Helper) -> int:
     return sum(op is Op.WRITE_HOSTS for op, _ in helper.requests)
 
 
+class Table:
+    """Stands in for gossip's node. Whenever the agent begins a sync, it reports what has changed in `members`."""
+
+    def __init__(self, members: list[Member]) -> None:
+        self.identity, self.keyring = Identity("me", bytes(4), 7946), None
+        self.working_addresses, self.round_trips, self.candidates = {}, {}, {}
+        self.members = self.rank_members = members.copy
+        self.set_addresses = self.candidates.update
+        self._by_name: dict[str, Member] = {}
+        self._changed: set[str] = set()
+
+    def watch_members(self) -> set[str]:
+        return self._changed
+
+    def get_member(self, name: str) -> Member | None:
+        return self._by_name.get(name)
+
+    def get_gone(self) -> list[Member]:
+        before, self._by_name = self._by_name, {one.name: one for one in self.members()}
+        self._changed.update(name for name, _ in before.items() ^ self._by_name.items())
+        return [one for one in self._by_name.values() if not one.is_live]
+
+
 @asynccontextmanager
 async def syncing(
-    helper: Helper, members: list[Member], retained: Sequence[Peer] = (), relay: PacketRelay | None = None
+    helper: Helper,
+    members: list[Member],
+    retained: Sequence[Peer] = (),
+    relay: PacketRelay | None = None,
+    retain_s: float = 0.0,
 ) -> AsyncIterator[PeerSync]:
     """Run the tasks of a node that knows `members`, and enter the block after their first round."""
     client = DirectClient(helper)
-    node = SimpleNamespace(
-        rank_members=lambda: members,
-        members=lambda: members,
-        get_live_others=list,
-        working_addresses={},
-        identity=Identity("me", bytes(4), 7946),
-        set_addresses=lambda _: None,
-    )
+    node = Table(members)
     ownership = SimpleNamespace(revoked=frozenset(), has_owner=False, is_evicted=False, is_displaced=lambda _: False)
     local_node = SimpleNamespace(session=await client.open_session(), ownership=ownership)
     gossip = SimpleNamespace(relay=relay, set_tunnels=lambda *_: None, process_output=lambda: None)
     gossip.set_relay_clients = partial(GossipTransport.set_relay_clients, gossip)
     known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
-    retention = RetainedPeers(0.0, lambda _: False)
+    retention = RetainedPeers(retain_s, lambda _: False)
     retention.adopt(retained)
     peers = PeerSync(client, node, local_node, retention, gossip, SubnetGateways(node, known_nodes), known_nodes)
     client.on_event = lambda _: peers.on_helper_changed()
@@ -158,6 +160,76 @@ async def test_a_peer_that_was_reset_gets_a_first_packet(monkeypatch: pytest.Mon
         await peers.paths.reset_now(key("a"))
         await asyncio.sleep(NAMES_WRITTEN_S)
     assert [peer.name for peer in reset] == ["a"]
+
+
+# --- only what has changed
+
+
+@st.composite
+def a_change(draw: st.DrawFn) -> Member:
+    """Draw a member of any kind and state. Some share a key or a name with others, or get no line or no tunnel."""
+    name = draw(st.sampled_from(["a", "A", "a.mesh", "b", "c", "covered"]))
+    claim = draw(st.sampled_from([None, AddressClaim(0, 1), AddressClaim(0, 1, RELAY_FLAG)]))
+    meta = metadata(name, public_key=key(draw(st.sampled_from([name, name, "b"]))), claim=claim)
+    public = member(name, meta=meta, state=draw(st.sampled_from([NodeState.ALIVE, *NodeState])), since=1000.0)
+    return draw(st.sampled_from([public, hide(public), replace(public, addr=bytes((192, 0, 2, 251)))]))
+
+
+@settings(deadline=None, max_examples=40)
+@given(st.lists(st.tuples(a_change(), st.sampled_from([0.5, 0.5, 10.0])), min_size=3, max_size=8))
+def test_passing_on_only_the_changes_has_the_same_effect_as_passing_on_everything(
+    history: list[tuple[Member, float]],
+) -> None:
+    outcomes: dict[float, list[object]] = {0.0: [], inf: []}
+
+    @in_virtual_time
+    async def play(outcome: list[object]) -> None:
+        helper, members = make_helper(covered=["covered"], hosts_suffix="mesh"), [member("bystander")]
+        relay = PacketRelay(51820)
+        async with syncing(helper, members, relay=relay, retain_s=15.25) as peers:
+            for change, wait_s in history:
+                members[:] = [*(one for one in members if one.name != change.name), change]
+                for _ in range(2):
+                    peers.request_sync()
+                    await asyncio.sleep(wait_s)
+                assert peers.active_peers == {peer.name: peer for peer in helper.mesh.peers.by_key.values()}
+                clients = {address: client.key for address, client in relay._by_address.items()}
+                candidates = {name: ips for name, ips in peers._node.candidates.items() if ips}
+                tunnelled = set(peers.paths._names)
+                outcome.append((peers.active_peers, peers.refused, list_names(helper), clients, candidates, tunnelled))
+
+    for interval_s, outcome in outcomes.items():
+        with patch.object(peer_sync, "FULL_SYNC_INTERVAL_PER_MEMBER_S", interval_s):
+            play(outcome)
+    assert outcomes[inf] == outcomes[0.0]
+
+
+@in_virtual_time
+async def test_a_join_in_a_large_mesh_takes_a_fraction_of_the_work_of_a_sync_of_all_members() -> None:
+    members = [member(f"n{number}", claim=AddressClaim(0, 1, RELAY_FLAG)) for number in range(300)]
+    async with syncing(make_helper(etc_hosts=False), members) as peers:
+        with counting_steps() as for_all:
+            peers.request_full_sync()
+            await asyncio.sleep(MOMENT_S)
+        members.append(member("newcomer"))
+        with counting_steps() as for_one:
+            await sync(peers)
+        assert "newcomer" in peers.active_peers
+    assert for_one.count < for_all.count / 4
+
+
+@in_virtual_time
+async def test_a_change_that_nothing_has_reported_is_found_in_the_end() -> None:
+    members = [member(f"n{number}") for number in range(20)]
+    async with syncing(make_helper(), members) as peers:
+        members.append(member("unreported"))
+        peers._node.get_gone()
+        peers._node.watch_members().clear()
+        await sync(peers)
+        assert "unreported" not in peers.active_peers
+        await asyncio.sleep(len(members) * peer_sync.FULL_SYNC_INTERVAL_PER_MEMBER_S)
+        await sync(peers)
+        assert "unreported" in peers.active_peers
 
 
 # --- refusals
