@@ -294,7 +294,7 @@ class Agent:
             *self.subnets.report.problems,
             *(self.discovery.list_problems(is_refusal_explained=is_refusal_explained) or [monitor.other_key_problem]),
         ]
-        return put_causes_first(filter(None, problems), is_alone=not self.core.node.get_live_others())
+        return put_causes_first(filter(None, problems), is_alone=not self.core.node.has_live_others())
 
     def _explain_absence(self, name: str) -> str:
         """Return the encoded fault that explains why the node `name` isn't a member, or an empty string."""
@@ -307,5 +307,5 @@ class Agent:
         the members that have turned it away, after moving to the address in its certificate if that is another one."""
         self.tunnels.peer_sync.request_sync()
         self.tunnels.conflicts.on_members_changed()
-        if not self.core.node.get_live_others() and not self.core.local_node.ownership.is_refused:
+        if not self.core.node.has_live_others() and not self.core.local_node.ownership.is_refused:
             self.discovery.retry_now()

@@ -38,6 +38,7 @@ from wesher.swim.config import SwimConfig
 from wesher.swim.event import (
     AddressesChanged,
     Event,
+    LocalNodeUpdated,
     MemberEvicted,
     MemberForgotten,
     MemberGone,
@@ -158,8 +159,11 @@ class Core:
             case MemberForgotten(name):
                 self.known_nodes.forget(name)
                 self.local_node.on_members_changed()
+                self.local_node.save_soon()
             # With no live members, some are about to join, and a save now would postpone the one that records them.
-            case AddressesChanged() if self.node.get_live_others():
+            case AddressesChanged() if self.node.has_live_others():
+                self.local_node.save_eventually()
+            case LocalNodeUpdated() if self.node.has_live_others():
                 self.local_node.save_soon()
             case PushPullFinished() if not event.failure and event.responder:
                 self.known_nodes.record_addresses({event.responder: event.endpoint.ip})

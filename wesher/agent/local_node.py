@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
@@ -49,6 +50,10 @@ from wesher.version import VERSION
 
 MIN_SAVE_INTERVAL_S: Final = 1.0
 """Limits the writes while the membership changes quickly."""
+
+SAVE_INTERVAL_PER_NODE_S: Final = 0.05
+"""What each saved node adds to the time that news about other nodes may wait. Every write includes them all, and after
+a crash, gossip supplies what the file lacks."""
 
 RETRY_INTERVAL_S: Final = 10.0
 """The delay after a failed write."""
@@ -124,6 +129,8 @@ class LocalNode:
         self._known_nodes = known_nodes
         self._recorded: set[tuple[str, Address]] = set()
         self._changed = asyncio.Event()
+        self._save_timer: asyncio.TimerHandle | None = None
+        self._routine_save_at = -inf
         self._format_timer: asyncio.TimerHandle | None = None
         self._give_keys_to_gossip(keys, keys.raw_keys)
         node.set_reply_deferred(is_deferred=not meta_format.is_known)
@@ -178,6 +185,15 @@ class LocalNode:
     def save_soon(self) -> None:
         self._changed.set()
 
+    def save_eventually(self) -> None:
+        """Like `save_soon`, for news about other nodes, which comes more often the larger the mesh is."""
+        if monotonic() >= self._routine_save_at:
+            self.save_soon()
+        elif self._save_timer is None:
+            self._save_timer = asyncio.get_running_loop().call_later(
+                self._routine_save_at - monotonic(), self.save_soon
+            )
+
     def _give_keys_to_gossip(self, keys: ClusterKeys, raw_keys: Sequence[bytes]) -> None:
         """Have gossip encrypt with the first of `raw_keys`. In a mesh with an owner, it passes on no key records."""
         self._node.set_keys(raw_keys, () if self.ownership.has_owner else keys.records)
@@ -217,6 +233,9 @@ class LocalNode:
             statements=self.ownership.saved_statements,
             doors=tuple(door for door in self.doors.doors if door.public_key not in self.ownership.statements.revoked),
         )
+        if self._save_timer is not None:
+            self._save_timer.cancel()
+        self._save_timer, self._routine_save_at = None, monotonic() + SAVE_INTERVAL_PER_NODE_S * len(state.nodes)
         return await self._write(state)
 
     async def _write(self, state: SavedState) -> bool:
@@ -266,8 +285,8 @@ class LocalNode:
         return result
 
     def on_members_changed(self) -> None:
-        """Save soon, and update the metadata format. A burst of changes causes only one update."""
-        self._changed.set()
+        """Schedule a save, and update the metadata format. A burst of changes causes only one update."""
+        self.save_eventually()
         self._schedule_format_update(0.0)
 
     def _schedule_format_update(self, seconds: float) -> None:

@@ -19,7 +19,7 @@ that no peer may have is not stored, because long names could make the state fil
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from math import inf
 from typing import Final
@@ -87,21 +87,27 @@ class KnownNodes:
         """Return the overlay address that each node last claimed."""
         return {address for node in self._nodes.values() if (address := read_overlay_addr(node.meta)) is not None}
 
-    def observe(self, members: Iterable[Member], now: int, answered: Mapping[str, bytes] | None = None) -> None:
+    def observe(
+        self,
+        members: Iterable[Member],
+        now: int,
+        answered: Mapping[str, bytes] | None = None,
+        changed: Container[str] | None = None,
+    ) -> None:
         """Record the state of `members`, which is gossip's full list, and forget nodes that have been missing too long.
 
         `answered` maps each member that has answered a ping at its address to the cluster key of its last answer, or to
-        an empty key (see Node.get_answered_keys)."""
+        an empty key (see Node.get_answered_keys). With `changed`, only those names are updated."""
         members = list(members)
-        others = [member for member in members if member.name != self._own_name and is_valid_peer_name(member.name)]
-        for member in others:
+        news = members if changed is None else [member for member in members if member.name in changed]
+        for member in filter(self._is_storable, news):
             known, key = self._nodes.get(member.name), (answered or {}).get(member.name)
             if known is not None or self._make_room(member.meta, has_answered=key is not None):
                 self._nodes[member.name] = _make_saved_node(member, known, now, key)
         self._nodes = dict(sorted(self._nodes.items(), key=lambda known: not known[1].has_answered))
         has_public = any(member.is_live and not is_hidden(member.endpoint.ip, member.meta) for member in members)
-        is_connected = has_public and any(member.is_live for member in others)
-        self._forget_expired({member.name for member in others}, now, is_connected=is_connected)
+        is_connected = has_public and any(member.is_live for member in filter(self._is_storable, members))
+        self._forget_expired({member.name for member in members}, now, is_connected=is_connected)
 
     def record_addresses(self, working: Mapping[str, Address]) -> None:
         """Remember the addresses at which these nodes have answered, except those inside their tunnels."""
@@ -131,6 +137,9 @@ class KnownNodes:
 
     def forget(self, name: str) -> None:
         self._nodes.pop(name, None)
+
+    def _is_storable(self, member: Member) -> bool:
+        return member.name != self._own_name and is_valid_peer_name(member.name)
 
     def _make_room(self, meta: bytes, *, has_answered: bool) -> bool:
         """Return whether a new member fits. In a full list, a member that stays displaces a transient one, and among

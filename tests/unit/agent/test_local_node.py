@@ -12,9 +12,13 @@ from typing import Any
 import pytest
 
 from tests.unit.agent.fake_local_node import Disk, Transport, make_local_node, make_session
+from tests.unit.agent.owned_node import running
 from tests.unit.mesh.members import metadata
+from tests.unit.swim.single_node import make_node_with
 from tests.unit.swim.virtual_network import endpoint, make_node
+from tests.unit.virtual_time import in_virtual_time
 from wesher.agent.local_node import LocalNode
+from wesher.host.clock import monotonic
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint, install_key
 from wesher.mesh.metadata import MetaFormat, decode
 from wesher.swim.event import PushPullFinished, ViewQueryFinished
@@ -199,3 +203,21 @@ def test_the_address_at_which_members_reached_the_node_is_remembered_after_a_lea
         assert disk.saved.local_node.gossip_addr == str(endpoint(1).ip)
 
     run_with_local_node(run)
+
+
+@pytest.mark.parametrize(("is_urgent", "saved_after_s"), [(False, 10.0), (True, 2.0)])
+@in_virtual_time
+async def test_only_routine_news_waits_longer_for_a_save_in_a_large_mesh(is_urgent: bool, saved_after_s: float) -> None:
+    node, saved_at = make_node_with(*(f"n{number}" for number in range(200))), []
+    local_node = make_local_node(node, Transport(node), Disk(), ClusterKeys.from_key(FIRST))
+    local_node._known_nodes._max_nodes = 1000
+    local_node._write = lambda _: asyncio.sleep(0, saved_at.append(monotonic()))
+    await local_node.save()
+    async with running(local_node.keep_saving()):
+        await asyncio.sleep(2)
+        for _ in range(3):
+            local_node.save_eventually()
+        if is_urgent:
+            local_node.save_soon()
+        await asyncio.sleep(60)
+    assert [at - saved_at[0] for at in saved_at] == pytest.approx([0, saved_after_s], abs=0.1)

@@ -227,3 +227,10 @@ def test_an_evicted_node_stays_evicted_until_another_one_has_its_name():
     remembered.observe([ME, member("a", public_key=key("new")), member("b")], TODAY + 6)
     remembered.evict({key("a")})
     assert seen(remembered)["a"] == (LastState.ALIVE, TODAY + 6)
+
+
+def test_members_that_have_not_changed_are_neither_updated_nor_forgotten():
+    remembered = KnownNodes((), own_name=ME.name, forget_after=HOUR, max_nodes=10, now=TODAY)
+    remembered.observe([ME, member("a"), member("b")], TODAY)
+    remembered.observe([ME, member("a"), member("b")], TODAY + 9 * HOUR, changed={"b"})
+    assert [node.last_alive_at for node in remembered.nodes] == [TODAY, TODAY + 9 * HOUR]

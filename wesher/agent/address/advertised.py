@@ -213,7 +213,7 @@ class AddressAdvertiser:
 
     def _discover_on_link(self) -> None:
         """While no member is live, look for some on the local link, with backoff. They may all have new addresses."""
-        if self._node.get_live_others():
+        if self._node.has_live_others():
             self._backoff.reset()
             self._discover_at = monotonic()
         elif self._known_nodes.nodes and monotonic() >= self._discover_at:

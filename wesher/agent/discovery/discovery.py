@@ -86,7 +86,7 @@ class MemberDiscovery:
     @property
     def is_turned_away(self) -> bool:
         """Whether this node is alone although a contact has answered."""
-        return self._cluster_join.contact_fault is Fault.NOT_ACCEPTED and not self._node.get_live_others()
+        return self._cluster_join.contact_fault is Fault.NOT_ACCEPTED and not self._node.has_live_others()
 
     def list_problems(self, *, is_refusal_explained: bool) -> list[str]:
         """Return the encoded faults of the contacts.
@@ -106,11 +106,12 @@ class MemberDiscovery:
                 found.append(Fault.JOINS_ITSELF.encode(encode_names(joining.self_contacts)))
             # A contact at the address of a remembered member already shows up as failed or left. That includes the
             # private address of a cloud node, which a token for containers lists even if it is unreachable from here.
-            nodes = self._known_nodes.nodes
+            missing = joining.missing_contacts
+            nodes = self._known_nodes.nodes if missing else ()
             metas = [meta for node in nodes if (meta := decode_or_none(node.meta)) is not None]
             known = {address for node in nodes for address in (node.gossip_addr, node.proven_addr)}
             known |= {str(address) for meta in metas for address in (meta.local_addr, meta.alternate_addr)}
-            for host, ends in joining.missing_contacts.items():
+            for host, ends in missing.items():
                 if known.isdisjoint(str(end.ip) for end in ends):
                     fault = Fault.CONTACT_MISSING if ends else Fault.CONTACT_UNRESOLVED
                     found.append(fault.encode(escape_name(host)))

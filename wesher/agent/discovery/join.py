@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
@@ -86,13 +86,14 @@ class ClusterJoin:
         """Why the last attempt left this node alone. Without a fault here, a node that lacks approval would seem to
         have asked for it already."""
         self.resolved: set[Endpoint] = set()  # the contacts' endpoints as of the last attempt
+        self._members_at: dict[Endpoint, str] = {}  # the live members that were found at those
         self._attempted_at = monotonic()
         self._retry_requested = asyncio.Event()
 
     @property
     def unanswered_contacts(self) -> list[str]:
         """The contacts other than this node itself, for as long as the attempts to join fail."""
-        if self._has_joined or self._list_live_endpoints() or self.contact_fault is Fault.ACCEPTED:
+        if self._has_joined or self._node.has_live_others() or self.contact_fault is Fault.ACCEPTED:
             return []
         return [self._format_contact(contact) for contact in self._get_contacts() if contact not in self._self_contacts]
 
@@ -104,7 +105,7 @@ class ClusterJoin:
         """
         is_shared_list = len(self._self_contacts) > 1 and self._node.identity.endpoint in self._self_contacts.values()
         if (
-            self._list_live_endpoints()
+            self._node.has_live_others()
             or is_shared_list
             or any(contact not in self._self_contacts for contact in self._get_contacts())
         ):
@@ -117,7 +118,7 @@ class ClusterJoin:
 
         A contact whose name doesn't resolve has none.
         """
-        members = self._list_live_endpoints()
+        members = self._list_live_endpoints() if self._missing else set()
         return {
             contact.host: found for contact, found in self._missing.items() if members and members.isdisjoint(found)
         }
@@ -184,8 +185,21 @@ class ClusterJoin:
 
     def _list_live_endpoints(self) -> set[Endpoint]:
         """Return the endpoints of the other live members."""
-        members = self._node.get_live_others()
-        return {at for member in members for at in (*list_endpoints(member), self._node.locate(member))}
+        return set(self._map_endpoints(self._node.get_live_others()))
+
+    def _map_endpoints(self, members: Iterable[Member]) -> dict[Endpoint, str]:
+        return {at: one.name for one in members if one.is_live for at in (*list_endpoints(one), self._node.locate(one))}
+
+    def _find_members_at(self, endpoints: Collection[Endpoint]) -> dict[Endpoint, str]:
+        """Return the live member at each of `endpoints` that has one. Usually it is the same as last time, which saves
+        a search through all of them."""
+
+        def find_among(members: Iterable[Member]) -> dict[Endpoint, str]:
+            names = self._map_endpoints(members)
+            return {at: name for at in endpoints if (name := names.get(at) or names.get(self._with_cluster_port(at)))}
+
+        found = find_among(filter(None, map(self._node.get_member, self._members_at.values())))
+        return found if len(found) == len(endpoints) else find_among(self._node.get_live_others())
 
     async def _try_contacts(self, *, skip_members: bool = False) -> tuple[dict[Endpoint, PushPullFinished], list[str]]:
         """Resolve the contacts, push/pull with each (except live members if `skip_members`), and record the outcome.
@@ -202,10 +216,10 @@ class ClusterJoin:
                 unresolved[contact] = error.strerror or str(error)
             except UnicodeError:  # a label is empty or too long, so no resolver was asked
                 unresolved[contact] = "not a valid host name"
-        members = self._list_live_endpoints() if skip_members else set()
         others = dict.fromkeys(at for found in resolved.values() for at in found if not self._is_this_node(at))
         self.resolved = set(others)
-        dialed = [at for at in others if members.isdisjoint((at, self._with_cluster_port(at)))]
+        self._members_at = self._find_members_at(others) if skip_members else {}
+        dialed = [at for at in others if at not in self._members_at]
         answers = dict(zip(dialed, await asyncio.gather(*map(self._local_node.join, dialed)), strict=True))
         for contact, found in resolved.items():
             self._self_contacts.pop(contact, None)

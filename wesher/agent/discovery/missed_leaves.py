@@ -56,7 +56,7 @@ class MissedLeaves:
             self._is_alone = False
             self._asked_at.pop(event.member.name, None)
         elif isinstance(event, MemberGone):
-            self._is_alone = not self._core.node.get_live_others()
+            self._is_alone = not self._core.node.has_live_others()
         if (is_announced or isinstance(event, MemberJoined | MemberGone)) and self._is_catching_up:
             self._changed.set()
 

@@ -49,6 +49,7 @@ class Reconnector:
         self._list_addresses = list_addresses
         self._attempts: dict[Endpoint, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
+        self._changed_names = node.watch_members()
 
     def on_members_changed(self) -> None:
         self._changed.set()
@@ -64,11 +65,13 @@ class Reconnector:
             while True:
                 self._changed.clear()
                 count = len(self._known_nodes.nodes)
+                answered = self._node.get_answered_keys(self._changed_names)
                 self._known_nodes.observe(
-                    self._node.members(), self._seconds_since_2020(), self._node.get_answered_keys()
+                    self._node.members(), self._seconds_since_2020(), answered, self._changed_names
                 )
+                self._changed_names.clear()
                 if len(self._known_nodes.nodes) < count:
-                    self._local_node.save_soon()
+                    self._local_node.save_eventually()
                 room = MAX_CONCURRENT_EXCHANGES - len(self._attempts)
                 for to in self._schedule.take_due(self._find_targets(), self._attempts, room, monotonic()):
                     self._attempts[to] = asyncio.create_task(self._attempt_join(to))
@@ -87,15 +90,16 @@ class Reconnector:
         if self._local_node.ownership.is_evicted:
             return {}
         live = [member for member in self._node.members() if member.is_live]
-        names, endpoints = {member.name for member in live}, {member.endpoint for member in live}
+        names = {member.name for member in live}
         is_successor_missing = self._is_successor_missing()
         targets: dict[Endpoint, float] = {}
         for node in self._known_nodes.nodes:
             if node.name not in names and (node.last_state is not LastState.EVICTED or is_successor_missing):
                 for to in (make_endpoint(ip.packed, self._node.identity.port) for ip in self._list_addresses(node)):
-                    if to not in endpoints:
-                        targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
-        return targets
+                    targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
+        endings = {to.ip.packed[-4:] for to in targets}  # a quick test that suits every form of an address
+        taken = {member.endpoint for member in live if member.addr[-4:] in endings}
+        return {to: delay_s for to, delay_s in targets.items() if to not in taken}
 
     def _is_successor_missing(self) -> bool:
         """Return whether a revoked node's address may be the only way back into the mesh. A node that is renamed gets a
