@@ -17,11 +17,12 @@ import click
 
 from tests.lab.lab import PRIVATE
 from tests.tools.bench.helper import LIMITED_SIZE
+from tests.tools.bench.large_mesh import DEFAULT_MAX_PEERS
 from tests.tools.bench.measurements import Contender, Turn, list_measurements, run_turn, take_turns
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Program
 from tests.tools.bench.plots import draw_by_size
-from tests.tools.bench.releases import CHECKOUT, export, find_commit, provide_releases
+from tests.tools.bench.releases import CHECKOUT, export, find_commit, mend_baseline, provide_releases
 from tests.tools.bench.table import BASELINE, Result, Row, list_violations, make_rows, make_table
 
 NAMES: Final = list(list_measurements((), 0))
@@ -82,7 +83,7 @@ def parse_arguments() -> argparse.Namespace:
         metavar="N",
         type=parse_members,
         default=LIMITED_SIZE,
-        help="the size of the large meshes (default: %(default)s, for which the limits are set)",
+        help="the size of the large meshes (default: %(default)s; limits are set for that, and for 4000)",
     )
     parser.add_argument("--quick", action="store_true", help="use small meshes and short times, to see that all works")
     parser.add_argument(
@@ -138,6 +139,8 @@ def list_contenders(options: argparse.Namespace, work: Path) -> list[Contender]:
     checkouts = [CHECKOUT]
     if isinstance(options.against, str):
         checkouts.append(export(options.against, work / "reference"))
+        if options.against.startswith(BASELINE) and options.members > DEFAULT_MAX_PEERS:
+            mend_baseline(checkouts[-1])
     ours, *references = provide_releases(checkouts, work)
     if isinstance(options.against, Path):
         references.append(str(options.against))

@@ -17,6 +17,11 @@ SETTLE_S: Final = 30
 
 RESTART_INTERVAL_S: Final = 60.0  # if each of 1,000 members restarts once a day, a member restarts every 86 s
 
+MAX_RATIOS: Final = {(1000, False): 0.30, (1000, True): 0.55, (4000, False): 0.25}
+"""For the CPU time in a minute, by the number of members and whether they are Go nodes."""
+
+AIMS_S: Final = {(4000, False): 1.2}  # 2% of a core
+
 
 def start_for_crowd(program: Program, node: Node, size: int, *arguments: str) -> Daemon:
     limit = ("--max-peers", str(size)) if size > DEFAULT_MAX_PEERS else ()
@@ -45,8 +50,10 @@ def measure_large_mesh(
         node, machine = lab.nodes
         crowd = Crowd(machine, node, size, is_go=is_go)
         program.prepare(node)
+        began = time.monotonic()
         start_for_crowd(program, node, size, "--join", machine.address)
         crowd.await_mesh()
+        joined_s = time.monotonic() - began
         time.sleep(min(SETTLE_S, interval_s))
         with crowd.checking():
             began, before_s = time.monotonic(), cpu_seconds(node)
@@ -58,7 +65,10 @@ def measure_large_mesh(
             minutes, work_s = (time.monotonic() - began) / 60, cpu_seconds(node) - before_s
             memory = read_memory(node)
     among = "Go members without working tunnels" if is_go else "members with working tunnels"
-    yield Result(f"CPU time of a node in a minute among {among}, s", work_s / minutes, size)
+    if not is_go:
+        yield Result("a node joins and all its tunnels have had a handshake, s", joined_s, size)
+    aim, max_ratio = AIMS_S.get((size, is_go)), MAX_RATIOS.get((size, is_go))
+    yield Result(f"CPU time of a node in a minute among {among}, s", work_s / minutes, size, aim, max_ratio=max_ratio)
     total = sum(memory.values()) - memory.get("wireguard-go", 0)
     yield Result(f"memory of a node without wireguard-go among {among}, MB", total, size)
 
