@@ -6,12 +6,15 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
+from wesher.caches import cache_per_node
 from wesher.swim.io import ALL_ON_LINK, Endpoint, make_endpoint
 from wesher.wire.limits import VSN
 from wesher.wire.messages import Alive, Dead, NodeState, Ping, PushNodeState
 
 MAX_FORMER_ENDPOINTS: Final = 64
 """A host may get a new address every day for years, but no member lags this many addresses behind."""
+
+_recall_endpoint = cache_per_node(make_endpoint)  # every scan of the members needs theirs
 
 
 @dataclass(slots=True)
@@ -39,7 +42,7 @@ class Identity:
     @property
     def endpoint(self) -> Endpoint:
         """The endpoint at which gossip reaches this node."""
-        return make_endpoint(self.addr, self.port)
+        return _recall_endpoint(self.addr, self.port)
 
     @property
     def link(self) -> Endpoint:
@@ -128,7 +131,7 @@ class Member:
     @property
     def endpoint(self) -> Endpoint:
         """The endpoint at which gossip reaches this member."""
-        return make_endpoint(self.addr, self.port)
+        return _recall_endpoint(self.addr, self.port)
 
     @property
     def is_live(self) -> bool:

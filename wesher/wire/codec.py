@@ -9,6 +9,7 @@ The names in ping, suspect and dead messages may be empty, as in Go. A ping with
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
+from wesher.caches import cache_per_node
 from wesher.wire.errors import Reason, UnsendableError, WireError
 from wesher.wire.limits import (
     MAX_ERROR_TEXT_BYTES,
@@ -41,6 +42,7 @@ from wesher.wire.structs import Fields, StructReader, read_struct, write_struct
 
 _ADDRESS_SIZES = (4, 16)
 _UINT32 = (1 << 32) - 1
+_MAX_CACHED_ENTRY_BYTES = 1024  # more than an honest one needs, but unknown fields could make it much longer
 
 _M = TypeVar("_M")
 
@@ -139,7 +141,8 @@ def _decode_push_pull(body: bytes) -> PushPull:
     rejected: list[WireError] = []
     for entry in entries:
         try:
-            nodes.append(_read_node_state(entry))
+            read = _recall_node_state if len(entry) <= _MAX_CACHED_ENTRY_BYTES else _read_node_state
+            nodes.append(read(entry))
         except WireError as error:
             rejected.append(error.strip_traceback())
     return PushPull(header.flag(b"Join"), tuple(nodes), user_state, tuple(rejected))
@@ -339,7 +342,10 @@ _TYPES: Final[Mapping[type, MessageType]] = {
 
 _WRITERS: Final = {kind: (bytes([number]), _make_struct_writer(kind)) for kind, number in _TYPES.items()}
 
-_read_node_state, _write_node_state = _make_struct_reader(PushNodeState), _make_struct_writer(PushNodeState)
+# From one push/pull to the next, nearly all entries stay the same.
+_read_node_state = _make_struct_reader(PushNodeState)
+_recall_node_state = cache_per_node(_read_node_state)
+_write_node_state = cache_per_node(_make_struct_writer(PushNodeState))
 
 _PACKET_MESSAGES: Final[Mapping[int, Callable[[bytes], PacketMessage]]] = {
     **{_TYPES[kind]: _make_struct_reader(kind) for kind in (Ping, IndirectPing, Ack, Suspect, Alive, Dead, Nack)},
