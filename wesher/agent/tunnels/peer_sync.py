@@ -57,9 +57,9 @@ MAX_NAME_WAIT_S: Final = 1.0
 AUDIT_INTERVAL_S: Final = 30.0
 """How often WireGuard's peers are compared with ours, since it reports no changes, and refused peers are retried."""
 
-PEERS_PER_AUDIT: Final = 1000  # more stretch that interval in proportion, as they do for the helper's own checks
+PEERS_PER_AUDIT: Final = 400  # more stretch that interval in proportion, as they do for the helper's own checks
 
-FULL_SYNC_INTERVAL_PER_MEMBER_S: Final = 0.15
+FULL_SYNC_INTERVAL_PER_MEMBER_S: Final = 0.5
 """What each member adds to the time between two syncs of all names, so that these take the same small share of the
 CPU time in any mesh. Every push/pull is an occasion for one."""
 
