@@ -171,7 +171,7 @@ def test_a_mesh_that_does_not_search_for_lost_members_stays_incomplete(monkeypat
     async def forget_it(self):
         pass
 
-    monkeypatch.setattr("wesher.mesh.known_nodes.KnownNodes.observe", lambda self, members, now, answered=(): False)
+    monkeypatch.setattr("wesher.mesh.known_nodes.KnownNodes.observe", lambda *_: None)
     monkeypatch.setattr("wesher.agent.discovery.join.ClusterJoin.keep_retrying", forget_it)
     monkeypatch.setattr("wesher.swim.node.Node._start_push_pull", lambda self, now: None)
     assert ends_with_fault("for alive", "half_is_cut_off", range(30))
