@@ -19,7 +19,7 @@ from tests.sim.world.owned import PREFIX, OwnedWorld
 from tests.sim.world.second_day import World
 from tests.sim.world.traffic import Traffic
 
-WEEKS: Final = 4
+WEEKS: Final = 5  # with fewer, a count that merely fluctuates too often rises every week
 WEEK_S: Final = 7 * 86_400  # longer than anything is remembered on purpose
 
 MIN_GROWTH: Final = 3
