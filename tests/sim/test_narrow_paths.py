@@ -204,3 +204,17 @@ def test_an_idle_tunnel_is_tested_once(cluster: Cluster) -> None:
     world.set_up()
     cluster.run(600)
     assert len(large) == 4  # a probe and its echo from each end
+
+
+def test_servers_without_a_wide_path_try_each_other_as_relays_once_and_then_leave_their_tunnels_alone(
+    cluster: Cluster,
+) -> None:
+    """While the tunnel between two of them is relayed, neither can relay to the other for a third node."""
+    world = World(cluster, Kind.PUBLIC, IPV4)
+    first, second = add(world, Kind.PUBLIC, IPV4), add(world, Kind.PUBLIC, IPV4)
+    get_site(world.hub).line = Line(1400, 1400)
+    world.set_up()
+    cluster.run(50)
+    for _ in range(300):
+        assert all(one.describe_path(world.hub).startswith("direct") for one in (first, second))
+        cluster.run(1)

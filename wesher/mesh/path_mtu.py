@@ -193,11 +193,12 @@ class NarrowPaths:
         limit = self._get_width(current)
         return [endpoint for endpoint, mark in self._marks.items() if endpoint != current and 0 < mark.width <= limit]
 
-    def choose(self, current: Address, others: Iterable[Address], now: float) -> Address:
-        """Return the first of `others` that is worth a try, or else the widest path. A tie keeps the `current` one."""
+    def choose(self, current: Address, others: Iterable[Address], now: float, *, is_patient: bool = False) -> Address:
+        """Return the first of `others` that is worth a try, or else the widest path. A tie keeps the `current` one.
+        A tunnel that `is_patient` tries each only once in AVOID_S."""
         candidates = [current, *others]
         stale = [one for one, mark in self._marks.items() if now >= mark.made_at + self._search_delay_s]
-        if all(one in self._marks for one in candidates) and any(one in stale for one in candidates):
+        if not is_patient and all(one in self._marks for one in candidates) and any(one in stale for one in candidates):
             self._marks = {current: self._marks[current]}
             self._search_delay_s = min(2 * self._search_delay_s, AVOID_S)
         best = max(candidates, key=lambda one: self._marks[one].width if one in self._marks else WIDE)
