@@ -251,7 +251,9 @@ class Server:
             if repaired:
                 self.log.warning("repaired: " + ", ".join(repaired))
             has_found = bool(repaired)
-        self._schedule.on_checked(began, time.monotonic(), has_found=has_found, peer_count=len(self.mesh.peers.by_key))
+        # Inherited peers have a deadline, which the agent must not be able to postpone by adding others.
+        peer_count = 0 if self.mesh.unconfirmed else len(self.mesh.peers.by_key)
+        self._schedule.on_checked(began, time.monotonic(), has_found=has_found, peer_count=peer_count)
 
         if self._handle_replaced_hosts_file() or has_found:
             self._send_news(Event.REPAIRED)

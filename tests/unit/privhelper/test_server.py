@@ -18,10 +18,10 @@ from unittest import mock
 
 import pytest
 
-from privhelper import lifetime
+from privhelper import lifetime, schedule
 from privhelper.protocol import Event, Op, Topic
 from privhelper.rules import Surroundings
-from tests.unit.privhelper.helper_with_fakes import A, B, peer
+from tests.unit.privhelper.helper_with_fakes import A, B, Helper, peer
 from tests.unit.privhelper.server_in_thread import Agent, Reply, Start
 from wesher.agent.tunnels.helper_client import encode_request
 
@@ -314,3 +314,18 @@ def test_a_flood_of_requests_delays_neither_a_signal_nor_a_check(start: Start) -
     while serving.helper.device.peers:
         agent.send(Op.SET_ADDR, 0)
         agent.read()
+
+
+def test_an_agent_cannot_keep_inherited_peers_for_longer_by_adding_many_others(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The regular check is what drops them, and many peers make that rarer."""
+    monkeypatch.setattr(schedule, "CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(schedule, "PEERS_PER_INTERVAL", 0.0001)
+    helper = Helper().configured(A).restarted().addressed()
+    helper.set(B)
+    serving = start(helper=helper)
+    serving.wait_until(lambda: serving.server._schedule.check_at > time.monotonic(), "the first check")
+    assert A.public_key in helper.device.peers
+    helper.mesh.confirm_by = 0.0
+    serving.wait_until(lambda: A.public_key not in helper.device.peers, "the inherited peer is dropped")
