@@ -159,8 +159,8 @@ class Fault(Enum):
     TOKENS_OVERLAP = (
         "the tokens for {names} have overlapping address ranges, so their nodes can take each other's traffic",
         "have the owner revoke one of them and create it again; `sudo wesher invite --list` shows the ranges")
-    EVICTED_HERE = _REVOKED, "`sudo wesher status` shows how to get a new key"
-    EVICTED_WITH_KEY = (_REVOKED,
+    KEY_REVOKED_HERE = _REVOKED, "`sudo wesher status` shows how to get a new key"
+    KEY_REVOKED_IN_FILE = (_REVOKED,
         "to readmit this node, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
     TOKEN_REVOKED_HERE = ("an owner has revoked the token that admitted this node",
         "to readmit it, get a new token from the owner and run: sudo wesher join")

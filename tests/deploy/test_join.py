@@ -185,7 +185,7 @@ def test_a_host_joins_a_second_mesh_with_an_instance_of_the_service(machines: tu
     until(partial(pings, second, "server11.lab"), 15, "the tunnel works")
 
 
-@pytest.mark.cures("EVICTED_WITH_KEY")
+@pytest.mark.cures("KEY_REVOKED_IN_FILE")
 def test_a_machine_that_has_joined_waits_for_the_owner(machines: tuple[Machine, Machine]) -> None:
     """The command does not wait, because a script may have to go on. The owner approves what the machine prints. Later,
     the machine is evicted, and comes back with a new key."""

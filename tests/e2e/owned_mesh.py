@@ -90,7 +90,7 @@ def problems(node: Node) -> str:
 
 def is_turned_away(node: Node) -> bool:
     """Return whether the node has learned that its own key is revoked."""
-    return expect_cause(Fault.EVICTED_HERE).is_in(problems(node))
+    return expect_cause(Fault.KEY_REVOKED_HERE).is_in(problems(node))
 
 
 def find(node: Node, words: str | Wording, *command: str) -> str:

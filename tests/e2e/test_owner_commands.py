@@ -88,7 +88,7 @@ def test_an_owner_lets_nodes_in_and_revokes_them(make_lab: Callable[[int], Lab])
     code, out, err = sign(first, "revoke", second.name)
     assert (code, out.splitlines()[0], err) == (0, f"revoked {second.name} (key {revoked})", "")
     start(second, "--owner", first.read(f"{KEY}.pub").decode().split()[1], "--join", third.address)
-    find(second, expect_cause(Fault.EVICTED_HERE), "status")
+    find(second, expect_cause(Fault.KEY_REVOKED_HERE), "status")
     assert set(managed_names(third)) == {first.name}
     code, _, err = sign(first, "approve", second.name, keys)
     assert (code, f"the key of {second.name} was revoked" in err) == (1, True)

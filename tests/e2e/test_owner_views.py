@@ -92,7 +92,7 @@ def test_a_new_node_is_approved_with_the_line_that_it_prints(make_lab: Callable[
         assert f"{new.name} approved" in node.wesher("events", "--no-follow").stdout
 
 
-@pytest.mark.cures("EVICTED_HERE", "EVICTED_WITH_KEY", "PEER_REVOKED")
+@pytest.mark.cures("KEY_REVOKED_HERE", "KEY_REVOKED_IN_FILE", "PEER_REVOKED")
 def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab], layout: Layout) -> None:
     """Nobody is told to start it or to forget it. Its link may still have the revoked key."""
     first, evicted = make_lab(2).nodes
@@ -110,7 +110,7 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
     assert reports_nothing(first)
     assert expect_cause(Fault.PEER_REVOKED).is_in(first.wesher("why", evicted.name, check=False).stdout)
     assert f"{evicted.name} revoked" in first.wesher("events", "--no-follow").stdout
-    line = find(evicted, expect_cause(Fault.EVICTED_WITH_KEY))
+    line = find(evicted, expect_cause(Fault.KEY_REVOKED_IN_FILE))
 
     removal = re.search(r"run `sudo (rm \S+)`, then restart wesher", line)
     assert removal is not None
@@ -184,7 +184,7 @@ def test_a_node_that_only_some_members_admit_is_named_by_the_others(lab: Lab) ->
     until(lambda: reports_nothing(strict), 20, "it reports nothing")
 
 
-@pytest.mark.parametrize("problem", ["NOT_SIGNED_HERE", "EVICTED_HERE"])
+@pytest.mark.parametrize("problem", ["NOT_SIGNED_HERE", "KEY_REVOKED_HERE"])
 def test_the_agent_chooses_neither_the_key_nor_the_file_in_a_command(
     make_lab: Callable[[int], Lab], problem: str
 ) -> None:
@@ -201,6 +201,6 @@ def test_the_agent_chooses_neither_the_key_nor_the_file_in_a_command(
         shown = node.wesher("status", "--runtime-dir", "/run/evil").stdout
     expected = {
         "NOT_SIGNED_HERE": f"approve {node.name} {keys}\n",
-        "EVICTED_HERE": "wesher-priv/wgoverlay.key`",
+        "KEY_REVOKED_HERE": "wesher-priv/wgoverlay.key`",
     }
     assert expected[problem] in shown

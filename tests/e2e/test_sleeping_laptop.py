@@ -83,7 +83,7 @@ class Scene:
         until(believes, 30, "the laptop believes the thief")
         until(lambda: self.laptop.ping(self.stolen.name), 30, "he has a tunnel to it")
 
-    def await_eviction(self) -> None:
+    def await_revocation(self) -> None:
         """Let the laptop reach everybody again. The revocation is promised within two minutes."""
         self.lab.heal()
         until(lambda: not knows(self.laptop, self.key, self.stolen.name), 120, "the laptop has evicted the thief")
@@ -103,7 +103,7 @@ def test_the_lie_that_all_is_well_does_not_keep_a_revocation_away(make_lab: Call
     with scene.thief.lying_to(scene.laptop, lambda: [scene.announce(node.name, node.address) for node in nodes]):
         scene.wake_laptop()
         scene.await_belief(*(node.address for node in scene.servers))
-        scene.await_eviction()
+        scene.await_revocation()
         scene.await_healing()
 
 
@@ -135,5 +135,5 @@ def test_the_lie_about_addresses_does_not_keep_a_revocation_away(make_lab: Calla
             scene.await_belief(*DECOYS)
         else:  # a connection that it began on waking would bring the revocation by luck
             until(lambda: not any(map(scene.is_dialling, scene.servers)), 60, "it has given up on the servers")
-        scene.await_eviction()
+        scene.await_revocation()
         scene.await_healing()

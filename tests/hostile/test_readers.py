@@ -228,7 +228,7 @@ runpy.run_module("wesher", run_name="__main__")
 def test_the_commands_work_if_only_root_can_read_the_installation(agent: Agent, tmp_path: Path, command: str) -> None:
     """That may go for Python itself, so every import fails once the command has dropped root."""
     shutil.copytree(Path(wesher.__file__).parent, tmp_path / "lib/wesher")
-    agent.answers["/status"]["problems"] = ["EVICTED_HERE"] if command == "status" else []
+    agent.answers["/status"]["problems"] = ["KEY_REVOKED_HERE"] if command == "status" else []
     agent.answers["/status"]["peers"][0] |= {"endpoint": None, "overlay_addr": None}  # there is no tunnel to test
     agent.answers["/status"]["node"]["wireguard_port"] = 51820
     python = (*IN_OWN_NETWORK, sys.executable, "-I")

@@ -56,7 +56,7 @@ class Checks:
             if lost := [other for other, address in members.items() if other != name and [address, other] not in lines]:
                 self.violations.append(f"leaves names to the DNS: {name} has lost {', '.join(lost)}")
 
-    def check_eviction(self, *revoked: str) -> None:
+    def check_revocation(self, *revoked: str) -> None:
         """Check that the running nodes drop the `revoked` ones and carry on, and that those know what has happened."""
         world = self._world
         self._revoked.update(revoked)
@@ -64,14 +64,14 @@ class Checks:
         members = [computer for name, computer in world.computers.items() if name not in (*revoked, *off)]
         flows = [flow for flow in world.traffic.flows if flow.source in revoked or flow.target in revoked]
 
-        def is_evicted() -> bool:
+        def is_revoked() -> bool:
             is_named = any(one.machine.run("getent", "hosts", *revoked).out for one in members)
             return not is_named and world.traffic.list_down(flows) == flows
 
-        until(is_evicted, HEAL_S, f"every node has dropped {', '.join(revoked)}", ROUND_S)
+        until(is_revoked, HEAL_S, f"every node has dropped {', '.join(revoked)}", ROUND_S)
         self.check_outage(*revoked, *off)
         until(lambda: all("revoked" in self._collect_complaints()[name] for name in revoked), HEAL_S, "they know it")
-        assert is_evicted(), "a revoked node is back"
+        assert is_revoked(), "a revoked node is back"
 
     def check_while_muted(self, name: str) -> None:
         """Check that the others reach a computer that sends no probes itself."""

@@ -98,7 +98,7 @@ def change_address(world: World, computer: Computer, checks: Checks) -> float:
 def revoke(world: World, computer: Computer, checks: Checks) -> float:
     """The machine is found again later, and gets back in with a new key."""
     world.first.run(f"wesher revoke {computer.name}")
-    checks.check_eviction(computer.name)
+    checks.check_revocation(computer.name)
     return _readmit(world, computer)
 
 
@@ -107,9 +107,9 @@ def miss_revocation(world: World, computer: Computer, checks: Checks) -> float:
     stolen = next(other for other in world.computers.values() if other not in (world.first, computer))
     computer.cut_power()
     world.first.run(f"wesher revoke {stolen.name}")
-    checks.check_eviction(stolen.name)
+    checks.check_revocation(stolen.name)
     computer.boot()
-    checks.check_eviction(stolen.name)
+    checks.check_revocation(stolen.name)
     return _readmit(world, stolen)
 
 
@@ -138,7 +138,7 @@ def replace_instance(world: World, computer: Computer, checks: Checks) -> float:
 def revoke_token(world: World, computer: Computer, checks: Checks) -> float:
     """The instances then get a new token."""
     computer.run(localize_owner_command(pages.FLEETS.find("wesher-owner db1 revoke")))
-    checks.check_eviction(*(instance.name for instance in world.instances))
+    checks.check_revocation(*(instance.name for instance in world.instances))
     issue_token(world)
     for instance in world.instances:
         instance.run("wesher join", piped=world.token)

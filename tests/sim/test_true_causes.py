@@ -105,7 +105,7 @@ def test_a_revoked_laptop_reports_only_its_revocation(cluster: Cluster):
     assert cluster.owner is not None
     cluster.publish(hub, cluster.owner.revoke(laptop.node_key))
     cluster.run(60)
-    assert laptop.list_problems() == ["EVICTED_HERE"]
+    assert laptop.list_problems() == ["KEY_REVOKED_HERE"]
 
 
 @pytest.mark.parametrize("is_restarted", [False, True], ids=["running", "restarted"])

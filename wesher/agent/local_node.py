@@ -206,7 +206,7 @@ class LocalNode:
         working = set(self._node.working_addresses.items())
         self._known_nodes.record_addresses(dict(working - self._recorded))
         self._recorded = working
-        self._known_nodes.evict(self.ownership.revoked)
+        self._known_nodes.mark_revoked(self.ownership.revoked)
         me, claim = self._node.me, self.session.claim
         identity = self._node.identity
         address = str(me.endpoint.ip) if identity.is_reached and identity.local_ip is None else ""

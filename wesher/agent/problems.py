@@ -80,7 +80,7 @@ _EXCLUSIONS: Final = frozenset(
         Fault.TOKEN_NAME_TAKEN,
         Fault.NAME_SHARED,
         Fault.KEY_SHARED,
-        Fault.EVICTED_HERE,
+        Fault.KEY_REVOKED_HERE,
         Fault.TOKEN_REVOKED_HERE,
         Fault.NOT_SIGNED_HERE,
         Fault.NEEDS_TOKEN,

@@ -254,7 +254,7 @@ class SubnetReport:
         absent = [
             node
             for node in self._known_nodes.nodes
-            if node.name not in live and node.last_state is not LastState.EVICTED
+            if node.name not in live and node.last_state is not LastState.REVOKED
             if node.meta and (meta := decode_or_none(node.meta)) is not None
             if any(one.network == accepted.network for one in meta.networks)
             if matches_name(accepted.gateways, node.name, read_prefix_length(node.meta))

@@ -54,7 +54,7 @@ _ADMISSION_FAULTS: Final = frozenset(
         Fault.NOT_SIGNED_YET,
         Fault.NOT_SIGNED_UNPROVEN,
         Fault.NEEDS_TOKEN,
-        Fault.EVICTED_WITH_KEY,
+        Fault.KEY_REVOKED_IN_FILE,
         Fault.TOKEN_REVOKED_HERE,
         Fault.OWNER_MISSING,
         Fault.NAME_TAKEN,

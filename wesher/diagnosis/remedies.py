@@ -34,11 +34,11 @@ def complete_remedies(status: NodeStatus, daemon: Daemon) -> NodeStatus:
 def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> Diagnosis:
     """Fill in the key file for a revoked node, or the approve command for an unapproved one. Others are unchanged."""
     settings, interface = daemon.settings, daemon.interface
-    if problem.fault is Fault.EVICTED_HERE:
+    if problem.fault is Fault.KEY_REVOKED_HERE:
         from wesher.launcher.keys import locate_node_key  # noqa: PLC0415 - loads much of the launcher
 
         file = settings.find("key-file") or locate_node_key(settings.get_text("key-dir"), interface)
-        return Fault.EVICTED_WITH_KEY(file=shlex.quote(file))
+        return Fault.KEY_REVOKED_IN_FILE(file=shlex.quote(file))
     if problem.fault is not Fault.NOT_SIGNED_HERE:
         return problem
     node, net = status.node, parse_overlay_net(settings.get_text("overlay-net"))

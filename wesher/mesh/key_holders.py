@@ -54,7 +54,7 @@ def find_key_holders(members: Iterable[Member], known_nodes: Iterable[SavedNode]
             else:  # without readable metadata it counts as a member without the key
                 keys[member.name] = meta.key_fingerprints if meta is not None else ()
     names = {*keys, *live_go}
-    gone = [node for node in known_nodes if node.name not in names and node.last_state is not LastState.EVICTED]
+    gone = [node for node in known_nodes if node.name not in names and node.last_state is not LastState.REVOKED]
     old_go = {node.name for node in gone if _may_be_go(node)}
     absent = sorted(node.name for node in gone if node.name not in old_go and node.last_state is not LastState.LEFT)
     return KeyHolders(keys, (*sorted(live_go), *sorted(old_go)), tuple(absent))

@@ -5,7 +5,7 @@ halves, so it is kept in the state file.
 
     added        when gossip first reports the member. The list keeps that order, except that members that never
                  answered a ping come last. If the list is full, a member that answered replaces the last that did not
-    evicted      when an owner revokes its key. This node stops searching for it, unless it may have a new key
+    revoked      when an owner revokes its key. This node stops searching for it, unless it may have a new key
     forgotten    by `wesher forget`, or after `--forget-after` without a sign of life. A node that is alone, or sees
                  only hidden members, never forgets anyone
 
@@ -129,11 +129,11 @@ class KnownNodes:
         remembered = {name: node.meta or b"" for name, node in self._nodes.items()}
         return remembered | {member.name: member.meta for member in members}
 
-    def evict(self, revoked: Collection[bytes]) -> None:
-        """Mark the nodes whose key or token is in `revoked` as EVICTED. They stay in the list."""
+    def mark_revoked(self, revoked: Collection[bytes]) -> None:
+        """Mark the nodes whose key or token is in `revoked` as REVOKED. They stay in the list."""
         for name, node in self._nodes.items():
             if is_revoked(node.meta, revoked):
-                self._nodes[name] = replace(node, last_state=LastState.EVICTED)
+                self._nodes[name] = replace(node, last_state=LastState.REVOKED)
 
     def forget(self, name: str) -> None:
         self._nodes.pop(name, None)

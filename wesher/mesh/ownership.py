@@ -129,7 +129,7 @@ class Ownership:
         return any(one.token is not None and not self._is_revoked(one) for one in self._own)
 
     @property
-    def is_evicted(self) -> bool:
+    def is_revoked(self) -> bool:
         """Whether an owner has revoked this node's key, or the token that admitted it."""
         return self.public_key in self.statements.revoked or (bool(self._own) and not self.signed_addresses)
 
@@ -141,12 +141,12 @@ class Ownership:
     @property
     def is_refused(self) -> bool:
         """Whether the other members ignore this node."""
-        return self.is_evicted or self.needs_approval
+        return self.is_revoked or self.needs_approval
 
     @property
     def approval_request(self) -> ApprovalRequest | None:
         """What this node asks the owner to sign, unless it needs nothing or has been revoked."""
-        if not self.needs_approval or self.is_evicted:
+        if not self.needs_approval or self.is_revoked:
             return None
         return ApprovalRequest(self._pinned.node_name, self.public_key, self.gossip_key)
 
@@ -190,7 +190,7 @@ class Ownership:
         """Return whether the node with this name and metadata may be a member."""
         if not self.has_owner:
             return True
-        if self.is_evicted or is_revoked(meta, self.statements.revoked):
+        if self.is_revoked or is_revoked(meta, self.statements.revoked):
             return False
         if not needs_certificate(self._pinned, name):
             return True

@@ -70,7 +70,7 @@ class LastState(Enum):
     ALIVE = "alive"
     FAILED = "failed"
     LEFT = "left"
-    EVICTED = "evicted"  # an owner has revoked its key, so it never comes back
+    REVOKED = "evicted"  # by an owner, so it never comes back; the value is part of the file format
 
 
 @dataclass(frozen=True, slots=True)

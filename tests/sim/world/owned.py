@@ -26,7 +26,7 @@ PREFIX: Final = "web-"
 
 MAX_COMPUTERS: Final = 7  # the CPU time of a run grows with the square of this
 
-_REVOKED: Final = {"EVICTED_HERE", "TOKEN_REVOKED_HERE"}
+_REVOKED: Final = {"KEY_REVOKED_HERE", "TOKEN_REVOKED_HERE"}
 
 
 class OwnedWorld(World):

@@ -34,7 +34,7 @@ class Dialler:
     `answers`."""
 
     def __init__(self, answers: Collection[Endpoint] = (), *, is_approved: bool = True) -> None:
-        self.ownership = SimpleNamespace(needs_approval=not is_approved, is_refused=not is_approved, is_evicted=False)
+        self.ownership = SimpleNamespace(needs_approval=not is_approved, is_refused=not is_approved, is_revoked=False)
         self.answers = answers
         self.dialled: list[Endpoint] = []
 

@@ -41,7 +41,7 @@ class Dialler:
     """Replaces the local node, and notes the endpoints that it should join. Exchanges with `silent` endpoints never
     end, and all others fail."""
 
-    ownership = SimpleNamespace(is_evicted=False, public_key=b"", statements=Statements())
+    ownership = SimpleNamespace(is_revoked=False, public_key=b"", statements=Statements())
 
     def __init__(self, silent: Collection[Endpoint] = ()) -> None:
         self.dialled: list[Endpoint] = []
@@ -113,7 +113,7 @@ def test_a_node_whose_address_now_belongs_to_another_one_is_not_tried():
 
 def test_an_evicted_node_is_not_tried():
     """It is still remembered."""
-    evicted = replace(make_saved_node(2), last_state=LastState.EVICTED)
+    evicted = replace(make_saved_node(2), last_state=LastState.REVOKED)
     found = list_dialled(evicted, make_saved_node(4), until=lambda so_far: len(so_far) >= 5)
     assert set(found) == {endpoint(4)}
 

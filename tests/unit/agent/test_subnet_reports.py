@@ -81,7 +81,7 @@ def test_a_network_without_a_gateway_is_a_problem_after_some_seconds(monkeypatch
     [
         ("gw1", LastState.LEFT, Fault.NETWORK_GATEWAY_DOWN),
         ("gw1", LastState.FAILED, Fault.NETWORK_GATEWAY_DOWN),
-        ("gw1", LastState.EVICTED, Fault.NETWORK_MISSING),
+        ("gw1", LastState.REVOKED, Fault.NETWORK_MISSING),
         ("stranger", LastState.LEFT, Fault.NETWORK_MISSING),
         ("gw2", LastState.ALIVE, Fault.NETWORK_MISSING),  # it is back, without the subnet
     ],

@@ -61,7 +61,7 @@ def test_an_agent_can_only_choose_which_of_its_own_addresses_is_approved(
     assert out.endswith(f" sudo wesher approve web3 {KEY}{GOSSIP_KEY}{printed}\n")
 
 
-@pytest.mark.parametrize("problem", ["EVICTED_WITH_KEY /etc/shadow", f"NOT_SIGNED_YET {KEY}"])
+@pytest.mark.parametrize("problem", ["KEY_REVOKED_IN_FILE /etc/shadow", f"NOT_SIGNED_YET {KEY}"])
 def test_the_agent_cannot_report_a_whole_command(ask_daemon: Run, tmp_path: Path, problem: str) -> None:
     """Root would run it."""
     with serving(tmp_path, {"/status": status(problems=(problem,))}):
@@ -71,6 +71,6 @@ def test_the_agent_cannot_report_a_whole_command(ask_daemon: Run, tmp_path: Path
 
 def test_without_the_helper_the_key_file_is_the_default_one(ask_daemon: Run, tmp_path: Path) -> None:
     """The variable of the helper's container can be set for the command too."""
-    with serving(tmp_path, {"/status": status(problems=("EVICTED_HERE",))}):
+    with serving(tmp_path, {"/status": status(problems=("KEY_REVOKED_HERE",))}):
         _, out, _ = ask_daemon("status")
     assert "`sudo rm /var/lib/wesher-priv/wgoverlay.key`" in out

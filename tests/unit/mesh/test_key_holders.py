@@ -81,8 +81,8 @@ def test_python_nodes_that_have_failed_are_found():
 def test_no_change_of_the_key_waits_for_an_evicted_node():
     """It must not get the new key."""
     gone = [
-        remembered("p", python_metadata("p", OLD), LastState.EVICTED),
-        remembered("g", metadata("g"), LastState.EVICTED),
+        remembered("p", python_metadata("p", OLD), LastState.REVOKED),
+        remembered("g", metadata("g"), LastState.REVOKED),
     ]
     found = find_key_holders([], gone)
     assert (found.go_nodes, found.failed_nodes) == ((), ())

@@ -221,11 +221,11 @@ def test_an_evicted_node_stays_evicted_until_another_one_has_its_name():
     """It is remembered for `wesher members`. Its successor has another key."""
     remembered = remembering()
     remembered.observe([ME, member("a"), member("b")], TODAY)
-    remembered.evict({key("a")})
+    remembered.mark_revoked({key("a")})
     remembered.observe([ME, member("b")], TODAY + 5)
-    assert seen(remembered) == {"a": (LastState.EVICTED, TODAY), "b": (LastState.ALIVE, TODAY + 5)}
+    assert seen(remembered) == {"a": (LastState.REVOKED, TODAY), "b": (LastState.ALIVE, TODAY + 5)}
     remembered.observe([ME, member("a", public_key=key("new")), member("b")], TODAY + 6)
-    remembered.evict({key("a")})
+    remembered.mark_revoked({key("a")})
     assert seen(remembered)["a"] == (LastState.ALIVE, TODAY + 6)
 
 

@@ -212,7 +212,7 @@ def test_a_revoked_node_shows_no_certificate_and_admits_nobody(keys, revoked, un
     node.merge([OWNER.revoke(revoked)])
     assert node.is_refused
     for one in (node, restart(node, keys)):
-        assert (one.is_evicted, one.chain, is_admitted(one, B)) == (True, (), False)
+        assert (one.is_revoked, one.chain, is_admitted(one, B)) == (True, (), False)
 
 
 # --- who is a member
@@ -299,8 +299,8 @@ def test_without_an_owner_all_nodes_are_admitted_and_no_statement_counts():
 
 
 def test_a_revoked_node_is_evicted_even_if_it_was_never_approved():
-    assert not start(keys=WAITING).is_evicted
-    assert start(OWNER.revoke(WAITING.public_key), keys=WAITING).is_evicted
+    assert not start(keys=WAITING).is_revoked
+    assert start(OWNER.revoke(WAITING.public_key), keys=WAITING).is_revoked
 
 
 def test_a_certificate_can_name_an_ipv6_address():

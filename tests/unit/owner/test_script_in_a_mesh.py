@@ -228,7 +228,7 @@ def test_a_missing_key_is_explained(mesh: Mesh) -> None:
     [
         (Fault.NO_PRIVATE_CONTACT_ANSWERS, 1, True),
         (Fault.NO_ROUTE_TO_CONTACTS, 1, True),
-        (Fault.EVICTED_WITH_KEY, 1, False),
+        (Fault.KEY_REVOKED_IN_FILE, 1, False),
         (Fault.TOKEN_REVOKED_HERE, 0, False),
     ],
 )

@@ -369,7 +369,7 @@ def test_a_revoked_node_learns_of_it_at_the_door(network):
     network.join(thief, A.at)
     alpha.merge([REVOCATION], network.now)
     network.run(5)
-    assert (thief.ownership.is_evicted, thief.others, alpha.others) == (True, set(), set())
+    assert (thief.ownership.is_revoked, thief.others, alpha.others) == (True, set(), set())
 
 
 def test_nodes_find_each_other_on_a_link_by_a_knock(network):

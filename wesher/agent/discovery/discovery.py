@@ -159,7 +159,7 @@ def list_last_known_contacts(known_nodes: KnownNodes) -> Sequence[Contact]:
     Members that left are used only if there are no others. So are hidden ones, which have to call this node themselves.
     Transient ones are left to the search for missing members, because it is no problem if none of them answers.
     """
-    nodes = [one for one in known_nodes.nodes if one.last_state is not LastState.EVICTED and not is_transient(one.meta)]
+    nodes = [one for one in known_nodes.nodes if one.last_state is not LastState.REVOKED and not is_transient(one.meta)]
     public = [node for node in nodes if not _is_hidden_node(node)]
     stayed = [node for node in public if node.last_state is not LastState.LEFT]
     addresses = (address for node in stayed or public or nodes for address in (node.gossip_addr, node.proven_addr))

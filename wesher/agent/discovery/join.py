@@ -141,7 +141,7 @@ class ClusterJoin:
                 break
             wait = self._backoff.take_next_delay()
             has_answer = self.contact_fault is Fault.NOT_ACCEPTED
-            if has_answer and was_waiting and not ownership.is_evicted:
+            if has_answer and was_waiting and not ownership.is_revoked:
                 wait = min(wait, KNOCK_INTERVAL_S)
             if members:
                 log.debug("no contact has answered yet, retrying in %.1fs", wait)

@@ -87,14 +87,14 @@ class Reconnector:
         Endpoints that now belong to a live member or to this node are skipped. A revoked node looks for nobody, and
         nobody looks for it unless it may have a new key.
         """
-        if self._local_node.ownership.is_evicted:
+        if self._local_node.ownership.is_revoked:
             return {}
         live = [member for member in self._node.members() if member.is_live]
         names = {member.name for member in live}
         is_successor_missing = self._is_successor_missing()
         targets: dict[Endpoint, float] = {}
         for node in self._known_nodes.nodes:
-            if node.name not in names and (node.last_state is not LastState.EVICTED or is_successor_missing):
+            if node.name not in names and (node.last_state is not LastState.REVOKED or is_successor_missing):
                 for to in (make_endpoint(ip.packed, self._node.identity.port) for ip in self._list_addresses(node)):
                     targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
         endings = {to.ip.packed[-4:] for to in targets}  # a quick test that suits every form of an address
@@ -105,7 +105,7 @@ class Reconnector:
         """Return whether a revoked node's address may be the only way back into the mesh. A node that is renamed gets a
         new key, and if it is the only public one, it can't call this node to say so."""
         remembered = self._known_nodes.nodes
-        if all(node.last_state is not LastState.EVICTED for node in remembered):
+        if all(node.last_state is not LastState.REVOKED for node in remembered):
             return False
         if any(not is_hidden(member.endpoint.ip, member.meta) for member in self._node.get_live_others()):
             return False

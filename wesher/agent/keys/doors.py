@@ -33,7 +33,7 @@ class DoorVisits:
         ownership, doors = self._local_node.ownership, self._local_node.doors
         while ownership.has_owner:
             doors.remove(ownership.statements.revoked)
-            for endpoint in () if ownership.is_evicted else doors.take_next():
+            for endpoint in () if ownership.is_revoked else doors.take_next():
                 self._node.visit(endpoint, monotonic())
             self._gossip.process_output()
             await asyncio.sleep(VISIT_INTERVAL_S)

@@ -147,7 +147,7 @@ class OriginalSearch:
 
     def _sample_remembered(self) -> list[Address]:
         """Return some addresses of remembered nodes, preferring the public ones that were alive."""
-        nodes = [node for node in self._core.known_nodes.nodes if node.last_state is not LastState.EVICTED]
+        nodes = [node for node in self._core.known_nodes.nodes if node.last_state is not LastState.REVOKED]
         self._core.rng.shuffle(nodes)
         nodes.sort(key=lambda node: node.last_state is not LastState.ALIVE)
         nodes.sort(key=lambda node: is_hidden(ip_address(node.gossip_addr), node.meta))

@@ -83,9 +83,9 @@ class StatementExchange:
     @property
     def _own_problem(self) -> str:
         """The encoded fault that explains why the members ignore this node, or an empty string if they don't."""
-        if self._ownership.is_evicted:
+        if self._ownership.is_revoked:
             is_own_key = self._ownership.public_key in self._ownership.statements.revoked
-            return (Fault.EVICTED_HERE if is_own_key else Fault.TOKEN_REVOKED_HERE).encode()
+            return (Fault.KEY_REVOKED_HERE if is_own_key else Fault.TOKEN_REVOKED_HERE).encode()
         if not self._ownership.needs_approval:
             return ""
         is_reserved = any(self._node.identity.name.startswith(one.prefix) for one in self._ownership.statements.tokens)
@@ -97,7 +97,7 @@ class StatementExchange:
 
         Empty if this node is revoked, which is reason enough for it to ignore everyone.
         """
-        if self._ownership.is_evicted:
+        if self._ownership.is_revoked:
             return []
         statements, now = self._ownership.statements, monotonic()
         recent = [(name, meta) for name, (at, meta) in self._ignored.items() if now - at < IGNORED_EXPIRY_S]

@@ -296,7 +296,7 @@ class PeerSync:
         members = [*node.get_gone(), *filter(None, map(node.get_member, self._retention.list_names()))]
         retained = self._retention.update(members, self.active_peers, now)
         retained = tuple(peer for peer in retained if not ownership.is_displaced(peer))
-        self._retained_peers = () if ownership.is_evicted else retained  # nobody answers a revoked node
+        self._retained_peers = () if ownership.is_revoked else retained  # nobody answers a revoked node
         changes = self._selector.select(
             self._changed_names,
             self._local_node.session.build_policy(ownership.revoked),

@@ -125,7 +125,7 @@ async def test_a_node_advertises_its_certificate_once_it_is_approved_and_knows_w
         assert node.keys.statements.problems == []
         node.meet(DB)
         node.keys.on_event(StatementsReceived((OWNER.revoke(OWN_KEY),)))
-        assert (node.keys.statements.problems, node.others) == (["EVICTED_HERE"], [])
+        assert (node.keys.statements.problems, node.others) == (["KEY_REVOKED_HERE"], [])
 
 
 @in_event_loop
