@@ -26,8 +26,8 @@ from wesher.agent.tunnels.helper_client import encode_request
 from wesher.gateway.names.answers import encode_query
 from wesher.mesh import metadata as node_meta
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
-from wesher.mesh.known_doors import KnownDoor
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
+from wesher.mesh.revocation_sources import RevocationSource
 from wesher.mesh.saved_state import SavedLocalNode, SavedNode, SavedState, render_state
 from wesher.swim.io import Endpoint
 from wesher.wire.carrier import encode_packets
@@ -200,8 +200,8 @@ def _state_files() -> Iterator[bytes]:
     whole = render_state(SavedState(bytes(range(32)), nodes, SavedLocalNode("node-a", 1, 255, 2), MetaFormat.V03))
     yield whole
     yield whole[: len(whole) // 2]
-    doors = (KnownDoor(bytes(32), Endpoint(IPv4Address("192.0.2.1"), 7946)),)
-    yield render_state(SavedState(bytes(32), (), None, statements=_STATEMENTS, doors=doors))
+    sources = (RevocationSource(bytes(32), Endpoint(IPv4Address("192.0.2.1"), 7946)),)
+    yield render_state(SavedState(bytes(32), (), None, statements=_STATEMENTS, revocation_sources=sources))
     yield b'{"ClusterKey": "' + state_file.SECRET + b'"}'
 
 

@@ -110,7 +110,7 @@ def test_the_lie_that_all_is_well_does_not_keep_a_revocation_away(make_lab: Call
 @pytest.mark.parametrize("then", [pytest.param("runs on", marks=pytest.mark.nightly), "restarts"])
 def test_the_lie_about_addresses_does_not_keep_a_revocation_away(make_lab: Callable[[int], Lab], then: str) -> None:
     """The thief has the laptop forget the servers, and then announces them at addresses of his. From then on, only its
-    known doors lead to an honest node."""
+    revocation sources lead to an honest node."""
     scene = Scene(make_lab(4), is_hidden=True)
     laptop, names = scene.laptop, [node.name for node in scene.servers]
     scene.stolen.inside.ip(*(f"address add {address}/32 dev eth0" for address in DECOYS))

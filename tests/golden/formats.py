@@ -18,8 +18,8 @@ from wesher.joining.token import Invitation, TokenContact, decode_token, encode_
 from wesher.mesh import metadata
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
-from wesher.mesh.known_doors import KnownDoor
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
+from wesher.mesh.revocation_sources import RevocationSource
 from wesher.mesh.saved_state import LastState, SavedLocalNode, SavedNode, SavedState, parse_state, render_state
 from wesher.owner.tokens import Grant
 from wesher.swim.io import Endpoint
@@ -100,7 +100,7 @@ STATE: Final = Example(
         ),
         ended_incarnations=(("web-9", 4),),
         statements=STATEMENTS,
-        doors=(KnownDoor(PUBLIC_KEY, Endpoint(IPV4, 7946)),),
+        revocation_sources=(RevocationSource(PUBLIC_KEY, Endpoint(IPV4, 7946)),),
     ),
     render_state,
     parse_state,

@@ -140,7 +140,7 @@ def test_instances_that_come_and_go_leave_nothing_behind():
                 "known nodes": [other.name],
                 "ended incarnations": [],
                 "statements": 3,  # two certificates and the token
-                "doors": [other.node_key] * (other is world.hub),
+                "revocation_sources": [other.node_key] * (other is world.hub),
                 "peers": [other.node_key],
             }
         cluster.end()
@@ -153,6 +153,6 @@ def _list_memories(computer: Computer) -> dict[str, object]:
         "known nodes": [node.name for node in saved.nodes],
         "ended incarnations": list(saved.ended_incarnations),
         "statements": len(saved.statements),
-        "doors": [door.public_key for door in saved.doors],
+        "revocation_sources": [source.public_key for source in saved.revocation_sources],
         "peers": list(computer.helper.device.peers),
     }

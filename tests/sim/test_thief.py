@@ -17,7 +17,7 @@ from tests.sim.world.internet import Kind
 from tests.sim.world.owned import OwnedWorld
 from tests.sim.world.second_day import World
 from tests.sim.world.thief import Proxy, Tactics, Thief, expect_revocation, restart, steal
-from wesher.mesh.known_doors import KnownDoors
+from wesher.mesh.revocation_sources import RevocationSources
 from wesher.wire.extensions import AddressReport
 
 pytestmark = pytest.mark.guards("T-69")
@@ -55,8 +55,10 @@ def test_a_laptop_that_believes_all_members_at_the_thiefs_addresses_finds_them_a
     world.expect_healing()
 
 
-def test_without_known_doors_it_never_hears_of_the_revocation(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(KnownDoors, "take_next", lambda _: [])
+def test_without_revocation_sources_it_never_hears_of_the_revocation(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RevocationSources, "take_next", lambda _: [])
     with pytest.raises(Fault, match="the revocation arrives"):
         lie_until_revoked(world, Tactics([Thief.move_to_his_address], 1000, ()))
 
@@ -74,7 +76,7 @@ def test_a_laptop_finds_another_one_that_the_thief_has_made_it_forget(world: Wor
 
 
 @pytest.mark.guards("F-115")
-def test_a_member_that_misleads_the_hub_about_its_address_does_not_replace_its_door(world: World) -> None:
+def test_a_member_that_misleads_the_hub_about_its_address_does_not_replace_its_source(world: World) -> None:
     """He reports that the hub is reached at his proxy, and closes that once he has been revoked."""
     hub, stolen, laptop, _ = world.computers
     proxy = Proxy(world, hub.node.me.endpoint.ip, ("udp", "tcp"))
@@ -84,10 +86,10 @@ def test_a_member_that_misleads_the_hub_about_its_address_does_not_replace_its_d
     hub.life.loop.call_soon(hub.agent.addresses.nat_detector.ask_soon)
     hub.life.loop.wake()
 
-    def has_the_proxy_as_a_door() -> bool:
-        return proxy.address in {door.endpoint.ip for door in laptop.disk.load().doors}
+    def has_the_proxy_as_a_source() -> bool:
+        return proxy.address in {source.endpoint.ip for source in laptop.disk.load().revocation_sources}
 
-    world.cluster.until(has_the_proxy_as_a_door, within=300, what="the laptop believes the hub")
+    world.cluster.until(has_the_proxy_as_a_source, within=300, what="the laptop believes the hub")
     world.cluster.run(120)
     proxy._protocols = ()
     lie_until_revoked(world, Tactics([Thief.move_to_his_address], 1000, ()))

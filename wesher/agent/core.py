@@ -19,7 +19,6 @@ from wesher.agent.tunnels.session import HelperSession
 from wesher.caches import trim_caches
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.cluster_keys import ClusterKeys
-from wesher.mesh.known_doors import KnownDoors
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import (
     AddressClaim,
@@ -33,6 +32,7 @@ from wesher.mesh.metadata import (
 from wesher.mesh.metadata_format_selection import MetaFormatSelector
 from wesher.mesh.own_address import choose_first_incarnation
 from wesher.mesh.ownership import Ownership
+from wesher.mesh.revocation_sources import RevocationSources
 from wesher.mesh.saved_state import SavedState
 from wesher.swim.config import SwimConfig
 from wesher.swim.event import (
@@ -130,7 +130,7 @@ class Core:
             keys,
             meta_format,
             ownership,
-            KnownDoors(saved.doors),
+            RevocationSources(saved.revocation_sources),
             chosen,
             "" if own is None else own.host_name,
         )

@@ -26,7 +26,6 @@ from wesher.host.bind_address import encode_address
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
-from wesher.mesh.known_doors import KnownDoors
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import (
     CARRIER_FLAG,
@@ -41,6 +40,7 @@ from wesher.mesh.metadata import (
 from wesher.mesh.metadata_format_selection import MetaFormatSelector
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import is_valid_peer_name
+from wesher.mesh.revocation_sources import RevocationSources
 from wesher.mesh.saved_state import SavedLocalNode, SavedState
 from wesher.swim.event import PushPullFinished
 from wesher.swim.io import Endpoint
@@ -92,9 +92,10 @@ class LocalNode:
     session      the name, the WireGuard key, and the overlay address with its claim
     keys         the cluster keys
     ownership    this node's certificate, and the owners' statements
-    doors        where members have answered it, in a mesh with an owner
     subnets      the subnets that this node is a gateway for
     host_name    see SavedLocalNode; a copy of the disk never gets to update it (keys/original.py)
+
+    In a mesh with an owner, `revocation_sources` are the addresses at which members have answered this node.
 
     While an option sets the advertised address, `chosen_address` is the one that the node last chose by itself, or "".
     That stays in the state file, so that removing the option also undoes its effect.
@@ -110,14 +111,14 @@ class LocalNode:
         keys: ClusterKeys,
         meta_format: MetaFormatSelector,
         ownership: Ownership,
-        doors: KnownDoors,
+        revocation_sources: RevocationSources,
         chosen_address: str | None = None,
         host_name: str = "",
     ) -> None:
         self.host_name = host_name
         self.session = session
         self.ownership = ownership
-        self.doors = doors
+        self.revocation_sources = revocation_sources
         self.keys = keys
         self.subnets: Sequence[AdvertisedSubnet] = ()
         self._advertised_fingerprints = keys.fingerprints
@@ -223,6 +224,7 @@ class LocalNode:
             identity.is_hidden,
             self.host_name,
         )
+        revoked_keys = self.ownership.statements.revoked
         state = SavedState(
             cluster_key=keys.primary.key,
             nodes=self._known_nodes.nodes,
@@ -231,7 +233,9 @@ class LocalNode:
             keys=keys,
             ended_incarnations=tuple(one for one in self._node.get_ended_incarnations() if is_valid_peer_name(one[0])),
             statements=self.ownership.saved_statements,
-            doors=tuple(door for door in self.doors.doors if door.public_key not in self.ownership.statements.revoked),
+            revocation_sources=tuple(
+                one for one in self.revocation_sources.sources if one.public_key not in revoked_keys
+            ),
         )
         if self._save_timer is not None:
             self._save_timer.cancel()

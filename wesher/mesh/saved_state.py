@@ -31,8 +31,8 @@ from typing import Any, NoReturn, TypeAlias, TypeVar, cast
 from wesher.bounded_json import check_limits
 from wesher.caches import cache_per_node
 from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
-from wesher.mesh.known_doors import KnownDoor
 from wesher.mesh.metadata import FINGERPRINT_SIZE, MetaFormat, is_valid_attempt
+from wesher.mesh.revocation_sources import RevocationSource
 from wesher.swim.io import make_endpoint
 from wesher.wire.extensions import KeyPhase, SignedStatement
 from wesher.wire.limits import CLUSTER_KEY_SIZE
@@ -156,7 +156,7 @@ class SavedState:
     ended_incarnations    the names of members that are gone, each with its last incarnation (u32); see
                           swim/ended_incarnations.py
     statements            the owners' statements and this node's certificates (statements.py), not checked yet
-    doors                 see known_doors.py
+    revocation_sources    see revocation_sources.py
     remark                a warning to log if the file held more data than this object, or else None. Such a file must
                           not be overwritten without a backup
     """
@@ -168,7 +168,7 @@ class SavedState:
     keys: ClusterKeys | None = None
     ended_incarnations: tuple[tuple[str, int], ...] = ()
     statements: tuple[SignedStatement, ...] = ()
-    doors: tuple[KnownDoor, ...] = ()
+    revocation_sources: tuple[RevocationSource, ...] = ()
     remark: str | None = field(default=None, compare=False)  # never written
 
     def __post_init__(self) -> None:
@@ -204,8 +204,10 @@ def render_state(state: SavedState) -> bytes:
         ours["Ended"] = [{"Name": name, "Incarnation": incarnation} for name, incarnation in state.ended_incarnations]
     if state.statements:
         ours["Statements"] = [_encode_base64(bytes(signed)) for signed in state.statements]
-    if state.doors:
-        ours["Doors"] = [{"Key": _encode_base64(key), "Addr": str(ip), "Port": port} for key, (ip, port) in state.doors]
+    if state.revocation_sources:
+        ours["Doors"] = [
+            {"Key": _encode_base64(key), "Addr": str(ip), "Port": port} for key, (ip, port) in state.revocation_sources
+        ]
     file = {"ClusterKey": key, "Nodes": [_render_node(node) for node in state.nodes], "Wesher": ours}
     return json.dumps(file, indent=2).encode("ascii")
 
@@ -274,7 +276,7 @@ def parse_state(data: bytes) -> SavedState:
         _parse_keys(own, key),
         tuple(_parse_list(own.get("ended"), _parse_ended_incarnation)),
         tuple(_parse_list(own.get("statements"), _parse_statement)),
-        tuple(_parse_list(own.get("doors"), _parse_door)),
+        tuple(_parse_list(own.get("doors"), _parse_revocation_source)),
     )
     if _has_all_data(json.loads(render_state(state), object_pairs_hook=_casefold_names), file):
         return state
@@ -366,12 +368,12 @@ def _read_fields(entry: Any, **kinds: type) -> list[Any]:
     return [found[name] for name in kinds]
 
 
-def _parse_door(entry: Any) -> KnownDoor:
+def _parse_revocation_source(entry: Any) -> RevocationSource:
     text, addr, port = _read_fields(entry, key=str, addr=str, port=int)
     key = _decode_base64(text)
     if key is None or not 0 < port <= 0xFFFF:
-        raise ValueError("a door has a key and a port")
-    return KnownDoor(key, make_endpoint(ip_address(addr).packed, port))
+        raise ValueError("a revocation source has a key and a port")
+    return RevocationSource(key, make_endpoint(ip_address(addr).packed, port))
 
 
 def _parse_statement(entry: Any) -> SignedStatement:

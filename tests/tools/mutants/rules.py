@@ -5,7 +5,7 @@ refutation, suspicion and retransmits, and choose the members for probes, gossip
 profiles are no rules, because tests/sim/test_profiles.py tests them in minutes of virtual time.
 
 `keys` decides which cluster keys are held, used and dropped, and which members have them. It also has the statements of
-owners, which say whose keys count, and the known doors at which a node asks for them.
+owners, which say whose keys count, and the revocation sources at which a node asks for them.
 
 `networks` chooses the members that lead to accepted networks.
 
@@ -89,7 +89,7 @@ SETS: Final = {
         enums=(ForgetDecision, NodeState, StreamPurpose, Decision, ProbePurpose),
         tests=(
             "tests/unit/swim",
-            "tests/unit/mesh/test_known_doors.py",
+            "tests/unit/mesh/test_revocation_sources.py",
             "tests/unit/mesh/test_transient_nodes.py",
             "tests/unit/agent/relay/test_forwarding.py",
             "tests/unit/agent/relay/test_index_file.py",
@@ -156,17 +156,17 @@ SETS: Final = {
         modules={
             "wesher.mesh.cluster_keys": ALL,
             "wesher.mesh.key_holders": ALL,
-            "wesher.mesh.known_doors": ALL,
+            "wesher.mesh.revocation_sources": ALL,
             "wesher.mesh.statements": ALL,
             "wesher.mesh.ownership": ALL,
-            "wesher.agent.keys.doors": ("DoorVisits.on_push_pull",),
+            "wesher.agent.keys.revocation_polling": ("RevocationPolling.on_push_pull",),
         },
         enums=(KeyPhase, LastState, NodeState, KeyRole),
         tests=(
-            "tests/unit/agent/keys/test_doors.py",
+            "tests/unit/agent/keys/test_revocation_polling.py",
             "tests/unit/mesh/test_cluster_keys.py",
             "tests/unit/mesh/test_key_holders.py",
-            "tests/unit/mesh/test_known_doors.py",
+            "tests/unit/mesh/test_revocation_sources.py",
             "tests/unit/mesh/test_ownership.py",
             "tests/unit/swim/test_door.py",
         ),

@@ -13,11 +13,11 @@ from tests.lab.owner import NET, Owner
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.mesh.cluster_keys import ClusterKeys
-from wesher.mesh.known_doors import KnownDoors
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import AddressClaim, MetaFormat
 from wesher.mesh.metadata_format_selection import MetaFormatSelector
 from wesher.mesh.ownership import Ownership
+from wesher.mesh.revocation_sources import RevocationSources
 from wesher.mesh.saved_state import SavedState
 from wesher.swim.io import Connect, Endpoint
 from wesher.swim.node import Node
@@ -89,5 +89,5 @@ def make_local_node(
     session = make_session(owner=owner)
     ownership = Ownership(session.pinned, session.pinned.public_key, GOSSIP_KEY if owner else b"", session.address, ())
     return LocalNode(
-        node, gossip, file, known, session, keys, MetaFormatSelector(setting, None), ownership, KnownDoors()
+        node, gossip, file, known, session, keys, MetaFormatSelector(setting, None), ownership, RevocationSources()
     )

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from wesher.mesh import metadata as node_meta
 from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
-from wesher.mesh.known_doors import KnownDoor
 from wesher.mesh.metadata import MetaFormat
+from wesher.mesh.revocation_sources import RevocationSource
 from wesher.mesh.saved_state import (
     MAX_NODES,
     MAX_STATE_FILE_BYTES,
@@ -747,11 +747,11 @@ def test_the_key_under_which_a_member_answered_is_read_again(value, key):
 # --- what owners have signed
 
 SIGNATURE = bytes(range(64))
-DOORS = tuple(KnownDoor(KEY, Endpoint(ip_address(addr), 7946)) for addr in ("192.0.2.1", "2001:db8::1"))
-SIGNED = SavedState(KEY, (), None, statements=(SignedStatement(b"\2" + KEY, SIGNATURE),), doors=DOORS)
+SOURCES = tuple(RevocationSource(KEY, Endpoint(ip_address(addr), 7946)) for addr in ("192.0.2.1", "2001:db8::1"))
+SIGNED = SavedState(KEY, (), None, statements=(SignedStatement(b"\2" + KEY, SIGNATURE),), revocation_sources=SOURCES)
 
 
-def test_the_statements_of_owners_and_the_known_doors_are_read_again():
+def test_the_statements_of_owners_and_the_revocation_sources_are_read_again():
     """Each statement is in base64, after its signature. Without an owner, the file has neither."""
     ours = json.loads(render_state(SIGNED))["Wesher"]
     assert ours["Doors"][0] == {"Key": base64.b64encode(KEY).decode(), "Addr": "192.0.2.1", "Port": 7946}
@@ -772,7 +772,7 @@ def test_an_invalid_statement_is_left_out_alone(size):
 
 
 @pytest.mark.parametrize("change", [{"Key": "no base64"}, {"Addr": "db1"}, {"Port": 0}, {"Port": 65536}, {"Port": "1"}])
-def test_an_invalid_door_costs_nothing_else(change):
+def test_an_invalid_revocation_source_costs_nothing_else(change):
     file = json.loads(render_state(SIGNED))
     file["Wesher"]["Doors"][0] |= change
-    assert parse_state(json.dumps(file).encode()) == replace(SIGNED, doors=DOORS[1:])
+    assert parse_state(json.dumps(file).encode()) == replace(SIGNED, revocation_sources=SOURCES[1:])

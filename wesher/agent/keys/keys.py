@@ -7,7 +7,7 @@ from typing import Any
 
 from wesher.agent.core import Core
 from wesher.agent.events import LogRateLimit, MemberLog
-from wesher.agent.keys.doors import DoorVisits
+from wesher.agent.keys.revocation_polling import RevocationPolling
 from wesher.agent.keys.rotation import KeyRotation
 from wesher.agent.keys.statements import StatementExchange
 from wesher.agent.tunnels.helper_client import HelperClient
@@ -27,7 +27,7 @@ class Keys:
 
     rotation     installs, uses and drops cluster keys
     statements   applies and passes on the owner's approvals and revocations
-    doors        asks for revocations where gossip can't interfere
+    polling      asks for revocations where gossip can't interfere
     """
 
     def __init__(
@@ -40,10 +40,10 @@ class Keys:
     ) -> None:
         self.rotation = KeyRotation(core.node, core.local_node, core.known_nodes, log_limit, member_log.history)
         self.statements = StatementExchange(core, helper, member_log, on_statements_applied)
-        self.doors = DoorVisits(core)
+        self.polling = RevocationPolling(core)
 
     def tasks(self) -> list[Coroutine[Any, Any, None]]:
-        return [self.rotation.run(), self.statements.run(), self.doors.run()]
+        return [self.rotation.run(), self.statements.run(), self.polling.run()]
 
     def on_event(self, event: Event) -> None:
         match event:
@@ -51,10 +51,10 @@ class Keys:
                 self.rotation.on_key_record_received(record)
             case StatementsReceived(statements):
                 self.statements.on_statements_received(statements)
-                self.doors.on_statements(event)
+                self.polling.on_statements(event)
             case UnsignedNodeIgnored(name, meta):
                 self.statements.on_node_ignored(name, meta)
             case PushPullFinished(failure=TurnedAway() as reason) | ViewQueryFinished(failure=TurnedAway() as reason):
                 self.statements.on_turned_away(event.endpoint, reason)
             case PushPullFinished() if not event.failure:
-                self.doors.on_push_pull(event)
+                self.polling.on_push_pull(event)

@@ -329,14 +329,14 @@ class PeerSync:
         return has_news
 
     def _list_underlay_addresses(self) -> set[str]:
-        """Return the known doors, and the addresses of the nodes that no token has admitted. That of an absent node
-        counts only if it has answered there, or a member's lie would lock an instance out for days."""
+        """Return the addresses of the revocation sources, and of the nodes that no token has admitted. That of an
+        absent node counts only if it has answered there, or a member's lie would lock an instance out for days."""
         revoked = self._local_node.ownership.statements.revoked
         known = [
             one for one in self._known_nodes.nodes if not is_transient(one.meta) and not is_revoked(one.meta, revoked)
         ]
         return {
-            *(str(door.endpoint.ip) for door in self._local_node.doors.doors),
+            *(str(source.endpoint.ip) for source in self._local_node.revocation_sources.sources),
             *(str(member.endpoint.ip) for member in self._node.members() if not is_transient(member.meta)),
             *(node.proven_addr for node in known),
         }

@@ -1,4 +1,4 @@
-"""Known doors: addresses at which public members have answered this node, and which it polls for revocations.
+"""Revocation sources: addresses at which public members have answered this node, and which it keeps polling.
 
 A laptop that slept through a revocation still regards the revoked node as a member. That node can tell it to forget all
 the others, or that they have moved to addresses that never answer, and encryption is no defence against a member that
@@ -23,22 +23,22 @@ from wesher.mesh.statements import read_chain
 from wesher.swim.event import PushPullFinished
 from wesher.swim.io import Endpoint, make_endpoint
 
-MAX_DOORS: Final = 16
+MAX_SOURCES: Final = 16
 VISIT_INTERVAL_S: Final = 15.0
-DOORS_PER_VISIT: Final = 2
+SOURCES_PER_VISIT: Final = 2
 
 MAX_MISSED_VISITS: Final = 3
 """Visits in a row at which a member's former address may be silent. One counts only if the member then answers at its
 new address, so that being offline doesn't."""
 
 
-class KnownDoor(NamedTuple):
+class RevocationSource(NamedTuple):
     public_key: bytes
     endpoint: Endpoint
 
 
-def find_door(event: PushPullFinished) -> KnownDoor | None:
-    """Return the door of the member that has answered a push/pull, if an owner has signed it and it isn't hidden.
+def find_revocation_source(event: PushPullFinished) -> RevocationSource | None:
+    """Return the source for the member that has answered a push/pull, if an owner has signed it and it isn't hidden.
 
     Only the member's own word, inside its envelope, says where it is. The dialled address alone proves nothing, because
     an attacker can forward connections from their own address to every member, and stop once they hold every slot."""
@@ -49,7 +49,7 @@ def find_door(event: PushPullFinished) -> KnownDoor | None:
     if meta is None or advertised.ip == certificate.address or not advertised.port:
         return None
     others = [Endpoint(ip, own.port) for ip in (meta.local_addr, meta.alternate_addr) if ip is not None]
-    return KnownDoor(certificate.public_key, next((one for one in others if one == dialled), advertised))
+    return RevocationSource(certificate.public_key, next((one for one in others if one == dialled), advertised))
 
 
 @dataclass(slots=True)
@@ -66,23 +66,25 @@ class _Slot:
         return [*dict.fromkeys((self.proven, self.latest))]
 
 
-class KnownDoors:
-    """The doors of the members that have answered last, starting with the `saved` ones."""
+class RevocationSources:
+    """The sources of the members that have answered last, starting with the `saved` ones."""
 
-    def __init__(self, saved: Iterable[KnownDoor] = ()) -> None:
+    def __init__(self, saved: Iterable[RevocationSource] = ()) -> None:
         self._slots: dict[bytes, _Slot] = {}  # the latest answer comes last
         self._queue: list[bytes] = []  # the next to visit comes first
-        for door in saved:
-            self.record_answer(door)
+        for source in saved:
+            self.record_answer(source)
 
     @property
-    def doors(self) -> tuple[KnownDoor, ...]:
-        return tuple(KnownDoor(key, endpoint) for key, slot in self._slots.items() for endpoint in slot.endpoints)
+    def sources(self) -> tuple[RevocationSource, ...]:
+        return tuple(
+            RevocationSource(key, endpoint) for key, slot in self._slots.items() for endpoint in slot.endpoints
+        )
 
-    def record_answer(self, door: KnownDoor) -> bool:
+    def record_answer(self, source: RevocationSource) -> bool:
         """Record an answered push/pull, and return whether the list is worth saving at once. Replacing one member with
         another is not: in a large mesh, nearly every push/pull does that."""
-        key, endpoint = door
+        key, endpoint = source
         slot = self._slots.pop(key, None)
         former = None if slot is None else slot.endpoints
         if slot is None:
@@ -94,15 +96,15 @@ class KnownDoors:
         slot.is_visit_open = False
         if endpoint == slot.proven or slot.missed_visits >= MAX_MISSED_VISITS:
             slot.proven, slot.missed_visits = endpoint, 0
-        if len(self._slots) > MAX_DOORS:
+        if len(self._slots) > MAX_SOURCES:
             self.remove([next(iter(self._slots))])
             return False
         return former != slot.endpoints
 
-    def record_knock(self, door: KnownDoor) -> None:
-        """Record that a door has shown this member's certificate. Anybody can, so that only keeps an address."""
-        slot = self._slots.get(door.public_key)
-        if slot is not None and slot.proven == door.endpoint:
+    def record_knock(self, source: RevocationSource) -> None:
+        """Record that a knock was answered with this member's certificate. Anybody can, so it only keeps an address."""
+        slot = self._slots.get(source.public_key)
+        if slot is not None and slot.proven == source.endpoint:
             slot.is_visit_open, slot.missed_visits = False, 0
 
     def remove(self, keys: Collection[bytes]) -> None:
@@ -110,9 +112,9 @@ class KnownDoors:
         self._queue = [key for key in self._queue if key not in keys]
 
     def take_next(self) -> list[Endpoint]:
-        """Return the doors that are next in turn."""
-        due = self._queue[:DOORS_PER_VISIT]
-        self._queue = self._queue[DOORS_PER_VISIT:] + due
+        """Return the sources that are next in turn."""
+        due = self._queue[:SOURCES_PER_VISIT]
+        self._queue = self._queue[SOURCES_PER_VISIT:] + due
         for key in due:
             self._slots[key].is_visit_open = True
         return [endpoint for key in due for endpoint in self._slots[key].endpoints]

@@ -1,4 +1,4 @@
-"""Known doors: which answers make one, and how soon each is visited."""
+"""Revocation sources: which answers make one, and how soon each is visited."""
 
 from __future__ import annotations
 
@@ -12,7 +12,14 @@ from hypothesis import strategies as st
 from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, Keys, Machine, Network, make_keys
 from tests.lab.owner import Owner
 from wesher.mesh import metadata
-from wesher.mesh.known_doors import MAX_DOORS, MAX_MISSED_VISITS, VISIT_INTERVAL_S, KnownDoor, KnownDoors, find_door
+from wesher.mesh.revocation_sources import (
+    MAX_MISSED_VISITS,
+    MAX_SOURCES,
+    VISIT_INTERVAL_S,
+    RevocationSource,
+    RevocationSources,
+    find_revocation_source,
+)
 from wesher.swim.address_book import AddressBook
 from wesher.swim.event import PushPullFinished
 from wesher.swim.io import Connect, Endpoint
@@ -23,16 +30,16 @@ from wesher.wire.messages import Dead, NodeState, PushNodeState
 LAPTOP, SERVER, THIEF = map(make_keys, ("laptop", "server", "thief"))
 
 
-def make_door(number: int, port: int = PORT) -> KnownDoor:
-    return KnownDoor(number.to_bytes(32), Endpoint(ip_address(number), port))
+def make_source(number: int, port: int = PORT) -> RevocationSource:
+    return RevocationSource(number.to_bytes(32), Endpoint(ip_address(number), port))
 
 
-def learn_door(network: Network, contact: Endpoint, keys: Keys = LAPTOP) -> KnownDoor | None:
+def learn_source(network: Network, contact: Endpoint, keys: Keys = LAPTOP) -> RevocationSource | None:
     laptop = network.start(keys, unsigned=() if keys.chain else ("",))
     network.join(laptop, contact)
     (event,) = (one for one in laptop.events if isinstance(one, PushPullFinished))
     assert not event.failure
-    return find_door(event)
+    return find_revocation_source(event)
 
 
 def start_server(network: Network, reached_at: Endpoint, **advertised: object) -> Machine:
@@ -42,82 +49,82 @@ def start_server(network: Network, reached_at: Endpoint, **advertised: object) -
 
 
 @pytest.mark.parametrize("field", ["local_addr", "alternate_addr"])
-def test_a_door_is_the_address_of_the_member_at_which_it_has_answered(field):
+def test_a_source_is_the_address_of_the_member_at_which_it_has_answered(field):
     network, other = Network(), Endpoint(ip_address("2001:db8::1"), PORT)
     start_server(network, other, **{field: other.ip})
-    assert learn_door(network, SERVER.at) == (SERVER.public_key, SERVER.at)
-    assert learn_door(network, other) == (SERVER.public_key, other)
+    assert learn_source(network, SERVER.at) == (SERVER.public_key, SERVER.at)
+    assert learn_source(network, other) == (SERVER.public_key, other)
 
 
-def test_forwarding_a_connection_to_a_member_does_not_move_its_door():
+def test_forwarding_a_connection_to_a_member_does_not_move_its_source():
     """Anybody on the link can make a node join at his address once a second, even after his revocation."""
     network = Network()
     start_server(network, OUTSIDE)
-    assert learn_door(network, OUTSIDE) == (SERVER.public_key, SERVER.at)
+    assert learn_source(network, OUTSIDE) == (SERVER.public_key, SERVER.at)
 
 
-def test_a_hidden_member_has_no_door():
+def test_a_hidden_member_has_no_source():
     network = Network()
     start_server(network, OUTSIDE).node.change_address(SERVER.address.packed, network.now, is_hidden=True)
     network.run(10)
-    assert learn_door(network, OUTSIDE) is None
+    assert learn_source(network, OUTSIDE) is None
 
 
 @pytest.mark.parametrize("change", [None, {"name": "thief"}, {"meta": b"junk"}, {"port": 0}], ids=str)
-def test_an_answer_makes_a_door_only_with_a_usable_entry_about_its_sender(change):
+def test_an_answer_makes_a_source_only_with_a_usable_entry_about_its_sender(change):
     own = PushNodeState("server", SERVER.at.ip.packed, PORT, SERVER.meta, 1, NodeState.ALIVE)
     event = PushPullFinished(SERVER.at, join=False, chain=SERVER.chain, first_entry=own)
-    assert find_door(event) == (SERVER.public_key, SERVER.at)
-    assert find_door(replace(event, first_entry=change and replace(own, **change))) is None
+    assert find_revocation_source(event) == (SERVER.public_key, SERVER.at)
+    assert find_revocation_source(replace(event, first_entry=change and replace(own, **change))) is None
 
 
-def test_a_node_that_a_token_has_admitted_has_no_door():
+def test_a_node_that_a_token_has_admitted_has_no_source():
     network = Network()
-    assert learn_door(network, network.start(make_keys("web-1", Owner(b"t" * 32), "web-")).at) is None
+    assert learn_source(network, network.start(make_keys("web-1", Owner(b"t" * 32), "web-")).at) is None
 
 
-def test_an_answer_without_an_envelope_makes_no_door():
+def test_an_answer_without_an_envelope_makes_no_source():
     network = Network()
-    assert learn_door(network, network.start(SERVER, unsigned=("",)).at, make_keys("laptop", None)) is None
+    assert learn_source(network, network.start(SERVER, unsigned=("",)).at, make_keys("laptop", None)) is None
 
 
-@given(st.lists(st.none() | st.integers(1, 2 * MAX_DOORS), max_size=200))
-def test_every_door_is_visited_within_two_minutes_whoever_answers_meanwhile(steps):
+@given(st.lists(st.none() | st.integers(1, 2 * MAX_SOURCES), max_size=200))
+def test_every_source_is_visited_within_two_minutes_whoever_answers_meanwhile(steps):
     """A number is a member's answer, and None a round of visits."""
-    doors = KnownDoors(map(make_door, range(1, 1 + MAX_DOORS)))
+    sources = RevocationSources(map(make_source, range(1, 1 + MAX_SOURCES)))
     waited: dict[Endpoint, float] = {}
-    for step in (*steps, *[None] * MAX_DOORS):
+    for step in (*steps, *[None] * MAX_SOURCES):
         if step is None:
             waited = {at: seconds + VISIT_INTERVAL_S for at, seconds in waited.items()}
             assert max(waited.values(), default=0) <= 120
-            waited |= dict.fromkeys(doors.take_next(), 0.0)
+            waited |= dict.fromkeys(sources.take_next(), 0.0)
         else:
-            doors.record_answer(make_door(step))
-        waited = {door.endpoint: waited.get(door.endpoint, 0.0) for door in doors.doors}
-        assert len(waited) == MAX_DOORS
+            sources.record_answer(make_source(step))
+        waited = {source.endpoint: waited.get(source.endpoint, 0.0) for source in sources.sources}
+        assert len(waited) == MAX_SOURCES
 
 
 def test_one_key_has_one_slot_wherever_it_answers():
-    doors = KnownDoors(map(make_door, range(MAX_DOORS)))
+    sources = RevocationSources(map(make_source, range(MAX_SOURCES)))
     for port in range(1, 100):
-        assert doors.record_answer(make_door(0, port))
-    assert not doors.record_answer(make_door(0, 99))
-    assert doors.doors == (*map(make_door, range(1, MAX_DOORS)), make_door(0), make_door(0, 99))
-    assert KnownDoors(doors.doors).doors == doors.doors
+        assert sources.record_answer(make_source(0, port))
+    assert not sources.record_answer(make_source(0, 99))
+    assert sources.sources == (*map(make_source, range(1, MAX_SOURCES)), make_source(0), make_source(0, 99))
+    assert RevocationSources(sources.sources).sources == sources.sources
 
 
 @pytest.mark.parametrize(("is_silent", "is_online"), [(True, True), (True, False), (False, True)])
 def test_a_former_address_is_dropped_only_if_it_stays_silent_while_the_new_one_answers(is_silent, is_online):
-    former, new = make_door(1), make_door(1, 99)
-    doors = KnownDoors([former, new])
+    former, new = make_source(1), make_source(1, 99)
+    sources = RevocationSources([former, new])
     for _ in range(MAX_MISSED_VISITS):
-        assert doors.take_next() == [former.endpoint, new.endpoint]
+        assert sources.take_next() == [former.endpoint, new.endpoint]
         if not is_silent:
-            doors.record_knock(former)
+            sources.record_knock(former)
         if is_online:
-            doors.record_answer(new)
-    doors.record_answer(new)
-    assert doors.doors == ((new,) if is_silent and is_online else (former, new))
+            sources.record_answer(new)
+    sources.record_answer(new)
+    assert sources.sources == ((new,) if is_silent and is_online else (former, new))
 
 
 @given(st.lists(st.sampled_from(["visit", "knock", "knock elsewhere", "answer", "answer elsewhere"]), max_size=40))
@@ -126,44 +133,44 @@ def test_a_former_address_is_dropped_only_if_it_stays_silent_while_the_new_one_a
 @example([*["visit", "answer elsewhere"] * 2, "answer", "visit", "answer elsewhere"])
 @example(["visit", "knock", "answer elsewhere", *["visit", "answer elsewhere"] * 3])
 def test_an_address_is_given_up_after_three_visits_at_which_only_the_other_one_answers(steps):
-    former, new = make_door(1), make_door(1, 99)
-    doors, missed, is_waiting = KnownDoors([former]), 0, False
-    doors.record_knock(make_door(2))  # not a known member
+    former, new = make_source(1), make_source(1, 99)
+    sources, missed, is_waiting = RevocationSources([former]), 0, False
+    sources.record_knock(make_source(2))  # not a known member
     for step in steps:
-        door = new if step.endswith("elsewhere") else former
+        source = new if step.endswith("elsewhere") else former
         if step == "visit":
-            doors.take_next()
+            sources.take_next()
         else:
-            (doors.record_knock if step.startswith("knock") else doors.record_answer)(door)
+            (sources.record_knock if step.startswith("knock") else sources.record_answer)(source)
         if step in ("knock", "answer"):
             missed, is_waiting = 0, False
         elif step != "knock elsewhere":
             missed, is_waiting = missed + (is_waiting and step != "visit"), step == "visit"
-        assert (former in doors.doors) is (missed < 3)
+        assert (former in sources.sources) is (missed < 3)
         if missed == 3:
             break
 
 
-def test_sixteen_doors_are_kept_and_two_are_visited_every_fifteen_seconds():
-    doors = KnownDoors(map(make_door, range(20)))
-    assert (len(doors.doors), len(doors.take_next()), VISIT_INTERVAL_S) == (16, 2, 15)
+def test_sixteen_sources_are_kept_and_two_are_visited_every_fifteen_seconds():
+    sources = RevocationSources(map(make_source, range(20)))
+    assert (len(sources.sources), len(sources.take_next()), VISIT_INTERVAL_S) == (16, 2, 15)
 
 
 def test_a_member_that_pushes_another_out_is_not_worth_saving_at_once():
-    assert not KnownDoors(map(make_door, range(MAX_DOORS))).record_answer(make_door(99))
+    assert not RevocationSources(map(make_source, range(MAX_SOURCES))).record_answer(make_source(99))
 
 
 def test_the_member_that_has_not_answered_for_longest_makes_room():
-    doors = KnownDoors(map(make_door, range(MAX_DOORS)))
-    doors.record_answer(make_door(0))
-    doors.record_answer(make_door(99))
-    assert doors.doors == tuple(map(make_door, (*range(2, MAX_DOORS), 0, 99)))
+    sources = RevocationSources(map(make_source, range(MAX_SOURCES)))
+    sources.record_answer(make_source(0))
+    sources.record_answer(make_source(99))
+    assert sources.sources == tuple(map(make_source, (*range(2, MAX_SOURCES), 0, 99)))
 
 
-def test_a_removed_door_is_not_visited():
-    doors = KnownDoors(map(make_door, (1, 2)))
-    doors.remove({make_door(1).public_key})
-    assert doors.take_next() == doors.take_next() == [make_door(2).endpoint]
+def test_a_removed_source_is_not_visited():
+    sources = RevocationSources(map(make_source, (1, 2)))
+    sources.remove({make_source(1).public_key})
+    assert sources.take_next() == sources.take_next() == [make_source(2).endpoint]
 
 
 @pytest.mark.guards("T-69")
