@@ -128,8 +128,8 @@ class ControlApi:
             subnets=self._subnets.report.list_accepted(),
             routes=self._subnets.report.list_routes(),
             traversals=self._tunnels.puncher.explain(),
-            carriers=self._tunnels.peer_sync.paths.carriers.remotes,
-            narrow=self._tunnels.peer_sync.paths.list_names_avoiding_narrow_paths(),
+            carriers=self._tunnels.peer_sync.path_monitor.carriers.remotes,
+            narrow=self._tunnels.peer_sync.path_monitor.list_names_avoiding_narrow_paths(),
             waiting=self._list_waiting(),
         )
 

@@ -100,7 +100,9 @@ class GoSessionRenewal:
         if not members:
             return
         if self._node.identity.is_hidden:
-            self._peer_sync.paths.reset(await self._probe_for_silent_peers([peers[member.name] for member in members]))
+            self._peer_sync.path_monitor.reset(
+                await self._probe_for_silent_peers([peers[member.name] for member in members])
+            )
             return
         for member in members:
             self._node.request_ping(member, Endpoint(self._local_node.session.address, DISCARD_PORT))

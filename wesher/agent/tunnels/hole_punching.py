@@ -80,13 +80,13 @@ class HolePuncher:
     attempts as "direct" or "failed"."""
 
     def __init__(
-        self, node: Node, local_node: LocalNode, gossip: GossipTransport, paths: PathMonitor, *, is_enabled: bool
+        self, node: Node, local_node: LocalNode, gossip: GossipTransport, path_monitor: PathMonitor, *, is_enabled: bool
     ) -> None:
         self.results: Counter[str] = Counter(direct=0, failed=0)
         self._node = node
         self._local_node = local_node
         self._gossip = gossip
-        self._paths = paths
+        self._path_monitor = path_monitor
         self._is_enabled = is_enabled
         self._pairs: dict[Endpoint, _Pair] = {}
 
@@ -94,8 +94,8 @@ class HolePuncher:
         """Start a task for each tunnel that needs one, until cancelled."""
         try:
             while True:
-                statuses = await self._paths.read_counters(within_s=inf)
-                self._update_pairs(self._paths.hidden_peers)
+                statuses = await self._path_monitor.read_counters(within_s=inf)
+                self._update_pairs(self._path_monitor.hidden_peers)
                 for pair in self._pairs.values():
                     if (status := statuses.get(pair.public_key)) is not None:
                         self._consider(pair, status, monotonic())
@@ -134,7 +134,7 @@ class HolePuncher:
     def explain(self) -> dict[str, tuple[RelayReason, float | None]]:
         """Return for each hidden peer why it would be relayed, and the seconds until the next attempt is allowed."""
         now = monotonic()
-        found = {peer.name: (RelayReason.IDLE, 0.0) for peer in self._paths.hidden_peers.values()}
+        found = {peer.name: (RelayReason.IDLE, 0.0) for peer in self._path_monitor.hidden_peers.values()}
         for pair in self._pairs.values():
             found[pair.name] = RelayReason.TRYING if pair.attempt_over else pair.reason, pair.schedule.retry_at - now
         if not self._is_enabled:
@@ -198,7 +198,7 @@ class HolePuncher:
             self._send(pair.gossip, Offer(declines=True))
             return RelayReason.DISABLED
         pair.relay = relay = self._find_relay(await self._read_status(pair))
-        if relay is not None and self._paths.is_carried(relay.ip):
+        if relay is not None and self._path_monitor.is_carried(relay.ip):
             self._send(pair.gossip, Offer(declines=True, is_over_tcp=True))
             return RelayReason.IDLE  # for when UDP is back; until then, the status names the carrier
         if relay is None or not await self._repeat(pair, [(relay, Locate())], lambda: pair.located):
@@ -223,9 +223,9 @@ class HolePuncher:
         assert pair.signalled_at is not None  # noqa: S101 - see _negotiate
         pair.schedule.attempted_at = pair.signalled_at
         # Decided in advance, because a stall raises `setup_s`, and would then excuse itself.
-        late_at = pair.signalled_at + attempt.delay_s + PROBING_S / 2 + 2 * self._paths.setup_s
+        late_at = pair.signalled_at + attempt.delay_s + PROBING_S / 2 + 2 * self._path_monitor.setup_s
         await asyncio.sleep(pair.signalled_at + attempt.delay_s - monotonic())
-        await self._paths.punch(pair.public_key, attempt.endpoint)
+        await self._path_monitor.punch(pair.public_key, attempt.endpoint)
         pair.is_heard = False  # only now, or a probe through the relay would vouch for any endpoint
         is_late = monotonic() > late_at
         while monotonic() < pair.signalled_at + attempt.pause_s:
@@ -235,7 +235,7 @@ class HolePuncher:
         if pair.is_heard and self._find_relay(await self._read_status(pair)) is None and self._is_punched(pair):
             self.results["direct"] += 1
             return RelayReason.LOST
-        await self._paths.end_punch(pair.public_key, keeps_session=True)
+        await self._path_monitor.end_punch(pair.public_key, keeps_session=True)
         self._gossip.send(pair.gossip, b"")  # in case the peer has heard us: its WireGuard follows this packet
         self.results["failed"] += 1
         pair.schedule.on_failed(monotonic(), is_own_fault=is_late)
@@ -253,16 +253,18 @@ class HolePuncher:
         pinned, ipv6 = self._local_node.session.pinned, find_ipv6_sender()
         found = (ipv6 and Endpoint(ipv6, pinned.wireguard_port), pair.located)
         public = {one.ip.version: one for one in found if one and is_nat_endpoint(pinned, *one)}
-        if 4 in public and self._paths.is_behind_forwarding_router(public[4].ip):
+        if 4 in public and self._path_monitor.is_behind_forwarding_router(public[4].ip):
             del public[4]
-        for narrow in self._paths.list_too_narrow(pair.public_key):
+        for narrow in self._path_monitor.list_too_narrow(pair.public_key):
             public.pop(narrow.version, None)
-        round_trip_s = self._node.round_trips.get(self._paths.get_name(pair.relay.ip) or "", _UNKNOWN_ROUND_TRIP_S)
+        round_trip_s = self._node.round_trips.get(
+            self._path_monitor.get_name(pair.relay.ip) or "", _UNKNOWN_ROUND_TRIP_S
+        )
         return Offer(
             ipv4=public.get(4),
             ipv6=public.get(6),
             round_trip_ms=round(min(round_trip_s, MAX_PAUSE_S) * 1000),
-            setup_ms=round(min(self._paths.setup_s, MAX_PAUSE_S) * 1000),
+            setup_ms=round(min(self._path_monitor.setup_s, MAX_PAUSE_S) * 1000),
             sends_first=self._node.identity.has_refusing_router,
         )
 
@@ -287,7 +289,7 @@ class HolePuncher:
                 is_in_doubt = watch.needs_test(status.rx_bytes, status.tx_bytes, monotonic())
                 if is_in_doubt and not await self._test(pair, status):
                     await self._fall_back(pair)
-        if not self._paths.list_too_narrow(pair.public_key):
+        if not self._path_monitor.list_too_narrow(pair.public_key):
             log.info("tunnel to %a: the direct path was lost", pair.name)
         pair.schedule.on_lost(monotonic() - began_at, monotonic())
         pair.offer_at = monotonic() + liveness.TEST_S  # by then, the relay knows if that is due to a new address
@@ -303,14 +305,14 @@ class HolePuncher:
 
     async def _fall_back(self, pair: _Pair) -> None:
         """Start a new session through a relay. WireGuard would take 5 s to repeat a lost handshake, so we do that."""
-        await self._paths.end_punch(pair.public_key, keeps_session=False)
+        await self._path_monitor.end_punch(pair.public_key, keeps_session=False)
         self._gossip.send(pair.gossip, b"")
         for _ in range(HANDSHAKE_RETRIES):
             await asyncio.sleep(pair.round_trip_s + HANDSHAKE_MARGIN_S)
             status = await self._read_status(pair)
             if status is None or status.last_handshake:
                 break
-            await self._paths.reset_now(pair.public_key)
+            await self._path_monitor.reset_now(pair.public_key)
             self._gossip.send(pair.gossip, b"")
 
     # --- details
@@ -339,14 +341,14 @@ class HolePuncher:
         self._gossip.send(to, encode_traversal(message))
 
     def _is_punched(self, pair: _Pair) -> bool:
-        return self._paths.is_punched(pair.public_key)
+        return self._path_monitor.is_punched(pair.public_key)
 
     async def _read_status(self, pair: _Pair, within_s: float = 0.0) -> PeerStatus | None:
-        return (await self._paths.read_counters(within_s)).get(pair.public_key)
+        return (await self._path_monitor.read_counters(within_s)).get(pair.public_key)
 
     def _find_relay(self, status: PeerStatus | None) -> Endpoint | None:
         """Return the relay that WireGuard sends through, if any."""
-        if status is None or status.endpoint is None or self._paths.get_name(status.endpoint) is None:
+        if status is None or status.endpoint is None or self._path_monitor.get_name(status.endpoint) is None:
             return None
         return Endpoint(status.endpoint, status.port)
 

@@ -76,7 +76,7 @@ class PeerSync:
     refused         the members that got no tunnel, or no line in the hosts file
     failures        the requests that the helper couldn't carry out
     names           the names that the helper holds or has refused
-    paths           chooses each peer's endpoint
+    path_monitor    chooses each peer's endpoint
     gateways        chooses the gateway for each accepted subnet"""
 
     def __init__(
@@ -94,10 +94,10 @@ class PeerSync:
         self.failures: tuple[HelperRefused, ...] = ()
         self.names: dict[str, NameReport] = {}
         self.synced = asyncio.Event()  # set when a whole set has been applied for the first time
-        self.paths = PathMonitor(node, local_node, helper, gossip, known_nodes, self.request_sync)
+        self.path_monitor = PathMonitor(node, local_node, helper, gossip, known_nodes, self.request_sync)
         self.gateways = gateways
         self._helper = helper
-        self._installer = PeerInstaller(helper, local_node.session, self.paths.reopen)
+        self._installer = PeerInstaller(helper, local_node.session, self.path_monitor.reopen)
         self._node = node
         self._local_node = local_node
         self._known_nodes = known_nodes
@@ -169,7 +169,7 @@ class PeerSync:
         self._helper_changed.set()
 
     def on_interface_repaired(self) -> None:
-        self.paths.reopen()  # if WireGuard was on another port meanwhile, the peers have learned that one
+        self.path_monitor.reopen()  # if WireGuard was on another port meanwhile, the peers have learned that one
         self._audit_at = self._full_sync_at = -inf
         self._helper_changed.set()
         self.request_sync(resend=True)
@@ -183,7 +183,7 @@ class PeerSync:
 
     def on_member_suspected(self, member: Member) -> None:
         """Test the member's tunnel, and choose again if it may be one of this node's relays or gateways."""
-        self.paths.on_member_suspected(member)
+        self.path_monitor.on_member_suspected(member)
         if self.gateways.accepted:
             self.request_sync()
 
@@ -192,7 +192,7 @@ class PeerSync:
         while True:
             await wait_for_event(self._changed, self._compute_timeout())
             self._changed.clear()
-            async with self.paths.lock:
+            async with self.path_monitor.lock:
                 await self._sync()
             if not self._changed.is_set():
                 self._names_written.set()
@@ -203,7 +203,7 @@ class PeerSync:
         while True:
             await wait_for_event(self._helper_changed, max(0.0, self._audit_at - monotonic()))
             self._helper_changed.clear()
-            async with self.paths.lock:
+            async with self.path_monitor.lock:
                 with suppress(HelperRefused):
                     if await self._look_for_differences():
                         self.request_sync(resend=True)
@@ -225,7 +225,7 @@ class PeerSync:
     async def watch_first_handshakes(self) -> None:
         """Have each deferred name written as soon as its tunnel works, until cancelled."""
         while True:
-            self._release_names(await self.paths.read_counters(within_s=inf))
+            self._release_names(await self.path_monitor.read_counters(within_s=inf))
 
     async def read_status(self) -> list[PeerStatus]:
         """Return what WireGuard reports about each peer, once the names of those with a handshake are written. Whoever
@@ -258,16 +258,18 @@ class PeerSync:
         forgotten = set(self._forgotten_names)  # any that come later may still be among these peers
         must_resend, self._must_resend = self._must_resend, False
         before = self.active_peers
-        routed = await self.paths.choose(await self._select_with_handshakes(), self._rejected_names)
+        routed = await self.path_monitor.choose(await self._select_with_handshakes(), self._rejected_names)
         if self._update_wanted(routed) or must_resend or forgotten:
             await self._apply(forgotten, must_write_hosts=must_resend)
-            self.paths.setup_times_s.append(monotonic() - began_at)
+            self.path_monitor.setup_times_s.append(monotonic() - began_at)
             if self.failures:
                 self._must_resend = True
             else:
                 self.synced.set()
                 self._forgotten_names -= forgotten
-        self.paths.on_applied(self.active_peers, sorted({*routed, *_list_differences(before, self.active_peers)}))
+        self.path_monitor.on_applied(
+            self.active_peers, sorted({*routed, *_list_differences(before, self.active_peers)})
+        )
         # Refusals of retained peers aren't reported, but they are kept, so that the helper needn't be asked again.
         kept = {peer.name for peer in self._retained_peers}
         self._record_refusals(

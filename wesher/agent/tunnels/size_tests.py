@@ -55,9 +55,9 @@ class _Tunnel:
 class SizeTester:
     """Tests the tunnels against `mtu`, gives `paths` the verdicts, and answers the peers' tests. `port` is gossip's."""
 
-    def __init__(self, gossip: GossipTransport, paths: PathMonitor, rng: Random, *, mtu: int, port: int) -> None:
+    def __init__(self, gossip: GossipTransport, path_monitor: PathMonitor, rng: Random, *, mtu: int, port: int) -> None:
         self._gossip = gossip
-        self._paths = paths
+        self._path_monitor = path_monitor
         self._rng = rng
         self._mtu = mtu
         self._port = port
@@ -82,7 +82,7 @@ class SizeTester:
         readings, which show whether the tunnel has stayed on one path."""
         try:
             while True:
-                statuses = await self._paths.read_counters(within_s=inf)
+                statuses = await self._path_monitor.read_counters(within_s=inf)
                 self._update_tunnels()
                 self._finish_tests(statuses, monotonic())
                 self._start_tests(statuses, monotonic())
@@ -97,7 +97,7 @@ class SizeTester:
             self._gossip.send(source, encode_traversal(replace(probe, mtu=self._mtu, is_echo=True)))
             is_idle = test is None or test.is_over
             if tunnel and is_idle and tunnel.watch.on_peer_testing(monotonic(), is_in_doubt=probe.is_in_doubt):
-                self._paths.request_reading()
+                self._path_monitor.request_reading()
         elif test is not None and test.token == probe.token and not test.is_over:
             test.measurement.on_echo(probe.length + _UDP_HEADER_BYTES[source.ip.version], probe.mtu)
             if test.measurement.is_round_answered:
@@ -105,7 +105,7 @@ class SizeTester:
 
     def _update_tunnels(self) -> None:
         before, self._tunnels = self._tunnels, {}
-        for peer in self._paths.list_testable_peers():
+        for peer in self._path_monitor.list_testable_peers():
             tunnel = before.get(peer.overlay_addr)
             if tunnel is None or tunnel.peer.public_key != peer.public_key:
                 tunnel = _Tunnel(peer)
@@ -118,7 +118,7 @@ class SizeTester:
             peer, watch, test, tunnel.test = tunnel.peer, tunnel.watch, tunnel.test, None
             status = statuses.get(peer.public_key)
             if status and status.endpoint and watch.finish(test.measurement.width, status.endpoint, now):
-                self._paths.on_measured(peer.public_key, status.endpoint, watch.width)
+                self._path_monitor.on_measured(peer.public_key, status.endpoint, watch.width)
                 if watch.width not in (WIDE, test.measurement.last_width):
                     log.info("tunnel to %a: this path drops packets larger than %d bytes", peer.name, watch.width)
 
@@ -151,4 +151,4 @@ class SizeTester:
             await asyncio.sleep(MIN_ROUND_S)  # for the rest of the round's echoes
         test.is_over = True
         if measurement.width not in (None, WIDE):
-            self._paths.request_reading()
+            self._path_monitor.request_reading()

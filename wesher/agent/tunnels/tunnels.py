@@ -68,8 +68,12 @@ class Tunnels:
         self._retained.adopt(restore_saved_peers(saved_nodes, session.pinned, alive_since=alive_since))
         self._retained.adopt(session.active_peers.values())
         self.peer_sync = PeerSync(helper, node, local_node, self._retained, gossip, gateways, core.known_nodes)
-        self.puncher = HolePuncher(node, local_node, gossip, self.peer_sync.paths, is_enabled=config.allows_direct)
-        self.sizes = SizeTester(gossip, self.peer_sync.paths, core.rng, mtu=session.pinned.mtu, port=node.identity.port)
+        self.puncher = HolePuncher(
+            node, local_node, gossip, self.peer_sync.path_monitor, is_enabled=config.allows_direct
+        )
+        self.sizes = SizeTester(
+            gossip, self.peer_sync.path_monitor, core.rng, mtu=session.pinned.mtu, port=node.identity.port
+        )
         self.conflicts = AddressConflictResolver(
             helper, node, local_node, self.peer_sync, core.known_nodes, MoveBackoff(core.rng), subnets
         )
@@ -85,7 +89,7 @@ class Tunnels:
         """Resume relaying for the peers that the helper has kept, without waiting for gossip to confirm them."""
         gossip, session, indexes = self._core.gossip, self._core.local_node.session, self._relay_indexes
         gossip.relay = PacketRelay(session.pinned.wireguard_port, indexes.load(), indexes.add)
-        gossip.on_carrier = self.peer_sync.paths.carriers.accept
+        gossip.on_carrier = self.peer_sync.path_monitor.carriers.accept
         self._rendezvous = Rendezvous(gossip.relay, gossip, self.status)
         gossip.set_relay_clients(session.active_peers.values())
         self._core.local_node.advertise()
@@ -95,7 +99,7 @@ class Tunnels:
             self.peer_sync.run(),
             self.peer_sync.watch_first_handshakes(),
             self.peer_sync.watch_helper(),
-            self.peer_sync.paths.run(),
+            self.peer_sync.path_monitor.run(),
             self.puncher.run(),
             self.sizes.run(),
             *([self._rendezvous.run()] if self._rendezvous else []),
@@ -106,28 +110,28 @@ class Tunnels:
 
     def on_event(self, event: Event) -> None:
         """Resync after membership changes, recheck the paths that `event` puts in doubt, and answer report requests."""
-        peer_sync, paths = self.peer_sync, self.peer_sync.paths
+        peer_sync, path_monitor = self.peer_sync, self.peer_sync.path_monitor
         self._go_sessions.on_event(event)
         match event:
             case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
                 peer_sync.request_sync()
                 self.conflicts.on_members_changed()
                 if isinstance(event, MemberJoined):
-                    paths.doubt(event.member.name)
+                    path_monitor.doubt(event.member.name)
             case MemberForgotten(name):
                 self.release(name)
                 peer_sync.release_name(name)
             case MemberSuspected(member):
                 peer_sync.on_member_suspected(member)
             case LocalNodeSuspected():
-                paths.reopen()
+                path_monitor.reopen()
             case PingMissed(name):
-                paths.doubt(name)
+                path_monitor.doubt(name)
             case AddressesChanged():
                 peer_sync.request_sync()
             case PushPullFinished() if not event.failure:
                 if event.responder:
-                    paths.doubt(event.responder)
+                    path_monitor.doubt(event.responder)
                 self._retained.on_push_pull(monotonic())
                 peer_sync.request_sync()
             case ReportRequested(HandshakeRequest() | TunnelRequest() as request):
@@ -149,6 +153,6 @@ class Tunnels:
 
     def on_host_moved(self) -> None:
         """Choose the paths again, because this host has a new address."""
-        self.peer_sync.paths.forget_widths()
-        self.peer_sync.paths.reopen()
+        self.peer_sync.path_monitor.forget_widths()
+        self.peer_sync.path_monitor.reopen()
         self.peer_sync.request_full_sync()

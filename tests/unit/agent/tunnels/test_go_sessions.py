@@ -71,7 +71,7 @@ def test_a_hidden_node_resets_only_the_go_peers_that_do_not_reply(monkeypatch: p
     monkeypatch.setattr(go_sessions, "send_into_tunnel", send_into_tunnel)
     monkeypatch.setattr(go_sessions, "REPLY_TIMEOUT_S", 0.0)
     helper = SimpleNamespace(read_status=read_status)
-    peer_sync = SimpleNamespace(active_peers=peers, paths=SimpleNamespace(reset=reset.extend))
+    peer_sync = SimpleNamespace(active_peers=peers, path_monitor=SimpleNamespace(reset=reset.extend))
     asyncio.run(go_sessions.GoSessionRenewal(node, None, SimpleNamespace(session=session), helper, peer_sync)._renew())
     assert reset == [peers["silent"]]
     assert take_messages(node, IndirectPing) == []

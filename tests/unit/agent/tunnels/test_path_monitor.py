@@ -54,7 +54,9 @@ class Client:
         )
         known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
         gossip = SimpleNamespace(process_output=lambda: None, dialler=Dialler(7946))
-        self.paths = PathMonitor(self.node, SimpleNamespace(session=session), helper, gossip, known_nodes, lambda: None)
+        self.path_monitor = PathMonitor(
+            self.node, SimpleNamespace(session=session), helper, gossip, known_nodes, lambda: None
+        )
 
     def suspect(self, name: str) -> None:
         """Let gossip report at START that the member does not answer."""
@@ -63,7 +65,7 @@ class Client:
 
     def choose_relay(self) -> str | None:
         """Return the name of the relay that the node chooses for the peer."""
-        chosen = asyncio.run(self.paths.choose(self.peers))["peer"]
+        chosen = asyncio.run(self.path_monitor.choose(self.peers))["peer"]
         return next((peer.name for peer in self.peers.values() if peer.overlay_addr == chosen.endpoint), None)
 
 

@@ -157,7 +157,7 @@ async def test_a_peer_that_was_reset_gets_a_first_packet(monkeypatch: pytest.Mon
     reset: list[Peer] = []
     monkeypatch.setattr(peer_sync, "schedule_first_packets", lambda _node, _new, _count, peers: reset.extend(peers))
     async with syncing(make_helper(), [member("a"), member("b")]) as peers:
-        await peers.paths.reset_now(key("a"))
+        await peers.path_monitor.reset_now(key("a"))
         await asyncio.sleep(NAMES_WRITTEN_S)
     assert [peer.name for peer in reset] == ["a"]
 
@@ -195,7 +195,7 @@ def test_passing_on_only_the_changes_has_the_same_effect_as_passing_on_everythin
                 assert peers.active_peers == {peer.name: peer for peer in helper.mesh.peers.by_key.values()}
                 clients = {address: client.key for address, client in relay._by_address.items()}
                 candidates = {name: ips for name, ips in peers._node.candidates.items() if ips}
-                tunnelled = set(peers.paths._names)
+                tunnelled = set(peers.path_monitor._names)
                 outcome.append((peers.active_peers, peers.refused, list_names(helper), clients, candidates, tunnelled))
 
     for interval_s, outcome in outcomes.items():
