@@ -22,7 +22,7 @@ from tests.sim.world.second_day import World
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.relay import rendezvous
-from wesher.mesh.traversal.attempts import MIN_INTERVAL_S, REST_S, RETRY_DELAY_S, STABLE_S
+from wesher.mesh.traversal.attempts import MIN_INTERVAL_S, PUNCH_REST_S, RETRY_DELAY_S, STABLE_S
 from wesher.swim.io import Endpoint
 from wesher.wire.traversal import Go, Located, Offer, Probe, Ready, TraversalMessage, encode_traversal
 
@@ -174,7 +174,7 @@ def test_a_symmetric_nat_gets_three_brief_attempts_an_hour_and_more_at_a_new_add
     assert pair.attempts == len(traffic.list_pauses()) == 3
     assert max(traffic.list_pauses()) < 1
     assert pair.reasons == ["failed", "failed"]
-    assert REST_S - 300 < pair.one.read_peer(pair.other)["direct_retry_s"] < REST_S
+    assert PUNCH_REST_S - 300 < pair.one.read_peer(pair.other)["direct_retry_s"] < PUNCH_REST_S
 
     pair.other.host.site.is_symmetric = False
     pair.other.host.site.renumber()

@@ -31,7 +31,7 @@ from tests.unit.mesh.path_model import (
 )
 from wesher.mesh.paths import (
     FIRST_RETRY_DELAY_S,
-    HIGHER_KEY_DELAY_S,
+    HIGHER_KEY_PATH_DELAY_S,
     MAX_RELAYS_TRIED,
     OPENING_DELAY_S,
     Path,
@@ -128,8 +128,8 @@ def test_the_search_ends_after_a_few_relays() -> None:
 
 
 def test_a_retry_that_falls_due_does_not_cut_the_search_short() -> None:
-    node = make_cut_off_node(2 * (PATIENCE_S + HIGHER_KEY_DELAY_S), key=HIGHER)
-    assert (node.path, time_next_reset(node)) == (VIA_R2, PATIENCE_S + HIGHER_KEY_DELAY_S)
+    node = make_cut_off_node(2 * (PATIENCE_S + HIGHER_KEY_PATH_DELAY_S), key=HIGHER)
+    assert (node.path, time_next_reset(node)) == (VIA_R2, PATIENCE_S + HIGHER_KEY_PATH_DELAY_S)
 
 
 def test_a_rest_is_not_ended_by_changes_to_other_peers() -> None:
@@ -224,7 +224,7 @@ def test_a_hidden_member_that_returns_gets_time_to_open_the_tunnel_itself() -> N
     assert node.resets == []
 
 
-@pytest.mark.parametrize(("key", "delay_s"), [(LOWER, 0), (HIGHER, HIGHER_KEY_DELAY_S)])
+@pytest.mark.parametrize(("key", "delay_s"), [(LOWER, 0), (HIGHER, HIGHER_KEY_PATH_DELAY_S)])
 def test_the_return_of_a_member_brings_the_retry_forward_but_its_failure_does_not(key: bytes, delay_s: float) -> None:
     node = make_relayed_node(ANSWERING, key=key)
     node.hear(is_live=False)

@@ -32,9 +32,9 @@ from tests.unit.mesh.path_model import (
 from wesher.mesh.paths import (
     FIRST_PACKET_SPREAD_PER_PEER_S,
     FIRST_RETRY_DELAY_S,
-    HIGHER_KEY_DELAY_S,
+    HIGHER_KEY_PATH_DELAY_S,
     OPENING_DELAY_S,
-    REST_S,
+    PATH_REST_S,
     Path,
     Paths,
     Reach,
@@ -58,7 +58,7 @@ def test_a_tunnel_that_sends_nothing_but_keepalives_expects_no_reply(sent_bytes:
     assert node.resets == []
 
 
-@pytest.mark.parametrize(("key", "delay_s"), [(LOWER, 0), (HIGHER, HIGHER_KEY_DELAY_S)])
+@pytest.mark.parametrize(("key", "delay_s"), [(LOWER, 0), (HIGHER, HIGHER_KEY_PATH_DELAY_S)])
 def test_a_silent_tunnel_moves_to_a_relay_although_gossip_works(key: bytes, delay_s: float) -> None:
     node = Node(ANSWERING, key=key)
     node.run(1)
@@ -89,7 +89,7 @@ def test_when_every_path_has_failed_the_tunnel_waits_on_the_direct_one() -> None
     node.working -= {PUBLIC, R1.overlay_addr, R2.overlay_addr}
     node.run(3 * PATIENCE_S)
     assert node.resets == [VIA_R1, VIA_R2, Path(PUBLIC)]
-    node.run(REST_S - 1)
+    node.run(PATH_REST_S - 1)
     assert len(node.resets) == 3
     node.run(1)
     assert node.path == VIA_R1
@@ -99,7 +99,7 @@ def test_the_tunnel_also_comes_to_rest_if_the_peers_handshakes_keep_arriving() -
     """The peer's port is closed, but it can send. Each of its handshakes moves WireGuard back to the direct path."""
     node = Node(ANSWERING)
     node.working -= {PUBLIC, R1.overlay_addr, R2.overlay_addr}
-    while node.now < REST_S:
+    while node.now < PATH_REST_S:
         node.run(5)
         node.roam(PUBLIC)
     assert node.resets == [VIA_R1, VIA_R2, Path(PUBLIC)]
@@ -221,7 +221,7 @@ def test_when_a_relay_dies_the_higher_key_lets_the_other_end_move_first(does_pee
     node.run(1)
     del node.relays[0]
     node.choose()
-    node.run(HIGHER_KEY_DELAY_S - 0.5)
+    node.run(HIGHER_KEY_PATH_DELAY_S - 0.5)
     assert node.resets == []
     if does_peer_move:
         node.roam(R2.overlay_addr)
@@ -312,7 +312,7 @@ def test_a_peer_that_returns_before_any_relay_gets_one_later(key: bytes, is_hidd
     node.hear(is_live=True)
     node.relays = relays
     node.choose()
-    node.run(PATIENCE_S + HIGHER_KEY_DELAY_S + 1)
+    node.run(PATIENCE_S + HIGHER_KEY_PATH_DELAY_S + 1)
     assert node.path == VIA_R1
 
 
@@ -336,7 +336,7 @@ def test_a_tunnel_whose_last_relay_is_removed_moves_to_the_next_that_appears() -
 
 EVENTS: dict[str, Callable[[Node], object]] = {
     "a moment passes": lambda node: node.run(1),
-    "a handshake times out": lambda node: node.run(PATIENCE_S + HIGHER_KEY_DELAY_S),
+    "a handshake times out": lambda node: node.run(PATIENCE_S + HIGHER_KEY_PATH_DELAY_S),
     "the peer fails": lambda node: node.hear(is_live=False, working=None),
     "the peer returns": lambda node: node.hear(is_live=True),
     "the peer answers gossip": lambda node: node.hear(working=next(iter(node.reach["peer"].addresses), None)),
@@ -384,7 +384,7 @@ def test_no_history_leaves_a_tunnel_stuck(reach: Reach, key: bytes, is_hidden: b
     node.relays = relays
     for _ in range(2):  # the second call opens a tunnel that had to wait
         node.choose()
-        run_with_watchdog(node, REST_S)
+        run_with_watchdog(node, PATH_REST_S)
     for _ in range(10):  # it may be retrying a better path just now
         if node.device["peer"].endpoint not in node.working:
             run_with_watchdog(node, 1)
@@ -397,7 +397,7 @@ def test_no_history_leaves_a_tunnel_stuck(reach: Reach, key: bytes, is_hidden: b
 @pytest.mark.parametrize("is_peer_hidden", [False, True])
 def test_no_tunnel_of_a_large_mesh_is_given_up_before_its_first_packet(is_peer_hidden: bool) -> None:
     """A hidden peer sends that packet itself, and spreads its own in the same way."""
-    paths, last_packet_at = Paths(LOWER), HIGHER_KEY_DELAY_S + 4000 * FIRST_PACKET_SPREAD_PER_PEER_S
+    paths, last_packet_at = Paths(LOWER), HIGHER_KEY_PATH_DELAY_S + 4000 * FIRST_PACKET_SPREAD_PER_PEER_S
     peers = [Peer(b"\x80" + n.to_bytes(31), PUBLIC + n, PEER.overlay_addr + n, f"n{n}") for n in range(4000)]
     reach = {p.name: HIDDEN if is_peer_hidden else Reach([p.endpoint], p.endpoint, is_live=True) for p in peers}
     paths.choose(peers, reach, (), 0.0, is_hidden=False)

@@ -24,8 +24,8 @@ from wesher.agent.local_node import LocalNode
 from wesher.mesh.paths import FIRST_PACKET_SPREAD_PER_PEER_S
 from wesher.options import DISCARD_PORT
 
-LOWER_KEY_DELAY_S: Final = 0.3
-HIGHER_KEY_DELAY_S: Final = 0.9
+LOWER_KEY_PACKET_DELAY_S: Final = 0.3
+HIGHER_KEY_PACKET_DELAY_S: Final = 0.9
 """The pause at the end with the lower public key, and at the end with the higher one."""
 
 MAX_JITTER_PER_MOVED_PEER_S: Final = 0.04
@@ -49,7 +49,7 @@ def schedule_first_packets(
 
 def _schedule_packet(local_node: LocalNode, peer: Peer, max_jitter_s: float) -> None:
     is_lower = local_node.session.pinned.public_key < peer.public_key
-    delay = LOWER_KEY_DELAY_S if is_lower else HIGHER_KEY_DELAY_S
+    delay = LOWER_KEY_PACKET_DELAY_S if is_lower else HIGHER_KEY_PACKET_DELAY_S
     delay += random.uniform(0, max_jitter_s)  # noqa: S311 - the delay is not a secret
     asyncio.get_running_loop().call_later(delay, _send, local_node, peer.overlay_addr)
 

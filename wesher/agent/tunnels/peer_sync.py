@@ -45,7 +45,7 @@ from wesher.swim.node import Node
 RETRY_INTERVAL_S: Final = 5.0
 """The wait before resending a set that the kernel has refused in part."""
 
-HANDSHAKE_CHECK_INTERVAL_S: Final = 10.0
+CONTEST_CHECK_INTERVAL_S: Final = 10.0
 """How often the handshakes are read while they may decide which of two members gets an address."""
 
 CAPACITY_CHECK_INTERVAL_S: Final = 5.0
@@ -247,7 +247,7 @@ class PeerSync:
         if self.failures:
             times.append(monotonic() + RETRY_INTERVAL_S)
         if self._selector.is_contested:
-            times.append(self._handshakes_read_at + HANDSHAKE_CHECK_INTERVAL_S)
+            times.append(self._handshakes_read_at + CONTEST_CHECK_INTERVAL_S)
         if self._selector.is_over_limit:
             times.append(monotonic() + CAPACITY_CHECK_INTERVAL_S)
         return max(0.05, min(times) - monotonic()) if times else None
@@ -280,7 +280,7 @@ class PeerSync:
         """Select the wanted peers. If an address is contested and the known handshakes are stale, reread them and
         select again."""
         changes = self._select_peers()
-        if self._selector.is_contested and monotonic() - self._handshakes_read_at >= HANDSHAKE_CHECK_INTERVAL_S:
+        if self._selector.is_contested and monotonic() - self._handshakes_read_at >= CONTEST_CHECK_INTERVAL_S:
             tunnels = await self._helper.read_status()
             self._handshakes_read_at = monotonic()
             self._keys_with_handshake = frozenset(t.public_key for t in tunnels if _is_recent(t.last_handshake))

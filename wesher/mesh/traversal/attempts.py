@@ -29,7 +29,7 @@ MIN_INTERVAL_S: Final = 10.0
 RETRY_DELAY_S: Final = 65.0
 """Lets the routers forget the previous attempt. Linux tracks an unanswered flow for 30 s, and OpenWrt for 60."""
 
-REST_S: Final = 3600.0
+PUNCH_REST_S: Final = 3600.0
 """The wait after all attempts have failed, unless an end gets another endpoint."""
 
 MAX_MISSED_TURNS: Final = 3
@@ -106,12 +106,12 @@ class Schedule:
             return RelayReason.NO_ADDRESS
         failures, wait_s = min((own.failures, own.wait_s), (theirs.failures, theirs.wait_s))
         if wait_s:
-            self._failures, self.retry_at = failures, now + min(wait_s, REST_S)
+            self._failures, self.retry_at = failures, now + min(wait_s, PUNCH_REST_S)
             return None
         self._failures = failures % len(options)
         endpoint, first = options[self._failures]
         if self._failures == len(options) - 1:
-            self._delay_after_failure_s = REST_S
+            self._delay_after_failure_s = PUNCH_REST_S
         else:
             self._delay_after_failure_s = MIN_INTERVAL_S if endpoint.ip.version == 6 else RETRY_DELAY_S
         return _time_attempt(endpoint, own, theirs, first)
@@ -127,7 +127,8 @@ class Schedule:
     def on_lost(self, lasted_s: float, now: float) -> None:
         """Record the end of a direct path. An attempt right away would most likely add a second interruption."""
         self._early_deaths = self._early_deaths + 1 if lasted_s < STABLE_S else 0
-        self._failures, self.retry_at = 0, now + (RETRY_DELAY_S if self._early_deaths < MAX_EARLY_DEATHS else REST_S)
+        self._failures = 0
+        self.retry_at = now + (RETRY_DELAY_S if self._early_deaths < MAX_EARLY_DEATHS else PUNCH_REST_S)
 
     def _list_options(self, own: Offer, theirs: Offer) -> list[tuple[Endpoint, Offer | None]]:
         """Return each attempt's endpoint, and the offer of the end that sends first, by the module's table."""

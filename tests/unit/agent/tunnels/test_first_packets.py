@@ -12,8 +12,8 @@ import pytest
 from privhelper.protocol import Peer
 from wesher.agent.tunnels import first_packets
 from wesher.agent.tunnels.first_packets import (
-    HIGHER_KEY_DELAY_S,
-    LOWER_KEY_DELAY_S,
+    HIGHER_KEY_PACKET_DELAY_S,
+    LOWER_KEY_PACKET_DELAY_S,
     schedule_first_packets,
     send_into_tunnel,
 )
@@ -37,8 +37,8 @@ def compute_delays(monkeypatch: pytest.MonkeyPatch, own: bytes, other: bytes, ne
 def test_the_two_ends_of_a_tunnel_send_at_different_times(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each end would answer the handshake of the other, and forget its own."""
     (lower,), (higher,) = compute_delays(monkeypatch, LOW, HIGH, 1, 2), compute_delays(monkeypatch, HIGH, LOW, 1, 2)
-    assert LOWER_KEY_DELAY_S <= lower <= LOWER_KEY_DELAY_S + 2 * FIRST_PACKET_SPREAD_PER_PEER_S
-    assert HIGHER_KEY_DELAY_S <= higher <= HIGHER_KEY_DELAY_S + 2 * FIRST_PACKET_SPREAD_PER_PEER_S
+    assert LOWER_KEY_PACKET_DELAY_S <= lower <= LOWER_KEY_PACKET_DELAY_S + 2 * FIRST_PACKET_SPREAD_PER_PEER_S
+    assert HIGHER_KEY_PACKET_DELAY_S <= higher <= HIGHER_KEY_PACKET_DELAY_S + 2 * FIRST_PACKET_SPREAD_PER_PEER_S
     assert higher - lower > 0.5
 
 

@@ -15,7 +15,7 @@ from wesher.agent.tunnels import path_monitor
 from wesher.agent.tunnels.path_monitor import SUSPECT_RELAY_S, PathMonitor
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import RELAY_FLAG, AddressClaim
-from wesher.mesh.paths import HIGHER_KEY_DELAY_S
+from wesher.mesh.paths import HIGHER_KEY_PATH_DELAY_S
 from wesher.mesh.peer_selection import select_peers
 from wesher.mesh.peer_status import PeerStatus
 from wesher.swim.member import Member
@@ -91,7 +91,7 @@ def test_both_ends_leave_a_silent_relay_before_gossip_declares_it_dead(
     monkeypatch.setattr(path_monitor, "monotonic", lambda: START + SUSPECT_RELAY_S)
     if own_key != bytes(32):
         assert client.choose_relay() is None, "WireGuard's endpoint is left alone, so that the other end can move first"
-        monkeypatch.setattr(path_monitor, "monotonic", lambda: START + SUSPECT_RELAY_S + HIGHER_KEY_DELAY_S)
+        monkeypatch.setattr(path_monitor, "monotonic", lambda: START + SUSPECT_RELAY_S + HIGHER_KEY_PATH_DELAY_S)
     assert client.choose_relay() == "r2"
     client.suspect("r2")
     assert client.choose_relay() is not None, "a suspect relay is better than none"

@@ -17,7 +17,7 @@ from wesher.mesh.traversal.attempts import (
     MAX_PAUSE_S,
     MIN_INTERVAL_S,
     PROBING_S,
-    REST_S,
+    PUNCH_REST_S,
     RETRY_DELAY_S,
     STABLE_S,
     Attempt,
@@ -63,7 +63,7 @@ class Ends:
 )
 def test_three_attempts_differ_in_who_sends_first_and_then_the_pair_rests(asks, order) -> None:
     ends = Ends(replace(LOWER, sends_first=asks[0]), replace(HIGHER, sends_first=asks[1]))
-    expected = list(zip([4] * 3, order, [RETRY_DELAY_S, RETRY_DELAY_S, REST_S], strict=True))
+    expected = list(zip([4] * 3, order, [RETRY_DELAY_S, RETRY_DELAY_S, PUNCH_REST_S], strict=True))
     assert [ends.fail() for _ in range(6)] == expected * 2
 
 
@@ -72,7 +72,7 @@ def test_ipv6_comes_first_if_both_ends_have_it() -> None:
     both = Ends(replace(LOWER, ipv6=IPV6), replace(HIGHER, ipv6=IPV6))
     assert [both.fail()[::2] for _ in range(2)] == [(6, MIN_INTERVAL_S), (4, RETRY_DELAY_S)]
     only = Ends(Offer(ipv6=IPV6), replace(HIGHER, ipv6=IPV6))
-    assert [only.fail()[::2] for _ in range(3)] == [(6, MIN_INTERVAL_S), (6, MIN_INTERVAL_S), (6, REST_S)]
+    assert [only.fail()[::2] for _ in range(3)] == [(6, MIN_INTERVAL_S), (6, MIN_INTERVAL_S), (6, PUNCH_REST_S)]
 
 
 def test_both_ends_name_the_same_obstacle() -> None:
@@ -95,7 +95,7 @@ def test_a_rest_ends_when_either_end_moves_or_restarts(end: int) -> None:
         assert all(isinstance(plan, Attempt) for plan in ends.plan())
 
 
-@pytest.mark.parametrize(("lasted_s", "last_wait_s"), [(STABLE_S - 1, REST_S), (STABLE_S, RETRY_DELAY_S)])
+@pytest.mark.parametrize(("lasted_s", "last_wait_s"), [(STABLE_S - 1, PUNCH_REST_S), (STABLE_S, RETRY_DELAY_S)])
 def test_a_path_that_keeps_dying_young_is_given_a_rest(lasted_s: float, last_wait_s: float) -> None:
     ends = Ends()
     for _ in range(3):
@@ -111,10 +111,10 @@ def test_a_path_that_lasts_clears_the_record_of_early_deaths() -> None:
     for lasted_s in (1, 1, STABLE_S, 1, 1, 1):
         schedule.on_lost(lasted_s, 0.0)
         waits.append(schedule.retry_at)
-    assert waits == [*[RETRY_DELAY_S] * 5, REST_S]
+    assert waits == [*[RETRY_DELAY_S] * 5, PUNCH_REST_S]
 
 
-@pytest.mark.parametrize(("asked_s", "wait_s"), [(30, 30), (0xFFFF, REST_S)])
+@pytest.mark.parametrize(("asked_s", "wait_s"), [(30, 30), (0xFFFF, PUNCH_REST_S)])
 def test_an_end_waits_as_long_as_the_offers_ask_but_no_longer_than_a_rest(asked_s: int, wait_s: float) -> None:
     schedule = Schedule(is_lower_key=True)
     assert schedule.plan(replace(LOWER, wait_s=asked_s), replace(HIGHER, wait_s=asked_s), 100.0) is None
