@@ -184,7 +184,7 @@ GETSOCKOPTS = {  # SO_ERROR; SO_PEERCRED; any, because wireguard-go reads option
     "WIREGUARD_GO": tuple(product(LEVELS, OPTIONS)),
 }
 SETSOCKOPTS = {
-    "AGENT": ((6, 1), (6, 12), (1, 13), (0, 11), (41, 25)),
+    "AGENT": ((6, 1), (6, 12), (6, 25), (1, 13), (0, 11), (41, 25)),
     "HELPER": ((1, 83),),
     "LOG": (),
     "WIREGUARD_GO": ((1, 6), (1, 7), (1, 8), (0, 8), (41, 26), (41, 49)),
