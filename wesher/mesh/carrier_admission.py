@@ -47,6 +47,7 @@ _NETWORK_BYTES: Final = {4: 4, 6: 6}  # an IPv4 address, or the /48 that one cus
 class Candidate(Protocol):
     remote: Address
     standing: Standing
+    peer_key: bytes  # of the peer whose endpoint it is, once it is CONFIRMED
 
 
 _Carrier = TypeVar("_Carrier", bound=Candidate)
@@ -72,10 +73,10 @@ class HandshakeLimit:
         self._empty_at: dict[object, float] = {}  # leaky buckets, each as the time at which it has drained
 
     def admit(self, packet: bytes, carrier: Candidate, now: float) -> bool:
-        """Return whether to pass `packet` on. A sender is a confirmed carrier, or else a network."""
+        """Return whether to pass `packet` on. A sender is a confirmed carrier's peer, or else a network."""
         if packet[0] not in _HANDSHAKE_TYPES or packet.endswith(_NO_MAC2):
             return True
-        buckets: dict[object, float] = {carrier: SENDER_INTERVAL_S}
+        buckets: dict[object, float] = {carrier.peer_key: SENDER_INTERVAL_S}
         if carrier.standing is not Standing.CONFIRMED:
             buckets = {_get_network(carrier): SENDER_INTERVAL_S, None: UNCONFIRMED_INTERVAL_S}
         filled = {key: max(now, self._empty_at.get(key, now)) + interval_s for key, interval_s in buckets.items()}

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import os
+from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 import pytest
 
 from privhelper.addressing import Address
-from wesher.mesh.carrier_admission import MAX_CARRIERS, HandshakeLimit, Standing, find_surplus
+from wesher.mesh.carrier_admission import HANDSHAKE_BURST, MAX_CARRIERS, HandshakeLimit, Standing, find_surplus
 
 
 @dataclass(eq=False)
 class Carrier:
     remote: Address
     standing: Standing
+    peer_key: bytes = field(default_factory=lambda: os.urandom(32))
 
 
 def flood(carriers: list[Carrier], sources: str, standing: Standing) -> list[Carrier]:
@@ -70,3 +72,10 @@ def test_a_botnet_cannot_keep_a_confirmed_carrier_from_renewing_its_session() ->
 def test_laptops_in_one_hotel_may_retry_at_the_same_moment() -> None:
     limit = HandshakeLimit()
     assert all(limit.admit(WITH_COOKIE, Carrier(ip_address("44.0.0.1"), Standing.SILENT), 7.0) for _ in range(3))
+
+
+@pytest.mark.guards("F-175")
+def test_a_member_gets_no_more_handshakes_by_opening_new_carriers() -> None:
+    limit = HandshakeLimit()
+    carriers = [Carrier(ip_address(f"44.6.6.{number}"), Standing.CONFIRMED, b"one key") for number in range(10)]
+    assert sum(limit.admit(WITH_COOKIE, carrier, 0.0) for carrier in carriers) == HANDSHAKE_BURST

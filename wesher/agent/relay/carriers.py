@@ -147,6 +147,7 @@ class _AcceptedCarrier(_Carrier):
     ) -> None:
         super().__init__(wireguard_port, remote)
         self.standing, self._credit = Standing.SILENT, _CREDIT_PACKETS[Standing.SILENT]
+        self.peer_key = b""
         self.accepted_at = monotonic()
         self._handshakes = handshakes
         self._on_answered = on_answered
@@ -328,9 +329,10 @@ class Carriers:
         are, or have had their time."""
         if not self._accepted:
             return
-        in_use = {status.port for status in statuses if status.endpoint == LOOPBACK}
+        in_use = {status.port: status.public_key for status in statuses if status.endpoint == LOOPBACK}
         for carrier in list(self._accepted.values()):
             if carrier.port in in_use:
+                carrier.peer_key = in_use[carrier.port]
                 carrier.promote(Standing.CONFIRMED)
             elif carrier.standing is Standing.CONFIRMED or now >= carrier.accepted_at + GRACE_S:
                 self._close(carrier)
