@@ -191,10 +191,12 @@ def _join_mesh(
 
     others = {name: service.get_option(name) for name in variables}
     settings = merge_settings(service.settings_file, former, variables, others)
-    is_connected = status is not None and status.mesh.size != 1 and not is_split and status.node.name.raw == name
-    if is_connected and settings == former and not has_new_range:
-        _wait_for_tunnel(service, 0.0)  # a restart wouldn't help, so explain the failure at once
-        return
+    if status is not None and status.node.name.raw == name and settings == former and not (is_split or has_new_range):
+        # A daemon that has only just started may need a few more seconds, especially if it has to fall back to TCP.
+        wait_s = max(0.0, WAIT_S - status.node.uptime_s)
+        if status.mesh.size != 1 or (wait_s and isinstance(service, ManualService)):
+            _wait_for_tunnel(service, wait_s)  # a restart wouldn't help, or is up to the administrator
+            return
 
     view = probe_mesh(service, contacts, key, name, status, signing)
     if not is_same_mesh:
