@@ -194,7 +194,7 @@ def _join_mesh(
     if status is not None and status.node.name.raw == name and settings == former and not (is_split or has_new_range):
         # A daemon that has only just started may need a few more seconds, especially if it has to fall back to TCP.
         wait_s = max(0.0, WAIT_S - status.node.uptime_s)
-        if status.mesh.size != 1 or (wait_s and isinstance(service, ManualService)):
+        if status.mesh.size != 1 or (wait_s and saved.nodes and isinstance(service, ManualService)):
             _wait_for_tunnel(service, wait_s)  # a restart wouldn't help, or is up to the administrator
             return
 
