@@ -175,7 +175,6 @@ SETS: Final = {
             "_add_key: *rank < * -> * <= *": "two keys never have the same rank",
             "merge_record: *rank > * -> * >= *": "two keys never have the same rank",
             "_get_role: * > * -> * >= *": "two keys never have the same rank",
-            "_MAX_CACHED: *": "a cache of any size gives the same answers",
             "MAX_VERIFIED: *": "a cache of any size gives the same answers",
             "read_chain: [12] -> [03]": "`_read_chain` refuses other lengths too; this keeps them out of its cache",
             "has_token_certificate: 0 -> -1": "a certificate in the set is a chain of one",
