@@ -186,13 +186,23 @@ def _qemu(image: Path, variant: Variant, work: Path) -> list[str]:
         *("-M", "q35,usb=off,vmport=off,hpet=off,sata=off,smbus=off", "-accel", "tcg,thread=multi,tb-size=512"),
         *("-cpu", "Nehalem", "-smp", "2", "-m", "2048"),  # with later CPU models, programs in the guest failed
         *("-kernel", str(image / "vmlinuz"), "-initrd", str(image / "initrd.img")),
-        *("-append", f"{KERNEL_ARGUMENTS} {variant.kernel_arguments}"),
+        *("-append", f"{KERNEL_ARGUMENTS} tsc_early_khz={_read_tsc_khz()} {variant.kernel_arguments}"),
         *drive("root", image / "root.img", "snapshot=on,cache=unsafe"),
         *drive("job", work / "job.tar", "readonly=on"),
         *("-serial", f"file:{work / 'console'}", "-device", "virtio-serial-pci"),
         *port(1, work / "output"),
         *port(2, work / "status"),
     ]
+
+
+def _read_tsc_khz() -> int:
+    """Return the frequency of this host's time stamp counter, which QEMU passes through to the guest.
+
+    The guest would measure it in a few milliseconds at boot. On a busy host the result can be far off, and then every
+    timeout in the guest is too. On x86, Linux derives its BogoMIPS from the same counter, at two per MHz.
+    """
+    line = next(line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("bogomips"))
+    return round(float(line.partition(":")[2]) / 2 * 1000)
 
 
 def _write_job(path: Path, script: str, files: Sequence[Path]) -> None:
