@@ -23,11 +23,11 @@ from wesher.mesh.revocation_sources import RevocationSource
 from wesher.mesh.saved_state import LastState, SavedLocalNode, SavedNode, SavedState, parse_state, render_state
 from wesher.owner.tokens import Grant
 from wesher.swim.io import Endpoint
-from wesher.wire import codec, extensions, messages, traversal
+from wesher.wire import carrier, codec, extensions, messages, traversal
 from wesher.wire.envelope import Envelope, GossipKey
 from wesher.wire.extensions import KeyPhase
 from wesher.wire.keyring import Keyring
-from wesher.wire.knock import DoorAnswer, encode_knock, read_knock
+from wesher.wire.knock import ApprovalRequest, DoorAnswer, encode_knock, encode_request, read_knock, read_request
 from wesher.wire.packet import decrypt_packet, encrypt_packet
 from wesher.wire.stream import StreamReader, encrypt_stream
 
@@ -62,6 +62,7 @@ _INVITATION: Final = Invitation(
 _OWNED: Final = replace(_INVITATION, owners=(OWNER.public_key,))
 _TOKENS: Final = {
     "plain": _INVITATION,
+    "with a port": replace(_INVITATION, contacts=(TokenContact("db1", str(IPV4), 443),)),
     "owned": _OWNED,
     "autoscaling": replace(_OWNED, grant=Grant("web-", RANGE, TOKEN_SEED, GRANT.signature)),
 }
@@ -70,9 +71,9 @@ _META: Final = NodeMeta(
     OVERLAY,
     PUBLIC_KEY,
     MetaFormat.V03,
-    AddressClaim(3, 200_000_000, metadata.RELAY_FLAG),
+    AddressClaim(3, 200_000_000, metadata.RELAY_FLAG | metadata.CARRIER_FLAG),
     (b"abcd", b"efgh"),
-    "1.0.0rc1",
+    "1.0.0rc2-1",
     PROOF.pack(
         SENDER.public_key, CHAIN[0].signature, TOKEN_KEY.public_key, GRANT.signature, len("web-"), RANGE.prefixlen
     ),
@@ -92,7 +93,7 @@ STATE: Final = Example(
             SavedNode(f"web-{number}", str(IPV4), b"metadata", 200_000_000, state, True, b"abcd", str(IPV6))
             for number, state in enumerate(map(LastState, ("alive", "failed", "left", "evicted")))
         ),
-        local_node=SavedLocalNode("db1", 9, 3, 200_000_000, "192.168.1.10", "198.51.100.7", True),
+        local_node=SavedLocalNode("db1", 9, 3, 200_000_000, "192.168.1.10", "198.51.100.7", True, "renamed"),
         meta_format=MetaFormat.V03,
         keys=ClusterKeys(
             (HeldKey(CLUSTER_KEY, 200_000_000, KeyPhase.USED, 3600), HeldKey(OLD_KEY, 5, KeyPhase.USED, 600, 90)),
@@ -144,10 +145,12 @@ _TRAVERSAL: Final = {
     ),
     "first offer": traversal.Offer(wants_answer=True),
     "declining offer": traversal.Offer(declines=True),
+    "offer over TCP": traversal.Offer(declines=True, is_over_tcp=True),
     "ready": traversal.Ready(OVERLAY, 300),
     "go": traversal.Go(OVERLAY),
     "probe": traversal.Probe(wants_answer=True),
     "size probe": traversal.SizeProbe(36, 7, 1420, is_in_doubt=True),
+    "size probe's echo": traversal.SizeProbe(36, 7, 1280, is_echo=True),
 }
 
 
@@ -157,6 +160,12 @@ def _seal(message: bytes, request_nonce: bytes = b"") -> bytes:
 
 def _open(data: bytes, request_nonce: bytes = b"") -> bytes:
     return RECEIVER.open(Envelope.from_bytes(data), SENDER.public_key, request_nonce)
+
+
+def _read_carried_packets(data: bytes) -> list[bytes]:
+    reader = carrier.PacketReader()
+    reader.feed(data)
+    return reader.read(limit=len(data))
 
 
 def _make_examples(
@@ -193,5 +202,12 @@ WIRE: Final = {
     "envelope: request": Example(b"message", _seal, _open),
     "envelope: answer": Example(b"message", *(partial(step, request_nonce=DIGEST[:24]) for step in (_seal, _open))),
     "knock": Example(PUBLIC_KEY, encode_knock, read_knock),
+    "approval request": Example(ApprovalRequest("web-1", PUBLIC_KEY, SENDER.public_key), encode_request, read_request),
     "answer to a knock": Example(DoorAnswer(CHAIN, STATEMENTS), bytes, DoorAnswer.from_bytes),
+    "carrier: preamble": Example(
+        DIGEST[: carrier.NONCE_BYTES],
+        partial(carrier.encode_preamble, CLUSTER_KEY, PUBLIC_KEY),
+        lambda data: carrier.read_preamble(data, [CLUSTER_KEY], PUBLIC_KEY),
+    ),
+    "carrier: packets": Example([DIGEST, bytes(range(148))], carrier.encode_packets, _read_carried_packets),
 }
