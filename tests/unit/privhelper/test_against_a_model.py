@@ -260,6 +260,11 @@ class Promises(RuleBasedStateMachine):
 
         return sum(not is_replaced(other) for other in self.peers) < self.pinned.max_peers
 
+    def _list_possible_holders(self, claim: Claim) -> list[Claim]:
+        """A line stays an approved node's when a token claims it, or an old certificate could be used to release it."""
+        same_line = [other for other in self.claim_of.values() if line(other.peer) == line(claim.peer)]
+        return [claim, *(other for other in same_line if claim.has_token and not other.has_token)]
+
     def _excuse_names(self, is_excused: Callable[[Claim], object]) -> None:
         self.named = {one: claim for one, claim in self.named.items() if not is_excused(claim)}
 
@@ -377,8 +382,10 @@ class Promises(RuleBasedStateMachine):
         is_new = signer.public_key in self.helper.pinned.owners and key not in self.revoked
         if is_new:
             self.revoked.add(key)
-            self.revoked_lines |= {one for one, claim in self.named.items() if key in claim.keys}
-            self._excuse_names(lambda claim: key in claim.keys)
+            for one, claim in self.named.items():
+                if all(holder.keys & self.revoked for holder in self._list_possible_holders(claim)):
+                    self.revoked_lines.add(one)
+            self._excuse_names(lambda claim: any(key in holder.keys for holder in self._list_possible_holders(claim)))
         with self._act():
             self.helper.send(Op.REVOKE, key, signer.revoke(key).signature)
             assert not (is_new and any(key in self.claim_of[self.device.last_set[k]].keys for k in self.device.peers))
@@ -476,3 +483,15 @@ class PromisesWithAnOwner(Promises):
 @pytest.mark.parametrize("count", [50, pytest.param(1000, marks=pytest.mark.nightly)])
 def test_the_promises_hold_in_random_histories(machine: type[Promises], count: int) -> None:
     run_state_machine_as_test(machine, settings=settings(max_examples=count, stateful_step_count=40, deadline=None))
+
+
+@pytest.mark.parametrize(("key", "names"), [(TOKEN.public_key, {"web-1"}), (KEYS[0], {"web-2"})], ids=["token", "node"])
+def test_a_name_that_a_token_has_claimed_too_goes_only_with_the_approved_node(key: bytes, names: set[str]) -> None:
+    """Random histories rarely get here. web-1 is approved, and web-2 has only the token."""
+    history = PromisesWithAnOwner()
+    history.configure(wanted=[(0, [{"has_token": True}, {"public_key": KEYS[4]}])])
+    history.drop_all_peers()
+    history.revoke(key=key, signer=OWNER)
+    history.write_hosts()
+    history.addresses_and_names_stay_until_there_is_a_reason()
+    assert {name for _, name in history.helper.lines} == names
