@@ -11,7 +11,7 @@ import os
 import socket
 import subprocess
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 from typing import Any
@@ -20,14 +20,14 @@ from unittest.mock import patch
 import pytest
 
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, GROUPS, Host, read_networks
+from privhelper.host_networks import ALIAS, Host, read_networks
 from privhelper.host_networks import surroundings as surroundings_of
 from privhelper.lifetime import TunnelsLost
-from privhelper.netlink import Netlink, connect
+from privhelper.netlink import MAX_DATAGRAM, Netlink, messages
 from privhelper.options import AcceptedSubnet, Pinned
 from privhelper.protocol import LEARNED, Peer
 from privhelper.routes import TUNNEL_METRIC, Routes
-from privhelper.rtnetlink import HostLink
+from privhelper.rtnetlink import DELETE_ROUTE, NEW_ADDRESS, NEW_ROUTE, HostLink
 from privhelper.rules import PeerVerdict, Surroundings, is_local_address
 from privhelper.wireguard import UserspaceDevice
 from tests.contract.machine import Machine
@@ -36,6 +36,7 @@ from wesher.host.wireguard import Backend
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_link
+from wesher.launcher.wireguard.notifications import subscribe_to_changes
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
 
 pytestmark = pytest.mark.root
@@ -134,7 +135,7 @@ def open_link(
     netlink: Netlink, options: Pinned, index: int, resolvers: Collection[Address] = (), *, keep: bool = False
 ) -> Link:
     """Start as a helper does, with what the last one has left."""
-    NOTIFICATIONS.append(connect(socket.NETLINK_ROUTE, GROUPS))
+    NOTIFICATIONS.append(subscribe_to_changes(netlink))
     left = inherit(netlink, options, index)
     host = Host(netlink, NOTIFICATIONS[-1], options, index, resolvers)
     return Link(options, Routes(netlink, options, index, left.address, keeps_link=keep), host, set(left.blocked))
@@ -631,6 +632,28 @@ def test_only_other_programs_routes_count_as_changes(
     assert before == link.host.count_changes()
     machine.ip(f"route add blackhole {theirs}")
     assert before < link.host.count_changes()
+
+
+def test_the_kernel_keeps_only_the_helpers_own_route_changes_from_it(
+    netlink: Netlink, link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+) -> None:
+    _, peer, theirs, other, *_ = overlay[1]
+    with subscribe_to_changes(netlink) as changes:
+
+        def read_kinds() -> set[int]:
+            kinds = set()
+            with suppress(BlockingIOError):
+                while True:
+                    kinds |= {one.kind for one in messages(changes.recv(MAX_DATAGRAM, socket.MSG_DONTWAIT))}
+            return kinds
+
+        link.route([peer])
+        link.route([])
+        assert not read_kinds() & {NEW_ROUTE, DELETE_ROUTE}
+        machine.ip(f"route add blackhole {theirs}", f"route del blackhole {theirs}")
+        assert read_kinds() >= {NEW_ROUTE, DELETE_ROUTE}
+        link.routes.assign(other)
+        assert NEW_ADDRESS in read_kinds()
 
 
 def test_resolvers_inside_the_overlay_net_are_found(netlink: Netlink, index: int) -> None:

@@ -13,10 +13,9 @@ from dataclasses import asdict, dataclass, replace
 from typing import Final, NoReturn
 
 from privhelper.configuration import CONFIGURATION_FD, Configuration
-from privhelper.host_networks import ALIAS, GROUPS
+from privhelper.host_networks import ALIAS
 from privhelper.hosts import OLD_BANNER, HostsFile
 from privhelper.log import Log
-from privhelper.netlink import connect
 from privhelper.options import Pinned
 from privhelper.rtnetlink import read_links
 from privhelper.sandbox import NET_ADMIN, NoSandbox
@@ -50,18 +49,13 @@ from wesher.launcher.wireguard.link import (
     read_host_resolvers,
 )
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
+from wesher.launcher.wireguard.notifications import subscribe_to_changes
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
 from wesher.options import OPTIONS_BY_NAME, SANDBOX_OFF, describe_value
 
 HELPER_MODULE: Final = "privhelper"
 
 MAX_OPEN_FDS: Final = 64  # the helper needs about twelve
-
-RECEIVE_BUFFER_BYTES: Final = 4 << 20
-"""For the kernel's notifications, of which a thousand peers cause thousands. If one is lost, the helper has to read all
-networks again."""
-
-_SO_RCVBUFFORCE: Final = 33
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +105,8 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     its settings, drop privileges, and exec it."""
     # Landlock must allow signals, or the parent-death signal would not reach wireguard-go. Seccomp forbids sending any.
     prepared = prepare_sandbox(config.sandbox, HELPER_PROFILE, Grants(signals=True))
-    routing, changes = open_rtnetlink(), _subscribe_to_changes()
+    routing = open_rtnetlink()
+    changes = subscribe_to_changes(routing)
     hosts_fd = config.hosts_fd if config.pinned.etc_hosts else None
     if hosts_fd is not None:
         disable_lines_outside(config.pinned, hosts_fd)
@@ -228,15 +223,6 @@ def _encode_json(values: Mapping[str, object]) -> bytes:
         return value.hex() if isinstance(value, bytes) else str(value)
 
     return json.dumps(values, default=convert).encode("ascii")
-
-
-def _subscribe_to_changes() -> socket.socket:
-    """Return a netlink socket on which the kernel reports changes to this host's networks."""
-    changes = connect(socket.NETLINK_ROUTE, GROUPS)
-    changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # capped by net.core.rmem_max
-    with suppress(PermissionError):  # root in an unprivileged container can't exceed the cap
-        changes.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
-    return changes
 
 
 def _collect_settings(config: HelperConfig) -> dict[str, str]:

@@ -17,8 +17,6 @@ import fcntl
 import os
 import socket
 import stat
-import struct
-from array import array
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from ipaddress import IPv4Address, IPv6Address
@@ -29,6 +27,7 @@ from privhelper.service_manager import ServiceManager
 from wesher import messages
 from wesher.faults import Fault
 from wesher.host.addresses import IP_PKTINFO, IPV6_ADDR_PREFERENCES, PREFER_PUBLIC, is_of_this_host
+from wesher.launcher import bpf
 from wesher.launcher.spawn import LaunchError
 from wesher.options import MetricsEndpoint
 
@@ -40,7 +39,6 @@ _BARRIER_TIMEOUT_S: Final = 5.0
 _RECEIVE_BUFFER_BYTES: Final = 2 * 1024 * 1024  # as in memberlist; the kernel may grant less
 
 _SO_ATTACH_REUSEPORT_CBPF: Final = 51
-_BPF_INSTRUCTION: Final = struct.Struct("=HBBI")  # operation, how many to skip if true and if false, operand
 _STEERING_PROGRAM: Final = (
     (0x20, 0, 0, 0),  # load the first four bytes of the datagram
     (0x15, 0, 1, 0x04000000),  # if they are those of WireGuard's data packets,
@@ -216,9 +214,7 @@ def open_relay_socket(gossip: socket.socket) -> socket.socket:
         for opened in (gossip, relay):
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         relay.bind(gossip.getsockname())
-        code = array("B", b"".join(_BPF_INSTRUCTION.pack(*row) for row in _STEERING_PROGRAM))
-        program = struct.pack("HP", len(_STEERING_PROGRAM), code.buffer_info()[0])  # a length and a pointer
-        relay.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_REUSEPORT_CBPF, program)
+        bpf.attach(relay, _SO_ATTACH_REUSEPORT_CBPF, [bpf.INSTRUCTION.pack(*row) for row in _STEERING_PROGRAM])
         on_failure.pop_all()
     return relay
 

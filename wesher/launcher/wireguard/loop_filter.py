@@ -15,14 +15,14 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT
 from privhelper.netlink import CREATE, REPLACE, Netlink, attribute, nested, u32
 from privhelper.options import Pinned
 from privhelper.rules import own_address
+from wesher.launcher.bpf import LOAD_BYTE, LOAD_WORD, Field, encode_if_all, encode_return
 
 # <linux/rtnetlink.h>, <linux/pkt_sched.h> and <linux/pkt_cls.h>
 _TCMSG: Final = struct.Struct("=4xiIII")  # interface, handle, parent, info
@@ -41,12 +41,6 @@ _TC_ACT_UNSPEC: Final = 0xFFFF_FFFF
 _TC_ACT_SHOT: Final = 2
 _ETH_P_ALL: Final = 3
 
-# <linux/filter.h>
-_INSTRUCTION: Final = struct.Struct("=HBBI")  # opcode, jump if true, jump if false, operand
-_LOAD_WORD: Final = 0x20
-_LOAD_BYTE: Final = 0x30
-_JUMP_IF_EQUAL: Final = 0x15
-_RETURN: Final = 0x06
 _SKF_NET_OFF: Final = 0xFFF0_0000  # makes an offset relative to the IP header
 
 # The filter's position is fixed, so that a restart replaces it.
@@ -55,12 +49,6 @@ _HANDLE: Final = 1
 
 _OFFSETS: Final = {4: (9, 16, 20), 6: (6, 24, 40)}
 """Where the protocol, the destination address and the UDP ports are, by IP version. WireGuard sends no IP options."""
-
-
-class _Field(NamedTuple):
-    load: int
-    offset: int
-    value: int
 
 
 def attach_loop_filter(routing: Netlink, pinned: Pinned, link: int) -> None:
@@ -86,23 +74,10 @@ def _compile(pinned: Pinned) -> list[bytes]:
     drop_if_ours = []
     for address in {own_address(pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)}:
         words = struct.iter_unpack("!I", address.packed)
-        is_destination = [_Field(_LOAD_WORD, destination_at + 4 * i, word) for i, (word,) in enumerate(words)]
-        drop_if_ours += _encode_if_all(is_destination, [_encode_return(_TC_ACT_SHOT)])
+        is_destination = [Field(LOAD_WORD, destination_at + 4 * i, word) for i, (word,) in enumerate(words)]
+        drop_if_ours += encode_if_all(is_destination, [encode_return(_TC_ACT_SHOT)], _SKF_NET_OFF)
     is_wireguard = [
-        _Field(_LOAD_BYTE, protocol_at, socket.IPPROTO_UDP),
-        _Field(_LOAD_WORD, ports_at, pinned.wireguard_port << 16 | pinned.wireguard_port),
+        Field(LOAD_BYTE, protocol_at, socket.IPPROTO_UDP),
+        Field(LOAD_WORD, ports_at, pinned.wireguard_port << 16 | pinned.wireguard_port),
     ]
-    return [*_encode_if_all(is_wireguard, drop_if_ours), _encode_return(_TC_ACT_UNSPEC)]
-
-
-def _encode_if_all(fields: Sequence[_Field], body: list[bytes]) -> list[bytes]:
-    """Return instructions that run `body` if the packet has all `fields`, and skip it otherwise."""
-    for field in reversed(fields):
-        load = _INSTRUCTION.pack(field.load, 0, 0, _SKF_NET_OFF + field.offset)
-        compare = _INSTRUCTION.pack(_JUMP_IF_EQUAL, 0, len(body), field.value)
-        body = [load, compare, *body]
-    return body
-
-
-def _encode_return(action: int) -> bytes:
-    return _INSTRUCTION.pack(_RETURN, 0, 0, action)
+    return [*encode_if_all(is_wireguard, drop_if_ours, _SKF_NET_OFF), encode_return(_TC_ACT_UNSPEC)]
