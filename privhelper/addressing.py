@@ -26,6 +26,7 @@ NOT_HOSTS: Final = (
     ip_network("ff00::/8"),  # multicast
 )
 """The ranges that can't contain an endpoint. 169.254.0.0/16 can, because two hosts joined by a cable use it."""
+_NOT_HOSTS_BY_VERSION: Final = {version: [net for net in NOT_HOSTS if net.version == version] for version in (4, 6)}
 
 _FNV_OFFSET: Final = 0x6C62272E07BB014262B821756295C58D
 _FNV_PRIME: Final = 0x0000000001000000000000000000013B
@@ -72,4 +73,4 @@ def _hash_to_address(net: Network, digest: int) -> Address:
 
 def is_foreign_unicast(address: Address) -> bool:
     """Return whether `address` could be another host's unicast address."""
-    return not any(address in network for network in NOT_HOSTS)
+    return not any(address in network for network in _NOT_HOSTS_BY_VERSION[address.version])

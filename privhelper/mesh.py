@@ -146,9 +146,13 @@ class Mesh:
         self._drop_unasked(rivals)
 
         patterns = rules.list_access_patterns(self.pinned, peer)
+        may_have_route = address in self.blocked
         self._block(address)
         self.names.vacate(address, except_for=peer.name)
-        self.routes.route_peer(address, is_relayed=bool(peer.relay_port))
+        if may_have_route or peer.relay_port:
+            self.routes.route_peer(address, is_relayed=bool(peer.relay_port))
+        else:
+            self.routes.add_tunnel(address)
         if self.access is not None:  # an address loses its old rights before another peer can send from it
             self.access.withdraw(address, except_for=patterns)
         former_address = self._set_on_device(peer, allowed_ips)
@@ -356,13 +360,13 @@ class Mesh:
         """Release the names that are no longer to be held, and return the addresses that may still have a held one."""
         around = self.host.surroundings()
         idle_s = {}
-        for address in self.names.entries.keys() - self.peers.by_address.keys():
+        for address in set(self.names.entries).difference(self.peers.by_address):
             if address in self.blocked and address not in around.taken and not self._is_needless(address, around):
                 idle_s[address] = self.clock() - self.blocked[address]
             else:
                 self.names.release(address)
         self.names.expire(idle_s, self.revoked.keys)
-        for address in self.peers.by_address.keys() - self.names.entries.keys():
+        for address in set(self.peers.by_address).difference(self.names.entries):
             self.names.claim_if_free(self.peers.by_address[address])
         return idle_s.keys()
 

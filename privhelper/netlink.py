@@ -140,7 +140,7 @@ class Netlink:
     def change(self, kind: int, body: bytes, flags: int = 0, *, harmless: Collection[int] = ()) -> None:
         """Request a change. Raises OSError if the kernel refuses it, unless the errno is `harmless`."""
         try:
-            list(self._exchange(kind, body, flags | _ACK))
+            next(self._exchange(kind, body, flags | _ACK))
         except OSError as error:
             if error.errno not in harmless:
                 raise
@@ -158,10 +158,9 @@ class Netlink:
     def ask(self, kind: int, body: bytes) -> bytes | None:
         """Return the single answer to a question, or None if the kernel answers with an error."""
         try:
-            answer, _ = self._exchange(kind, body, _ACK)
+            return next(self._exchange(kind, body, 0)).body
         except OSError:
             return None
-        return answer.body
 
     def dump(self, kind: int, body: bytes, parse: Callable[[bytes], T | None]) -> list[T]:
         """Request a list, such as all routes, and return what `parse` makes of each message. Raises OSError.
