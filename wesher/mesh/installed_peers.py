@@ -58,7 +58,7 @@ class InstalledPeers:
         changed = [
             peer
             for peer in wanted
-            if peer.is_reset or peer.public_key in self._in_doubt or self.active.get(peer.public_key) != peer
+            if peer.is_reset or peer.public_key in self._in_doubt or _differs(self.active.get(peer.public_key), peer)
         ]
         held = {peer.overlay_addr for peer in self.active.values()} if len(changed) > 1 else set()
 
@@ -169,9 +169,13 @@ class InstalledPeers:
         return frozenset([own, *((net.network_address, net.prefixlen) for net in subnets)]), self._pinned.keepalive
 
 
+def _differs(before: Peer | None, peer: Peer) -> bool:
+    return before is not peer and before != peer  # an unchanged peer is usually the same object
+
+
 def _is_stranded(peer: Peer, status: PeerStatus | None, lost: Collection[Address]) -> bool:
     """Return whether we know an endpoint for `peer`, while WireGuard has none or one of the `lost` addresses."""
-    return peer.endpoint != LEARNED and (status is None or status.endpoint is None or status.endpoint in lost)
+    return (status is None or status.endpoint is None or status.endpoint in lost) and peer.endpoint != LEARNED
 
 
 def _find_cycles(successors: Mapping[bytes, bytes]) -> set[bytes]:

@@ -135,7 +135,7 @@ class Watch:
         return False
 
     def is_due(self, endpoint: Address, now: float) -> bool:
-        if endpoint != self.endpoint:
+        if self.endpoint is None or endpoint != self.endpoint:
             return True
         if self.is_urgent:
             return now >= self.tested_at + RETEST_S
@@ -172,6 +172,10 @@ class NarrowPaths:
     leaves_at: float = inf
     _marks: dict[Address, _Mark] = field(default_factory=dict)
     _search_delay_s: float = FIRST_SEARCH_DELAY_S
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._marks
 
     def on_measured(self, endpoint: Address, width: float, now: float, delay_s: float) -> None:
         """Record a verdict about the current path. With a `delay_s`, this end lets the peer act first."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from ipaddress import ip_address
 from math import inf
@@ -40,7 +40,7 @@ def may_punch(address: Address, port: int) -> bool:
 
 class TwinPaths:
     """Two `Paths` that must always agree. One is told only what has changed, and the other is told everything, so that
-    it looks at every tunnel. Every test of the rules thereby shows that settled tunnels can be left alone."""
+    it looks at every tunnel. Every test of the rules thereby shows that settled and idle tunnels can be left alone."""
 
     def __init__(self, key: bytes, rank_relay: Callable[[str], int]) -> None:
         self._lazy, self._thorough = Paths(key, may_punch, rank_relay), Paths(key, may_punch, rank_relay)
@@ -60,6 +60,12 @@ class TwinPaths:
         assert self._lazy.check_at == min((one.check_at for one in self._thorough._tunnels.values()), default=inf)
         return self._lazy.check_at
 
+    def observe(self, statuses: Collection[PeerStatus], now: float) -> tuple[bool, list[bytes]]:
+        found = self._lazy.observe(statuses, now)
+        assert found == self._thorough.observe(map(replace, statuses), now)
+        assert self._describe(self._lazy) == self._describe(self._thorough)
+        return found
+
     def choose(
         self, peers: list[Peer], reach: dict[str, Reach], relays: list[RelayPeer], now: float, *, is_hidden: bool
     ) -> list[Peer]:
@@ -76,7 +82,11 @@ class TwinPaths:
         return chosen
 
     def _describe(self, paths: Paths) -> object:
-        return {key: (replace(one, silence=None), vars(one.silence)) for key, one in paths._tunnels.items()}
+        """Leave out the time of the last reading, which only matters through `check_at`."""
+        return {
+            key: (replace(one, silence=None, idle_status=None), vars(one.silence) | {"_observed_at": one.check_at})
+            for key, one in paths._tunnels.items()
+        }
 
 
 class Node:
@@ -147,7 +157,8 @@ class Node:
                     sent_bytes * (old.endpoint not in unroutable),
                     sent_bytes * (old.endpoint in self.working),
                 )
-                self.device[name] = replace(old, rx_bytes=old.rx_bytes + received, tx_bytes=old.tx_bytes + sent)
+                if sent or received:
+                    self.device[name] = replace(old, rx_bytes=old.rx_bytes + received, tx_bytes=old.tx_bytes + sent)
             if self.paths.observe(self.device.values(), self.now)[0]:
                 self.choose()
 

@@ -50,6 +50,7 @@ class _Tunnel:
     peer: Peer
     watch: Watch = field(default_factory=Watch)
     test: _Test | None = None
+    status: PeerStatus | None = None  # at the last reading
 
 
 class SizeTester:
@@ -61,7 +62,7 @@ class SizeTester:
         self._rng = rng
         self._mtu = mtu
         self._port = port
-        self._tunnels: dict[Address, _Tunnel] = {}  # by overlay address
+        self._tunnels: dict[str, _Tunnel] = {}  # by name
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
@@ -91,7 +92,7 @@ class SizeTester:
                 task.cancel()
 
     def on_probe(self, probe: SizeProbe, source: Endpoint) -> None:
-        tunnel = self._tunnels.get(source.ip)
+        tunnel = self._tunnels.get(self._path_monitor.get_name(source.ip) or "")
         test = None if tunnel is None else tunnel.test
         if not probe.is_echo:
             self._gossip.send(source, encode_traversal(replace(probe, mtu=self._mtu, is_echo=True)))
@@ -106,10 +107,10 @@ class SizeTester:
     def _update_tunnels(self) -> None:
         before, self._tunnels = self._tunnels, {}
         for peer in self._path_monitor.list_testable_peers():
-            tunnel = before.get(peer.overlay_addr)
-            if tunnel is None or tunnel.peer.public_key != peer.public_key:
+            tunnel = before.get(peer.name)
+            if tunnel is None or (tunnel.peer is not peer and _identify(tunnel.peer) != _identify(peer)):
                 tunnel = _Tunnel(peer)
-            tunnel.peer, self._tunnels[peer.overlay_addr] = peer, tunnel
+            tunnel.peer, self._tunnels[peer.name] = peer, tunnel
 
     def _finish_tests(self, statuses: Mapping[bytes, PeerStatus], now: float) -> None:
         for tunnel in self._tunnels.values():
@@ -125,10 +126,12 @@ class SizeTester:
     def _start_tests(self, statuses: Mapping[bytes, PeerStatus], now: float) -> None:
         gossip_bytes, self._gossip.tunnelled_bytes = self._gossip.tunnelled_bytes, Counter()
         due = []
-        for address, tunnel in self._tunnels.items():
+        for tunnel in self._tunnels.values():
             status = statuses.get(tunnel.peer.public_key)
             if status is not None and status.endpoint is not None and status.last_handshake:
-                tunnel.watch.observe(status.tx_bytes, gossip_bytes[address], self._mtu)
+                if status is not tunnel.status:
+                    tunnel.status = status
+                    tunnel.watch.observe(status.tx_bytes, gossip_bytes[tunnel.peer.overlay_addr], self._mtu)
                 # The route to a relayed peer has a lower MTU, which would hide that a direct path is narrow.
                 has_stale_route = tunnel.peer.relay_port and tunnel.peer.endpoint != status.endpoint
                 if tunnel.test is None and not has_stale_route and tunnel.watch.is_due(status.endpoint, now):
@@ -152,3 +155,7 @@ class SizeTester:
         test.is_over = True
         if measurement.width not in (None, WIDE):
             self._path_monitor.request_reading()
+
+
+def _identify(peer: Peer) -> tuple[bytes, Address]:
+    return peer.public_key, peer.overlay_addr
