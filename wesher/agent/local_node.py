@@ -37,7 +37,7 @@ from wesher.mesh.metadata import (
     encode,
     has_claim,
 )
-from wesher.mesh.metadata_format_selection import MetaFormatSelector
+from wesher.mesh.metadata_format_selection import MetaFormatSelector, read_go_format
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.mesh.revocation_sources import RevocationSources
@@ -124,6 +124,7 @@ class LocalNode:
         self._advertised_fingerprints = keys.fingerprints
         self._meta_format = meta_format
         self._node = node
+        self._go_members = node.make_subset(lambda member: read_go_format(member) is not None)
         self._gossip = gossip
         self._file = file
         self._chosen_address = chosen_address
@@ -139,7 +140,7 @@ class LocalNode:
     @property
     def members_unable_to_read(self) -> list[str]:
         """The names of the live members that can't read the format of this node's metadata."""
-        return self._meta_format.get_members_unable_to_read(self._node.members())
+        return self._meta_format.get_members_unable_to_read(self._go_members.get().values())
 
     @property
     def problems(self) -> list[str]:
@@ -300,7 +301,8 @@ class LocalNode:
 
     def _update_format(self) -> None:
         """Switch to the format that the Go nodes can read. If the switch has to wait, check again when it is due."""
-        self._adopt_format_for(self._node.members())
+        go_members = self._go_members.get().values()
+        self._adopt_format_for(go_members if self._meta_format.has_met_members else self._node.members())
         due = self._meta_format.next_change()
         if due is not None:
             self._schedule_format_update(max(0.0, due - monotonic()))

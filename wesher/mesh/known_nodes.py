@@ -98,16 +98,20 @@ class KnownNodes:
 
         `answered` maps each member that has answered a ping at its address to the cluster key of its last answer, or to
         an empty key (see Node.get_answered_keys). With `changed`, only those names are updated."""
-        members = list(members)
-        news = members if changed is None else [member for member in members if member.name in changed]
+        by_name = {member.name: member for member in members}
+        members = by_name.values()
+        news = members if changed is None else [member for name, member in by_name.items() if name in changed]
+        must_sort = changed is None
         for member in filter(self._is_storable, news):
             known, key = self._nodes.get(member.name), (answered or {}).get(member.name)
             if known is not None or self._make_room(member.meta, has_answered=key is not None):
                 self._nodes[member.name] = _make_saved_node(member, known, now, key)
-        self._nodes = dict(sorted(self._nodes.items(), key=lambda known: not known[1].has_answered))
+                must_sort |= key is not None and (known is None or not known.has_answered)
+        if must_sort:
+            self._nodes = dict(sorted(self._nodes.items(), key=lambda known: not known[1].has_answered))
         has_public = any(member.is_live and not is_hidden(member.endpoint.ip, member.meta) for member in members)
         is_connected = has_public and any(member.is_live for member in filter(self._is_storable, members))
-        self._forget_expired({member.name for member in members}, now, is_connected=is_connected)
+        self._forget_expired(by_name, now, is_connected=is_connected)
 
     def record_addresses(self, working: Mapping[str, Address]) -> None:
         """Remember the addresses at which these nodes have answered, except those inside their tunnels."""
@@ -124,6 +128,9 @@ class KnownNodes:
     def get(self, name: str) -> SavedNode | None:
         return self._nodes.get(name)
 
+    def list_except(self, names: Container[str]) -> list[SavedNode]:
+        return [node for name, node in self._nodes.items() if name not in names]
+
     def get_metadata(self, members: Iterable[Member]) -> dict[str, bytes]:
         """Return the last metadata of these members and of all remembered nodes, by name."""
         remembered = {name: node.meta or b"" for name, node in self._nodes.items()}
@@ -131,7 +138,7 @@ class KnownNodes:
 
     def mark_revoked(self, revoked: Collection[bytes]) -> None:
         """Mark the nodes whose key or token is in `revoked` as REVOKED. They stay in the list."""
-        for name, node in self._nodes.items():
+        for name, node in self._nodes.items() if revoked else ():
             if is_revoked(node.meta, revoked):
                 self._nodes[name] = replace(node, last_state=LastState.REVOKED)
 
@@ -155,9 +162,9 @@ class KnownNodes:
         del self._nodes[last.name]
         return True
 
-    def _forget_expired(self, in_gossip: set[str], now: int, *, is_connected: bool) -> None:
+    def _forget_expired(self, in_gossip: Container[str], now: int, *, is_connected: bool) -> None:
         """Forget the nodes outside gossip that have been missing too long, and correct implausible times."""
-        for node in [node for node in self._nodes.values() if node.name not in in_gossip]:
+        for node in self.list_except(in_gossip):
             if is_transient(node.meta):
                 patience = min(self._forget_after, FORGET_TRANSIENT_AFTER_S if is_connected else inf)
             else:

@@ -35,8 +35,9 @@ class MetaFormatSelector:
     def __init__(self, setting: MetaFormat | None, remembered: MetaFormat | None) -> None:
         self.requested_format = remembered
         """The format that Go members need, or None if there are none. It is saved for the next run."""
+        self.has_met_members = False
+        """Once this is true, `observe` needs only the Go members."""
         self._setting = setting
-        self._has_met_members = False
         self._outvoted_since: float | None = None
 
     @property
@@ -47,15 +48,15 @@ class MetaFormatSelector:
     @property
     def is_known(self) -> bool:
         """Whether `current` was configured, remembered, or chosen after meeting members, rather than guessed."""
-        return self._setting is not None or self.requested_format is not None or self._has_met_members
+        return self._setting is not None or self.requested_format is not None or self.has_met_members
 
     def observe(self, members: Iterable[Member], now: float) -> bool:
         """Hold a vote among `members`, which include this node, and return whether `current` has changed. It never does
         with `--meta-format`, or before this node has met another member."""
         live = [member for member in members if member.is_live]
-        votes = Counter(form for member in live if (form := _get_go_format(member)) is not None)
-        self._has_met_members = self._has_met_members or len(live) > 1
-        if self._setting is not None or not self._has_met_members:
+        votes = Counter(form for member in live if (form := read_go_format(member)) is not None)
+        self.has_met_members = self.has_met_members or len(live) > 1
+        if self._setting is not None or not self.has_met_members:
             return False
         before = self.current
         self._apply_winning_format(self._get_winning_format(votes), now)
@@ -64,7 +65,7 @@ class MetaFormatSelector:
     def get_members_unable_to_read(self, members: Iterable[Member]) -> list[str]:
         """Return the names of the live Go members that cannot read the current format."""
         return [
-            member.name for member in members if member.is_live and _get_go_format(member) not in (None, self.current)
+            member.name for member in members if member.is_live and read_go_format(member) not in (None, self.current)
         ]
 
     def next_change(self) -> float | None:
@@ -88,7 +89,7 @@ class MetaFormatSelector:
             self._outvoted_since = since
 
 
-def _get_go_format(member: Member) -> MetaFormat | None:
+def read_go_format(member: Member) -> MetaFormat | None:
     """Return the format that a Go member uses, or None for a Python node or unreadable metadata."""
     meta = decode_or_none(member.meta)
     return meta.meta_format if meta is not None and meta.claim is None else None

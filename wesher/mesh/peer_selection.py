@@ -315,7 +315,7 @@ def build_peer(name: str, endpoint: Address, meta: NodeMeta, pinned: Pinned) -> 
 
 def is_valid_peer_name(name: str) -> bool:
     """Return whether the helper's protocol accepts `name`."""
-    return 0 < len(name) <= MAX_NAME and all("!" <= character <= "~" for character in name)
+    return 0 < len(name) <= MAX_NAME and name.isascii() and name.isprintable() and " " not in name
 
 
 def _is_acceptable(peer: Peer, policy: Policy) -> bool:

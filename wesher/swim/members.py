@@ -26,7 +26,7 @@ in which case any incarnation up to 2**31 is accepted.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
@@ -235,3 +235,25 @@ class Members:
         at = self._ring.index(name)
         del self._ring[at]
         self._next -= at < self._next
+
+
+class Subset:
+    """The members to which a condition applies, kept up to date at a cost that grows only with the changes. The
+    condition must depend on nothing but the member. A subset is never dropped from the table's watches."""
+
+    def __init__(self, members: Members, applies: Callable[[Member], bool]) -> None:
+        self._members = members
+        self._applies = applies
+        self._changed = members.watch()
+        self._by_name: dict[str, Member] = {}
+
+    def get(self) -> Mapping[str, Member]:
+        """Return the members by name. The next call changes the result in place."""
+        for name in sorted(self._changed):
+            member = self._members.get(name)
+            if member is not None and self._applies(member):
+                self._by_name[name] = member
+            else:
+                self._by_name.pop(name, None)
+        self._changed.clear()
+        return self._by_name

@@ -41,7 +41,7 @@ from wesher.swim.forgetting import ForgetStore
 from wesher.swim.io import ALL_ON_LINK, Action, Correspondent, Endpoint, StreamInput
 from wesher.swim.leaving import LeaveBroadcast
 from wesher.swim.member import Identity, Member
-from wesher.swim.members import Members
+from wesher.swim.members import Members, Subset
 from wesher.swim.membership import Membership
 from wesher.swim.outbox import Outbox
 from wesher.swim.probe import ProbeFailed, ProbeStep, ProbeSucceeded, StreamPing
@@ -261,6 +261,9 @@ class Node:
     def watch_members(self) -> set[str]:
         """Return a set as `Members.watch` does. A new working address counts as a change too."""
         return self._members.watch()
+
+    def make_subset(self, applies: Callable[[Member], bool]) -> Subset:
+        return Subset(self._members, applies)
 
     def get_gone(self) -> list[Member]:
         """Return the members that are dead or have left."""

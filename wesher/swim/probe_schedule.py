@@ -22,7 +22,7 @@ from typing import Final
 
 from wesher.swim.config import SwimConfig
 from wesher.swim.member import Identity, Member
-from wesher.swim.members import Members
+from wesher.swim.members import Members, Subset
 from wesher.wire.messages import NodeState
 
 WATCH_INTERVALS: Final = 2
@@ -52,7 +52,10 @@ class ProbeSchedule:
         self._identity = identity
         self._members = members
         self._is_hidden = is_hidden
-        self._is_go_node = is_go_node
+        self._hidden = Subset(members, lambda member: member.is_live and is_hidden(member))
+        self._possible_watchers = Subset(
+            members, lambda member: member.state is NodeState.ALIVE and not is_hidden(member) and not is_go_node(member)
+        )
         self._revision: object = None  # of the table from which the next four follow
         self._watchers: dict[str, Member] = {}
         self._watched: list[Member] = []
@@ -121,10 +124,9 @@ class ProbeSchedule:
         if self._revision is self._members.revision:
             return
         self._revision, self._answered_at, self._pauses_through = self._members.revision, {}, 0
-        live = sorted((member for member in self._members if member.is_live), key=lambda member: member.name)
-        alive = (member for member in live if member.state is NodeState.ALIVE)
-        public = [member for member in alive if not self._is_hidden(member) and not self._is_go_node(member)]
-        hidden = [member for member in live if self._is_hidden(member)][: MAX_WATCHED * len(public)]
-        self._watchers = {member.name: public[at % len(public)] for at, member in enumerate(hidden)}
-        self._watched = [member for member in hidden if self._watchers[member.name].name == self._identity.name]
+        public = self._possible_watchers.get()
+        hidden = sorted(self._hidden.get().items())[: MAX_WATCHED * len(public)]
+        names = sorted(public) if hidden else []
+        self._watchers = {name: public[names[at % len(names)]] for at, (name, _) in enumerate(hidden)}
+        self._watched = [member for name, member in hidden if self._watchers[name].name == self._identity.name]
         self._has_several_watchers = len(public) > 1

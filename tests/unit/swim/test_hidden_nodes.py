@@ -258,7 +258,7 @@ def test_a_stranger_does_not_use_up_the_answers_for_a_hidden_member() -> None:
 
 def test_a_watcher_probes_out_of_turn_and_suspects_as_in_a_regular_probe(monkeypatch: pytest.MonkeyPatch) -> None:
     node = make_node_with("b")
-    monkeypatch.setattr(node._prober._schedule, "_is_go_node", lambda _: False)
+    monkeypatch.setattr(node._prober._schedule, "_possible_watchers", node.make_subset(lambda one: one.name in "ab"))
     monkeypatch.setattr(node._prober._schedule, "take_turn", lambda *_, **__: (None, False))
     node.receive_datagram(sealed(alive("h", 9, meta=HIDDEN)), endpoint(2), START)
     purposes = set()

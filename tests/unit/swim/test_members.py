@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Member
-from wesher.swim.members import Members
+from wesher.swim.members import Members, Subset
 from wesher.wire.messages import Alive, NodeState
 
 LIVE = (NodeState.ALIVE, NodeState.SUSPECT)
@@ -198,3 +198,18 @@ def test_a_members_announcement_is_passed_on_unchanged():
     assert record.as_alive() == announcement
     assert (record.state, record.state_changed_at) == (NodeState.ALIVE, 3.0)
     assert record.as_push_pull_entry().state is NodeState.ALIVE
+
+
+@given(st.lists(st.tuples(st.sampled_from("abc"), st.none() | st.sampled_from(NodeState), st.booleans())))
+def test_a_subset_always_has_the_members_that_a_scan_would_find(
+    changes: list[tuple[str, NodeState | None, bool]],
+) -> None:
+    table = make_table(0, member("a"))
+    live = Subset(table, lambda one: one.is_live)
+    for name, state, looks in changes:
+        if state is not None:
+            table.put(member(name, state))
+        elif table.get(name) is not None:
+            table.remove(name)
+        if looks:
+            assert live.get() == {one.name: one for one in table if one.is_live}

@@ -50,6 +50,7 @@ class Reconnector:
         self._attempts: dict[Endpoint, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
         self._changed_names = node.watch_members()
+        self._live = node.make_subset(lambda member: member.is_live)
 
     def on_members_changed(self) -> None:
         self._changed.set()
@@ -89,28 +90,25 @@ class Reconnector:
         """
         if self._local_node.ownership.is_revoked:
             return {}
-        live = [member for member in self._node.members() if member.is_live]
-        names = {member.name for member in live}
-        is_successor_missing = self._is_successor_missing()
+        live = self._live.get()
+        missing = self._known_nodes.list_except(live)
+        seeks_revoked = any(node.last_state is LastState.REVOKED for node in missing) and self._is_successor_missing()
         targets: dict[Endpoint, float] = {}
-        for node in self._known_nodes.nodes:
-            if node.name not in names and (node.last_state is not LastState.REVOKED or is_successor_missing):
+        for node in missing:
+            if node.last_state is not LastState.REVOKED or seeks_revoked:
                 for to in (make_endpoint(ip.packed, self._node.identity.port) for ip in self._list_addresses(node)):
                     targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
         endings = {to.ip.packed[-4:] for to in targets}  # a quick test that suits every form of an address
-        taken = {member.endpoint for member in live if member.addr[-4:] in endings}
+        taken = {member.endpoint for member in live.values() if member.addr[-4:] in endings} if targets else ()
         return {to: delay_s for to, delay_s in targets.items() if to not in taken}
 
     def _is_successor_missing(self) -> bool:
         """Return whether a revoked node's address may be the only way back into the mesh. A node that is renamed gets a
         new key, and if it is the only public one, it can't call this node to say so."""
-        remembered = self._known_nodes.nodes
-        if all(node.last_state is not LastState.REVOKED for node in remembered):
-            return False
         if any(not is_hidden(member.endpoint.ip, member.meta) for member in self._node.get_live_others()):
             return False
         ownership = self._local_node.ownership
-        met = {ownership.public_key, *(read_public_key(node.meta) for node in remembered)}
+        met = {ownership.public_key, *(read_public_key(node.meta) for node in self._known_nodes.nodes)}
         return any(one.public_key not in met for one in ownership.statements.certificates)
 
     def _get_longest_delay(self, node: SavedNode) -> float:

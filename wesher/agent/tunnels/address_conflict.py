@@ -20,7 +20,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from privhelper.addressing import Address, Network, derive
+from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive
+from privhelper.rules import own_address
 from wesher.agent.local_node import LocalNode
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.peer_sync import PeerSync
@@ -30,6 +31,7 @@ from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import PINNED_ATTEMPT, AddressClaim, read_overlay_addr
 from wesher.mesh.own_address import MoveBackoff, find_better_claimant, find_free_attempts
+from wesher.swim.members import Subset
 from wesher.swim.node import Node
 from wesher.text import escape_name
 
@@ -54,7 +56,12 @@ class AddressConflictResolver:
     _backoff: MoveBackoff
     _own_subnets: Collection[Network]
     _changed: asyncio.Event = field(default_factory=asyncio.Event, init=False)
+    _possible_rivals: Subset = field(init=False)
     problem: str = field(default="", init=False)
+
+    def __post_init__(self) -> None:
+        possible = {own_address(self._local_node.session.pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)}
+        self._possible_rivals = self._node.make_subset(lambda member: read_overlay_addr(member.meta) in possible)
 
     def on_members_changed(self) -> None:
         self._changed.set()
@@ -85,7 +92,8 @@ class AddressConflictResolver:
         """Return the name of a node with a better claim to this node's overlay address, or None."""
         session, ownership = self._local_node.session, self._local_node.ownership
         policy = session.build_policy(ownership.revoked)
-        return ownership.find_address_holder() or find_better_claimant(self._node.members(), policy, session.claim)
+        members = self._possible_rivals.get().values()
+        return ownership.find_address_holder() or find_better_claimant(members, policy, session.claim)
 
     def _list_free_attempts(self) -> list[int]:
         """Return the attempts whose addresses no known member has, or none if `--address` fixes the address."""
