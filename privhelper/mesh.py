@@ -138,7 +138,7 @@ class Mesh:
             return PeerVerdict.ACCEPTED
         allowed_ips = rules.list_allowed_ips(self.pinned, peer)
         rivals = self.peers.find_rivals(peer)
-        verdict = self._judge(peer) or self._judge_room(peer, rivals)
+        verdict = self._judge(peer, self.host.surroundings()) or self._judge_room(peer, rivals)
         if verdict is not PeerVerdict.ACCEPTED:
             if self._is_on_device(key):
                 self._drop(key)
@@ -260,14 +260,14 @@ class Mesh:
                 around = self.host.surroundings()
                 return " ".join(map(str, around.lans + around.doubtful)).encode("ascii")
 
-    def _judge(self, peer: Peer) -> PeerVerdict:
+    def _judge(self, peer: Peer, around: Surroundings) -> PeerVerdict:
         address, endpoint = peer.overlay_addr, peer.endpoint
         verdict = rules.judge_peer(
             self.pinned, peer, own_key=self.public_key, own_address=self.address, revoked=self.revoked.keys
         )
         if verdict is not PeerVerdict.ACCEPTED:
             return verdict
-        if rules.is_local_address(self.host.surroundings(), address, is_blocked=address in self.blocked):
+        if rules.is_local_address(around, address, is_blocked=address in self.blocked):
             return PeerVerdict.LOCAL_NETWORK
         if self.names.is_reserved(address, peer):
             return PeerVerdict.ADDRESS_RESERVED
@@ -327,7 +327,9 @@ class Mesh:
 
         def drop(*, is_relayed: bool) -> None:
             peers = [peer for peer in self.peers.by_key.values() if bool(peer.relay_port) == is_relayed]
-            self._drop_unasked(peer.public_key for peer in peers if self._judge(peer) is not PeerVerdict.ACCEPTED)
+            around = self.host.surroundings()
+            refused = (peer for peer in peers if self._judge(peer, around) is not PeerVerdict.ACCEPTED)
+            self._drop_unasked(peer.public_key for peer in refused)
 
         overdue = list(self.unconfirmed) if self.clock() >= self.confirm_by else []
         try_all(lambda: self._drop_unasked(overdue), partial(drop, is_relayed=False), partial(drop, is_relayed=True))

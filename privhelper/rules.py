@@ -85,7 +85,7 @@ def judge_peer(
     """Return the first reason to refuse `peer` that depends neither on the host's networks nor on other peers.
     `revoked` holds the keys of the nodes and tokens that an owner has revoked."""
     address, endpoint, net = peer.overlay_addr, peer.endpoint, pinned.overlay_net
-    if any(key in revoked for key in list_revocable_keys(peer.public_key, peer.certificate)):
+    if revoked and any(key in revoked for key in list_revocable_keys(peer.public_key, peer.certificate)):
         return PeerVerdict.REVOKED
     has_certificate = bool(pinned.owners) and is_certified(pinned.owners, net, peer)  # which covers its address
     if needs_certificate(pinned, peer.name) and not has_certificate:
