@@ -51,7 +51,7 @@ from wesher.version import VERSION
 MIN_SAVE_INTERVAL_S: Final = 1.0
 """Limits the writes while the membership changes quickly."""
 
-SAVE_INTERVAL_PER_NODE_S: Final = 0.1
+SAVE_INTERVAL_PER_NODE_S: Final = 0.25
 """What each saved node adds to the time that news about other nodes may wait. Every write includes them all, and after
 a crash, gossip supplies what the file lacks."""
 
