@@ -466,7 +466,8 @@ class Node:
         except WireError as error:
             self.counters[error.code] += 1
             return
-        self.counters.update(error.code for error in packet.damage)
+        for damage in packet.damage:
+            self.counters[damage.code] += 1
         self.heard_at = now
         if is_for_link:
             self._maybe_join_link_sender(source, now)

@@ -413,7 +413,8 @@ class PeerSync:
 
     def _find_double_names(self) -> set[str]:
         """A peer that the helper has refused gets no line, so it must not cost another node its own."""
-        return find_double_names(self._wanted.keys() - self._rejected_names, self._local_node.session.pinned)
+        names = self._wanted.keys() - self._rejected_names if self._rejected_names else self._wanted
+        return find_double_names(names, self._local_node.session.pinned)
 
     def _explain_refusal(self, peer: Peer, verdict: PeerVerdict | None, doubles: Collection[str]) -> Refusal | None:
         """Return why the peer has no tunnel or no name, or None if it has both. The helper reports an accepted subnet
