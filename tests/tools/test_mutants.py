@@ -13,7 +13,7 @@ import sys
 import pytest
 
 from tests.tools.mutants.rules import SETS
-from tests.tools.mutants.trial import ROOT, all_mutants
+from tests.tools.mutants.trial import ROOT, all_mutants, check_that_sources_are_unchanged
 
 SAMPLES = {"gossip": 90, "keys": 20, "networks": 10, "paths": 40, "helper": 90}
 """The number of mutants of each set. Together they take about a minute on one processor core."""
@@ -41,3 +41,9 @@ def test_each_excuse_is_for_a_mutant(name: str) -> None:
     """If a function gets a new name, its excuse needs it, too."""
     names = [mutant.name for mutant in all_mutants(SETS[name])]
     assert [] == [pattern for pattern in SETS[name].excuses if not fnmatch.filter(names, f"*.{pattern}")]
+
+
+@pytest.mark.parametrize("name", SETS)
+def test_the_tool_finds_the_code_of_each_function(name: str) -> None:
+    """A new kind of decorator would hide it, and only the nightly run would notice."""
+    check_that_sources_are_unchanged(SETS[name])

@@ -22,6 +22,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import EnumMeta
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from types import CodeType, FrameType, FunctionType
@@ -130,7 +131,7 @@ class _Session:
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         if session.testsfailed:
             return True
-        _check_that_sources_are_unchanged(self._rules)
+        check_that_sources_are_unchanged(self._rules)
         gc.freeze()
         runs = _observe(self._rules, session.items)
         failing = f"the tests fail on the code as it is; run pytest {' '.join(self._rules.tests)}"
@@ -142,7 +143,8 @@ class _Session:
         return True
 
 
-def _check_that_sources_are_unchanged(rules: Rules) -> None:
+def check_that_sources_are_unchanged(rules: Rules) -> None:
+    """Raise RuntimeError unless each function that is in use has the code that its source compiles to."""
     for module in rules.modules:
         path = source_file(module)
         compiled = codes(compile(path.read_text(), str(path), "exec", dont_inherit=True))
@@ -158,6 +160,8 @@ def get_function(module: str, function: str) -> FunctionType:
         found = vars(found)[part]
     if isinstance(found, property):
         found = found.fget
+    elif isinstance(found, cached_property):
+        found = found.func
     elif isinstance(found, (classmethod, staticmethod)):
         found = found.__func__
     found = getattr(found, "__wrapped__", found)  # functools.cache wraps the function
