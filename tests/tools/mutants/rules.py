@@ -256,6 +256,8 @@ SETS: Final = {
         tables=True,
         excuses={
             "is_edge: 2 -> 3": "the size of a network is a power of two",
+            "Mesh.handle: 1 -> 2": "it only matters that the count of failures changes",
+            "Mesh.check: 1 -> 2": "it only matters that the count of failures changes",
         },
     ),
 }

@@ -6,6 +6,7 @@ import errno
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
+from unittest import mock
 
 import pytest
 
@@ -353,3 +354,27 @@ def test_bye_runs_every_step_and_reports_the_first_error() -> None:
     helper.device.clear = clear
     helper.mesh.take_down()
     assert helper.is_down()
+
+
+@pytest.mark.parametrize("op", [Op.DROP_PEER, Op.WRITE_HOSTS, Op.REVOKE, Op.BYE])
+def test_a_request_without_a_result_has_an_empty_one(op: Op) -> None:
+    assert Helper(OWNED).configured(signed(A)).send(op, *REQUESTS[op]) == b""
+
+
+@pytest.mark.parametrize(("is_dropped", "is_refused"), [(True, False), (False, True), (True, True)])
+def test_a_route_that_a_failure_has_left_behind_is_removed_by_the_next_check(
+    is_dropped: bool, is_refused: bool
+) -> None:
+    helper = Helper().configured(A, B, C)
+    helper.link.count_changes = lambda: 0  # the kernel reports no change, because there is none
+    helper.check()
+    with mock.patch.object(helper.link, "remove_tunnel", side_effect=OSError(errno.EIO, "stuck")):
+        if is_dropped:
+            with pytest.raises(OSError, match="stuck"):
+                helper.drop(A)
+        if is_refused:
+            helper.link.around = Surroundings(needed=frozenset([B.overlay_addr]))
+            with pytest.raises(OSError, match="stuck"):
+                helper.check()
+    helper.check()
+    assert helper.has(*[A] * (not is_dropped), *[B] * (not is_refused), C)

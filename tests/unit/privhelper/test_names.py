@@ -118,6 +118,14 @@ def test_the_end_of_a_deferral_reaches_wireguard_only_along_with_another_change(
     assert (helper.lines, [verb for verb, _ in helper.kernel.done].count("set")) == (lines_of(A), sets)
 
 
+def test_a_peer_whose_name_is_still_deferred_can_be_restored_after_another_program_has_removed_it() -> None:
+    node = replace(A, is_name_deferred=True)
+    helper = Helper().configured(node)
+    helper.device.remove_peer(node.public_key)
+    helper.set(replace(node, keeps_endpoint=True))
+    assert node.public_key in helper.device.peers
+
+
 def test_without_a_hosts_file_no_name_is_written_or_recorded() -> None:
     helper = Helper(replace(PINNED, etc_hosts=False))
     helper.hosts.unreadable = True
@@ -521,6 +529,19 @@ def test_a_name_stops_resolving_before_another_node_gets_its_address(is_deferred
     assert helper.lines == lines_of(C)
     helper.kernel.recover()
     assert helper.configured(successor, C).lines == (lines_of(C) if is_deferred else lines_of(successor, C))
+
+
+@pytest.mark.parametrize("suffix", ["", "lab"])
+def test_nobody_else_gets_the_address_of_a_name_in_a_replaced_hosts_file(suffix: str) -> None:
+    """The new file is probably a copy, in which the name would point to the wrong node."""
+    node = replace(A, overlay_addr=derive(NET, b"self", 1))
+    helper = Helper(replace(STATIC, hosts_suffix=suffix)).configured(node)
+    helper.drop(node)
+    helper.hosts.replaced = True
+    assert helper.set(replace(B, overlay_addr=node.overlay_addr)) is PeerVerdict.ADDRESS_RESERVED
+    with pytest.raises(OSError, match=rf"Errno {errno.EADDRNOTAVAIL}\]"):
+        helper.send(Op.SET_ADDR, 1)
+    assert helper.set(node) is PeerVerdict.ACCEPTED
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
