@@ -28,7 +28,7 @@ from wesher.swim.event import MemberJoined
 from wesher.swim.io import StreamConnected, StreamData
 from wesher.swim.membership import DEAD_REPLY_INTERVAL_S
 from wesher.swim.node import Node
-from wesher.wire.messages import Dead, NodeState, PushPull, Suspect
+from wesher.wire.messages import Dead, NodeState, PushNodeState, PushPull, Suspect
 
 LATER = START + 10 * LAN.gossip_to_the_dead
 
@@ -129,6 +129,42 @@ def test_a_forgotten_member_that_answers_a_join_learns_of_its_death_at_the_diall
     assert told == ([Suspect(5, "b", "a")] if is_told else [])
 
 
+def join_and_list_b(node: Node, number: int, *answer: PushNodeState) -> list[tuple[int, NodeState]]:
+    """Join the node at `endpoint(number)`, and return what the request says about b."""
+    node.drain_actions()
+    node.join([endpoint(number)], LATER)
+    ((dialled, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(dialled), LATER)
+    ((_, request),) = take_stream_actions(node)
+    node.receive_stream(StreamData(dialled, stream(PushPull(True, answer))), LATER)
+    assert request.join
+    return [(one.incarnation, one.state) for one in request.nodes if one.name == "b"]
+
+
+def test_the_next_join_at_its_address_tells_a_forgotten_member_of_its_death():
+    """The suspicion may never arrive, because UDP may be blocked."""
+    node = make_node_that_forgot_b("c")
+    assert join_and_list_b(node, 9, entry("b", 2, 4)) == []
+    assert [join_and_list_b(node, number) for number in (8, 9, 9)] == [[], [(5, NodeState.DEAD)], []]
+
+
+def test_the_next_join_does_not_report_the_death_of_a_member_that_is_back():
+    node = make_node_that_forgot_b("c")
+    join_and_list_b(node, 9, entry("b", 2, 5))
+    node.receive_datagram(sealed(alive("b", 2, 6)), STRANGER, LATER)
+    assert join_and_list_b(node, 9) == [(6, NodeState.ALIVE)]
+
+
+@pytest.mark.parametrize(("addresses", "is_told"), [(3, True), (4, False)])
+def test_deaths_are_kept_for_no_more_addresses_than_there_can_be_members(addresses, is_told):
+    node = make_node_with(config=replace(LAN, max_members=3))
+    node.receive_datagram(sealed(alive("b", 2, 5), Dead(5, "b", "b")), STRANGER, START)
+    node.forget("b", START)
+    for number in range(9, 9 + addresses):
+        join_and_list_b(node, number, entry("b", 2, 5))
+    assert bool(join_and_list_b(node, 9)) is is_told
+
+
 @pytest.mark.parametrize("first", [entry("b", 2, 5), entry("x", 9)], ids=["back", "not admitted"])
 def test_a_member_that_is_back_and_a_stranger_learn_of_no_death_when_they_answer_a_join(first):
     node = make_node_with(is_admitted=lambda name, _: name != "x")
@@ -163,6 +199,14 @@ def test_the_suspicion_goes_to_the_member_that_has_gossiped_the_announcement():
     for number in range(4, 10):
         node.receive_datagram(sealed(alive("b", 2, 5)), endpoint(number), LATER + number)
         assert take_messages(node, Suspect) == [(endpoint(number), Suspect(5, "b", "a"))]
+
+
+def test_only_one_suspicion_is_sent_if_several_members_advertise_the_address_of_the_gossip():
+    """Otherwise, invented members would turn one packet into many."""
+    node = make_node_that_forgot_b("c")
+    node.receive_datagram(sealed(alive("p", 4), alive("q", 4)), STRANGER, LATER)
+    node.receive_datagram(sealed(alive("b", 2, 5)), endpoint(4), LATER)
+    assert take_messages(node, Suspect) == [(endpoint(4), Suspect(5, "b", "a"))]
 
 
 def test_no_suspicion_is_sent_for_a_dead_member_that_is_still_in_the_table():

@@ -308,7 +308,7 @@ def test_no_input_stops_the_timers_or_changes_the_nodes_identity(seed, steps):
         assert {n.name for n in node.members() if n.state is NodeState.SUSPECT} == set(node._membership._suspicions)
 
 
-@pytest.mark.parametrize(("known", "told", "repeated"), [((), 20, 20), ((), 150, 0), (("b",), 150, 150)])
+@pytest.mark.parametrize(("known", "told", "repeated"), [((), 99, 99), ((), 100, 0), (("b",), 150, 150)])
 def test_only_a_lone_node_keeps_the_members_of_a_large_mesh_to_itself(known, told, repeated):
     """A node that knows others may be the link between two meshes."""
     node = make_node_with(*known)
@@ -318,3 +318,14 @@ def test_only_a_lone_node_keeps_the_members_of_a_large_mesh_to_itself(known, tol
     node.receive_stream(StreamConnected(number), START)
     node.receive_stream(StreamData(number, stream(answer)), START)
     assert (len(node.get_live_others()), node.queued_broadcasts) == (len(known) + told, repeated)
+
+
+def test_only_the_entries_of_a_push_pull_that_are_news_are_checked():
+    """A check can cost a signature, and in a quiet mesh there is no news at all."""
+    checked = []
+    node = make_node_with("b", "c", is_admitted=lambda name, _: not checked.append(name))
+    checked.clear()
+    entries = (entry("b", 2), entry("c", 3, 2))
+    node.receive_stream(StreamAccepted(1), START)
+    node.receive_stream(StreamData(1, stream(PushPull(False, entries))), START)
+    assert set(checked) == {"c"}
