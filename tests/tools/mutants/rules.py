@@ -205,7 +205,9 @@ SETS: Final = {
         },
         enums=(Verdict, RelayReason),
         tests=(
+            "tests/unit/mesh/test_carried_paths.py",
             "tests/unit/mesh/test_crossed_handshakes.py",
+            "tests/unit/mesh/test_narrow_paths.py",
             "tests/unit/mesh/test_path_changes.py",
             "tests/unit/mesh/test_paths.py",
             "tests/unit/mesh/test_punched_paths.py",

@@ -172,3 +172,10 @@ def make_relayed_node(reach: Reach = HIDDEN, *, key: bytes = LOWER, is_hidden: b
     node.run(1)
     assert (node.path, node.resets) == (VIA_R2, [])
     return node
+
+
+def time_next_reset(node: Node) -> float:
+    began_at, before = node.now, len(node.resets)
+    while len(node.resets) == before and node.now < began_at + 1000:
+        node.run(0.5)
+    return node.now - began_at

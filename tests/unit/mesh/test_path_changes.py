@@ -28,6 +28,7 @@ from tests.unit.mesh.path_model import (
     VIA_R2,
     Node,
     make_relayed_node,
+    time_next_reset,
 )
 from wesher.mesh.paths import (
     FIRST_RETRY_DELAY_S,
@@ -35,6 +36,7 @@ from wesher.mesh.paths import (
     MAX_RELAYS_TRIED,
     OPENING_DELAY_S,
     Path,
+    Paths,
     Reach,
     RelayPeer,
 )
@@ -53,13 +55,6 @@ def make_cut_off_node(seconds: float, reach: Reach = ANSWERING, *, key: bytes = 
     node.run(seconds)
     node.resets.clear()
     return node
-
-
-def time_next_reset(node: Node) -> float:
-    began_at, before = node.now, len(node.resets)
-    while len(node.resets) == before and node.now < began_at + 1000:
-        node.run(0.5)
-    return node.now - began_at
 
 
 def start_test(node: Node) -> None:
@@ -191,6 +186,23 @@ def test_a_peer_that_the_helper_has_refused_has_no_deadline() -> None:
     del node.device["peer"]
     node.run(0.5)
     assert node.paths.check_at == inf
+
+
+def test_a_tunnel_that_the_helper_has_refused_right_after_a_change_no_longer_counts_as_working() -> None:
+    node = Node(ANSWERING)
+    node.run(1)
+    node.hear(ip_versions={4, 6})
+    node.paths.observe([status for name, status in node.device.items() if name != "peer"], node.now)
+    node.paths.doubt(PEER.public_key)
+    assert node.paths.observe(node.device.values(), node.now) == (False, [])  # only a working tunnel is tested
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_a_tunnel_without_news_is_not_looked_at_again(is_hidden: bool) -> None:
+    paths = Paths(LOWER)
+    assert paths.choose([PEER], {"peer": ANSWERING}, [], 0.0, is_hidden=is_hidden) == [PEER]
+    paths.on_applied(0.0)
+    assert paths.choose([], {}, [], 1.0, is_hidden=is_hidden) == []
 
 
 # --- news from gossip
