@@ -142,6 +142,24 @@ def test_a_regular_push_pull_does_not_hasten_a_hidden_nodes_next_one() -> None:
     assert node._push_pull_at >= START + LAN.push_pull_interval
 
 
+@pytest.mark.parametrize(
+    ("is_hidden", "meta", "is_go_node", "is_brief"),
+    [(True, b"", False, True), (False, HIDDEN, False, True), (False, b"", False, False), (True, b"", True, False)],
+)
+def test_a_regular_push_pull_is_brief_if_either_node_is_hidden_unless_it_goes_to_a_go_node(
+    is_hidden, meta, is_go_node, is_brief
+) -> None:
+    node = make_node_with()
+    node.receive_datagram(sealed(alive("b", 2, meta=meta)), STRANGER, START)
+    discard_output(node)
+    node.identity.is_hidden, node._is_go_node = is_hidden, lambda _: is_go_node
+    node._start_push_pull(START)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(number), START)
+    ((_, request),) = take_stream_actions(node)
+    assert {one.name for one in request.nodes} == (set() if is_brief else {"a", "b"})
+
+
 def test_a_public_node_asks_only_other_members_that_are_alive() -> None:
     node = make_node_with("b", "c", "d")
     node.receive_datagram(sealed(Suspect(1, "c", "b"), Dead(1, "d", "b")), STRANGER, START)

@@ -226,6 +226,14 @@ def test_a_flood_of_initiations_costs_a_large_relay_no_more_hashes_than_a_small_
     assert mesh.initiate(a, b)[1]
 
 
+def test_a_pause_is_not_ended_by_one_with_another_member() -> None:
+    mesh = Fixture()
+    a, b, c, *_ = mesh.members
+    mesh.relay.pause(a.ip, b.ip, mesh.now, 0.5)
+    mesh.relay.pause(a.ip, c.ip, mesh.now, 0.5)
+    assert [mesh.relay.is_paused(a.ip, other.ip, mesh.now) for other in (b, c)] == [True, True]
+
+
 def test_a_paused_pair_gets_nothing_through_in_either_direction_and_others_do() -> None:
     mesh = Fixture()
     a, b, c, *_ = mesh.members
