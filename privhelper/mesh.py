@@ -126,7 +126,7 @@ class Mesh:
             self._drop_refused()
         return address
 
-    def set_peer(self, peer: Peer) -> PeerVerdict:
+    def set_peer(self, peer: Peer, around: Surroundings) -> PeerVerdict:
         """Give `peer` a tunnel, in place of its rivals (peer_table.py). If it is refused, its key loses any tunnel."""
         if self.address is None:
             raise Violation("peer before address")
@@ -138,7 +138,7 @@ class Mesh:
             return PeerVerdict.ACCEPTED
         allowed_ips = rules.list_allowed_ips(self.pinned, peer)
         rivals = self.peers.find_rivals(peer)
-        verdict = self._judge(peer, self.host.surroundings()) or self._judge_room(peer, rivals)
+        verdict = self._judge(peer, around) or self._judge_room(peer, rivals)
         if verdict is not PeerVerdict.ACCEPTED:
             if self._is_on_device(key):
                 self._drop(key)
@@ -235,8 +235,9 @@ class Mesh:
 
     def _set_peers(self, *peers: Peer) -> bytes:
         """wireguard-go may get the changes together at the end, unless rights are granted, which must follow them."""
+        around = self.host.surroundings()
         with self.device.batch() if self.access is None else nullcontext():
-            return bytes(self.set_peer(peer) for peer in peers)
+            return bytes(self.set_peer(peer, around) for peer in peers)
 
     def _only_ends_deferral(self, peer: Peer) -> bool:
         """Return whether `peer` has been accepted already, and only asks for its name, as every new one does. If it

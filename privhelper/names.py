@@ -103,10 +103,11 @@ class Names:
             return
         if holder is not None and self.is_reserved(holder, peer):  # another spelling of the same line
             return
-        keys = list_revocable_keys(peer.public_key, peer.certificate)
         if not rules.needs_certificate(self._pinned, peer.name):  # nothing has checked what it says about a token
             self._add(peer.overlay_addr, peer.name, Admission.UNSIGNED, peer.public_key)
-        elif rules.is_approved(self._pinned, peer):
+            return
+        keys = list_revocable_keys(peer.public_key, peer.certificate)
+        if rules.is_approved(self._pinned, peer):
             self._add(peer.overlay_addr, peer.name, Admission.APPROVED, *keys)
         elif former is None or former.admission is not Admission.APPROVED:  # the certificate may be an old one
             self._add(peer.overlay_addr, peer.name, Admission.TOKEN, *keys)
@@ -116,8 +117,9 @@ class Names:
             self.claim(peer)
 
     def release(self, *addresses: Address) -> None:
-        for address in self.entries.keys() & addresses:
-            del self._address_of[self.entries.pop(address).hosts_name.lower()]
+        for address in addresses:
+            if (entry := self.entries.pop(address, None)) is not None:
+                del self._address_of[entry.hosts_name.lower()]
 
     def expire(self, idle_s: Mapping[Address, float], revoked: Collection[bytes]) -> None:
         """Release the revoked names, and the held ones whose time has come. `idle_s` says how long each of those

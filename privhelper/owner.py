@@ -70,7 +70,7 @@ def read_token_scope(proof: Proof, name: str, address: Address) -> tuple[str, Ne
 
 def get_prefix_length(peer: Peer) -> int:
     """Return how many characters of the peer's name its token vouches for, or 0 if no token admitted it."""
-    return Proof.unpack(peer.certificate).prefix_length
+    return Proof.unpack(peer.certificate).prefix_length if peer.certificate else 0
 
 
 def list_revocable_keys(public_key: bytes, certificate: bytes) -> list[bytes]:

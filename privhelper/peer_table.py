@@ -33,6 +33,7 @@ class PeerTable:
         del self.by_key[peer.public_key]
         del self.by_address[peer.overlay_addr]
         del self._by_name[peer.name.lower()]
-        self._by_endpoint[peer.endpoint].remove(peer)
-        if not self._by_endpoint[peer.endpoint]:
+        users = self._by_endpoint[peer.endpoint]
+        users.remove(peer)
+        if not users:
             del self._by_endpoint[peer.endpoint]

@@ -47,6 +47,7 @@ LAYOUTS: Final = {  # `Np` is a length byte followed by up to N - 1 bytes
 }
 MAX_PEER_RECORDS: Final = 64
 MAX_REQUEST_BYTES: Final = 2 + MAX_PEER_RECORDS * LAYOUTS[Op.SET_PEER].size
+_NODE_NAME: Final = re.compile(rb"[!-~]+")
 
 REPLY: Final = struct.Struct("!B B H")
 CHUNK_BYTES: Final = 1 << 16
@@ -135,7 +136,7 @@ def decode_peer(fields: tuple[Any, ...], *, has_owner: bool) -> Peer:
     """Make a peer from the fields of a SET_PEER record. Without an owner, its certificate is ignored. Raises
     Violation."""
     public_key, endpoint, address, name, certificate, *rest = fields
-    if not re.fullmatch(rb"[!-~]+", name):
+    if not _NODE_NAME.fullmatch(name):
         raise Violation("invalid name")
     if len(endpoint) not in (4, 16) or len(address) not in (4, 16):
         raise Violation("invalid address")

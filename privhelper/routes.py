@@ -97,6 +97,7 @@ class Routes:
         self.assigned = address  # at first, the one that the previous helper has left
         self._keeps_link = keeps_link
         self._instance = u32(instance_number(pinned.interface))
+        self._instance_metrics = nested(rt.RTA_METRICS, attribute(rt.RTAX_SSTHRESH, self._instance))
 
     def assign(self, address: Address) -> None:
         """Give the link `address` as a /32 or /128, and remove the one that it had before."""
@@ -258,13 +259,10 @@ class Routes:
     def _encode_block(self, to: Address | Network) -> bytes:
         metric = SUBNET_BLOCKING_METRIC if isinstance(to, Network) else _BLOCKING_METRIC[to.version]
         route = rt.encode_route(to, protocol=rt.PROTOCOL_KERNEL, kind=rt.UNREACHABLE)
-        return route + attribute(rt.RTA_PRIORITY, u32(metric)) + self._encode_instance()
+        return route + attribute(rt.RTA_PRIORITY, u32(metric)) + self._instance_metrics
 
     def _encode_direct(self, subnet: Network, link: int) -> bytes:
-        return _encode_link_route(subnet, rt.PROTOCOL_KERNEL, link, DIRECT_METRIC) + self._encode_instance()
-
-    def _encode_instance(self) -> bytes:
-        return nested(rt.RTA_METRICS, attribute(rt.RTAX_SSTHRESH, self._instance))
+        return _encode_link_route(subnet, rt.PROTOCOL_KERNEL, link, DIRECT_METRIC) + self._instance_metrics
 
     def _encode_rule(self) -> bytes:
         """Return our rule, still without a priority."""

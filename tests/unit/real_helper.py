@@ -54,7 +54,7 @@ class Helper:
 
     def give_tunnels(self, *peers: Peer) -> None:
         for peer in peers:
-            self.mesh.set_peer(peer)
+            self.mesh.set_peer(peer, self.mesh.host.surroundings())
 
     def has(self, peers: Iterable[Peer]) -> bool:
         """Return whether the helper, WireGuard and the routes have exactly `peers`, at whatever endpoints."""
