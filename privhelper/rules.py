@@ -258,7 +258,7 @@ def judge_name(pinned: Pinned, name: str) -> HostsVerdict:
     if verdict is not HostsVerdict.ACCEPTED:
         return verdict
     own = pinned.node_name.lower()
-    if full in (own, own.partition(".")[0], add_suffix(pinned, own).lower()):
+    if full in (own.partition(".")[0], add_suffix(pinned, own).lower()):
         return HostsVerdict.OWN_NAME
     return HostsVerdict.ACCEPTED if _is_in_our_domain(pinned, full) else HostsVerdict.OTHER_DOMAIN
 
