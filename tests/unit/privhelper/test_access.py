@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -86,3 +87,11 @@ def test_the_agent_learns_even_the_longest_rules() -> None:
 def test_a_rule_covers_its_ranges_or_else_every_port(port: int, is_covered: bool) -> None:
     ranged, unlimited = parse_access_rules("a*:22-25+80,b*")
     assert (ranged.covers(port), unlimited.covers(port)) == (is_covered, True)
+
+
+@pytest.mark.parametrize("has_rules", [False, True])
+def test_changes_to_wireguard_are_batched_only_if_no_rights_have_to_follow_them(has_rules: bool) -> None:
+    helper = Helper(RULED if has_rules else OWNED)
+    with mock.patch.object(helper.device, "batch", wraps=helper.device.batch) as batch:
+        helper.configured(WEB)
+    assert batch.called is not has_rules

@@ -378,3 +378,30 @@ def test_a_route_that_a_failure_has_left_behind_is_removed_by_the_next_check(
                 helper.check()
     helper.check()
     assert helper.has(*[A] * (not is_dropped), *[B] * (not is_refused), C)
+
+
+def test_a_check_reports_a_tunnel_that_it_could_not_remove() -> None:
+    helper = Helper().configured(A)
+    helper.link.around = Surroundings(needed=frozenset([A.overlay_addr]))
+    helper.kernel.fail_in(0)
+    with pytest.raises(OSError, match="the kernel says no"):
+        helper.mesh.check()
+
+
+def test_a_former_own_address_outside_the_overlay_net_is_not_blocked() -> None:
+    helper = Helper()
+    helper.link.assign(ip_address("172.16.0.1"))
+    assert helper.addressed().link.blocked == {OWN_ADDRESS}
+
+
+def test_dropping_an_inherited_peer_does_not_make_its_open_address_count_as_blocked() -> None:
+    helper = Helper().addressed()
+    helper.mesh.unconfirmed[B.public_key] = A.overlay_addr
+    helper.drop(B)
+    assert A.overlay_addr in helper.configured(A).link.blocked
+
+
+def test_no_peer_is_left_on_the_books_after_bye() -> None:
+    helper = Helper().configured(A)
+    helper.send(Op.BYE)
+    assert helper.mesh.read(Topic.PEERS, 0) == b""

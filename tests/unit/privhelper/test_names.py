@@ -9,6 +9,7 @@ from dataclasses import replace
 from ipaddress import ip_address, ip_network
 from itertools import count
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -116,6 +117,16 @@ def test_the_end_of_a_deferral_reaches_wireguard_only_along_with_another_change(
     helper.set(replace(node, **{"keeps_endpoint": True} | change))
     helper.send(Op.WRITE_HOSTS)
     assert (helper.lines, [verb for verb, _ in helper.kernel.done].count("set")) == (lines_of(A), sets)
+
+
+def test_after_the_end_of_its_deferral_a_peer_is_like_any_other() -> None:
+    """It takes a held name, and its former endpoint no longer makes it anybody's rival."""
+    node = replace(peer("NODE-A", 7), endpoint=C.overlay_addr)
+    helper = holding(PINNED, A).configured(replace(node, is_name_deferred=True))
+    assert helper.configured(replace(node, keeps_endpoint=True)).lines == lines_of(node)
+    assert helper.read_names() == {}
+    node = replace(node, endpoint=A.endpoint)
+    assert helper.configured(node, C).has(node, C)
 
 
 def test_a_peer_whose_name_is_still_deferred_can_be_restored_after_another_program_has_removed_it() -> None:
@@ -399,10 +410,20 @@ def test_replaying_a_token_certificate_does_not_shorten_the_hold_of_an_approved_
     assert helper.rebooted().lines == lines_of(A)
 
 
-def test_a_token_gets_no_name_outside_its_prefix_by_way_of_the_suffix() -> None:
-    helper = Helper(replace(OWNED, hosts_suffix="lab")).configured(
-        signed(A), by_token(peer("node-a.lab", 7), "node-a.")
-    )
+def test_a_token_does_not_get_an_approved_name_by_spelling_it_in_another_case() -> None:
+    assert holding(OWNED, signed(A)).configured(by_token(peer("NODE-A", 7), "NODE-")).lines == lines_of(A)
+
+
+def test_a_token_covers_the_names_with_its_prefix_in_any_case() -> None:
+    former = by_token(peer("Web-1", 7), "Web-")
+    successor = replace(peer("wEB-2", 8), overlay_addr=former.overlay_addr)
+    successor = OWNER.certify(successor, TOKEN, "wEB-", ip_network(former.overlay_addr))
+    assert holding(OWNED, former).set(successor) is PeerVerdict.ACCEPTED
+
+
+@pytest.mark.parametrize("node", [signed(A), by_token(A)], ids=["approved", "token"])
+def test_a_token_gets_no_name_outside_its_prefix_by_way_of_the_suffix(node: Peer) -> None:
+    helper = Helper(replace(OWNED, hosts_suffix="lab")).configured(node, by_token(peer("node-a.lab", 7), "node-a."))
     assert helper.lines == {(A.overlay_addr, "node-a.lab")}
 
 
@@ -467,9 +488,16 @@ def test_a_revocation_releases_the_name_at_once(node: Peer, key: bytes, state: s
     assert helper.lines == helper.rebooted().lines == lines_of(B)
 
 
-def test_revoking_a_former_key_leaves_the_name_to_the_new_one() -> None:
-    helper = holding(OWNED, signed(A))
-    renewed = signed(replace(A, public_key=C.public_key))
+def test_a_name_with_capitals_expires_like_any_other() -> None:
+    helper = holding(PINNED, peer("Node-A"))
+    helper.wait(4 * DAY_S)
+    assert helper.lines == set()
+
+
+@pytest.mark.parametrize("admit", [signed, by_token])
+def test_revoking_a_former_key_leaves_the_name_to_the_new_one(admit: Callable[[Peer], Peer]) -> None:
+    helper = holding(OWNED, admit(A))
+    renewed = admit(replace(A, public_key=C.public_key))
     helper.configured(renewed).drop(renewed)
     helper.revoke(A.public_key)
     assert helper.lines == lines_of(A)
@@ -599,6 +627,14 @@ def test_a_name_does_not_outlast_the_service_if_its_address_could_not_be_recorde
     helper.mesh.record._write = refuse
     helper.configured(B).stop(is_service=True)
     assert helper.lines == lines_of(A)
+
+
+@pytest.mark.parametrize("is_service", [False, True])
+def test_the_hosts_file_is_told_which_write_is_the_last(is_service: bool) -> None:
+    helper = Helper().configured(A)
+    with mock.patch.object(helper.hosts, "write") as write:
+        helper.stop(is_service=is_service)
+    write.assert_called_once_with(mock.ANY, at_exit=True)
 
 
 def test_the_service_stops_without_an_error_if_the_hosts_file_was_replaced() -> None:

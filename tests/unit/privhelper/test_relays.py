@@ -9,7 +9,7 @@ import pytest
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Op, Peer
-from privhelper.rules import PeerVerdict, Surroundings
+from privhelper.rules import LOOPBACK, PeerVerdict, Surroundings
 from tests.unit.privhelper.helper_with_fakes import DAY_S, OWN_ADDRESS, A, B, C, Helper
 
 ROAMED = ip_address("198.51.100.7")
@@ -130,3 +130,23 @@ def test_a_kept_endpoint_cannot_close_a_loop_of_tunnels() -> None:
     helper = Helper().configured(B, behind(B))
     assert helper.set(replace(A, keeps_endpoint=True)) is PeerVerdict.ACCEPTED
     assert get_path(helper)[0] == A.endpoint
+
+
+def test_a_peers_route_is_that_of_a_relayed_one_exactly_while_it_is_relayed() -> None:
+    helper = Helper().configured(B)
+    for node in (behind(B), A, behind(B)):
+        assert helper.configured(node).link.relayed == ({A.overlay_addr} if node.relay_port else set())
+
+
+@pytest.mark.parametrize(
+    "node", [behind(B), HIDDEN, replace(A, endpoint=LOOPBACK, nat_port=40000)], ids=["relayed", "hidden", "carried"]
+)
+def test_the_route_to_an_endpoint_is_not_judged_if_it_is_not_meant_to_lead_to_another_host(node: Peer) -> None:
+    helper = Helper().configured(B)
+    helper.link.refused = {node.endpoint: PeerVerdict.ENDPOINT_LOCAL}
+    assert helper.set(node) is PeerVerdict.ACCEPTED
+
+
+def test_an_endpoint_outside_the_mesh_can_be_kept_although_the_agent_names_another() -> None:
+    helper = Helper().configured(A, replace(A, endpoint=ROAMED, keeps_endpoint=True))
+    assert helper.device.peers[A.public_key] == A.endpoint

@@ -19,6 +19,7 @@ from nacl.public import PrivateKey
 from privhelper.addressing import Address, Network, derive, is_foreign_unicast
 from privhelper.host_networks import select_plausible_lans
 from privhelper.options import Pinned
+from privhelper.owner import Proof, read_token_scope
 from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import (
     HostsVerdict,
@@ -214,6 +215,7 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Setting, Peer]]] = {
     PeerVerdict.OWN_KEY: [(PLAIN, peer("node-a", public_key=OWN_KEY))],
     PeerVerdict.WEAK_KEY: [
         (PLAIN, peer("node-a", public_key=bytes(32))),
+        (PLAIN, peer("node-a", public_key=b"\x11" * 31 + b"\x91")),
         (PLAIN, peer("node-a", public_key=OWN_KEY[:31] + bytes((OWN_KEY[31] | 0x80,)))),  # our own key
     ],
     PeerVerdict.TOO_MANY: [
@@ -501,3 +503,24 @@ def test_an_accepted_name_is_one_word_and_no_address(name: str, own: str) -> Non
 def test_wide_networks_that_appear_by_themselves_are_not_believed(learned: list[str], believed: list[str]) -> None:
     """A stranger can announce the whole overlay net, or all its parts. The narrowest networks are believed first."""
     assert select_plausible_lans(nets(*learned), NET) == list(nets(*believed))
+
+
+@pytest.mark.parametrize(("is_blocked", "verdict"), [(False, PeerVerdict.LOCAL_NETWORK), (True, PeerVerdict.ACCEPTED)])
+def test_an_address_that_another_instance_holds_goes_only_to_a_peer_if_it_has_had_a_tunnel_here(
+    is_blocked: bool, verdict: PeerVerdict
+) -> None:
+    node = peer("node-a")
+    held = frozenset([node.overlay_addr])
+    assert (
+        Setting(surroundings=Surroundings(held=held), blocked=held if is_blocked else frozenset()).judge(node)
+        is verdict
+    )
+
+
+@pytest.mark.parametrize(("text", "is_public"), [("2002:ffff::1", False), ("2003::1", True), ("3000::1", True)])
+def test_a_nat_may_be_anywhere_in_global_ipv6_space_except_in_6to4(text: str, is_public: bool) -> None:
+    assert is_nat_endpoint(PINNED, ip_address(text), 5000) is is_public
+
+
+def test_a_proof_without_a_prefix_has_no_token_scope() -> None:
+    assert read_token_scope(Proof.unpack(b""), "node-a", OWN_ADDRESS) is None
