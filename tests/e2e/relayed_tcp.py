@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from tests.e2e.homes import FALLBACK_S, Homes
-from tests.e2e.mesh import count_arrived
+from tests.e2e.mesh import INTERFACE, count_arrived
 from tests.lab import Node, bound, until
 
 TRANSFER_BYTES: Final = 1_000_000
@@ -19,6 +19,10 @@ def count_fragments(node: Node) -> int:
     names, values = (line.split() for line in node.run("cat", "/proc/net/snmp").stdout.splitlines()[:2])
     ipv6 = dict(map(str.split, node.run("cat", "/proc/net/snmp6").stdout.splitlines()))
     return int(values[names.index("FragCreates")]) + int(ipv6["Ip6FragCreates"])
+
+
+def has_relayed_route(node: Node) -> bool:
+    return " mtu " in node.run("ip", "route", "show", "dev", INTERFACE).stdout
 
 
 def transfer_both_ways(one: socket.socket, other: socket.socket) -> None:
@@ -50,5 +54,7 @@ def check_connection_follows_its_path(homes: Homes) -> None:
         homes.cut()
         transfer_both_ways(*ends)
         until(lambda: [path for path, _ in homes.list_paths()] == ["relayed"] * 2, FALLBACK_S, "both ends know")
+        # The metrics show WireGuard's endpoint as it is, while the route only follows when the agent next reads it.
+        until(lambda: all(map(has_relayed_route, (homes.laptop, homes.desk))), FALLBACK_S, "both routes have followed")
         assert_relayed_whole(homes, ends)
         assert [end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) + 60 for end in ends] == direct_sizes
