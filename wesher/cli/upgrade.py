@@ -14,6 +14,7 @@ import click
 
 from wesher.cli.options import pass_daemon
 from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import MemberList
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.health import list_expected_tunnels
 from wesher.diagnosis.proof import prove_tunnels
@@ -92,10 +93,13 @@ def undo() -> None:
 @upgrade.command()
 @pass_daemon
 def tunnels(daemon: Daemon) -> None:
-    """List the nodes that answer through their tunnels."""
+    """List the nodes that answer through their tunnels, and those that are gone for a reason of their own."""
     for name, proof in prove_tunnels(list_expected_tunnels(daemon.get(NodeStatus)).values(), daemon).items():
         if proof.works:
             click.echo(f"upgrade tunnel {name}")
+    for member in daemon.get(MemberList).members:
+        if member.state in ("left", "revoked"):
+            click.echo(f"upgrade gone {member.name}")
 
 
 @upgrade.command()

@@ -40,6 +40,13 @@ class Fleet(Mesh):
         paths = [self.directory / name for name in names] or self.directory.glob("wesher-*")
         return self.run(f"upgrade {' '.join(map(str, paths))}")
 
+    def add_quirk(self, host: str, line: str) -> None:
+        self.write(f"{host}.quirk", f"{line}\n{self.read(f'{host}.quirk')}")
+
+    def speed_up_time(self) -> None:
+        self.write("date", '#!/bin/sh\necho >>"$0.calls"\necho $(($(wc -l <"$0.calls") * 20))')
+        (self.directory / "date").chmod(0o755)
+
     def list_hosts(self, step: str) -> list[str]:
         return re.findall(rf"(?m)^(\S+) wesher upgrade {step}\b", self.read("commands"))
 
@@ -73,11 +80,51 @@ def test_the_first_failure_stops_the_run(fleet: Fleet) -> None:
 def test_a_relay_is_not_confirmed_if_a_node_behind_it_has_lost_a_tunnel(fleet: Fleet) -> None:
     fleet.add("db1", "amd64.run public")
     fleet.add("web1", "current hidden", relay="db1")
-    fleet.write("date", '#!/bin/sh\necho >>"$0.calls"\necho $(($(wc -l <"$0.calls") * 20))')  # time flies
-    (fleet.directory / "date").chmod(0o755)
+    fleet.speed_up_time()
     session = fleet.upgrade()
     assert (session.status, fleet.list_hosts("keep"), fleet.list_hosts("undo")[-1]) == (1, [], "db1")
     assert re.search("web1 .* laptop", session.screen)
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_a_tunnel_that_stays_down_with_the_previous_release_is_not_blamed_on_the_new_one(
+    fleet: Fleet, comes_back: bool
+) -> None:
+    fleet.add("db1", "amd64.run public")
+    fleet.add("web1", "current hidden", relay="db1")
+    fleet.add_quirk("db1", '[ "$3" != undo ] || rm -f db1.received' if comes_back else "")
+    fleet.speed_up_time()
+    screen = fleet.upgrade().screen
+    assert ("has failed" in screen, "wesher-owner web1 status" in screen) == (False, not comes_back)
+
+
+def test_a_node_that_stops_answering_is_not_said_to_have_lost_its_tunnels(fleet: Fleet) -> None:
+    fleet.add("db1", "amd64.run public")
+    fleet.add("web1", "current hidden")
+    fleet.add_quirk("web1", "[ ! -e db1.received ] || exit 255")
+    fleet.speed_up_time()
+    session = fleet.upgrade()
+    assert (session.status, fleet.list_hosts("keep"), "lost its tunnel" in session.screen) == (1, [], False)
+
+
+def test_a_node_that_leaves_the_mesh_meanwhile_does_not_undo_the_upgrade_of_another(fleet: Fleet) -> None:
+    fleet.add("db1", "amd64.run public")
+    fleet.add("web1", "current hidden", relay="db1")
+    fleet.add_quirk("web1", '[ "$3" != tunnels ] || [ ! -e db1.received ] || echo upgrade gone laptop')
+    fleet.speed_up_time()
+    assert (fleet.upgrade().status, fleet.list_hosts("keep")) == (0, ["db1"])
+
+
+def test_no_upgrade_starts_while_a_node_still_tries_an_earlier_change(fleet: Fleet) -> None:
+    fleet.add("db1", "amd64.run public")
+    fleet.add("web1", "current hidden")
+    fleet.add_quirk("web1", "[ $2 != identity ] || [ -e settled ] || echo state trying")
+    fleet.speed_up_time()
+    fleet.write("sleep", "#!/bin/sh\n")
+    (fleet.directory / "sleep").chmod(0o755)
+    assert (fleet.upgrade().status, fleet.list_hosts("start")) == (1, [])
+    fleet.write("sleep", "#!/bin/sh\ntouch ${0%/*}/settled")
+    assert (fleet.upgrade().status, fleet.list_hosts("start")) == (0, ["db1"])
 
 
 def test_nodes_that_cannot_be_upgraded_are_named_and_do_not_hold_up_the_others(fleet: Fleet) -> None:
