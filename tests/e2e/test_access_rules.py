@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 from collections.abc import Callable
 from pathlib import Path
 
@@ -16,6 +17,8 @@ from tests.e2e.owned_mesh import OWNED, approve, start_approved
 from tests.lab import Lab, Node, until
 from tests.lab.datagrams import stream_datagrams
 from tests.lab.faults import expect_cause
+from tests.lab.namespaces import inside
+from wesher.cli.identity import EXIT_CUTS_CONNECTION, EXIT_LOSES_ACCESS
 from wesher.faults import Fault
 from wesher.launcher.wireguard.access_table import NETLINK_NETFILTER
 
@@ -58,6 +61,29 @@ def test_the_rules_follow_a_join_raise_no_alarm_and_end_with_the_node(lab: Lab) 
     ruled.signal(signal.SIGTERM)
     assert ruled.wait(20) == 0
     assert "wesher" not in database.run("nft", "list", "tables").stdout
+
+
+@needs_lasting_tables
+def test_a_node_knows_whether_the_rename_of_another_would_cut_off_its_login(make_lab: Callable[[int], Lab]) -> None:
+    server, laptop = make_lab(2).nodes
+    rename(server, "store")
+    rename(laptop, "laptop")
+    start_approved(server, "--allow", "laptop:22,admin*:22")
+    start(laptop, *OWNED, "--join", server.address)
+    approve(server, laptop)
+    until(lambda: laptop.ping("store"), 30, "the tunnel works")
+
+    def check(name: str) -> int:
+        return server.wesher("check-rename", "laptop", name, check=False).returncode
+
+    assert check("desk") == EXIT_LOSES_ACCESS
+    with inside(server.inside):
+        sshd = socket.create_server(("", 22))
+    with inside(laptop.inside):
+        login = socket.socket()
+    with sshd, login:
+        login.connect((managed_names(laptop)["store"], 22))
+        assert (check("desk"), check("admin1")) == (EXIT_CUTS_CONNECTION, 0)
 
 
 def test_a_start_by_hand_is_refused_unless_the_rules_would_survive_a_crash(make_lab: Callable[[int], Lab]) -> None:

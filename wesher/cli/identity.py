@@ -15,6 +15,7 @@ the node can: that the owner can still log in. Each poll prints these lines:
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -24,8 +25,10 @@ from typing import Final
 import click
 
 from privhelper.addressing import derive
+from wesher.cli.options import pass_daemon
 from wesher.cli.set import find_service, refuse_overridden
 from wesher.control.answers import NodeStatus
+from wesher.control.command_answers import MemberList
 from wesher.control.daemon import Daemon
 from wesher.host.files import read_text, write_file
 from wesher.host.instance import Settings
@@ -33,13 +36,15 @@ from wesher.host.signals import ignore_signals
 from wesher.host.systemd import NoUnit
 from wesher.launcher.approved_name import read_public_key
 from wesher.messages import CommandError, UserError
+from wesher.options import parse_accepted_routes, parse_access_rules
 from wesher.owner.identity import find_signed_address, sign_change
 from wesher.owner.mesh import encode_key, open_mesh
 from wesher.settings.changes import apply_changes, check_changes, parse_changes
-from wesher.settings.clients import list_clients
+from wesher.settings.clients import list_clients, list_contacted, list_tracked_clients
 from wesher.settings.file import SettingsFile
 from wesher.settings.identity import Approval, Baseline, IdentityTrial, check_is_free, prepare_record, retire_loser
 from wesher.settings.identity_record import Identity
+from wesher.settings.renaming import Loss, Renaming
 from wesher.settings.service import undo_abandoned_trial
 
 CONFIRM_TIMEOUT_S: Final = 60.0
@@ -49,6 +54,33 @@ _HANDOVER_S: Final = 1.0  # for the command's exit status to get through the tun
 _POLL_INTERVAL_S: Final = 0.2
 
 _UNIT: Final = "wesher"
+
+EXIT_LOSES_ACCESS: Final = 4
+EXIT_CUTS_CONNECTION: Final = 6
+
+
+@click.command(hidden=True)
+@click.argument("old")
+@click.argument("new")
+@pass_daemon
+def check_rename(old: str, new: str, daemon: Daemon) -> None:
+    """Tells wesher-owner what the node OLD would lose here if it were called NEW."""
+    clients = [*list_clients(), *list_tracked_clients()]  # while we are root
+    own, members, settings = daemon.get(NodeStatus).node, daemon.get(MemberList).members, daemon.settings
+    if settings.find("interface") is None:
+        raise CommandError("cannot read the access rules from the helper; check that it is running")
+    node = next((one for one in members if one.name.raw == old and one.state != "revoked"), None)
+    if node is None or node.name == own.name:
+        return
+    renaming, losses = Renaming(node, new), list[Loss]()
+    if allow := settings.find("allow"):
+        clients = [client for client in clients if client.port != own.gossip_addr.port]  # no rule applies to that
+        losses += renaming.list_lost_access(parse_access_rules(allow), clients)
+    if accepted := settings.find("accept-routes"):
+        losses += renaming.list_lost_routes(parse_accepted_routes(accepted), members, list_contacted(own.overlay_addr))
+    if losses:
+        click.echo("\n".join(loss.text for loss in losses))
+        sys.exit(EXIT_CUTS_CONNECTION if any(loss.cuts_connection for loss in losses) else EXIT_LOSES_ACCESS)
 
 
 @click.command(hidden=True)

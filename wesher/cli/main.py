@@ -101,6 +101,7 @@ _SECTIONS: Final = {
 
 _COMMANDS: Final = {
     **{name: entry for section in _SECTIONS.values() for name, entry in section.items()},
+    "check-rename": _Entry("identity", ""),
     "identity": _Entry("identity", ""),
     "roster": _Entry("owner", ""),
     "service": _Entry("service", ""),

@@ -44,6 +44,12 @@ def list_clients() -> list[Client]:
     return parse_clients(read_text("/proc/net/tcp") + read_text("/proc/net/tcp6"))
 
 
+def list_contacted(local: Address) -> set[Address]:
+    """Return the other ends of the TCP connections of this host's address `local`, whichever end has opened them."""
+    sockets = _parse_sockets(read_text("/proc/net/tcp") + read_text("/proc/net/tcp6"))
+    return {one.address for state, one in sockets if state == _ESTABLISHED and one.local == local}
+
+
 def list_listening_ports(address: Address) -> dict[str, set[int]]:
     """Return the ports that take packets for `address`, for tcp and udp. A UDP client looks like a server, so its range
     of ports is left out."""

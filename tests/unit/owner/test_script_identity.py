@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from ipaddress import ip_address
 from pathlib import Path
 from random import Random
@@ -11,7 +12,9 @@ import pytest
 
 from privhelper.owner import certificate_statement, revocation_statement
 from tests.unit.owner.test_script import ask
-from tests.unit.owner.test_script_in_a_mesh import SSH, Mesh
+from tests.unit.owner.test_script_in_a_mesh import SSH as SSH_TO_DB1_AND_DB2
+from tests.unit.owner.test_script_in_a_mesh import Mesh
+from wesher.cli.identity import EXIT_CUTS_CONNECTION, EXIT_LOSES_ACCESS
 from wesher.owner.mesh import encode_key
 from wesher.owner.record import parse_record
 
@@ -22,6 +25,8 @@ revoked {encode_key(FORMER)}
 signed web1 10.0.0.1 {encode_key(OLD)}
 signed db1 10.0.0.2 {encode_key(VICTIM)}
 """
+
+SSH: Final = SSH_TO_DB1_AND_DB2.replace("1 1 2 2", "1 2")  # db2 is no member here
 
 NODE: Final = """
 case $2:$3 in
@@ -95,6 +100,44 @@ def test_the_key_that_loses_is_revoked_in_the_record_and_on_another_node(
     assert f"db1 wesher revoke --owner-key - -- {encode_key(lost)}\n" in mesh.read("commands")
     assert mesh.read("witnessed").split()[-1] == mesh.read("heard").split()[-3 if lost == OLD else -1]
     assert f"{name} web1" in mesh.read("key.hosts").splitlines()
+
+
+def answer_check(mesh: Mesh, status: int) -> None:
+    mesh.write("db1.quirk", f'[ $2 != check-rename ] || {{ echo "rule $4:22"; exit {status}; }}')
+
+
+def test_a_rename_that_would_cut_off_a_connection_is_refused_before_anything_is_signed(mesh: Mesh) -> None:
+    answer_check(mesh, EXIT_CUTS_CONNECTION)
+    session = mesh.run("rename web1 web9")
+    assert (session.status, session.asked, "identity --" in mesh.read("commands")) == (1, [], False)
+    assert "db1:\n    rule web1:22\n" in session.screen
+
+
+@pytest.mark.parametrize(
+    ("status", "shown"), [(0, ""), (EXIT_LOSES_ACCESS, "db1:\n    rule web1:22\n"), (1, "WARNING: .* db1 .*\n")]
+)
+def test_the_question_begins_with_the_rules_that_stop_matching_or_are_unknown(
+    mesh: Mesh, status: int, shown: str
+) -> None:
+    answer_check(mesh, status)
+    mesh.write("web1.quirk", f"[ $2 != roster ] || echo member web1 alive approved 10.0.0.1{NODE}")
+    session = mesh.run("rename web1 web9")
+    assert session.status == 0
+    assert re.match(f"{shown}To replace .*\n  approve .*\n  revoke .*\nSign", session.screen)
+
+
+@pytest.mark.parametrize(
+    ("proxy", "access", "status"),
+    [("proxyjump root@web1", "rule 22 web1", 1), ("proxyjump web10", "rule 22 web1", 0), ("proxyjump web1", "open", 0)],
+)
+def test_a_jump_host_keeps_its_name_while_the_rules_behind_it_cannot_be_checked(
+    mesh: Mesh, proxy: str, access: str, status: int
+) -> None:
+    mesh.write("ssh", SSH.replace("case $* in -G* |", f"case $* in -G*) echo {proxy}; exit ;; *nas*) exit 255 ;;"))
+    mesh.write("key.hosts", "web1 web1\ndb1 db1\nnas nas\n")
+    mesh.claim("db1", access)
+    session = mesh.run("rename web1 web9")
+    assert (session.status, len(session.asked), " nas " in session.screen) == (status, 1 - status, True)
 
 
 def test_a_later_run_completes_the_record_of_an_interrupted_one(mesh: Mesh) -> None:
