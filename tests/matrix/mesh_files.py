@@ -34,7 +34,7 @@ def apply_with_node_off(world: World, computer: Computer, checks: Checks) -> flo
     assert _apply(world, laptop, _HARMLESS, "--check").status == 4
     computer.cut_power()
     session = _apply(world, laptop, _HARMLESS)
-    assert (session.status, f"could not reach {computer.name};" in session.screen) == (1, True)
+    assert (session.status, f"left out {computer.name};" in session.screen) == (1, True)
     computer.boot()
     checks.check_recovery(computer.linked_at)
     assert _list_changed(world) == world.computers.keys() - {computer.name}

@@ -26,7 +26,8 @@ PROGRAMS: Final = {
     "ssh": """
         [ "$1" != -G ] || exit 0
         while [ "$1" != -- ]; do shift; done
-        [ ! -e "$2.offline" ] || { echo "ssh: connect to host 192.0.2.1 port 22: Connection timed out" >&2; exit 255; }
+        [ ! -e "$2.offline" ] || { echo "ssh: connect to host $2 port 22: Connection timed out" >&2; exit 255; }
+        [ ! -e "$2.unknown" ] || { echo "ssh: Could not resolve hostname $2" >&2; exit 255; }
         HOST=$2 exec sh -c "$3"
     """,
     "id": "[ -e $HOST.password ] && echo 1000 || echo 0",
@@ -106,7 +107,7 @@ def test_apply_changes_the_nodes_that_it_can_and_names_the_others(computer: Comp
     computer.write("web2.roster", "member db1 failed approved -\nmember nas alive approved -\n")
     session = computer.run("apply", "mesh.toml")
     assert (session.status, computer.pop("changed")) == (1, ["web2"])
-    assert re.search(r"WESHER_MTU=1380(?s:.*)could not reach db1;(?s:.*)known for nas\.", session.screen)
+    assert re.search(r"WESHER_MTU=1380(?s:.*)left out db1;(?s:.*)known for nas\.", session.screen)
     assert computer.run("apply", "--check", "mesh.toml").status == 1
 
 
@@ -130,6 +131,53 @@ def test_a_password_goes_only_to_the_hosts_that_are_confirmed_to_share_it(comput
     computer.run("access", answers=answers)
     computer.pop("web1.heard")
     assert (computer.run("access", answers=answers).status, set(computer.pop("web1.heard"))) == (0, {"new"})
+
+
+def test_a_wrong_password_stops_the_run_before_any_node_is_changed(computer: Computer) -> None:
+    computer.write("web1.password", "secret")
+    session = computer.run("apply", "mesh.toml", answers={**YES, "on web1: ": "typo"})
+    assert (session.status, computer.pop("changed")) == (1, [])
+
+
+def test_a_node_that_will_be_left_out_is_named_before_the_question(computer: Computer) -> None:
+    computer.write("web1.offline")
+    assert "web1" in computer.run("apply", "mesh.toml").screen.partition("[y/N]")[0]
+
+
+def test_a_check_fails_for_a_node_without_a_login_unless_that_is_intended(computer: Computer) -> None:
+    computer.write("db1.roster", "member nas alive approved -\nmember ci-1 alive token -\n")
+    assert computer.run("apply", "mesh.toml").status == 0
+    assert computer.run("apply", "--check", "mesh.toml").status == 1
+    computer.write("key.hosts", "db1 db1\n#nas nas\n")
+    assert computer.run("apply", "--check", "mesh.toml").status == 0
+
+
+@pytest.mark.parametrize("destination", ["nas.mesh", "10.0.0.7"])
+@pytest.mark.parametrize(("state", "fix"), [("alive", "why nas:22"), ("failed, kept", "why nas")])
+def test_a_silent_port_is_told_from_a_node_that_is_offline(
+    computer: Computer, destination: str, state: str, fix: str
+) -> None:
+    computer.write("hosts", "10.0.0.7\tnas.mesh\t# ! managed automatically by wesher\n")
+    computer.write("grep", '#!/bin/sh\n[ "$2" != /etc/hosts ] || set -- "$1" hosts\nexec /bin/grep "$@"')
+    (computer.directory / "grep").chmod(0o755)
+    computer.write("laptop.quirk", f"[ $1 != members ] || printf '%s 10.0.0.7\\n' 'old revoked' 'nas {state}'")
+    computer.write(f"{destination}.offline")
+    screen = computer.run("--host", destination, "apply", "mesh.toml").screen
+    assert re.findall("sudo wesher (.*)", screen) == [fix]
+    assert ("offline" in screen, "later" in screen) == (state != "alive", False)
+
+
+@pytest.mark.parametrize("failure", ["unknown", "offline"])
+def test_this_computer_under_its_node_name_is_pointed_to_local(computer: Computer, failure: str) -> None:
+    computer.write("laptop.quirk", "[ $1 != ip ] || echo 10.0.0.9")
+    computer.write(f"laptop.{failure}")
+    assert "write local" in computer.run("init", "db1", "laptop").screen
+
+
+@pytest.mark.parametrize("words", ["--host web1 status", "--host web1 db1 leave", "--host web1", "status"])
+def test_a_misplaced_or_missing_host_gets_one_error(computer: Computer, words: str) -> None:
+    session = computer.run(*words.split())
+    assert (session.status, len(session.screen.splitlines())) == (1, 1)
 
 
 def test_a_node_that_is_gone_for_good_is_no_longer_asked(computer: Computer) -> None:

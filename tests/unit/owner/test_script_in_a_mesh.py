@@ -216,6 +216,25 @@ def test_init_points_to_replace_before_it_asks_for_more_hosts(mesh: Mesh) -> Non
     assert "use: wesher-owner replace" in mesh.run("init db1").screen
 
 
+def test_init_says_how_to_list_this_computer(mesh: Mesh) -> None:
+    mesh.claim("db1", "member laptop alive unapproved")
+    assert " local " in mesh.run("init db1 db2").screen
+
+
+@pytest.mark.parametrize(
+    ("words", "declining", "remembered"),
+    [("approve", "nothing", "web1 root@web1\n"), ("approve", "Sign", ""), ("approve --all", "nothing", "")],
+)
+def test_a_host_is_remembered_once_it_has_been_approved_itself(
+    owned: Mesh, words: str, declining: str, remembered: str
+) -> None:
+    request = ask(certificate_statement("web1", KEYS[0], KEYS[2], ip_address("10.0.0.3")))
+    owned.write("root@web1.quirk", f"printf '{request}'; cat >heard")
+    owned.write("key.hosts", "")
+    owned.run(f"root@web1 {words}", declining)
+    assert owned.read("key.hosts") == remembered
+
+
 def test_a_missing_key_is_explained(mesh: Mesh) -> None:
     (mesh.directory / "key.pub").unlink()
     assert "use `wesher-owner init`" in mesh.run("add db1 web1").screen
