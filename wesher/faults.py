@@ -49,7 +49,12 @@ _RUN_GATEWAY: Final = "run `sudo wesher gateway`, with --watch and the same --ro
 _FORGET: Final = "run: sudo wesher forget {name.argument}"
 _START: Final = "on {name}, [start]"
 _JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` on that node, then `sudo wesher join` on this one"
-_SHOWS_COMMAND: Final = "`sudo wesher check[unit]` on that node shows the command"
+_SHOWS_COMMAND: Final = "that includes its security group, if any, and `sudo wesher check[unit]` there shows how"
+_SAME_PORT: Final = "check that `sudo wesher status` shows the same port on both nodes"
+"""Gossip doesn't carry WireGuard's port, so a node that has another one looks just like one whose port is closed."""
+_OPEN_UDP_THERE: Final = (
+    f"{_SAME_PORT}; if so, open UDP ports {{port}} and {{wireguard_port}} on the remote node; {_SHOWS_COMMAND}"
+)
 _IF_ONLY_443: Final = " (or ADDRESS:443, if this network allows no other port; see docs/guides/blocked-udp.md)"
 _REDIRECTS: Final = "accepts TCP port {other_port} and redirects it to {port} (docs/guides/blocked-udp.md)"
 _MAKE_WRITABLE: Final = "free up disk space or make the file writable"
@@ -376,8 +381,9 @@ class Fault(Enum):
         "allow outbound UDP to ports {port} and {wireguard_port} in this host's network, or use another network; if "
         "that is already allowed, check whether the firewall on {name} filters by source address")
     ONLY_ANSWERS_ARRIVE = ("{endpoint} responds over TCP and UDP, but its own requests are not reaching this host",
-        "open the ports on this host: {open_ports}")
-    WIREGUARD_CLOSED = "UDP port {wireguard_port} on {name} is closed", f"on {{name}}, open this port; {_SHOWS_COMMAND}"
+        "{open_ports}")
+    WIREGUARD_CLOSED = ("UDP port {wireguard_port} on {name} is closed",
+        f"{_SAME_PORT}; if so, on {{name}}, open this port; {_SHOWS_COMMAND}")
 
     # the tunnel between two nodes
     STRANGER = ("{far} is not in the member list of {near}",
@@ -390,11 +396,11 @@ class Fault(Enum):
     HIDDEN_SILENT = ("{name} has not opened its tunnel to {other}, so it is either not running or cut off",
         f"{_START}; if it is already running, run this on that node: sudo wesher why {{other.argument}}")
     HIDDEN_BLOCKED = ("no packets from {hidden} are reaching {name} through the tunnel",
-        "open UDP port {port} on {name}; if it is already open, allow outbound traffic to that port in the router or "
-        "firewall in front of {hidden}, since there is no other path")
+        f"{_SAME_PORT}; if so, open UDP port {{port}} on {{name}} and in its security group; if it is already open, "
+        "allow outbound traffic to that port in the router or firewall in front of {hidden}")
     CLOSED_THERE = ("{asking} cannot reach {ports} port {port} on {name}",
         f"on {{name}}, open this port; {_SHOWS_COMMAND}")
-    CLOSED_HERE = "{asking} cannot reach {ports} port {port} on {name}", "open the ports on this host: {open_ports}"
+    CLOSED_HERE = "{asking} cannot reach {ports} port {port} on {name}", "{open_ports}"
     OTHER_ROUTE = ("{address} is not routed through {interface}: {path}",
         "remove the conflicting route or rule shown by `ip route get {address}`")
     RULE_IN_FRONT = (
@@ -406,27 +412,27 @@ class Fault(Enum):
         "on {name}, accept packets from {interface} in the firewall; for nftables, the rule is: iifname {interface} "
         "accept")
     NOTHING_ARRIVES_THERE = ("no packets are reaching {names} through the tunnel",
-        f"open UDP port {{port}} on the remote node; {_SHOWS_COMMAND}; if the port is already open, check that this "
-        "host's network allows outbound UDP")
+        f"{_SAME_PORT}; if so, open UDP port {{port}} on the remote node; {_SHOWS_COMMAND}; if the port is already "
+        "open, check that this host's network allows outbound UDP")
     NOTHING_ARRIVES_HERE = ("no packets are arriving through the tunnel from {names}",
-        "unless the other end's network is blocking UDP, open UDP port {port} on this host: {open_ports}")
+        f"{_SAME_PORT}; if so, and unless the other end's network is blocking UDP, {{open_ports}}")
     HIDDEN_ALL_SILENT = ("no packets are arriving through the tunnel from {names}",
-        "the cause may be at either end: run `sudo wesher why {name.argument}` on the remote node, and check that UDP "
-        "port {port} is open on this host: {open_ports}")
+        "the cause may be at either end: run `sudo wesher why {name.argument}` on the remote node, and "
+        f"{_SAME_PORT}; if neither explains it, {{open_ports}}")
     HIDDEN_SOME_SILENT = (
         "no packets are arriving through the tunnel from {names}, although other nodes behind NAT are getting through",
         "run this on the remote node: sudo wesher why {name.argument}")
     OVER_TCP = ("the tunnel to {names} runs over TCP, because UDP is not getting through",
-        "if this host's network blocks UDP, there is nothing to do; otherwise, open UDP ports {port} and "
-        f"{{wireguard_port}} on the remote node; {_SHOWS_COMMAND}")
+        "if this host's network blocks UDP, there is nothing to do; otherwise, "
+        f"{_OPEN_UDP_THERE}")
     NEEDLESSLY_OVER_TCP = ("the tunnel to {names} runs over TCP, although this host reaches {other} over UDP",
-        f"open UDP ports {{port}} and {{wireguard_port}} on the remote node; {_SHOWS_COMMAND}")
+        _OPEN_UDP_THERE)
     ONLY_TCP_ARRIVES = ("the tunnel from {names} runs over TCP, and no other tunnel shows that UDP reaches this host",
-        "if the other end's network blocks UDP, there is nothing to do; otherwise, open the ports on this host: "
-        "{open_ports}")
+        "if the other end's network blocks UDP, there is nothing to do; otherwise, "
+        f"{_SAME_PORT}; if so, {{open_ports}}")
     TUNNEL_DOWN = "the tunnel to {name} is down", "to see why, run: sudo wesher why {name.argument}"
     NO_TUNNEL_ANSWER = ("no response through the tunnel from {names}",
-        "open UDP port {port} on both hosts; on this host: {open_ports}")
+        f"{_SAME_PORT}; if so, on the remote node, open UDP port {{port}}, and here, {{open_ports}}")
     RELAYED_SILENT = "no response from {name} through a relay", "run `sudo wesher why` with that name"
     SERVICE_REFUSES = ("{name} is refusing connections to TCP port {port}",
         "on {name}, make the service listen on {address} and allow the port in the firewall")

@@ -57,7 +57,8 @@ def test_a_check_has_the_commands_that_open_the_ports_of_this_host(lab: Lab, beg
     checked = check_join(second, first)
 
     assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
-    said, _, commands = checked.of("warning")["join"].partition("; open the ports on this host: ")
+    said, _, advice = checked.of("warning")["join"].partition("; ")
+    commands = advice.partition(", run: ")[2]
     assert said == expect_cause(Fault.ONLY_ANSWERS_ARRIVE)
     assert checked.of("ok")["ports"].endswith(f", run: {commands}")
     second.run("sh", "-ec", commands.replace("sudo ", ""))  # the test is root

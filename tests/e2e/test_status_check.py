@@ -94,11 +94,11 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
     until(lambda: findings(first) == [gossip, tunnel], 60, f"{MIN_MISSED_PINGS} pings are missed")
 
     def reports_only_its_port() -> bool:
-        assert findings(third) == [expect(Fault.NOTHING_ARRIVES_HERE, names="node1, node2", port=51820)]
+        assert findings(third) == [expect(Fault.NOTHING_ARRIVES_HERE, names="node1, node2")]
         return True
 
     until(reports_only_its_port, 30, "the third node reports only its port")
-    assert why(third, "node1").remedy == expect_fix(Fault.NOTHING_ARRIVES_HERE, port=51820)
+    assert why(third, "node1").remedy == expect_fix(Fault.NOTHING_ARRIVES_HERE)
 
     rules(first, "")
     dropping(second, "iifname wgoverlay")  # the tunnel works: WireGuard itself answers

@@ -91,7 +91,7 @@ def test_the_closed_gossip_port_of_this_host_is_named_with_the_command_that_open
     rules(first, ONLY_ANSWERS)
     found = why(first, "node2")
     assert (found.link, found.text) == ("return path", "node2 cannot reach TCP port 7946 on node1")
-    first.run("sh", "-ec", found.remedy.partition("open the ports on this host: ")[2].replace("sudo ", ""))
+    first.run("sh", "-ec", found.remedy.partition(", run: ")[2].replace("sudo ", ""))
     assert_good(first, second)
 
 

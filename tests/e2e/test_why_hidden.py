@@ -81,7 +81,7 @@ def test_the_firewall_of_a_hidden_member_that_drops_gossip_from_the_tunnel_is_na
     found = find(server, laptop, expect_cause(Fault.CLOSED_THERE, port=7946, name=laptop.name))
     assert found.remedy == expect_fix(Fault.CLOSED_THERE, name=laptop.name)
     remedy = find(laptop, server, expect_cause(Fault.CLOSED_HERE, port=7946, name=laptop.name)).remedy
-    laptop.run("sh", "-ec", remedy.partition("open the ports on this host: ")[2].replace("sudo ", ""))
+    laptop.run("sh", "-ec", remedy.partition(", run: ")[2].replace("sudo ", ""))
     assert_good(laptop, server)
 
 

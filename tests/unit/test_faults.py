@@ -117,9 +117,9 @@ def test_a_start_of_the_agent_also_starts_its_helper() -> None:
 
 def test_a_remedy_checks_the_service_because_its_settings_have_the_ports() -> None:
     fault = Fault.WIREGUARD_CLOSED(name="b")
-    assert fault.remedy == "on b, open this port; `sudo wesher check` on that node shows the command"
+    assert "`sudo wesher check`" in fault.remedy
     use_service("wesher-privhelper@a")
-    assert fault.remedy == "on b, open this port; `sudo wesher check --unit wesher@a` on that node shows the command"
+    assert "`sudo wesher check --unit wesher@a`" in fault.remedy
 
 
 @pytest.mark.parametrize("service", ["", "wesher-privhelper"])

@@ -14,7 +14,7 @@ from privhelper.rules import matches_name, own_address
 from privhelper.sandbox import NET_ADMIN
 from wesher.check.start import START_FAILURES, CheckOutput, Component, Level, PlannedStart, ok, rate_failure, warning
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault
-from wesher.diagnosis.firewall import suggest_firewall_commands
+from wesher.diagnosis.firewall import explain_opening_ports
 from wesher.diagnosis.probes import compute_overlay_mtu, compute_packet_size
 from wesher.diagnosis.saved_ruleset import find_saved_access_rules
 from wesher.faults import Fault
@@ -98,7 +98,7 @@ def check_join(start: PlannedStart) -> CheckOutput:
             escape_name(contact.host),
             result,
             ports,
-            lambda: suggest_firewall_commands(gossip, tunnels, start.is_ipv6_advertised),
+            lambda: explain_opening_ports(gossip, tunnels, start.is_ipv6_advertised),
         )
 
 
@@ -350,9 +350,7 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
 
 
 def list_required_ports(start: PlannedStart) -> CheckOutput:
-    """List the ports that must be open, and the commands that open them. Whether they are open is not tested."""
+    """List the ports that must be open, and how to open them. Whether they are open is not tested."""
     gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
-    yield ok(
-        f"TCP {gossip}, UDP {gossip} and UDP {tunnels} must be open on at least one node; if this host's firewall "
-        f"blocks them, run: {suggest_firewall_commands(gossip, tunnels, start.is_ipv6_advertised)}"
-    )
+    advice = explain_opening_ports(gossip, tunnels, start.is_ipv6_advertised)
+    yield ok(f"at least one node needs open ports; for this one, {advice}")

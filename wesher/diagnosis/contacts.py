@@ -143,14 +143,14 @@ def find_contact_fault(
     name: object,
     found: EndpointResult,
     ports: tuple[int, int],
-    get_open_command: Callable[[], str],
+    get_port_advice: Callable[[], str],
     *,
     answers_echo: bool = False,
 ) -> Diagnosis | None:
     """Return the first fault on the path to the node `name` outside the tunnel, or None.
 
     ports               that node's gossip and WireGuard ports
-    get_open_command    returns the command that opens the ports on this host
+    get_port_advice     returns how to open the ports on this host
     answers_echo        whether that node answers ping
     """
     values = {"name": name, "endpoint": found.endpoint, "port": ports[0], "wireguard_port": ports[1]}
@@ -169,5 +169,5 @@ def find_contact_fault(
     if found.is_udp_answered is False:
         return Fault.UDP_CLOSED(**values)
     if found.is_own_port_reached is False:
-        return Fault.ONLY_ANSWERS_ARRIVE(**values, open_ports=get_open_command())
+        return Fault.ONLY_ANSWERS_ARRIVE(**values, open_ports=get_port_advice())
     return Fault.WIREGUARD_CLOSED(**values) if found.is_wireguard_port_closed else None

@@ -20,7 +20,7 @@ from wesher.control.daemon import Daemon
 from wesher.diagnosis.carriers import find_udp_peer, list_carried
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault, probe_contacts_as_agent
 from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
-from wesher.diagnosis.firewall import suggest_firewall_commands
+from wesher.diagnosis.firewall import explain_opening_ports
 from wesher.diagnosis.health import (
     StatusFault,
     find_admission_fault,
@@ -88,9 +88,7 @@ class TunnelExaminer:
             self._proofs = proofs = prove_tunnels(list_expected_tunnels(self._status).values(), self._daemon)
             if not all(proof.works for proof in proofs.values()):
                 self._refresh_status()  # a peer may have failed in the meantime
-                found += find_broken_tunnels(
-                    self._status, proofs, self._read_ports()[1], self._suggest_firewall_commands()
-                )
+                found += find_broken_tunnels(self._status, proofs, self._read_ports()[1], self._explain_opening_ports())
         except CommandError as error:
             errors = [str(error)]
         faults = [*find_faults(self._status), *found]
@@ -114,7 +112,7 @@ class TunnelExaminer:
         others = {peer.name: find_udp_peer(self._status, peer) for peer in carried}
         if not self._status.node.hidden:
             names = abbreviate_list([name for name, other in others.items() if other is None])
-            return Fault.ONLY_TCP_ARRIVES(names=names, open_ports=self._suggest_firewall_commands()) if names else None
+            return Fault.ONLY_TCP_ARRIVES(names=names, open_ports=self._explain_opening_ports()) if names else None
         if closed := {name: other for name, other in others.items() if other is not None}:
             names, other = abbreviate_list([*closed]), next(iter(closed.values()))
             return Fault.NEEDLESSLY_OVER_TCP(names=names, other=other, port=port, wireguard_port=wireguard_port)
@@ -306,7 +304,7 @@ class TunnelExaminer:
             interface=self._daemon.interface,
             gossip_port=gossip_port,
             wireguard_port=wireguard_port,
-            open_ports_command=self._suggest_firewall_commands(),
+            port_advice=self._explain_opening_ports(),
         )
 
     def _diagnose_non_member(self, host: str) -> Diagnosis:
@@ -331,7 +329,7 @@ class TunnelExaminer:
         if found.tcp_errno not in (0, ECONNREFUSED) and not is_node and _is_remote_private(found.endpoint.ip):
             return Fault.NO_SUBNET(name=name)
         ports = gossip_port if result.cluster_port_results else contact.port or gossip_port, wireguard_port
-        fault = find_contact_fault(name, found, ports, self._suggest_firewall_commands)
+        fault = find_contact_fault(name, found, ports, self._explain_opening_ports)
         if fault is None or (fault.fault is Fault.UDP_CLOSED and result.cluster_port_results):
             return Fault.NO_MEMBER_HERE(name=name)  # such a port exists for networks without UDP
         return fault
@@ -351,9 +349,9 @@ class TunnelExaminer:
             configured.get("wireguard-port", node.wireguard_port),
         )
 
-    def _suggest_firewall_commands(self) -> str:
+    def _explain_opening_ports(self) -> str:
         is_ipv6 = self._status.node.gossip_addr.ip.version == 6
-        return suggest_firewall_commands(*self._read_ports(), lambda: is_ipv6)
+        return explain_opening_ports(*self._read_ports(), lambda: is_ipv6)
 
 
 def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels: bool) -> bool:

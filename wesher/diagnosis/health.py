@@ -210,7 +210,7 @@ def find_broken_tunnels(
     status: NodeStatus, proofs: Mapping[Name, Proof], port: int, open_ports: str
 ) -> Iterator[StatusFault]:
     """Yield the faults that `proofs` reveal, grouping peers with the same symptom. `port` is WireGuard's, and
-    `open_ports` is the command that opens it on this host."""
+    `open_ports` says how to open it on this host."""
     tunnels, found = list_expected_tunnels(status), dict[Fault, list[Name]]()  # a peer may have failed during the test
     is_port_open = any(proof.works for name, proof in proofs.items() if name in tunnels and tunnels[name].is_hidden)
     hidden_fault = Fault.HIDDEN_SOME_SILENT if is_port_open else Fault.HIDDEN_ALL_SILENT

@@ -90,7 +90,7 @@ class TunnelFacts:
     hosts_refusal           why this host has no hosts entry for `far`
     rule_in_front           a routing rule that diverts packets from the tunnels
     interface               this node's overlay interface
-    open_ports_command      the command that opens the gossip and WireGuard ports on this host
+    port_advice             how to open the gossip and WireGuard ports on this host
     """
 
     near: End
@@ -112,7 +112,7 @@ class TunnelFacts:
     interface: str
     gossip_port: int
     wireguard_port: int
-    open_ports_command: str
+    port_advice: str
 
     def is_hidden(self, end: End) -> bool:
         """Return whether this end is behind NAT, which it shows by advertising its overlay address for gossip."""
@@ -169,9 +169,7 @@ def _check_gossip(facts: TunnelFacts) -> Step:
     if is_silent and (source := _get_proven_source(facts, near)) is not None:
         return _make_undetected_nat_step(far, source)
     ports = facts.gossip_port, facts.wireguard_port
-    fault = find_contact_fault(
-        far.name, outer, ports, lambda: facts.open_ports_command, answers_echo=local.answers_echo
-    )
+    fault = find_contact_fault(far.name, outer, ports, lambda: facts.port_advice, answers_echo=local.answers_echo)
     if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # the tunnel step reports that
         return good(f"{far.addr} responds over TCP and UDP")
     return broken(_blame_own_network(facts) if fault.fault is Fault.UDP_CLOSED and facts.witness else fault)
@@ -246,7 +244,7 @@ def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
             ports=" and ".join(closed),
             port=facts.gossip_port,
             name=target.name,
-            open_ports=facts.open_ports_command,
+            open_ports=facts.port_advice,
         )
     )
 
@@ -304,7 +302,7 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
     if local.outer is not None and local.outer.is_wireguard_port_closed:
         return broken(Fault.WIREGUARD_CLOSED(name=far.name, wireguard_port=port))
     fault = classify_broken_tunnel(local.proof)
-    return broken(fault(names=far.name, port=port, open_ports=facts.open_ports_command))
+    return broken(fault(names=far.name, port=port, open_ports=facts.port_advice))
 
 
 def _lacks_recent_handshake(end: End) -> bool:

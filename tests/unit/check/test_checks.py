@@ -226,7 +226,7 @@ def own_options(directory: Path) -> Iterator[tuple[str, ...]]:
         (
             {"reaches_reply_address": False},
             "warning",
-            "but its own requests are not reaching this host; open the ports on this host: ",
+            "but its own requests are not reaching this host; open TCP ",
         ),
     ],
 )
@@ -254,7 +254,10 @@ def make_nft(*chains: tuple[str, str, str]) -> str:
 @pytest.mark.parametrize(
     ("files", "address", "commands"),
     [
-        ({}, "192.0.2.7", f"{NFT} tcp dport 7000 accept && {NFT} udp dport {{ 7000, 51000 }} accept{NOT_SAVED}"),
+        ({}, "192.0.2.7", ""),
+        ({"nft": make_nft(), "nftables.service": ""}, "192.0.2.7", ""),
+        ({"nft": make_nft(("ip", "wesher", "input"), ("ip6", "fw", "in"))}, "192.0.2.7", ""),
+        ({"iptables": "", "nftables.service": ""}, "192.0.2.7", ""),
         (
             {"iptables": "", "ufw.conf": "ENABLED=no"},
             "192.0.2.7",
@@ -268,7 +271,7 @@ def make_nft(*chains: tuple[str, str, str]) -> str:
             "sudo ip6tables -I INPUT -p udp -m multiport --dports 7000,51000 -j ACCEPT",
         ),
         (
-            {"iptables": "", "nftables.service": ""},
+            {"iptables": "", "nft": make_nft(("inet", "filter", "input"))},
             "192.0.2.7",
             f"{NFT} tcp dport 7000 accept && {NFT} udp dport {{ 7000, 51000 }} accept{NOT_SAVED}",
         ),
@@ -294,8 +297,8 @@ def make_nft(*chains: tuple[str, str, str]) -> str:
 def test_the_ports_come_with_the_commands_for_the_firewall_of_the_host(
     get_findings, tmp_path, monkeypatch, files, address, commands
 ):
-    """The rules of nftables and of iptables can exist at the same time. A user without privileges cannot see them, and
-    gets the commands that fit the installed programs."""
+    """The rules of nftables and of iptables can exist at the same time. A user without privileges cannot see them. A
+    command for a chain that doesn't exist would only fail."""
     monkeypatch.setattr(firewall, "_FIREWALLD", f"{tmp_path}/firewalld.service")
     monkeypatch.setattr(firewall, "_UFW", f"{tmp_path}/ufw.conf")
     monkeypatch.setattr(firewall, "_ENABLED_NFTABLES", f"{tmp_path}/nft*.service")
@@ -304,22 +307,20 @@ def test_the_ports_come_with_the_commands_for_the_firewall_of_the_host(
         (tmp_path / name).write_text(content)
         (tmp_path / name).chmod(0o755)
     options = ("--cluster-port", "7000", "--wireguard-port", "51000", "--advertise-addr", address)
-    text = (
-        "TCP 7000, UDP 7000 and UDP 51000 must be open on at least one node; if this host's firewall "
-        f"blocks them, run: {commands}"
-    )
-    assert get_findings("ports", *options) == [("ok", text)]
+    ((level, text),) = get_findings("ports", *options)
+    assert (level, text.partition(", run: ")[2]) == ("ok", commands)
+    assert "TCP 7000, UDP 7000 and UDP 51000 in any security group" in text
 
 
 def test_a_warning_about_lost_packets_has_the_same_commands(get_findings, own_options):
     """The member answers, but its packets to this node's gossip port do not arrive."""
     ((_, advice),) = get_findings("ports", *own_options)
-    commands = advice.partition(", run: ")[2]
+    commands = advice.partition("for this one, ")[2]
     with FakeMember(KEY, reaches_reply_address=False) as member:
         ((level, text),) = get_findings("join", *own_options, "--join", f"127.0.0.1:{member.port}")
     assert level == "warning"
     assert own_options[3] in commands
-    assert text.endswith(f"; open the ports on this host: {commands}")
+    assert text.endswith(f"; {commands}")
 
 
 def test_the_overlay_address_is_the_one_that_was_given(get_findings):
@@ -345,7 +346,7 @@ def test_a_closed_wireguard_port_is_named(get_findings, own_options):
             "join", *own_options, "--join", f"127.0.0.1:{member.port}", "--wireguard-port", port
         )
     assert level == "warning"
-    assert f"UDP port {port} on 127.0.0.1 is closed; on 127.0.0.1, open this port" in text
+    assert str(Fault.WIREGUARD_CLOSED(name="127.0.0.1", wireguard_port=port)) in text
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def examine(monkeypatch: pytest.MonkeyPatch) -> Examine:
             "measure_round_trip": lambda *_: proof.answer_ms,
             "find_source_address": lambda _: ip_address("10.9.9.9"),
             "find_rules_in_front": lambda *_: (),
-            "suggest_firewall_commands": lambda *_: "open it",
+            "explain_opening_ports": lambda *_: "open it",
             "resolve": lambda _: None,
         }.items():
             monkeypatch.setattr(tunnel_examiner, name, fake)
@@ -119,3 +119,12 @@ def test_a_node_that_is_reached_again_does_not_report_past_suspicions(examine: E
 )
 def test_plain_status_shows_a_dead_tunnel_to_a_live_hidden_member(other, is_shown):
     assert ("problem: no recent handshake with desk;" in "".join(show(format_status, status(other)))) == is_shown
+
+
+@pytest.mark.parametrize("is_hidden", [False, True], ids=["public", "hidden"])
+@pytest.mark.parametrize("proof", [Proof(), Proof(None, False, True), Proof(None, True, False)])
+def test_a_silent_tunnel_is_not_blamed_on_a_firewall_before_the_ports_are_compared(examine: Examine, is_hidden, proof):
+    """A node only knows its own WireGuard port."""
+    answer = status(peer(name="web"))
+    (line,) = examine(make_hidden(answer) if is_hidden else answer, proof).explain_status()
+    assert line.index("the same port on both nodes") < line.index("open ")

@@ -184,10 +184,7 @@ def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidenc
         proofs = {peer.name: Proof(None, True, False) for peer in answer.peers}
         return [fault.explain() for fault in health.find_broken_tunnels(answer, proofs, 51820, "open it")]
 
-    assert find(at_public) == [
-        "no packets are arriving through the tunnel from desk; the cause may be at either end: run `sudo wesher why "
-        "node-a` on the remote node, and check that UDP port 51820 is open on this host: open it"
-    ]
+    assert find(at_public) == [str(Fault.HIDDEN_ALL_SILENT(names="desk", name=Name("node-a"), open_ports="open it"))]
     assert find(at_hidden) == [
         "the tunnel to web is down; to see why, run: sudo wesher why web",
         "no response from laptop through a relay; run `sudo wesher why` with that name",
@@ -221,13 +218,9 @@ def test_the_end_that_gets_no_packets_is_named():
     assert found == [
         "h reports: no tunnel to node-a: more nodes than --max-peers allows; choose a higher NUMBER, then restart "
         "wesher with --max-peers NUMBER",
-        "no packets are reaching c, d through the tunnel; open UDP port 51820 on the remote node; `sudo wesher check` "
-        "on that node shows the command; if the port is already open, check that this host's network allows outbound "
-        "UDP",
-        "no packets are arriving through the tunnel from e; unless the other end's network is blocking UDP, open UDP "
-        "port "
-        "51820 on this host: open it",
-        "no response through the tunnel from f; open UDP port 51820 on both hosts; on this host: open it",
+        str(Fault.NOTHING_ARRIVES_THERE(names="c, d", port=51820)),
+        str(Fault.NOTHING_ARRIVES_HERE(names="e", open_ports="open it")),
+        str(Fault.NO_TUNNEL_ANSWER(names="f", port=51820, open_ports="open it")),
     ]
 
 

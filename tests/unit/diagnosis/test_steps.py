@@ -44,7 +44,7 @@ FACTS = TunnelFacts(
     interface="wgoverlay",
     gossip_port=7946,
     wireguard_port=51820,
-    open_ports_command="open the ports",
+    port_advice="open the ports",
 )
 
 
@@ -89,8 +89,8 @@ def test_all_steps_are_good_if_all_is_well():
             "connect this host to a network",
         ),
         (change(near={"source_ip": ROUTER}, outer=SILENT), "gossip", "without --advertise-addr"),
-        (change(far={"is_tcp_open": False}), "return path", "open the ports on this host: open the ports"),
-        (change(far={"missed_pings": 5}), "return path", "open the ports on this host: open the ports"),
+        (change(far={"is_tcp_open": False}), "return path", "open the ports"),
+        (change(far={"missed_pings": 5}), "return path", "open the ports"),
         (change(far={"is_tcp_open": False, "source_ip": ROUTER}), "return path", "without --advertise-addr"),
         (change(near={"refusal": Fault.PEER_LOCAL_NETWORK()}), "peers", "--overlay-net"),
         (change(far={"refusal": Fault.PEER_TOO_MANY()}), "peers", "--max-peers NUMBER"),
@@ -103,8 +103,8 @@ def test_all_steps_are_good_if_all_is_well():
         (change(proof=Proof(None, True, True)), "tunnel", "on b, accept packets from wgoverlay"),
         (change(proof=Proof(None, None, True)), "tunnel", "on b, accept packets from wgoverlay"),
         (change(proof=Proof(None, False, True)), "tunnel", "open UDP port 51820 on the remote node"),
-        (change(proof=Proof(None, True, False)), "tunnel", "on this host: open the ports"),
-        (change(proof=Proof()), "tunnel", "on both hosts; on this host: open the ports"),
+        (change(proof=Proof(None, True, False)), "tunnel", "blocking UDP, open the ports"),
+        (change(proof=Proof()), "tunnel", "and here, open the ports"),
         (change(proof=Proof(), outer=outer(is_wireguard_port_closed=True)), "tunnel", "on b, open this port"),
         (change(full_size_ms=None), "packet size", "--mtu 1300"),
         (change(full_size_ms=None, fitting_mtu=1408), "packet size", "--mtu 1408"),
