@@ -135,8 +135,8 @@ def running(machine: Machine, *words: str) -> Iterator[subprocess.Popen[str]]:
         yield process
 
 
-def await_wireguard_port(machine: Machine, port: int) -> None:
-    until(lambda: machine.run("wg", "show", "wgoverlay", "listen-port").out == f"{port}\n", 60, f"the port is {port}")
+def await_overlay_net(machine: Machine, prefix: str) -> None:
+    until(lambda: f"inet {prefix}" in machine.run("ip", "address", "show", "wgoverlay").out, 60, f"it is in {prefix}")
 
 
 def assert_applied(done: Result) -> None:
@@ -168,9 +168,7 @@ def test_a_good_change_loses_no_packet_and_can_be_read_back(mesh: Mesh) -> None:
     ("setting", "reason"),
     [
         ("wireguard=kernel", "wesher-privhelper.service fails: "),
-        ("cluster-port=22", "wesher.service fails: cannot bind"),
         ("overlay-net=10.71.0.0/16", ""),
-        ("cluster-port=7999", ""),
         ("bind-addr=127.0.0.1", ""),
         (f"bind-addr={CLOSED_ADDRESS}", ""),
         ("max-peers=1", "there is a new problem: no tunnel to "),
@@ -189,6 +187,14 @@ def test_a_login_through_the_mesh_survives_a_wrong_setting_and_shows_the_error(
     assert mesh.server.run_ok("cat", SETTINGS) == text
     assert status(mesh.server)["node"]["gossip_addr"] == f"{SERVER_ADDRESS}:7946"
     mesh.laptop.run_ok(*SSH, "server", "true")
+
+
+@pytest.mark.parametrize("name", ["cluster-port", "wireguard-port"])
+def test_a_port_that_the_others_use_only_changes_by_force_and_can_then_be_restored(mesh: Mesh, name: str) -> None:
+    agent, refused = main_pid(mesh.server, AGENT), set_over_ssh(mesh, f"{name}=7999")
+    assert (refused.status, "laptop, other" in refused.err, main_pid(mesh.server, AGENT)) == (1, True, agent)
+    mesh.server.run_ok("wesher", "set", "--force", f"{name}=7999")
+    mesh.server.run_ok("wesher", "set", f"{name}=")
 
 
 @pytest.mark.cures("NOT_ALLOWED")
@@ -311,18 +317,18 @@ KILLS: Final = {
 @pytest.mark.parametrize("kill", KILLS)
 def test_the_previous_settings_come_back_if_the_login_or_the_command_is_killed(mesh: Mesh, kill: str) -> None:
     scope = "systemd-run --quiet --scope --unit=session" if kill == "session" else ""
-    command = f"echo $$ >/run/set.pid; exec {scope} wesher set wireguard-port=51999"
+    command = f"echo $$ >/run/set.pid; exec {scope} wesher set overlay-net=10.72.0.0/16"
     with running(mesh.laptop, *SSH, "-tt", "server", command):
-        await_wireguard_port(mesh.server, 51999)
+        await_overlay_net(mesh.server, "10.72.")
         mesh.server.run_ok("sh", "-ec", KILLS[kill])
         await_end_of_trial(mesh.server)
-        await_wireguard_port(mesh.server, 51820)
+        await_overlay_net(mesh.server, "10.70.")
         until(lambda: mesh.laptop.run(*SSH, "server", "true").status == 0, 60, "a new login works")
 
 
 def test_a_command_that_follows_a_killed_one_still_protects_the_node(mesh: Mesh) -> None:
-    with running(mesh.server, "sh", "-c", "echo $$ >/run/set.pid; exec wesher set wireguard-port=51999"):
-        await_wireguard_port(mesh.server, 51999)
+    with running(mesh.server, "sh", "-c", "echo $$ >/run/set.pid; exec wesher set overlay-net=10.72.0.0/16"):
+        await_overlay_net(mesh.server, "10.72.")
         second = mesh.server.run("sh", "-c", f"{KILLS['kill']}; wesher set overlay-net=10.71.0.0/16")
     assert "The previous ones are back, and work" in second.err
 

@@ -61,13 +61,15 @@ def interrupt_apply(world: World, computer: Computer, checks: Checks) -> float:
 
 
 def apply_lockout(world: World, computer: Computer, checks: Checks) -> float:
-    """A rule that forbids the owner's login is refused, and a port that ends the node's tunnels is rolled back."""
+    """A rule that forbids the owner's login is refused, and so is a port that only one node would have. A limit that
+    ends one of the node's tunnels is rolled back."""
     laptop = open_logins(world)
-    session = _apply(world, laptop, f'{_HARMLESS}["{computer.name}"]\nallow = ["nobody:22"]')
-    assert (session.status, session.asked, _list_changed(world)) == (1, [], set())
-    session = _apply(world, laptop, f'["{computer.name}"]\nwireguard-port = 51999\n["{laptop.name}"]\n{_SETTING}')
+    for setting in ('allow = ["nobody:22"]', "wireguard-port = 51999"):
+        session = _apply(world, laptop, f'{_HARMLESS}["{computer.name}"]\n{setting}')
+        assert (session.status, session.asked, _list_changed(world)) == (1, [], set())
+    session = _apply(world, laptop, f'["{computer.name}"]\nmax-peers = 1\n["{laptop.name}"]\n{_SETTING}')
     assert (session.status, len(session.asked), _list_changed(world)) == (1, 1, set())
-    until(lambda: "51999" not in computer.run("wesher set"), _TRIAL_S, "the previous settings are back")
+    until(lambda: "max-peers" not in computer.run("wesher set"), _TRIAL_S, "the previous settings are back")
     checks.check_recovery(time.monotonic())
     return _restore(world, laptop)
 

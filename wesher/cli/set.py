@@ -15,7 +15,7 @@ import click
 from privhelper.addressing import Address
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
-from wesher.agent.state import StateFile
+from wesher.agent.state import EMPTY_STATE, StateFile
 from wesher.cli.gateway import gateway
 from wesher.cli.options import complete_service
 from wesher.control.answers import NodeStatus
@@ -34,7 +34,7 @@ from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.start_options import StartOptions
 from wesher.mesh.metadata import check_room_for_token
 from wesher.mesh.ownership import has_token_certificate
-from wesher.mesh.saved_state import StateError
+from wesher.mesh.saved_state import SavedState, StateError
 from wesher.messages import CommandError, UserError, warn
 from wesher.options import GUESTS_FILE, NODE_NAME_OPTION, describe_value
 from wesher.owner.identity import refuse_unsigned_change
@@ -48,6 +48,7 @@ from wesher.settings.changes import (
     SETTABLE,
     apply_changes,
     check_changes,
+    check_settings,
     describe_changes,
     list_marked,
     list_settings,
@@ -56,6 +57,7 @@ from wesher.settings.changes import (
 )
 from wesher.settings.clients import Client, is_outsider, list_clients, list_listening_ports, list_tracked_clients
 from wesher.settings.container import read_container_settings, require_settings
+from wesher.settings.dependents import can_relay, find_port_conflict, find_relay_conflict
 from wesher.settings.file import SettingsFile
 from wesher.settings.identity import Baseline, IdentityTrial, check_is_free, prepare_record
 from wesher.settings.identity_record import Identity
@@ -63,7 +65,7 @@ from wesher.settings.journal import read_messages
 from wesher.settings.mesh_file import MAX_FILE_BYTES, Section, parse_mesh_file, select_settings
 from wesher.settings.service import GATEWAY_UNIT, list_units, restart, undo_abandoned_trial
 from wesher.settings.trial import Trial, observe_baseline
-from wesher.settings.verdict import NAMESAKE_FAULTS
+from wesher.settings.verdict import NAMESAKE_FAULTS, find_witnesses
 
 _note = partial(click.echo, err=True)
 
@@ -80,6 +82,10 @@ class _Plan(NamedTuple):
     lines: Sequence[str]  # for the user; empty if there is nothing to do
     text: str  # of the new settings file
 
+    @property
+    def is_running(self) -> bool:
+        return self.service is not None and self.service.settings["ActiveState"] not in ("inactive", "failed")
+
 
 def _complete_setting(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     return [name for name in sorted(SETTABLE) if name.startswith(incomplete)]
@@ -95,7 +101,7 @@ def _complete_setting(_ctx: click.Context, _param: click.Parameter, incomplete: 
     help="Take the settings from the sections of this mesh file that match the node's name; - is standard input.",
 )
 @click.option("--check", is_flag=True, help="Only show what would change, and exit with status 4 if anything would.")
-@click.option("--force", is_flag=True, help="Keep the new settings even if they cut this node off.")
+@click.option("--force", is_flag=True, help="Keep the new settings even if they cut off this node or others.")
 @click.option(
     "--unit",
     default="wesher",
@@ -112,7 +118,7 @@ def set(words: Sequence[str], source: BinaryIO | None, check: bool, force: bool,
     With --file, settings that the file doesn't mention are left alone, except that one which has been removed from it
     goes back to its default.
 
-    If the service is running, it is restarted, which keeps the tunnels up. Should it then fail, lose the mesh, report a
+    If the service is running, it is restarted, which keeps the tunnels up. Should it then fail, lose a tunnel, report a
     new problem or cut off anyone who is connected to this host, the previous settings come back and the command exits
     with status 1. They also come back if the command is killed or the power fails. Needs root.
     """
@@ -138,6 +144,8 @@ def set(words: Sequence[str], source: BinaryIO | None, check: bool, force: bool,
             with file.locked(partial(_note, "waiting for another `wesher set` to finish")):
                 undo_abandoned_trial(unit, file, _note)
                 plan = _make_plan(unit, file, words, sections)
+                if plan.changed and plan.is_running and not force:
+                    _protect_dependents(plan, sections or ())
                 if check:
                     _preview(plan, force=force)
                 else:
@@ -193,10 +201,23 @@ def _make_plan(unit: str, file: SettingsFile, words: Sequence[str], sections: Se
     return _Plan(service, settings, options, changed, lines, mark(apply_changes(previous, changes), from_file))
 
 
+def _protect_dependents(plan: _Plan, sections: Sequence[Section]) -> None:
+    """Raise CommandError if other nodes depend on a setting that would change."""
+    daemon = Daemon(plan.settings.get_text("runtime-dir"), plan.settings.get_text("interface"))
+    try:
+        status, old = daemon.get(NodeStatus), check_settings(plan.settings.variables)
+    except (UserError, ValueError):  # a broken node must remain repairable
+        return
+    conflict = find_port_conflict(daemon, status, plan.options)
+    if not conflict and can_relay(old) and not can_relay(plan.options):
+        conflict = find_relay_conflict(status, _read_state(plan.settings).nodes, sections)
+    if conflict:
+        raise CommandError(conflict)
+
+
 def _preview(plan: _Plan, *, force: bool) -> None:
     click.echo("\n".join(plan.lines) or _UNCHANGED)
-    is_running = plan.service is not None and plan.service.settings["ActiveState"] not in ("inactive", "failed")
-    if is_running and "WESHER_ALLOW" in plan.changed and plan.options.allow:
+    if plan.is_running and "WESHER_ALLOW" in plan.changed and plan.options.allow:
         _review_access_rules(plan.options.allow, plan.settings, force=force)
     if plan.lines:
         sys.exit(4)
@@ -216,7 +237,7 @@ def _change(unit: str, file: SettingsFile, plan: _Plan, *, force: bool) -> None:
     elif service is None:
         file.write(text)
         report(f"saved in {file.path}; systemd doesn't run wesher here, so restart it yourself with these variables")
-    elif service.settings["ActiveState"] in ("inactive", "failed"):
+    elif not plan.is_running:
         file.write(text)
         report(f"saved; {unit}.service is not running, and will use the settings when it starts")
     else:
@@ -251,11 +272,14 @@ def _warn_of_local_subnets(options: StartOptions) -> None:
 
 def _is_admitted_by_token(settings: Settings, options: StartOptions) -> bool:
     """Ask the state file, because the service may not be running."""
+    return has_token_certificate(_read_state(settings).statements, options.overlay_net)
+
+
+def _read_state(settings: Settings) -> SavedState:
     try:
-        saved = StateFile(settings.state_file).load()
+        return StateFile(settings.state_file).load() or EMPTY_STATE
     except StateError:
-        return False
-    return saved is not None and has_token_certificate(saved.statements, options.overlay_net)
+        return EMPTY_STATE
 
 
 def _review_access_rules(rules: Sequence[AccessRule], old: Settings, *, force: bool) -> None:
@@ -322,7 +346,7 @@ def _try(
         identity_trial.run(text, other_units, changed_mtu)
         return identity_trial.before.observation.has_tunnel
     before = observe_baseline(daemon, clients)
-    Trial(unit, file, daemon, clients, before).run(text, other_units, changed_mtu)
+    Trial(unit, file, daemon, clients, before, find_witnesses(daemon)).run(text, other_units, changed_mtu)
     return before.has_tunnel
 
 

@@ -25,7 +25,6 @@ from privhelper.addressing import Address
 from wesher.control.answers import NodeStatus, OwnNode
 from wesher.control.command_answers import AcceptedStatements, Forgotten, MemberList
 from wesher.control.daemon import Daemon
-from wesher.diagnosis.proof import prove_tunnels
 from wesher.host.instance import Settings
 from wesher.host.signals import ignore_signals
 from wesher.host.systemd import systemctl
@@ -36,12 +35,16 @@ from wesher.settings.file import SettingsFile
 from wesher.settings.identity_record import Identity, IdentityRecord
 from wesher.settings.service import restart, start_guard
 from wesher.settings.trial import NAMESAKE_WAIT_S, SETTLE_S, observe_baseline
-from wesher.settings.verdict import Observation, choose_witnesses, find_regression, list_carriers, observe
+from wesher.settings.verdict import (
+    MAX_WITNESSES,
+    Observation,
+    choose_witnesses,
+    find_regression,
+    list_answering,
+    list_carriers,
+    observe,
+)
 from wesher.text import Name, abbreviate_list
-
-MAX_WITNESSES: Final = 32
-"""The nodes that must all answer again, besides those that carry a connection. Each one judges a new address for
-itself, by its own networks and settings, so one answer says little about the others."""
 
 RETIRE_TIMEOUT_S: Final = 600.0
 """How long the guard tries to retire an identity. After a power cut, the network may take a while to come back."""
@@ -73,8 +76,8 @@ class Baseline:
         outside = [client for client in clients if client not in inside]
         observation, status = observe_baseline(daemon, outside), daemon.get(NodeStatus)
         carriers = [peer for client in inside for peer in list_carriers(status, client.address)]
-        proofs = prove_tunnels([*choose_witnesses(status, MAX_WITNESSES), *carriers], daemon)
-        return cls(status.node, inside, outside, observation, [name for name, one in proofs.items() if one.works])
+        witnesses = list_answering([*choose_witnesses(status, MAX_WITNESSES), *carriers], daemon)
+        return cls(status.node, inside, outside, observation, witnesses)
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,8 +167,7 @@ class IdentityTrial:
 
     def _list_silent_witnesses(self, status: NodeStatus) -> list[Name]:
         peers = (peer for peer in status.peers if peer.name in self.before.witnesses and peer.state == "alive")
-        working = {name for name, proof in prove_tunnels(peers, self.daemon).items() if proof.works}
-        return sorted({*self.before.witnesses} - working)
+        return sorted({*self.before.witnesses} - list_answering(peers, self.daemon))
 
     def _retire_loser(self) -> None:
         """If the agent can't do that yet, the guard keeps trying."""

@@ -27,6 +27,8 @@ _REFUSALS: Final = {
     "overlay-net": "a change cuts each node off from the others",
 }
 
+_SHARED: Final = ("cluster-port", "wireguard-port")
+
 
 class Section(NamedTuple):
     """`values` are as in the settings file, by the name of the setting."""
@@ -56,6 +58,8 @@ def parse_mesh_file(content: bytes) -> list[Section]:
             with _locating(text, pattern, name):
                 if isinstance(value, dict):
                     raise ValueError(f'a name with a dot needs quotes, as in ["{pattern}.{name}"]')
+                if name in _SHARED and pattern != "*":
+                    raise ValueError(f'{name} must be the same on every node, so it can only be in ["*"]')
                 values[name] = _format_value(name, value)
         sections.append(Section(pattern, values))
     return sections

@@ -7,7 +7,7 @@ nothing here prints, because writing to a stalled terminal can block.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,10 +17,21 @@ from wesher.messages import CommandError
 from wesher.settings.clients import Client
 from wesher.settings.file import SettingsFile
 from wesher.settings.service import restart, start_guard
-from wesher.settings.verdict import NAMESAKE_FAULTS, Observation, find_regression, list_new_faults, observe
+from wesher.settings.verdict import (
+    NAMESAKE_FAULTS,
+    Observation,
+    find_lost_tunnels,
+    find_regression,
+    list_new_faults,
+    observe,
+)
+from wesher.text import Name
 
 WAIT_S: Final = 20.0
 """How long a node has to recover once its services are ready."""
+
+REROUTING_WAIT_S: Final = 45.0
+"""The same for the last of its tunnels, which may have to try several paths."""
 
 NAMESAKE_WAIT_S: Final = 75.0
 """The same after its advertised address has changed. The others take up to a minute to give up the previous one."""
@@ -46,13 +57,15 @@ def observe_baseline(daemon: Daemon, clients: Sequence[Client]) -> Observation:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """`before` is what worked for `clients` with the previous settings. The caller must hold the lock of `file`."""
+    """`before` is what worked for `clients` with the previous settings, and `witnesses` answered through their tunnels.
+    The caller must hold the lock of `file`."""
 
     unit: str
     file: SettingsFile
     daemon: Daemon
     clients: Sequence[Client]
     before: Observation
+    witnesses: Collection[Name]
 
     def run(self, text: str, other_units: Sequence[str] = (), mtu: int = 0) -> None:
         """Make `text` the settings, or go back and raise CommandError. `other_units` must start too, and tunnels
@@ -78,6 +91,8 @@ class Trial:
         while True:
             now = observe(self.daemon, self.clients, self.before, mtu)
             fault = find_regression(self.before, now)
+            if not fault and (fault := find_lost_tunnels(self.daemon, self.witnesses)):
+                wait_s = max(wait_s, REROUTING_WAIT_S)
             if not fault and has_passed:
                 return ""
             if (new := list_new_faults(self.before, now)) and NAMESAKE_FAULTS.issuperset(new):

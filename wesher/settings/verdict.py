@@ -6,7 +6,7 @@ Anything that was already broken is allowed to stay broken, or a broken node cou
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from math import inf
@@ -23,6 +23,7 @@ from wesher.faults import Fault
 from wesher.messages import UserError
 from wesher.settings.clients import Client, find_route
 from wesher.swim.io import Endpoint
+from wesher.text import Name, abbreviate_list
 
 NAMESAKE_FAULTS: Final = frozenset((Fault.NAME_TAKEN, Fault.TOKEN_NAME_TAKEN, Fault.NAME_SHARED, Fault.KEY_SHARED))
 """What a node reports while the others still know it at its previous address."""
@@ -31,7 +32,11 @@ _TOLERATED_FAULTS: Final = frozenset((Fault.GATEWAY_BLOCKED, Fault.NO_WIDE_PATH,
 """No setting fixes a blocked gateway, and its fix can only be shown while the new settings are in place. A narrow path
 may have been there before, unnoticed, and `observe` tests a new MTU itself."""
 
-_MAX_WITNESSES: Final = 5  # the peers that are tested in addition to those with clients
+MAX_WITNESSES: Final = 32
+"""The nodes that must all answer again after a change. Each has its own network and settings, so one answer says little
+about the others."""
+
+_MAX_SAMPLED_PEERS: Final = 5  # those that `observe` tests in addition to the ones with clients
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +90,7 @@ def observe(daemon: Daemon, clients: Sequence[Client], before: Observation | Non
         status = daemon.get(NodeStatus)
         inside = [client for client, source in routes.items() if source == status.node.overlay_addr]
         carriers = {client: list_carriers(status, client.address) for client in inside}
-        tested = {peer.name: peer for peer in chain(choose_witnesses(status, _MAX_WITNESSES), *carriers.values())}
+        tested = {peer.name: peer for peer in chain(choose_witnesses(status, _MAX_SAMPLED_PEERS), *carriers.values())}
         proofs = prove_tunnels(tested.values(), daemon)
         working = {name: tested[name] for name, proof in proofs.items() if proof.works and _carries(tested[name], mtu)}
         if before is not None and before.gossip_addr != status.node.gossip_addr:
@@ -132,6 +137,29 @@ def choose_witnesses(status: NodeStatus, count: int) -> list[ListedPeer]:
         return peer.rtt_ms is None, inf if peer.last_handshake_s is None else peer.last_handshake_s
 
     return sorted(list_expected_tunnels(status).values(), key=rank)[:count]
+
+
+def list_answering(peers: Iterable[ListedPeer], daemon: Daemon) -> set[Name]:
+    return {name for name, proof in prove_tunnels(peers, daemon).items() if proof.works}
+
+
+def find_witnesses(daemon: Daemon) -> set[Name]:
+    """Return the nodes whose tunnels a change must keep. There are none if the agent doesn't answer."""
+    try:
+        return list_answering(choose_witnesses(daemon.get(NodeStatus), MAX_WITNESSES), daemon)
+    except UserError:
+        return set()
+
+
+def find_lost_tunnels(daemon: Daemon, witnesses: Collection[Name]) -> str:
+    """Return which of these tunnels have stopped working, or "". A node that has shut down meanwhile is no loss."""
+    try:
+        peers = [peer for peer in daemon.get(NodeStatus).peers if peer.name in witnesses]
+        gone = {peer.name for peer in peers if peer.state in ("left", "revoked")}
+        lost = {*witnesses} - gone - list_answering((peer for peer in peers if peer.name not in gone), daemon)
+    except UserError:
+        return "the agent does not answer"
+    return f"the tunnel to {abbreviate_list(sorted(lost))} does not work" if lost else ""
 
 
 def _carries(peer: ListedPeer, mtu: int) -> bool:

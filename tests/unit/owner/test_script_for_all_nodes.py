@@ -96,6 +96,15 @@ def test_an_error_or_a_rollback_on_the_first_node_leaves_the_others_alone(comput
     assert (computer.run("apply", "mesh.toml").status, computer.pop("changed")) == (1, [])
 
 
+def test_apply_stops_and_names_a_tunnel_that_another_node_has_lost(computer: Computer) -> None:
+    computer.write("web2.quirk", "[ $1 != upgrade ] || [ -s changed ] || echo upgrade tunnel web1")
+    computer.write("date", "#!/bin/sh\necho >>ticks; echo $(($(wc -l <ticks) * 60))")  # a minute per call
+    (computer.directory / "date").chmod(0o755)
+    session = computer.run("apply", "mesh.toml")
+    assert (session.status, computer.pop("changed")) == (1, ["db1"])
+    assert "web2 has lost its tunnel to web1" in session.screen
+
+
 def test_apply_cannot_be_forced(computer: Computer) -> None:
     """Without the rollback, one wrong rule would lock the owner out of every node."""
     assert (computer.run("apply", "--force", "mesh.toml").status, computer.pop("changed")) == (1, [])

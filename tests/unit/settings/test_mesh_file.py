@@ -46,6 +46,8 @@ def test_later_sections_override_values_and_add_to_lists(name: str, mtu: str, no
     [
         *(f'{name} = "x"' for name in ("owner", "unsigned", "node-name", "address", "overlay-net", "cluster-key")),
         'address-range = "10.7.0.0/18"',
+        "wireguard-port = 51999",
+        "cluster-port = 7999",
         "mut = 1380",
         "mtu = 9",
         "mtu = true",

@@ -23,6 +23,7 @@ from wesher.settings.clients import Client, list_clients, parse_clients
 from wesher.settings.file import SettingsFile
 from wesher.settings.verdict import Observation, find_regression
 from wesher.swim.io import Endpoint
+from wesher.text import Name
 
 OVERLAY, PUBLIC = ip_address("10.0.0.1"), ip_address("192.0.2.1")
 INSIDE, OUTSIDE = Client(ip_address("10.0.0.2"), OVERLAY, 22), Client(ip_address("198.51.100.2"), PUBLIC, 22)
@@ -84,22 +85,30 @@ def file(tmp_path: Path) -> SettingsFile:
 @pytest.fixture
 def try_change(file: SettingsFile, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
     """Return a function that runs a trial in virtual time, and returns its error. It takes what the node is like at
-    each second with the new settings."""
+    each second with the new settings, and for how long one of its two tunnels stays silent."""
     now = 0.0
 
     def sleep(seconds: float) -> None:
         nonlocal now
         now += seconds
 
-    def run(new: Callable[[float], Observation], old: Observation = GOOD, failure: str = "") -> str:
+    def prove(is_silent: bool) -> dict[Name, Proof]:
+        return {Name("web"): Proof(1.0), Name("hotel"): Proof(None if is_silent else 1.0)}
+
+    def run(
+        new: Callable[[float], Observation], old: Observation = GOOD, failure: str = "", silent_s: float = 0
+    ) -> str:
         monkeypatch.setattr(trial, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
         monkeypatch.setattr(trial, "start_guard", lambda _: None)
         monkeypatch.setattr(trial, "ignore_signals", lambda: None)
         monkeypatch.setattr(trial, "restart", lambda *_: failure if file.read() == "new" else "")
         monkeypatch.setattr(trial, "observe", lambda *_: new(now) if file.read() == "new" else old)
+        monkeypatch.setattr(Daemon, "get", lambda *_: read(NodeStatus, status(peer(name="web"), peer(name="hotel"))))
+        monkeypatch.setattr(verdict, "prove_tunnels", lambda *_: prove(file.read() == "new" and now < silent_s))
         error = ""
         try:
-            trial.Trial("wesher", file, Daemon("/run/wesher", "wgoverlay"), [INSIDE, OUTSIDE], GOOD).run("new")
+            daemon = Daemon("/run/wesher", "wgoverlay")
+            trial.Trial("wesher", file, daemon, [INSIDE, OUTSIDE], GOOD, verdict.find_witnesses(daemon)).run("new")
         except CommandError as failed:
             error = str(failed)
         assert (file.read(), file.is_on_trial) == ("old" if error else "new", False)
@@ -117,6 +126,12 @@ def test_a_node_has_20_s_to_recover_and_75_s_while_it_is_its_own_namesake(
     try_change: Callable[..., str], state: Observation, seconds: int, is_kept: bool
 ) -> None:
     assert (try_change(lambda now: state if now < seconds else GOOD) == "") == is_kept
+
+
+@pytest.mark.parametrize(("seconds", "is_kept"), [(44, True), (47, False)])
+def test_one_tunnel_that_works_does_not_make_up_for_another(try_change: Callable[..., str], seconds, is_kept) -> None:
+    error = try_change(lambda _: GOOD, silent_s=seconds)
+    assert (error == "") if is_kept else ("tunnel to hotel" in error)
 
 
 def test_a_problem_that_shows_after_the_first_success_counts(try_change: Callable[..., str]) -> None:

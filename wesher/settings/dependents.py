@@ -1,0 +1,68 @@
+"""Changes that are known to cost tunnels, although a trial on this node may well pass.
+
+With another port, tunnels can go on over TCP, or live off the endpoints that WireGuard has learned. Without a relay, it
+is the tunnels between other nodes that fail, and the direct ones among them only at their next interruption.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+from wesher.control.answers import NodeStatus
+from wesher.control.daemon import Daemon
+from wesher.launcher.start_options import StartOptions
+from wesher.mesh.metadata import decode_or_none
+from wesher.mesh.saved_state import SavedNode
+from wesher.settings.changes import check_settings
+from wesher.settings.mesh_file import Section, select_settings
+from wesher.settings.verdict import MAX_WITNESSES, choose_witnesses, list_answering
+from wesher.text import Name, abbreviate_list
+
+_RELAY_VARIABLES: Final = ("WESHER_NO_RELAY", "WESHER_BIND_ADDR", "WESHER_BIND_IFACE")
+
+
+def find_port_conflict(daemon: Daemon, status: NodeStatus, new: StartOptions) -> str:
+    """Return why this node must keep its ports, or "". If it is the odd one out, it may follow the others."""
+    node, peers = status.node, choose_witnesses(status, MAX_WITNESSES)
+    if new.cluster_port != node.gossip_addr.port:
+        same = [peer.name for peer in peers if peer.gossip_addr and peer.gossip_addr.port == node.gossip_addr.port]
+        if same:
+            return _describe_conflict("cluster-port", node.gossip_addr.port, same)
+    if new.wireguard_port != node.wireguard_port:  # gossip doesn't carry this one, so only a tunnel can tell
+        over_udp = [peer for peer in peers if peer.path_reason in ("reachable", "punched")]
+        if answering := list_answering(over_udp, daemon):
+            return _describe_conflict("wireguard-port", node.wireguard_port, answering)
+    return ""
+
+
+def _describe_conflict(setting: str, port: int, names: Collection[Name]) -> str:
+    return (
+        f"{setting} must be the same on every node, and this one reaches {abbreviate_list(sorted(names))} with {port}; "
+        "to change it everywhere, log in to each node from outside the mesh, and use `wesher set --force`"
+    )
+
+
+def can_relay(options: StartOptions) -> bool:
+    is_bound = options.bind_iface or (options.bind_addr is not None and not options.bind_addr.is_unspecified)
+    return not (options.no_relay or is_bound)
+
+
+def find_relay_conflict(status: NodeStatus, known: Iterable[SavedNode], sections: Sequence[Section]) -> str:
+    """Return why this node must remain a relay, or "". `known` tells which of the others are relays. Those that the
+    `sections` of a mesh file turn off don't count, because they may be changing at this very moment."""
+    relays = {node.name for node in known if (meta := decode_or_none(node.meta)) and meta.is_relay}
+    others = [peer.name.raw for peer in status.peers if peer.state == "alive" and peer.name.raw in relays]
+    hidden = [peer for peer in status.peers if peer.is_hidden]
+    is_needed = len(hidden) > 1 or any(peer.is_carried for peer in hidden)
+    if status.node.hidden or not is_needed or any(_remains_relay(name, sections) for name in others):
+        return ""
+    return (
+        f"this would leave no relay for {abbreviate_list([peer.name for peer in hidden])}, behind NAT; "
+        "first make sure that another public node runs without no-relay, bind-addr and bind-iface, or add --force"
+    )
+
+
+def _remains_relay(name: str, sections: Sequence[Section]) -> bool:
+    selected = select_settings(sections, name)
+    return all(can_relay(check_settings({variable: selected.get(variable, "")})) for variable in _RELAY_VARIABLES)
