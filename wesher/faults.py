@@ -52,8 +52,10 @@ _JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` on that node, then `
 _SHOWS_COMMAND: Final = "that includes its security group, if any, and `sudo wesher check[unit]` there shows how"
 _SAME_PORT: Final = "check that `sudo wesher status` shows the same port on both nodes"
 """Gossip doesn't carry WireGuard's port, so a node that has another one looks just like one whose port is closed."""
+_RETRIES_UDP: Final = "tries UDP again within 15 minutes"  # MAX_RETRY_DELAY_S in mesh/paths.py
 _OPEN_UDP_THERE: Final = (
-    f"{_SAME_PORT}; if so, open UDP ports {{port}} and {{wireguard_port}} on the remote node; {_SHOWS_COMMAND}"
+    f"{_SAME_PORT}; if so, open UDP ports {{port}} and {{wireguard_port}} on the remote node; {_SHOWS_COMMAND}; "
+    f"this node {_RETRIES_UDP}, or at once if you [restart]"
 )
 _IF_ONLY_443: Final = " (or ADDRESS:443, if this network allows no other port; see docs/guides/blocked-udp.md)"
 _REDIRECTS: Final = "accepts TCP port {other_port} and redirects it to {port} (docs/guides/blocked-udp.md)"
@@ -422,13 +424,14 @@ class Fault(Enum):
     HIDDEN_SOME_SILENT = (
         "no packets are arriving through the tunnel from {names}, although other nodes behind NAT are getting through",
         "run this on the remote node: sudo wesher why {name.argument}")
-    OVER_TCP = ("the tunnel to {names} runs over TCP, because UDP is not getting through",
+    OVER_TCP = ("the tunnel to {names} runs over TCP, because UDP failed at the last attempt",
         "if this host's network blocks UDP, there is nothing to do; otherwise, "
         f"{_OPEN_UDP_THERE}")
-    NEEDLESSLY_OVER_TCP = ("the tunnel to {names} runs over TCP, although this host reaches {other} over UDP",
+    NEEDLESSLY_OVER_TCP = (
+        "the tunnel to {names} runs over TCP, because UDP failed at the last attempt, although it works with {other}",
         _OPEN_UDP_THERE)
     ONLY_TCP_ARRIVES = ("the tunnel from {names} runs over TCP, and no other tunnel shows that UDP reaches this host",
-        "if the other end's network blocks UDP, there is nothing to do; otherwise, "
+        f"the other end {_RETRIES_UDP}; if its network blocks UDP, there is nothing to do; otherwise, "
         f"{_SAME_PORT}; if so, {{open_ports}}")
     TUNNEL_DOWN = "the tunnel to {name} is down", "to see why, run: sudo wesher why {name.argument}"
     NO_TUNNEL_ANSWER = ("no response through the tunnel from {names}",

@@ -80,7 +80,7 @@ def test_a_laptop_without_udp_reaches_the_whole_mesh(lab: Lab, begin: Begin, way
     until(lambda: all(findings(node) == [] for node in lab.nodes), 20, "nothing is wrong, as the desk shows")
     assert "over TCP, because" in laptop.wesher("why", desk.name).stdout
     assert set(why(laptop, server.name).links.values()) == {"ok"}
-    assert "this network blocks UDP" in laptop.wesher("why", server.name).stdout
+    assert "accepts UDP, but from this network" in laptop.wesher("why", server.name).stdout
 
 
 @pytest.mark.parametrize("options", [(), pytest.param(OWNED, marks=pytest.mark.nightly)], ids=["open", "owned"])

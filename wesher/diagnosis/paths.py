@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _REASONS: Final[dict[PathReason, tuple[str, str]]] = {
     "reachable":  ("", ""),
     "punched":    ("", " after NAT traversal"),
-    "blocked":    ("direct path blocked", "no WireGuard packet gets through directly"),
+    "blocked":    ("direct path blocked", "no WireGuard packet got through directly at the last attempt"),
     "narrow":     ("direct MTU too low", "the direct path drops full-sized packets"),
     "idle":       ("idle", "both nodes are behind NAT, and only traffic makes them look for a direct path"),
     "trying":     ("trying direct", "NAT traversal is still in progress"),
@@ -21,7 +21,7 @@ _REASONS: Final[dict[PathReason, tuple[str, str]]] = {
     "lost":       ("direct path lost", "the direct path has stopped working"),
     "disabled":   ("no-direct here", "this node has no-direct set"),
     "declined":   ("no-direct there", "{name} has no-direct set"),
-    "over_tcp":   ("over TCP", "UDP is not getting through"),
+    "over_tcp":   ("over TCP", "UDP failed at the last attempt"),
     "peer_over_tcp": ("over TCP there", "{name} could only reach the relay over TCP at the last attempt"),
     "no_address": ("no public address", "the two nodes have no public addresses of their own in the same IP version"),
     "unanswered": ("no answer to NAT traversal", "{name} or the relay has not answered during NAT traversal"),

@@ -181,7 +181,7 @@ def _check_udp(facts: TunnelFacts) -> Step:
     if fault is None and facts.relay is not None:
         return good("gossip goes through the tunnel")
     if fault is None:
-        return good(f"gossip goes through the tunnel, because this network blocks UDP; {facts.far.name} accepts it")
+        return good(f"{facts.far.name} accepts UDP, but from this network it failed at the last attempt")
     return unknown(str(fault)) if fault.fault is Fault.OVER_TCP else broken(fault)
 
 

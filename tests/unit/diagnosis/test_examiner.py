@@ -24,6 +24,7 @@ from wesher.diagnosis.probes import EndpointResult
 from wesher.diagnosis.proof import Proof
 from wesher.diagnosis.steps import find_cause
 from wesher.faults import Fault, read_reason
+from wesher.mesh.paths import MAX_RETRY_DELAY_S
 from wesher.text import Name
 
 Examine = Callable[..., TunnelExaminer]
@@ -128,3 +129,11 @@ def test_a_silent_tunnel_is_not_blamed_on_a_firewall_before_the_ports_are_compar
     answer = status(peer(name="web"))
     (line,) = examine(make_hidden(answer) if is_hidden else answer, proof).explain_status()
     assert line.index("the same port on both nodes") < line.index("open ")
+
+
+@pytest.mark.parametrize("others", [(), (peer(name="db", gossip_addr="52.0.0.3:7946", endpoint="52.0.0.3"),)])
+def test_a_tunnel_over_tcp_comes_with_the_time_by_which_udp_is_tried_again(examine: Examine, others) -> None:
+    """Its cause may have been fixed since the last attempt."""
+    answer = make_hidden(status(peer(name="web", path_reason="over_tcp"), *others))
+    (line,) = examine(answer, Proof(1.0)).explain_status()
+    assert f"within {MAX_RETRY_DELAY_S / 60:.0f} minutes" in line
