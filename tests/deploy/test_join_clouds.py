@@ -80,9 +80,9 @@ def test_machines_in_different_networks_join_a_server_in_a_cloud(
         run_in_network(office, f"nft -f - <<END\n{ONLY_ANSWERS}\nEND")
         done = join(office, token)
         assert done.status == 0
-        assert "TCP port 7946 on office" in done.err
-        assert "nft " not in done.err, "the machine doesn't have that program"
-        run_in_network(office, "nft delete table inet filter")
+        warning, _, command = done.err.strip().partition("; for its own firewall, run: ")
+        assert "TCP port 7946 on office" in warning
+        run_in_network(office, command.replace("sudo ", ""))
         assert join(office, token).err == ""
         for machine in machines.values():
             until(partial(knows_all, machine), 30, "all are members")
