@@ -148,6 +148,18 @@ def test_a_later_run_completes_the_record_of_an_interrupted_one(mesh: Mesh) -> N
     assert parse_record(mesh.read("key.signed")).revoked == {*map(encode_key, (FORMER, UNKNOWN, OLD))}
 
 
+@pytest.mark.parametrize("is_reused", [False, True])
+def test_a_later_run_forgets_the_login_of_the_former_name_unless_another_node_has_it(
+    mesh: Mesh, is_reused: bool
+) -> None:
+    kept = f"signed web9 10.0.0.1 {encode_key(NEW)}\nreplacing {encode_key(OLD)} {encode_key(NEW)}\n"
+    mesh.write("key.signed", RECORD + kept + f"signed web1 10.0.0.3 {encode_key(UNKNOWN)}\n" * is_reused)
+    mesh.write("key.hosts", "web1 elsewhere\n")
+    mesh.write("now", describe("web9", NEW))
+    assert mesh.run("rename web9=web1 web9").status == 0
+    assert mesh.read("key.hosts") == "web1 elsewhere\n" * is_reused + "web9 web1\n"
+
+
 @pytest.mark.parametrize("typed", ["FD00::07", "fd00:0:0:1::", "fd00:1:2:3:4:5::7"])
 def test_an_ipv6_address_may_be_typed_in_any_form(mesh: Mesh, typed: str) -> None:
     mesh.write("request", ask(*request("web1", typed)))
