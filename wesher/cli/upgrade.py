@@ -93,7 +93,10 @@ def undo() -> None:
 @upgrade.command()
 @pass_daemon
 def tunnels(daemon: Daemon) -> None:
-    """List the nodes that answer through their tunnels, and those that are gone for a reason of their own."""
+    """List the nodes that answer through their tunnels.
+
+    Those that have left or been revoked are listed as gone.
+    """
     for name, proof in prove_tunnels(list_expected_tunnels(daemon.get(NodeStatus)).values(), daemon).items():
         if proof.works:
             click.echo(f"upgrade tunnel {name}")
