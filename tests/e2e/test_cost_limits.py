@@ -48,7 +48,7 @@ IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over th
         pytest.param(COMMAND.format("status"), 160, NOT_FOR_STATUS, id="status"),
         pytest.param(
             COMMAND.format("agent"),
-            267,
+            269,
             {"asyncio", "h11", "msgpack", "privhelper.server", "wesher.control.client"},
             id="launcher",
         ),

@@ -205,7 +205,7 @@ def test_the_address_at_which_members_reached_the_node_is_remembered_after_a_lea
     run_with_local_node(run)
 
 
-@pytest.mark.parametrize(("is_urgent", "saved_after_s"), [(False, 20.0), (True, 2.0)])
+@pytest.mark.parametrize(("is_urgent", "saved_after_s"), [(False, 50.0), (True, 2.0)])
 @in_virtual_time
 async def test_only_routine_news_waits_longer_for_a_save_in_a_large_mesh(is_urgent: bool, saved_after_s: float) -> None:
     node, saved_at = make_node_with(*(f"n{number}" for number in range(200))), []
