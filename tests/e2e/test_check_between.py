@@ -37,7 +37,9 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab, begin: Begin) ->
     rules(first, FILTER.format(policy="accept", rules="udp dport 51820 reject"))
     checked = check_join(second, first)
     assert set(checked.of("warning")) == {"join"}
-    assert "UDP port 51820 on 192.168.77.1 is closed; on 192.168.77.1, open this port" in checked.of("warning")["join"]
+    cause, _, advice = checked.of("warning")["join"].partition("; ")
+    assert "UDP port 51820 on 192.168.77.1 is closed" in cause
+    assert "on 192.168.77.1, open this port" in advice
 
     rules(first, "")
     checked = check_join(second, first)
