@@ -210,6 +210,35 @@ def test_a_reader_exits_with_its_command_even_if_root_may_not_signal_it(agent: A
         os.close(reader)
 
 
+INTERRUPTED_WHILE_ROOT_WORKS = """
+import signal, time
+from wesher.host import reader
+
+def serve_and_lose_the_cpu(connection, serve=reader._serve):
+    try:
+        serve(connection)
+    finally:
+        time.sleep(0.3)
+
+reader._serve = serve_and_lose_the_cpu
+press_ctrl_c = reader.delegate(signal.raise_signal, signal.SIGINT)
+with reader.read_without_root(()):
+    with reader.drop_root_after_opening():
+        pass
+    try:
+        press_ctrl_c()
+    except KeyboardInterrupt:
+        time.sleep(1)
+        print("cleaned up")
+"""
+
+
+def test_one_ctrl_c_interrupts_the_reader_once(agent: Agent) -> None:
+    """A second KeyboardInterrupt would land in the command's cleanup, and print a traceback."""
+    done = agent.run("env", "--default-signal=INT", find_python(), "-I", "-c", INTERRUPTED_WHILE_ROOT_WORKS)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "cleaned up\n", "")
+
+
 ONLY_ROOT_IMPORTS = """
 import os, runpy, sys
 

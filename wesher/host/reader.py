@@ -78,7 +78,9 @@ class _Channel:
             os._exit(1)
         with socket.socket(fileno=fds[0]) as reply, reply.makefile("rb") as rest:
             first, fds, _, _ = socket.recv_fds(reply, 1, 1)
-            if not first:
+            if not first:  # Ctrl-C has interrupted root, whose signal would go on to interrupt our cleanup
+                if threading.current_thread() is threading.main_thread():
+                    signal.signal(signal.SIGINT, signal.SIG_IGN)
                 raise KeyboardInterrupt
             result = pickle.loads(first + rest.read())  # noqa: S301 - from root
         if isinstance(result, Exception):
