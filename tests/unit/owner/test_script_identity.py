@@ -89,6 +89,14 @@ def test_a_host_cannot_have_another_node_renamed_in_its_place(mesh: Mesh) -> Non
     assert (session.status, session.asked) == (1, [])
 
 
+def test_a_typed_name_replaces_the_alias_under_which_a_login_is_remembered(mesh: Mesh) -> None:
+    """A login is remembered under its alias if the node was approved in an earlier run."""
+    mesh.write("key.hosts", "alias web1\ndb1 db1\n")
+    assert mesh.run("rename web1 web9").status == 1
+    assert mesh.run("rename web1=web1 web9").status == 0
+    assert mesh.read("key.hosts") == "db1 db1\nweb9 web1\n"
+
+
 @pytest.mark.parametrize(("name", "kept", "lost", "status"), [("web9", NEW, OLD, 0), ("web1", OLD, NEW, 1)])
 def test_the_key_that_loses_is_revoked_in_the_record_and_on_another_node(
     mesh: Mesh, name: str, kept: bytes, lost: bytes, status: int
