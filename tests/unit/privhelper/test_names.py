@@ -455,6 +455,12 @@ def test_a_deferred_name_does_not_displace_a_held_one_in_another_case() -> None:
     assert helper.lines == lines_of(A)
 
 
+def test_the_check_does_not_hand_a_name_to_a_peer_that_spells_it_differently() -> None:
+    helper = Helper(replace(PINNED, hosts_suffix="mesh.example")).configured(peer("NODE-A.mesh.example", 7), A)
+    helper.check()
+    assert helper.lines == {(A.overlay_addr, "node-a.mesh.example")}
+
+
 def test_a_known_name_follows_its_node_even_if_it_is_deferred() -> None:
     helper = holding(PINNED, A)
     assert helper.configured(replace(moved(A), is_name_deferred=True)).lines == lines_of(moved(A))
