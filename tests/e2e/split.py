@@ -5,7 +5,6 @@ Each service has its own uid from the start, as with systemd or with an administ
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 from collections.abc import Mapping, Sequence
@@ -13,12 +12,12 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from privhelper.host_networks import ALIAS
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, INTERFACE, KEY_FILE
 from tests.lab import Daemon, Node, until
 from tests.lab.backends import USERSPACE
 from tests.lab.installation import find_wireguard_go
 from tests.lab.lab import wesher_command
+from tests.lab.namespaces import command_line, is_asleep
 from wesher.options import HELPER_OPTIONS
 
 LISTENING = 0x10000  # __SO_ACCEPTCON, in the flags of /proc/net/unix
@@ -130,12 +129,8 @@ def start_helper(node: Node, *arguments: str, env: Mapping[str, str] | None = No
     """Start the helper as root. It makes the agent's socket, and then changes to its own user."""
     program = os.path.join(os.path.dirname(wesher_command()), "wesher-privhelper")
     users = f"--user={AGENT_UID}:{HELPER_UID}"
-    path = helper_socket(arguments)
-    daemon = node.start_program(program, "--listen", path, users, *arguments, env=env)
-    until(lambda: not daemon.alive() or is_listening(daemon, path), 5, "the helper listens")
-    # The helper first opens its socket, then enters its sandbox, and only then sets up link and key.
-    interface = option(arguments, "interface") or INTERFACE
-    until(lambda: not daemon.alive() or is_set_up(node, interface), 5, "the helper has set its link up")
+    daemon = node.start_program(program, "--listen", helper_socket(arguments), users, *arguments, env=env)
+    until(lambda: not daemon.alive() or is_serving(daemon), 10, "the helper waits for an agent")
     return daemon
 
 
@@ -162,10 +157,12 @@ def is_listening(daemon: Daemon, path: str) -> bool:
     return any(fields[-1].endswith(path) and int(fields[3], 16) & LISTENING for fields in lines)
 
 
-def is_set_up(node: Node, interface: str) -> bool:
-    """Return whether the link is up and has a helper's alias. The helper does this last, before it serves an agent."""
-    shown = node.run("ip", "-json", "link", "show", "dev", interface, check=False).stdout
-    return any("UP" in link["flags"] and link.get("ifalias") == ALIAS for link in json.loads(shown or "[]"))
+def is_serving(helper: Daemon) -> bool:
+    """Return whether the launcher has become the helper, and that has nothing left to do.
+
+    Neither the socket nor the link shows this, since the launcher sets them up before the routes and the sandbox.
+    """
+    return "privhelper" in command_line(helper.pid) and is_asleep(helper.pid)
 
 
 def option(arguments: Sequence[str], name: str) -> str | None:

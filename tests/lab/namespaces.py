@@ -170,8 +170,20 @@ def command_line(pid: int) -> list[str]:
 
 def is_stopped(pid: int) -> bool:
     """Return whether SIGSTOP has stopped a process."""
+    return _read_state(pid) == "T"
+
+
+def is_asleep(pid: int) -> bool:
+    """Return whether a process is waiting for an event, as opposed to the CPU, the disk or a lock in the kernel."""
+    try:
+        return _read_state(pid) == "S"
+    except OSError:  # it has exited
+        return False
+
+
+def _read_state(pid: int) -> str:
     stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    return stat.rpartition(")")[2].split()[0] == "T"  # the name before it can contain spaces and brackets
+    return stat.rpartition(")")[2].split()[0]  # the name before it can contain spaces and brackets
 
 
 def processes_in(pid_namespace: str) -> dict[int, list[str]]:
