@@ -21,6 +21,7 @@ from tests.e2e.mesh import (
     INTERFACE,
     KEY_FILE,
     USERS,
+    overlay_addresses,
     public_key,
     start,
     status,
@@ -480,10 +481,11 @@ def test_a_key_file_that_cannot_be_read_is_refused(machine: Node, command: tuple
 
 
 def stopped_once(node: Node, layout: Layout) -> None:
-    """Start wesher and stop it, so that the node has its files."""
+    """Start wesher and stop it, so that the node has its files. Its address stays blocked, as for a restart, because
+    even a refused start blocks the recorded addresses again."""
     running = layout.start(node)
-    until(lambda: status(node), 10, "up")
-    running.signal(signal.SIGTERM)
+    until(lambda: status(node) and overlay_addresses(node), 10, "up")
+    running.signal(signal.SIGUSR2)
     assert running.wait(15) == 0
 
 
