@@ -235,6 +235,15 @@ def test_a_host_is_remembered_once_it_has_been_approved_itself(
     assert owned.read("key.hosts") == remembered
 
 
+def test_a_host_keeps_the_name_signed_for_it_even_if_init_breaks_off(mesh: Mesh) -> None:
+    """The next run signs nothing, so it could only remember the host by its alias."""
+    mesh.request("db1", certificate_statement("store", KEYS[0], KEYS[2], ip_address("10.0.0.1")))
+    assert mesh.run("init db1 db2").status == 1
+    mesh.write("db1.quirk", "")
+    assert mesh.run("init db1 db2").status == 0
+    assert mesh.read("key.hosts") == "store db1\ndb2 db2\n"
+
+
 def test_a_missing_key_is_explained(mesh: Mesh) -> None:
     (mesh.directory / "key.pub").unlink()
     assert "use `wesher-owner init`" in mesh.run("add db1 web1").screen
