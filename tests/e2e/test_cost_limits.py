@@ -44,7 +44,7 @@ IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over th
 @pytest.mark.parametrize(
     ("imports", "most", "never"),
     [
-        pytest.param(VERSION, 40, {"click", "wesher.cli"}, id="version"),
+        pytest.param(VERSION, 44, {"click", "wesher.cli"}, id="version"),  # a release needs ctypes for its glibc
         pytest.param(COMMAND.format("status"), 160, NOT_FOR_STATUS, id="status"),
         pytest.param(
             COMMAND.format("agent"),
