@@ -148,10 +148,9 @@ def test_systemd_keeps_the_socket_of_the_metrics_too(peer: Node) -> None:
 
     services.configure(join=peer.address, metrics="127.0.0.1:17946")
     run("systemctl", "restart", AGENT)
-    kept = find_sockets()
-    assert len(kept) == 3
+    before = find_sockets()
     run("systemctl", "restart", AGENT)
-    assert find_sockets() == kept
+    assert len(find_sockets() & before) == 3  # the relay's socket is new each time, and shares gossip's port
     assert get_property(AGENT, "NFileDescriptorStore") == "3"
     services.configure(join=peer.address, bind_addr=services.ADDRESS)
     run("systemctl", "restart", AGENT)
