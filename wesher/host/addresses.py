@@ -39,6 +39,7 @@ IPV6_ADDR_PREFERENCES: Final = 72
 """The socket option that takes PREFER_PUBLIC."""
 
 IP_PKTINFO: Final = 8  # from ip(7)
+TCP_NOTSENT_LOWAT: Final = 25  # from <linux/tcp.h>; Python lacks it if it was built against an old C library
 _MSG_PROBE: Final = 0x10
 _ROUTE_ONLY: Final = socket.MSG_CONFIRM | _MSG_PROBE
 """With these flags and an empty message, the kernel looks up the route but sends nothing."""

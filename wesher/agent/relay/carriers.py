@@ -27,7 +27,7 @@ from privhelper.addressing import Address, is_foreign_unicast
 from privhelper.protocol import Peer
 from privhelper.rules import LOOPBACK
 from wesher.agent.local_node import LocalNode
-from wesher.host.addresses import connect_on_loopback, find_source_address
+from wesher.host.addresses import TCP_NOTSENT_LOWAT, connect_on_loopback, find_source_address
 from wesher.host.clock import monotonic
 from wesher.mesh.carrier_admission import GRACE_S, MAX_NONCES, HandshakeLimit, Standing, find_surplus
 from wesher.mesh.peer_status import PeerStatus
@@ -85,7 +85,7 @@ class _Carrier(asyncio.Protocol):
         self._stream = transport
         with suppress(OSError):  # the other end may have reset it already
             tcp = transport.get_extra_info("socket")
-            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
+            tcp.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
 
     def data_received(self, data: bytes) -> None:
         self._reader.feed(data)

@@ -26,6 +26,7 @@ from wesher.host.addresses import (
     SIOCGIFFLAGS,
     SIOCGIFINDEX,
     SIOCGIFNETMASK,
+    TCP_NOTSENT_LOWAT,
 )
 
 Comparison = Literal["==", "<", ">", "has", "lacks"]
@@ -148,7 +149,7 @@ AGENT_PROFILE: Final[Profile] = (
     *_make_rules("socketpair", error_number=errno.EAFNOSUPPORT),
     *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_ERROR)),
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", socket.TCP_NODELAY)),
-    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", socket.TCP_NOTSENT_LOWAT)),  # for carriers
+    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", TCP_NOTSENT_LOWAT)),  # for carriers
     # For the health checks of --routes.
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", socket.TCP_QUICKACK)),
     *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_LINGER)),
