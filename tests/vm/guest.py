@@ -128,7 +128,8 @@ class Guest:
         the checkout's parent directory.
 
         A job may take any time as long as it writes something. After `longest_silence` seconds without output, the
-        guest is killed. On a busy machine, each job is slow, but only a stuck job is silent.
+        guest is killed. On a busy machine, each job is slow, but only a stuck job is silent. The console doesn't
+        count, because a kernel that has locked up keeps reporting that there.
         """
         with tempfile.TemporaryDirectory(prefix="wesher-guest-") as directory:
             work = Path(directory)
@@ -143,7 +144,7 @@ class Guest:
                     command, stdin=subprocess.DEVNULL, stdout=errors, stderr=errors, start_new_session=True
                 )
                 try:
-                    has_ended = wait_while_it_writes(qemu, [work / "output", work / "console"], longest_silence)
+                    has_ended = wait_while_it_writes(qemu, work / "output", longest_silence)
                 finally:
                     qemu.kill()
                     qemu.wait()
@@ -154,14 +155,14 @@ class Guest:
             return Result(NO_RESULT if has_ended else SILENT, f"{output}\n--- the guest's console\n{logs}")
 
 
-def wait_while_it_writes(process: subprocess.Popen[bytes], files: Sequence[Path], longest_silence: float) -> bool:
-    """Return True when `process` has ended, or False when no file has grown for `longest_silence` seconds."""
+def wait_while_it_writes(process: subprocess.Popen[bytes], file: Path, longest_silence: float) -> bool:
+    """Return True when `process` has ended, or False when `file` has not grown for `longest_silence` seconds."""
     written, since = 0, time.monotonic()
     while time.monotonic() - since < longest_silence:
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(1)
             return True
-        now_written = sum(file.stat().st_size for file in files)
+        now_written = file.stat().st_size
         if now_written != written:
             written, since = now_written, time.monotonic()
     return False
