@@ -461,7 +461,8 @@ def some_are_forgotten(cluster: Cluster) -> None:
     for machine in there:
         if strays := machine.known_names & names:
             raise Fault(f"{machine.name} still remembers {sorted(strays)}")
-        if strays := names.intersection(name for _, name in machine.system.hosts.lines):
+        strays = names.intersection(name for _, name in machine.system.hosts.lines)
+        if strays and cluster.owner is None:  # with an owner, the agent alone can't release a name
             raise Fault(f"{machine.name} still holds the names {sorted(strays)}")
 
 
