@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,8 +23,10 @@ class Steps:
 def counting_steps() -> Iterator[Steps]:
     """Count the lines, calls and returns that this thread runs during the block."""
     steps, former = Steps(), sys.gettrace()
+    gc.disable()  # a collection would add the steps of finalizers, and of Hypothesis's callback
     sys.settrace(steps.trace)
     try:
         yield steps
     finally:
         sys.settrace(former)
+        gc.enable()
