@@ -3,18 +3,17 @@
 The command may be root while the agent is compromised, so every field has a type that can hold neither a shell command
 nor a control character (wesher/bounded_json.py). A class with a PATH is the whole answer to the request for that path.
 
-Each class takes almost a millisecond to create, so those that `wesher status` can do without are in command_answers.py
-and public_answers.py.
+The answers that `wesher status` can do without are in command_answers.py and public_answers.py.
 """
 
 import re
 from base64 import b64decode
 from collections.abc import Callable
-from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Annotated, ClassVar, Final, Literal
 
 from privhelper.addressing import Network
+from wesher.control.record import Record
 from wesher.faults import Diagnosis, Explanation, Fault, read_fault, read_reason
 from wesher.swim.endpoint import Endpoint
 from wesher.text import Name
@@ -83,8 +82,9 @@ PathReason = Literal[
 ]  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OwnNode:
+class OwnNode(Record):
+    """The node that answers."""
+
     name: MemberName
     overlay_addr: Address
     public_key: PublicKey
@@ -100,8 +100,7 @@ class OwnNode:
     approved: bool | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MeshCounts:
+class MeshCounts(Record):
     """How many members are in each state."""
 
     size: int
@@ -112,8 +111,7 @@ class MeshCounts:
     health_score: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RefusedMember:
+class RefusedMember(Record):
     """A member that gets no tunnel or no hosts entry. The reason for a part that is accepted is empty."""
 
     name: MemberName
@@ -121,8 +119,7 @@ class RefusedMember:
     hosts_reason: Reason
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NamedMember:
+class NamedMember(Record):
     """What both root and other users see of a member."""
 
     name: MemberName
@@ -134,7 +131,6 @@ class NamedMember:
     approved: bool | None  # None without an owner
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class KnownMember(NamedMember):
     gossip_addr: GossipAddress | None
     public_key: PublicKey | None
@@ -146,7 +142,6 @@ class KnownMember(NamedMember):
         return self.gossip_addr is not None and self.gossip_addr.ip == self.overlay_addr
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ListedPeer(KnownMember):
     """Another member, and the tunnel to it."""
 
@@ -168,16 +163,14 @@ class ListedPeer(KnownMember):
         return self.path == "direct" and self.path_reason == "over_tcp"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ListedGateway:
+class ListedGateway(Record):
     """A member that advertises a route to an accepted subnet. It is `unhealthy` while its health check fails."""
 
     name: MemberName
     unhealthy: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ListedSubnet:
+class ListedSubnet(Record):
     """An accepted subnet with the `gateway` in use, and the `others` that could take over. Without one,
     `absent_gateway` is a node that advertised the subnet until it stopped or failed."""
 
@@ -194,8 +187,7 @@ class ListedSubnet:
         return Fault.NETWORK_GATEWAY_DOWN(address=self.subnet, name=self.absent_gateway)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ListedRoute:
+class ListedRoute(Record):
     """A subnet that this node advertises. `health_check` is the host that it probes."""
 
     subnet: Subnet
@@ -203,8 +195,7 @@ class ListedRoute:
     failing_for_s: float | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ListedRequest:
+class ListedRequest(Record):
     """A request for approval, which anybody with the cluster key may have sent from `source`."""
 
     name: MemberName
@@ -214,8 +205,7 @@ class ListedRequest:
     since_s: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeStatus:
+class NodeStatus(Record):
     """The answer to `wesher status`."""
 
     PATH: ClassVar = "/status"
@@ -231,8 +221,7 @@ class NodeStatus:
     waiting: tuple[ListedRequest, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Failure:
+class Failure(Record):
     """The body of an error response."""
 
     error: Problem

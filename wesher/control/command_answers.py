@@ -2,7 +2,7 @@
 
 import re
 from calendar import monthrange
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Annotated, ClassVar, Final, Literal
 
 from privhelper.addressing import Network
@@ -22,6 +22,7 @@ from wesher.control.answers import (
     make_pattern_validator,
     read_base64,
 )
+from wesher.control.record import Record
 from wesher.options import (
     Contact,
     is_dns_name,
@@ -67,14 +68,12 @@ Time = Annotated[str, _validate_time]
 ErrorNumber = Annotated[int, _read_errno]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class StatusAfterTraversal(NodeStatus):
     """The answer to a request for a direct path."""
 
     PATH: ClassVar = "/direct"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ListedMember(KnownMember):
     """A member that this node remembers, or the node itself. `subnets` are those it advertises."""
 
@@ -86,8 +85,7 @@ class ListedMember(KnownMember):
     in_gossip: bool | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemberList:
+class MemberList(Record):
     """The answer to `wesher members`."""
 
     PATH: ClassVar = "/members"
@@ -95,8 +93,7 @@ class MemberList:
     members: tuple[ListedMember, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Observer:
+class Observer(Record):
     """One member's report. `sees` and `handshakes` have an entry for each of the graph's `names`."""
 
     name: MemberName
@@ -105,8 +102,7 @@ class Observer:
     handshakes: tuple[float | None, ...] | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GraphReport:
+class GraphReport(Record):
     """The answer to `wesher graph`."""
 
     PATH: ClassVar = "/graph"
@@ -127,8 +123,7 @@ class GraphReport:
             raise ValueError("an inconsistent graph")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
+class Event(Record):
     """A line of `wesher events`."""
 
     PATH: ClassVar = "/events"
@@ -140,8 +135,7 @@ class Event:
     detail: Problem | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Key:
+class Key(Record):
     """The answer to `wesher key show`."""
 
     PATH: ClassVar = "/key"
@@ -149,8 +143,7 @@ class Key:
     cluster_key: ClusterKey = field(repr=False)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ListedKey:
+class ListedKey(Record):
     """A cluster key that this node holds, and the members that lack it or don't use it."""
 
     fingerprint: Fingerprint
@@ -162,8 +155,7 @@ class ListedKey:
     not_using: tuple[MemberName, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Keys:
+class Keys(Record):
     """The answer to `wesher key list`."""
 
     PATH: ClassVar = "/keys"
@@ -174,8 +166,7 @@ class Keys:
     keys: tuple[ListedKey, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Rotation:
+class Rotation(Record):
     """The answer to the first step of `wesher key rotate`."""
 
     PATH: ClassVar = "/key/rotate"
@@ -186,8 +177,7 @@ class Rotation:
     failed: tuple[MemberName, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UsedKey:
+class UsedKey(Record):
     """The answer to the second step of `wesher key rotate`."""
 
     PATH: ClassVar = "/key/use"
@@ -195,8 +185,7 @@ class UsedKey:
     fingerprint: Fingerprint
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReplacedKey:
+class ReplacedKey(Record):
     """The answer to `wesher key rotate --key-file`."""
 
     PATH: ClassVar = "/key/replace"
@@ -204,8 +193,7 @@ class ReplacedKey:
     fingerprint: Fingerprint
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StatementSet:
+class StatementSet(Record):
     """The owners' statements, as far as the daemon admits to them. No signature has been checked."""
 
     PATH: ClassVar = "/signed"
@@ -213,23 +201,20 @@ class StatementSet:
     statements: tuple[Annotated[SignedStatement, _read_statement], ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AcceptedStatements:
+class AcceptedStatements(Record):
     """The acknowledgement of an owner's signed statements."""
 
     PATH: ClassVar = "/statements"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ContactAnswer:
+class ContactAnswer(Record):
     """A member through which a new node can join."""
 
     name: MemberName
     addr: Address
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class InvitationData:
+class InvitationData(Record):
     """The answer to `wesher invite`. Its settings are never trusted, only compared with the configured ones."""
 
     PATH: ClassVar = "/invitation"
@@ -247,8 +232,7 @@ class InvitationData:
     port_contacts: tuple[Annotated[Contact, parse_shared_contact], ...] = ()  # those in --join with another port
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Tunnel:
+class Tunnel(Record):
     """One member's report on its tunnel to another (`TunnelReport` in wesher/wire/extensions.py)."""
 
     last_handshake_s: int | None
@@ -265,8 +249,7 @@ class Tunnel:
         return self.source_ip is not None and self.source_ip.is_loopback
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class End:
+class End(Record):
     """One end of a tunnel (wesher/agent/api/topology.py)."""
 
     name: MemberName
@@ -276,8 +259,7 @@ class End:
     tunnel: Tunnel | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TunnelEnds:
+class TunnelEnds(Record):
     """The answer to `wesher why`: the near end, and the far one."""
 
     PATH: ClassVar = "/tunnel"
@@ -285,15 +267,13 @@ class TunnelEnds:
     ends: tuple[End, End]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Left:
+class Left(Record):
     """The answer to `wesher leave`."""
 
     PATH: ClassVar = "/leave"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Forgotten:
+class Forgotten(Record):
     """The answer to `wesher forget`."""
 
     PATH: ClassVar = "/forget"

@@ -1,6 +1,5 @@
 """What the commands read from the public file, which follows the same rules as the answers in answers.py."""
 
-from dataclasses import dataclass
 from typing import Literal
 
 from wesher.control.answers import (
@@ -18,10 +17,10 @@ from wesher.control.answers import (
     Version,
     Word,
 )
+from wesher.control.record import Record
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublicNode:
+class PublicNode(Record):
     """The public part of an OwnNode. The other `Public` classes also keep the names and types of root's fields."""
 
     name: MemberName
@@ -34,7 +33,6 @@ class PublicNode:
     approved: bool | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class PublicPeer(NamedMember):
     relay: MemberName | None
     path: Literal["direct", "relayed"] | None
@@ -43,15 +41,13 @@ class PublicPeer(NamedMember):
     rtt_ms: float | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class PublicMember(NamedMember):
     subnets: tuple[Subnet, ...]
     token: MemberName | None
     last_seen_s: float | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublicStatus:
+class PublicStatus(Record):
     version: Version
     node: PublicNode
     mesh: MeshCounts
@@ -62,8 +58,7 @@ class PublicStatus:
     peers: tuple[PublicPeer, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublicView:
+class PublicView(Record):
     """What every local user can read (wesher/agent/api/public.py)."""
 
     status: PublicStatus
