@@ -22,7 +22,7 @@ from typing import Final
 import click
 
 from wesher.cli.options import complete_service
-from wesher.cli.terminal import read_secret
+from wesher.cli.secret import read_secret
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.diagnosis.examiner import TunnelExaminer
 from wesher.diagnosis.proof import prove_tunnels

@@ -1,15 +1,11 @@
-"""Terminal handling for the commands: coloured output that fits the width, progress lines, and reading a secret."""
+"""Terminal handling for the commands: coloured output that fits the width, and progress lines."""
 
 from __future__ import annotations
 
 import os
-import select
 import sys
-import termios
 import time
-import tty
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
 from itertools import groupby
 from typing import Final, TypeVar
 
@@ -21,14 +17,6 @@ from wesher.text import Line, Name, abbreviate_list
 POLL_INTERVAL_S: Final = 0.3  # between two queries for the nodes' progress
 
 MAX_NAMES: Final = 5  # per line
-
-_MAX_INPUT_BYTES: Final = 1 << 20
-
-_PAUSE_S: Final = 0.2  # a paste is over after this long without input
-
-_LONG_PAUSE_S: Final = 1.0  # the same while the secret is incomplete, to allow for a slow connection
-
-_FINAL_BYTES: Final = (b"\n", b"\r", b"\x04")  # Enter and Ctrl-D
 
 _T = TypeVar("_T")
 
@@ -99,47 +87,3 @@ def _show_progress(texts: Iterable[str], *, is_terminal: bool) -> None:
             click.echo(text)
     if is_terminal:
         click.echo()
-
-
-def read_secret(prompt: str, parse: Callable[[str], _T]) -> _T:
-    """Read a pasted or piped secret, and return what `parse` makes of it, or raise its ValueError. A pipe is read only
-    until the secret is complete.
-
-    A paste may span several lines and carry other text, which the shell would run as commands and keep in its history.
-    So on a terminal, the input ends only with Enter followed by a pause, and nothing is left for the shell.
-    """
-    text, is_terminal = b"", os.isatty(0)
-    with _prompt_without_echo(prompt) if is_terminal else nullcontext():
-        while len(text) < _MAX_INPUT_BYTES and (piece := os.read(0, 1 << 16)):
-            text += piece
-            is_found = _can_parse(text, parse)
-            if is_terminal:
-                pause_s = _PAUSE_S if is_found else _LONG_PAUSE_S
-                has_ended = piece.endswith(_FINAL_BYTES) and not select.select([0], [], [], pause_s)[0]
-            else:
-                has_ended = is_found
-            if has_ended:
-                break
-    return parse(text.decode("utf-8", "replace"))
-
-
-def _can_parse(text: bytes, parse: Callable[[str], object]) -> bool:
-    try:
-        parse(text.decode("utf-8", "replace"))
-    except ValueError:
-        return False
-    return True
-
-
-@contextmanager
-def _prompt_without_echo(prompt: str) -> Iterator[None]:
-    """Print `prompt`, and turn off echo for the block. Line buffering is off too, because it truncates lines at 4095
-    characters. Unread input is discarded afterwards."""
-    former = termios.tcgetattr(0)
-    tty.setcbreak(0, termios.TCSANOW)
-    click.echo(prompt, nl=False, err=True)  # not earlier, or a fast paste would be echoed
-    try:
-        yield
-    finally:
-        termios.tcsetattr(0, termios.TCSAFLUSH, former)
-        click.echo(err=True)
