@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from wesher.control import client
 from wesher.control.client import AccessDenied, Answer, DaemonNotRunning
@@ -23,8 +22,7 @@ _HELPER_DIRECTORY: Final = "/run/wesher-priv"
 _T = TypeVar("_T", bound=Answer)
 
 
-@dataclass(frozen=True, slots=True)
-class Daemon:
+class Daemon(NamedTuple):
     """The daemon that --runtime-dir and --interface select, whether or not it is running.
 
     Every request may raise DaemonNotRunning or ControlSocketError.

@@ -13,8 +13,7 @@ import resource
 import signal
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import prctl
 
@@ -48,8 +47,7 @@ _PR_CAP_AMBIENT_CLEAR_ALL: Final = 4
 _SECUREBITS: Final = 0b1110_1111
 
 
-@dataclass(frozen=True, slots=True)
-class Credentials:
+class Credentials(NamedTuple):
     uid: int
     gid: int
 
