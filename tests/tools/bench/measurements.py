@@ -63,7 +63,7 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
     joins = [*(size for size in JOIN_SIZES if size < members), members]
     return {
         "commands": Measurement(is_wesher, [measure_commands] * 7, [measure_commands]),
-        "node": Measurement(is_wesher, [measure_node] * 9, [measure_node]),
+        "node": Measurement(is_wesher, [measure_node] * 21, [measure_node]),
         "throughput": Measurement(
             is_wesher, [partial(measure_throughput, seconds=5)] * 3, [partial(measure_throughput, seconds=1)]
         ),
