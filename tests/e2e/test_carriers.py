@@ -23,7 +23,7 @@ from tests.e2e.hotel import (
     read_path,
     read_peer,
 )
-from tests.e2e.mesh import CLUSTER_KEY, await_mesh, read_metrics, start, states
+from tests.e2e.mesh import CLUSTER_KEY, await_mesh, managed_names, read_metrics, start, states
 from tests.e2e.owned_mesh import OWNED, Begin, approve, key_of, start_approved, with_and_without_owner
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Backbone, Daemon, Lab, Pinging, Router, connect_ipv6, make_public, until
@@ -46,6 +46,9 @@ def check_in(hotel: Hotel, begin: Begin, port: int = 7946, contact: str = "") ->
     begin(hotel.desk, "--join", hotel.server.address)
     begin(hotel.laptop, "--join", f"{contact or hotel.server.address}:{port}")
     hotel.await_pings("the laptop is in")
+    # Each end of a tunnel sees the first handshake in its own reading of the counters, and only then writes the name.
+    others = hotel.server, hotel.desk
+    until(lambda: all(hotel.laptop.name in managed_names(one) for one in others), 10, "the others have its name")
     return daemon
 
 
