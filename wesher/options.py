@@ -11,25 +11,23 @@ import binascii
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from itertools import combinations
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import MAX_NAME, NOT_HOSTS, Address, Network, is_foreign_unicast
+from privhelper.options import AcceptedSubnet, AccessRule
 from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS
+from wesher.swim.config import PROFILES
 from wesher.swim.endpoint import Endpoint
 from wesher.wire.limits import CLUSTER_KEY_SIZE
-
-if TYPE_CHECKING:  # most commands never parse these, and the module is slow to load
-    from privhelper.options import AcceptedSubnet, AccessRule
 
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
 """The Go wesher's levels, minus those that make no difference here."""
 
 LOG_FORMATS: Final = ("text", "json")
-
-PROFILES: Final = ("mesh", "lan", "wan")  # the timing profiles of swim/config.py
 
 _LOG_LEVEL_ALIASES: Final[Mapping[str, str]] = {"warning": "warn", "trace": "debug", "fatal": "error", "panic": "error"}
 """Further levels that the Go wesher's logging library accepts, which an old unit file may still set."""
@@ -72,7 +70,8 @@ class OptionGroup(StrEnum):
     PROCESSES = "Processes and files"
 
 
-class Option(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Option:
     """A command-line option. The `name` of --log-level is `log-level`.
 
     A switch has no `metavar`. `default` is text for `parse`, or "" if there is none. `choices` are for shell
@@ -346,8 +345,6 @@ def describe_value(value: object) -> str:
 
 
 def _describe_part(part: object) -> str:
-    from privhelper.options import AcceptedSubnet, AccessRule  # noqa: PLC0415
-
     match part:
         case bytes():
             return _encode_owner_key(part)
@@ -399,8 +396,6 @@ def _parse_route(text: str) -> Route:
 def parse_accepted_routes(text: str) -> tuple[AcceptedSubnet, ...]:
     """Parse subnets with their allowed gateways: `192.168.7.0/24=gw1+gw2`. Without names, any node may be the
     gateway."""
-    from privhelper.options import AcceptedSubnet  # noqa: PLC0415
-
     accepted = []
     for part in text.split(","):
         network, equals, names = part.strip().partition("=")
@@ -447,8 +442,6 @@ def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
 
 
 def _parse_access_rule(text: str) -> AccessRule:
-    from privhelper.options import AccessRule  # noqa: PLC0415
-
     pattern, colon, ports = text.partition(":")
     if re.fullmatch(r"[0-9+-]+", pattern):  # `web*:80,443` would otherwise open everything to a node named 443
         raise ValueError(f"'{text}' names no node; use NAME:PORT, and + between ports, as in web*:80+443")
@@ -595,7 +588,7 @@ AGENT_OPTIONS: Final = (
         "other nodes switch to another gateway."),
     Option("profile", "NAME", "mesh", lambda text: parse_choice(text, PROFILES), OptionGroup.TIMING,
         "How quickly gossip detects failures: mesh is the fastest, then lan, then wan. The Go wesher uses wan.",
-        choices=PROFILES),
+        choices=(*PROFILES,)),
     Option("meta-format", "FORM", "auto", lambda text: parse_choice(text, META_FORMATS), OptionGroup.GOSSIP,
         "Advertise this node in the metadata format of the Go wesher 0.2 or 0.3. auto picks the one that most Go nodes "
         "in the mesh need.", choices=META_FORMATS),

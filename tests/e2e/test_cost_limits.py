@@ -30,12 +30,10 @@ NOT_FOR_STATUS = {
     "cryptography",
     "landlockpy",
     "logging",
-    "privhelper.options",
     "privhelper.rules",
     "wesher.control.command_answers",
     "wesher.control.public_answers",
     "wesher.launcher",
-    "wesher.swim.config",
     "wesher.swim.io",
     "wesher.wire.extensions",
 }

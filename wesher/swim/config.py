@@ -9,6 +9,8 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
+PROFILES: Final = ("mesh", "lan", "wan")  # the names of the profiles, the default first
+
 PUSH_PULL_SCALE_THRESHOLD: Final = 32
 """The largest mesh in which push/pulls keep their base interval (memberlist's pushPullScaleThreshold)."""
 
@@ -38,10 +40,10 @@ class SwimConfig:
 
     @classmethod
     def profile(cls, name: str) -> SwimConfig:
-        """Return the profile `mesh`, `lan` or `wan`. Raises ValueError for any other name."""
+        """Return the profile `name`, one of PROFILES. Raise ValueError if there is no such profile."""
         profiles = {"mesh": cls.mesh, "lan": cls.lan, "wan": cls.wan}
         if name not in profiles:
-            raise ValueError(f"{name!r} is not a profile; choose one of {', '.join(profiles)}")
+            raise ValueError(f"{name!r} is not a profile; choose one of {', '.join(PROFILES)}")
         return profiles[name]()
 
     @classmethod

@@ -22,8 +22,7 @@ from typing import Final
 
 from security.fuzz.tape import Tape
 from security.fuzz.targets.packet import RING
-from wesher.options import PROFILES
-from wesher.swim.config import SwimConfig
+from wesher.swim.config import PROFILES, SwimConfig
 from wesher.swim.io import (
     Connect,
     Endpoint,

@@ -27,9 +27,8 @@ from tests.unit.swim.single_node import (
     take_stream_actions,
 )
 from tests.unit.swim.virtual_network import PORT, START, TODAY, VirtualNetwork, endpoint, make_node
-from wesher.options import PROFILES
 from wesher.swim.address_change import LEAVE_PROPAGATION_S, RESEND_INTERVAL_S, AddressChange
-from wesher.swim.config import SwimConfig
+from wesher.swim.config import PROFILES, SwimConfig
 from wesher.swim.event import (
     AddressesChanged,
     LeaveFinished,

@@ -19,8 +19,7 @@ from tests.unit.swim.single_node import (
     take_packets,
 )
 from tests.unit.swim.virtual_network import KEY, PORT, START, VirtualNetwork, endpoint
-from wesher.options import PROFILES
-from wesher.swim.config import SwimConfig, suspicion_timeout
+from wesher.swim.config import PROFILES, SwimConfig, suspicion_timeout
 from wesher.swim.event import LeaveFinished, MemberGone, MemberJoined, NameConflictDetected
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Member

@@ -10,8 +10,7 @@ import pytest
 
 from tests.tools.timing.measurements import FILE, MAIN
 from tests.tools.timing.runs import LATE, ROUND_TRIP
-from wesher.options import PROFILES
-from wesher.swim.config import SwimConfig, suspicion_timeout
+from wesher.swim.config import PROFILES, SwimConfig, suspicion_timeout
 
 MEMBERLIST_VALUES = {
     #                             lan    wan
