@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from wesher.control import client
 from wesher.control.client import AccessDenied, Answer, DaemonNotRunning
@@ -22,7 +23,8 @@ _HELPER_DIRECTORY: Final = "/run/wesher-priv"
 _T = TypeVar("_T", bound=Answer)
 
 
-class Daemon(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Daemon:
     """The daemon that --runtime-dir and --interface select, whether or not it is running.
 
     Every request may raise DaemonNotRunning or ControlSocketError.

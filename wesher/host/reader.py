@@ -22,6 +22,7 @@ import threading
 import traceback
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
 from stat import S_IROTH, S_IXOTH
@@ -87,6 +88,7 @@ class _Channel:
         return socket.socket(fileno=fds[0]) if fds else result
 
 
+@dataclass(slots=True)
 class _Process:
     needs_reader: bool = False  # whether the next connection to the agent starts one
     is_opening: bool = False  # whether this is a reader that is about to drop root

@@ -13,7 +13,8 @@ import resource
 import signal
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 import prctl
 
@@ -47,7 +48,8 @@ _PR_CAP_AMBIENT_CLEAR_ALL: Final = 4
 _SECUREBITS: Final = 0b1110_1111
 
 
-class Credentials(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Credentials:
     uid: int
     gid: int
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from wesher.control.daemon import Daemon
 from wesher.host.instance import Instance, Settings
@@ -77,7 +77,7 @@ def _was_enabled_when_read(service: InstalledService) -> bool:
 
 def _find_service(daemon: Daemon) -> InstalledService | None:
     """Return the installed service that uses this daemon's control socket, or None."""
-    instance = daemon._replace(runtime_dir=f"{daemon.runtime_dir}-{daemon.interface}")
+    instance = replace(daemon, runtime_dir=f"{daemon.runtime_dir}-{daemon.interface}")
     for name in (Instance().get_unit(), Instance(daemon.interface).get_unit()):
         with suppress(CommandError):
             service = InstalledService.read(name)
