@@ -40,7 +40,6 @@ PURE = (
     "wesher.control.answers",
     "wesher.control.command_answers",
     "wesher.control.public_answers",
-    "wesher.control.record",
     "wesher.bounded_json",
     "wesher.caches",
     "wesher.faults",

@@ -3,17 +3,18 @@
 The command may be root while the agent is compromised, so every field has a type that can hold neither a shell command
 nor a control character (wesher/bounded_json.py). A class with a PATH is the whole answer to the request for that path.
 
-The answers that `wesher status` can do without are in command_answers.py and public_answers.py.
+Each class takes almost a millisecond to create, so those that `wesher status` can do without are in command_answers.py
+and public_answers.py.
 """
 
 import re
 from base64 import b64decode
 from collections.abc import Callable
+from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Annotated, ClassVar, Final, Literal
 
 from privhelper.addressing import Network
-from wesher.control.record import Record
 from wesher.faults import Diagnosis, Explanation, Fault, read_fault, read_reason
 from wesher.swim.endpoint import Endpoint
 from wesher.text import Name
@@ -82,9 +83,8 @@ PathReason = Literal[
 ]  # fmt: skip
 
 
-class OwnNode(Record):
-    """The node that answers."""
-
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OwnNode:
     name: MemberName
     overlay_addr: Address
     public_key: PublicKey
@@ -100,7 +100,8 @@ class OwnNode(Record):
     approved: bool | None
 
 
-class MeshCounts(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MeshCounts:
     """How many members are in each state."""
 
     size: int
@@ -111,7 +112,8 @@ class MeshCounts(Record):
     health_score: int
 
 
-class RefusedMember(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RefusedMember:
     """A member that gets no tunnel or no hosts entry. The reason for a part that is accepted is empty."""
 
     name: MemberName
@@ -119,7 +121,8 @@ class RefusedMember(Record):
     hosts_reason: Reason
 
 
-class NamedMember(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NamedMember:
     """What both root and other users see of a member."""
 
     name: MemberName
@@ -131,6 +134,7 @@ class NamedMember(Record):
     approved: bool | None  # None without an owner
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KnownMember(NamedMember):
     gossip_addr: GossipAddress | None
     public_key: PublicKey | None
@@ -142,6 +146,7 @@ class KnownMember(NamedMember):
         return self.gossip_addr is not None and self.gossip_addr.ip == self.overlay_addr
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ListedPeer(KnownMember):
     """Another member, and the tunnel to it."""
 
@@ -163,14 +168,16 @@ class ListedPeer(KnownMember):
         return self.path == "direct" and self.path_reason == "over_tcp"
 
 
-class ListedGateway(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListedGateway:
     """A member that advertises a route to an accepted subnet. It is `unhealthy` while its health check fails."""
 
     name: MemberName
     unhealthy: bool
 
 
-class ListedSubnet(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListedSubnet:
     """An accepted subnet with the `gateway` in use, and the `others` that could take over. Without one,
     `absent_gateway` is a node that advertised the subnet until it stopped or failed."""
 
@@ -187,7 +194,8 @@ class ListedSubnet(Record):
         return Fault.NETWORK_GATEWAY_DOWN(address=self.subnet, name=self.absent_gateway)
 
 
-class ListedRoute(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListedRoute:
     """A subnet that this node advertises. `health_check` is the host that it probes."""
 
     subnet: Subnet
@@ -195,7 +203,8 @@ class ListedRoute(Record):
     failing_for_s: float | None
 
 
-class ListedRequest(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListedRequest:
     """A request for approval, which anybody with the cluster key may have sent from `source`."""
 
     name: MemberName
@@ -205,7 +214,8 @@ class ListedRequest(Record):
     since_s: float
 
 
-class NodeStatus(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeStatus:
     """The answer to `wesher status`."""
 
     PATH: ClassVar = "/status"
@@ -221,7 +231,8 @@ class NodeStatus(Record):
     waiting: tuple[ListedRequest, ...] = ()
 
 
-class Failure(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failure:
     """The body of an error response."""
 
     error: Problem

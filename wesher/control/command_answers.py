@@ -2,7 +2,7 @@
 
 import re
 from calendar import monthrange
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Annotated, ClassVar, Final, Literal
 
 from privhelper.addressing import Network
@@ -22,7 +22,6 @@ from wesher.control.answers import (
     make_pattern_validator,
     read_base64,
 )
-from wesher.control.record import Record
 from wesher.options import (
     Contact,
     is_dns_name,
@@ -68,12 +67,14 @@ Time = Annotated[str, _validate_time]
 ErrorNumber = Annotated[int, _read_errno]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StatusAfterTraversal(NodeStatus):
     """The answer to a request for a direct path."""
 
     PATH: ClassVar = "/direct"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ListedMember(KnownMember):
     """A member that this node remembers, or the node itself. `subnets` are those it advertises."""
 
@@ -85,7 +86,8 @@ class ListedMember(KnownMember):
     in_gossip: bool | None
 
 
-class MemberList(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberList:
     """The answer to `wesher members`."""
 
     PATH: ClassVar = "/members"
@@ -93,7 +95,8 @@ class MemberList(Record):
     members: tuple[ListedMember, ...]
 
 
-class Observer(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observer:
     """One member's report. `sees` and `handshakes` have an entry for each of the graph's `names`."""
 
     name: MemberName
@@ -102,7 +105,8 @@ class Observer(Record):
     handshakes: tuple[float | None, ...] | None
 
 
-class GraphReport(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GraphReport:
     """The answer to `wesher graph`."""
 
     PATH: ClassVar = "/graph"
@@ -123,7 +127,8 @@ class GraphReport(Record):
             raise ValueError("an inconsistent graph")
 
 
-class Event(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Event:
     """A line of `wesher events`."""
 
     PATH: ClassVar = "/events"
@@ -135,7 +140,8 @@ class Event(Record):
     detail: Problem | None
 
 
-class Key(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Key:
     """The answer to `wesher key show`."""
 
     PATH: ClassVar = "/key"
@@ -143,7 +149,8 @@ class Key(Record):
     cluster_key: ClusterKey = field(repr=False)
 
 
-class ListedKey(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListedKey:
     """A cluster key that this node holds, and the members that lack it or don't use it."""
 
     fingerprint: Fingerprint
@@ -155,7 +162,8 @@ class ListedKey(Record):
     not_using: tuple[MemberName, ...]
 
 
-class Keys(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Keys:
     """The answer to `wesher key list`."""
 
     PATH: ClassVar = "/keys"
@@ -166,7 +174,8 @@ class Keys(Record):
     keys: tuple[ListedKey, ...]
 
 
-class Rotation(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rotation:
     """The answer to the first step of `wesher key rotate`."""
 
     PATH: ClassVar = "/key/rotate"
@@ -177,7 +186,8 @@ class Rotation(Record):
     failed: tuple[MemberName, ...]
 
 
-class UsedKey(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UsedKey:
     """The answer to the second step of `wesher key rotate`."""
 
     PATH: ClassVar = "/key/use"
@@ -185,7 +195,8 @@ class UsedKey(Record):
     fingerprint: Fingerprint
 
 
-class ReplacedKey(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplacedKey:
     """The answer to `wesher key rotate --key-file`."""
 
     PATH: ClassVar = "/key/replace"
@@ -193,7 +204,8 @@ class ReplacedKey(Record):
     fingerprint: Fingerprint
 
 
-class StatementSet(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatementSet:
     """The owners' statements, as far as the daemon admits to them. No signature has been checked."""
 
     PATH: ClassVar = "/signed"
@@ -201,20 +213,23 @@ class StatementSet(Record):
     statements: tuple[Annotated[SignedStatement, _read_statement], ...]
 
 
-class AcceptedStatements(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AcceptedStatements:
     """The acknowledgement of an owner's signed statements."""
 
     PATH: ClassVar = "/statements"
 
 
-class ContactAnswer(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ContactAnswer:
     """A member through which a new node can join."""
 
     name: MemberName
     addr: Address
 
 
-class InvitationData(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InvitationData:
     """The answer to `wesher invite`. Its settings are never trusted, only compared with the configured ones."""
 
     PATH: ClassVar = "/invitation"
@@ -232,7 +247,8 @@ class InvitationData(Record):
     port_contacts: tuple[Annotated[Contact, parse_shared_contact], ...] = ()  # those in --join with another port
 
 
-class Tunnel(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tunnel:
     """One member's report on its tunnel to another (`TunnelReport` in wesher/wire/extensions.py)."""
 
     last_handshake_s: int | None
@@ -249,7 +265,8 @@ class Tunnel(Record):
         return self.source_ip is not None and self.source_ip.is_loopback
 
 
-class End(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class End:
     """One end of a tunnel (wesher/agent/api/topology.py)."""
 
     name: MemberName
@@ -259,7 +276,8 @@ class End(Record):
     tunnel: Tunnel | None
 
 
-class TunnelEnds(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TunnelEnds:
     """The answer to `wesher why`: the near end, and the far one."""
 
     PATH: ClassVar = "/tunnel"
@@ -267,13 +285,15 @@ class TunnelEnds(Record):
     ends: tuple[End, End]
 
 
-class Left(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Left:
     """The answer to `wesher leave`."""
 
     PATH: ClassVar = "/leave"
 
 
-class Forgotten(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Forgotten:
     """The answer to `wesher forget`."""
 
     PATH: ClassVar = "/forget"

@@ -1,5 +1,6 @@
 """What the commands read from the public file, which follows the same rules as the answers in answers.py."""
 
+from dataclasses import dataclass
 from typing import Literal
 
 from wesher.control.answers import (
@@ -17,10 +18,10 @@ from wesher.control.answers import (
     Version,
     Word,
 )
-from wesher.control.record import Record
 
 
-class PublicNode(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublicNode:
     """The public part of an OwnNode. The other `Public` classes also keep the names and types of root's fields."""
 
     name: MemberName
@@ -33,6 +34,7 @@ class PublicNode(Record):
     approved: bool | None
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PublicPeer(NamedMember):
     relay: MemberName | None
     path: Literal["direct", "relayed"] | None
@@ -41,13 +43,15 @@ class PublicPeer(NamedMember):
     rtt_ms: float | None
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PublicMember(NamedMember):
     subnets: tuple[Subnet, ...]
     token: MemberName | None
     last_seen_s: float | None
 
 
-class PublicStatus(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublicStatus:
     version: Version
     node: PublicNode
     mesh: MeshCounts
@@ -58,7 +62,8 @@ class PublicStatus(Record):
     peers: tuple[PublicPeer, ...]
 
 
-class PublicView(Record):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublicView:
     """What every local user can read (wesher/agent/api/public.py)."""
 
     status: PublicStatus
