@@ -231,7 +231,7 @@ run_python() {
 # The `system` directory holds the files that the installer copies to the same paths under /.
 add_wesher() {
   local tree=$work/$1 usr=$work/$1/system/usr row
-  for row in wesher:wesher.__main__ wesher-privhelper:wesher.launcher.helper_service; do
+  for row in wesher:wesher.cli.main wesher-privhelper:wesher.launcher.helper_service; do
     printf '#!%s/bin/python -IB\nfrom %s import main\n\nmain()\n' "$home" "${row#*:}" >"$tree/bin/${row%:*}"
     chmod 755 "$tree/bin/${row%:*}"
   done

@@ -47,8 +47,6 @@ _COMMANDS_THAT_KEEP_ROOT: Final = (
 _LATE_IMPORTS: Final = (
     "encodings.idna",
     "nacl.bindings",
-    "wesher.control.public_answers",
-    "wesher.control.public_file",
     "wesher.diagnosis.remedies",
     "wesher.gateway.exits",
     "wesher.launcher.keys",

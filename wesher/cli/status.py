@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -19,6 +19,7 @@ from wesher.cli.terminal import render, show_text
 from wesher.control.answers import ListedPeer, ListedRoute, ListedSubnet, NodeStatus
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
+from wesher.control.public_answers import PublicPeer, PublicStatus
 from wesher.diagnosis.health import find_admission_fault, is_peer_degraded, list_stale_tunnels
 from wesher.diagnosis.paths import summarize_path
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
@@ -35,9 +36,6 @@ from wesher.text import (
     format_duration,
     format_size,
 )
-
-if TYPE_CHECKING:
-    from wesher.control.public_answers import PublicPeer, PublicStatus
 
 EXIT_DEGRADED: Final = 4  # `status --check` or `why` found a problem
 

@@ -17,18 +17,17 @@ import socket
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeVar
+from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from wesher.bounded_json import WrongForm, parse_json
 from wesher.control.answers import Failure
+from wesher.control.public_answers import PublicView
+from wesher.control.public_file import request_view
 from wesher.control.socket import connect_control_socket
 from wesher.faults import Fault, get_interface_option
 from wesher.host.reader import delegate, drop_root_after_opening
 from wesher.host.release import is_in_container
 from wesher.messages import CommandError, UserError
-
-if TYPE_CHECKING:
-    from wesher.control.public_answers import PublicView
 
 _REQUEST_TIMEOUT_S: Final = 10.0  # for a whole query: connection, request and answer
 
@@ -72,9 +71,6 @@ class AccessDenied(ControlSocketError):
 
 def get_public_view(path: str) -> PublicView:
     """Return a fresh view from the public file at `path`. Raises like `get`."""
-    from wesher.control.public_answers import PublicView  # noqa: PLC0415 - root needs neither
-    from wesher.control.public_file import request_view  # noqa: PLC0415
-
     with _translate_errors(path, _REQUEST_TIMEOUT_S):
         body = request_view(path, _REQUEST_TIMEOUT_S, _MAX_ANSWER_BYTES)
         if body is None:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from wesher.control.answers import ListedPeer, PathReason
+from wesher.control.public_answers import PublicPeer
 from wesher.text import format_duration
-
-if TYPE_CHECKING:
-    from wesher.control.public_answers import PublicPeer
 
 _REASONS: Final[dict[PathReason, tuple[str, str]]] = {
     "reachable":  ("", ""),

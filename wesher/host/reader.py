@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import io
 import os
+import pickle
 import re
 import signal
 import socket
@@ -48,12 +49,6 @@ terminal type an answer into root's shell, or change its clipboard."""
 _T = TypeVar("_T")
 
 
-class ReaderFinished(SystemExit):
-    """The reader has carried out the command, and root's process has printed and flushed all of its output."""
-
-    code: int
-
-
 class _Delegated(NamedTuple):
     function: Callable[[bytes], object]
     is_slow: bool
@@ -69,8 +64,6 @@ class _Channel:
 
     def call(self, number: int, record: bytes) -> Any:
         """Return the function's result, or raise its exception. Several threads can wait at once."""
-        import pickle  # noqa: PLC0415 - only root needs a reader
-
         with self._lock:
             self._connection.send(number.to_bytes(_NUMBER_BYTES) + record)
             fds = socket.recv_fds(self._connection, 1, 1)[1]
@@ -145,13 +138,13 @@ def keep_root() -> None:
 @contextmanager
 def drop_root_after_opening() -> Iterator[None]:
     """If this command still needs a reader, start it, and drop its privileges at the end of the block. Root's process
-    never enters the block, and raises ReaderFinished instead."""
+    never enters the block, and raises SystemExit once the reader has finished."""
     if not _process.needs_reader:
         yield
         return
     _process.needs_reader = False
     if (status := _fork(_process.late_imports)) is not None:
-        raise ReaderFinished(status)
+        sys.exit(status)
     _process.is_opening = True
     try:
         yield
@@ -182,7 +175,7 @@ def _is_root() -> bool:
 
 def _fork(late_imports: Sequence[str]) -> int | None:
     """Return None in the new reader, which is still root. In root's process, serve it and return its exit status."""
-    for name in ("array", "pickle", "wesher.host.users", *(() if _is_installation_public() else late_imports)):
+    for name in ("array", "wesher.host.users", *(() if _is_installation_public() else late_imports)):
         import_module(name)
     try:
         roots_end, readers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -324,8 +317,6 @@ def _serve(connection: socket.socket) -> None:
 
 
 def _answer(function: Callable[[bytes], object], record: bytes, reply: socket.socket) -> None:
-    import pickle  # noqa: PLC0415 - only root needs a reader
-
     with reply, suppress(OSError):  # the reader has been interrupted
         try:
             result = function(record)

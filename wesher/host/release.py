@@ -1,15 +1,13 @@
-"""Detect whether this process runs from a release directory, which has its own Python and glibc (dist/build.sh).
-
-Even `wesher --version` loads this module, and would take a third longer if it imported `typing`.
-"""
+"""Detect whether this process runs from a release directory, which has its own Python and glibc (dist/build.sh)."""
 
 import os
 import sys
+from typing import Final
 
-ROOT = "/opt/wesher"
+ROOT: Final = "/opt/wesher"
 """Has a directory for each version, and the link `current`."""
 
-_BUILT_IN_SOURCES = {b"hosts": b"files dns", b"passwd": b"files", b"group": b"files"}
+_BUILT_IN_SOURCES: Final = {b"hosts": b"files dns", b"passwd": b"files", b"group": b"files"}
 
 
 def find_release() -> str | None:

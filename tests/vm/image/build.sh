@@ -77,7 +77,7 @@ add_python() {
   [[ ! -d $directory/site-packages ]] || cp -a "$directory/site-packages/." "$site"
   rm -rf "$directory/site-packages"
   echo /srv/job/checkout >"$site/checkout.pth"
-  printf '#!/usr/bin/python3 -I\nfrom wesher.__main__ import main\nmain()\n' >"$root/usr/local/bin/wesher"
+  printf '#!/usr/bin/python3 -I\nfrom wesher.cli.main import main\nmain()\n' >"$root/usr/local/bin/wesher"
   printf '#!/usr/bin/python3 -I\nfrom wesher.launcher.helper_service import main\nmain()\n' \
     >"$root/usr/local/bin/wesher-privhelper"
   chmod 755 "$root"/usr/local/bin/wesher*
