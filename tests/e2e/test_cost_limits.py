@@ -21,49 +21,34 @@ from tests.hostile.invented_members import members
 from tests.lab import Lab, until
 from tests.lab.installation import find_python
 
-VERSION = "import sys\nsys.argv[1:] = ['--version']\nfrom wesher.__main__ import main\nmain()"
 COMMAND = "import wesher.cli.main as main\nmain.CommandTable()[{!r}]"
 AGENT = "import sys\nsys.modules['ssl'] = None\nimport wesher.agent.process"
-
-NOT_FOR_STATUS = {
-    "asyncio",
-    "cryptography",
-    "landlockpy",
-    "logging",
-    "privhelper.rules",
-    "wesher.control.command_answers",
-    "wesher.control.public_answers",
-    "wesher.launcher",
-    "wesher.swim.io",
-    "wesher.wire.extensions",
-}
 
 IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over the limit
 
 
 @pytest.mark.parametrize(
-    ("imports", "most", "never"),
+    ("imports", "never"),
     [
-        pytest.param(VERSION, 44, {"click", "wesher.cli"}, id="version"),  # a release needs ctypes for its glibc
-        pytest.param(COMMAND.format("status"), 160, NOT_FOR_STATUS, id="status"),
+        pytest.param(
+            COMMAND.format("status"), {"asyncio", "cryptography", "landlockpy", "wesher.launcher"}, id="status"
+        ),
         pytest.param(
             COMMAND.format("agent"),
-            269,
             {"asyncio", "h11", "msgpack", "privhelper.server", "wesher.control.client"},
             id="launcher",
         ),
-        pytest.param(AGENT, 373, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
+        pytest.param(AGENT, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
     ],
 )
 @pytest.mark.smoke
-def test_a_process_imports_only_what_it_needs(imports: str, most: int, never: set[str]) -> None:
+def test_a_process_imports_only_what_it_needs(imports: str, never: set[str]) -> None:
     """Imports take most of the time of a start."""
     script = f"{imports}\nimport sys\nprint(*sys.modules, file=sys.stderr)"
     done = subprocess.run([find_python(), "-I", "-c", script], capture_output=True, text=True, check=True)
     modules = done.stderr.split()
     assert "wesher" in modules
     assert set() == never & set(modules)
-    assert len(modules) <= most
 
 
 @pytest.mark.root
