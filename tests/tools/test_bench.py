@@ -98,12 +98,10 @@ def test_a_step_that_fails_is_reported_and_leaves_no_results(program: Program) -
     assert "the members are gone" in failure
 
 
-@pytest.mark.parametrize(("ours", "violations"), [(19, 1), (20, 0)])
-def test_a_ratio_below_its_minimum_is_a_violation(ours: float, violations: int) -> None:
-    values = {OURS: ours, REFERENCE: 10, "Nebula 1.6.1": 40}
-    columns = {title: [Result("speed", value, min_ratio=2)] for title, value in values.items()}
-    (row,) = rows = make_rows(columns, is_against_baseline=True)
-    assert (len(list(list_violations(rows))), row["ratio to Nebula"]) == (violations, ours / 40)
+def test_a_row_compares_our_value_with_the_reference_and_with_nebula() -> None:
+    values = {OURS: 20, REFERENCE: 10, "Nebula 1.6.1": 40}
+    (row,) = make_rows({title: [Result("speed", value)] for title, value in values.items()})
+    assert (row["ratio"], row["ratio to Nebula"]) == (2, 0.5)
 
 
 def test_the_programs_take_turns_and_neither_always_goes_first() -> None:
@@ -112,22 +110,15 @@ def test_the_programs_take_turns_and_neither_always_goes_first() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ours", "reference", "is_against_baseline", "passes"),
+    ("ours", "passes"),
     [
-        pytest.param([5, 6, 90], [10], True, True, id="the median is at the limit"),
-        pytest.param([7], [10], True, False, id="above it"),
-        pytest.param([7], [10], False, True, id="above it against another reference"),
-        pytest.param([1], [], True, False, id="the reference has no value"),
-        pytest.param([], [10], True, False, id="we have none"),
-        pytest.param([1, "no tunnel", 1], [10], True, False, id="one round has none"),
+        pytest.param([5, 6, 90], True, id="the median is at the limit"),
+        pytest.param([7], False, id="above it"),
+        pytest.param([], False, id="only the reference has a value"),
+        pytest.param([1, "no tunnel", 1], False, id="one round has none"),
     ],
 )
-def test_a_limit_on_a_ratio_is_met_only_by_measured_values(
-    ours: list[float | str], reference: list[float | str], is_against_baseline: bool, passes: bool
-) -> None:
-    columns = {
-        title: [Result("time, s", value, max_ratio=0.6) for value in values]
-        for title, values in ((OURS, ours), (REFERENCE, reference))
-    }
-    violations = list(list_violations(make_rows(columns, is_against_baseline=is_against_baseline)))
-    assert len(violations) == (0 if passes else 1)
+def test_a_limit_is_met_only_by_measured_values(ours: list[float | str], passes: bool) -> None:
+    values = {OURS: ours, REFERENCE: [1]}
+    columns = {title: [Result("time, s", value, limit=6) for value in column] for title, column in values.items()}
+    assert len(list(list_violations(make_rows(columns)))) == (0 if passes else 1)

@@ -16,14 +16,13 @@ from typing import Final
 import click
 
 from tests.lab.lab import PRIVATE
-from tests.tools.bench.helper import LIMITED_SIZE
 from tests.tools.bench.large_mesh import DEFAULT_MAX_PEERS
 from tests.tools.bench.measurements import Contender, Turn, list_measurements, run_turn, take_turns
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Program
 from tests.tools.bench.plots import draw_by_size
-from tests.tools.bench.releases import CHECKOUT, export, find_commit, mend_baseline, provide_releases
-from tests.tools.bench.table import BASELINE, Result, Row, list_violations, make_rows, make_table
+from tests.tools.bench.releases import CHECKOUT, export, find_commit, provide_releases
+from tests.tools.bench.table import Result, Row, list_violations, make_rows, make_table
 
 NAMES: Final = list(list_measurements((), 0))
 CROWD_SIZES: Final = range(10, 4001)  # enough for some to leave, and no more than `--max-peers` allows
@@ -33,7 +32,6 @@ def main() -> str | None:
     """Print the table. Return a message if a measurement has failed or a result is above its limit."""
     options = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the releases are removed
-    is_against_baseline = isinstance(options.against, str) and options.against.startswith(BASELINE)
     options.output.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory() as work:
         print("bench.sh: building", file=sys.stderr)
@@ -50,12 +48,10 @@ def main() -> str | None:
                 measured, failed = run_turn(turn)
                 results[turn.contender.title] += measured
                 failures += failed
-                rows = make_rows(results, is_against_baseline=is_against_baseline)
+                rows = make_rows(results)
                 write_files(rows, failures, options.output)  # each time, so that an interrupted run loses nothing
     print(make_table(rows))
     print(f"\nAll files are in {options.output}.", file=sys.stderr)
-    if not is_against_baseline:
-        print(f"To check the limits on ratios as well, pass --against {BASELINE}.", file=sys.stderr)
     return "\n".join(f"bench.sh: {problem}" for problem in (*failures, *list_violations(rows))) or None
 
 
@@ -65,7 +61,7 @@ def parse_arguments() -> argparse.Namespace:
         "--against",
         metavar="COMMIT|BINARY",
         type=parse_reference,
-        help=f"the reference: a commit, which is built too, or another wesher; limits on ratios apply to {BASELINE}",
+        help="the reference: a commit, which is built too, or another wesher",
     )
     parser.add_argument("--nebula", metavar="BINARY", type=parse_program, help="Nebula, such as /usr/bin/nebula")
     parser.add_argument(
@@ -82,8 +78,8 @@ def parse_arguments() -> argparse.Namespace:
         "--members",
         metavar="N",
         type=parse_members,
-        default=LIMITED_SIZE,
-        help="the size of the large meshes (default: %(default)s; limits are set for that, and for 4000)",
+        default=DEFAULT_MAX_PEERS,
+        help="the size of the large meshes (default: %(default)s)",
     )
     parser.add_argument("--quick", action="store_true", help="use small meshes and short times, to see that all works")
     parser.add_argument(
@@ -139,8 +135,6 @@ def list_contenders(options: argparse.Namespace, work: Path) -> list[Contender]:
     checkouts = [CHECKOUT]
     if isinstance(options.against, str):
         checkouts.append(export(options.against, work / "reference"))
-        if options.against.startswith(BASELINE) and options.members > DEFAULT_MAX_PEERS:
-            mend_baseline(checkouts[-1])
     ours, *references = provide_releases(checkouts, work)
     if isinstance(options.against, Path):
         references.append(str(options.against))

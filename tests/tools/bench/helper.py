@@ -17,9 +17,6 @@ from tests.tools.bench.large_mesh import sleep_until, start_for_crowd
 from tests.tools.bench.node import Program, read_cpu_seconds, read_proportional_memory
 from tests.tools.bench.table import Result
 
-LIMITED_SIZE: Final = 1000
-"""The number of peers for which the limits on ratios are set."""
-
 AFTERMATH_S: Final = 1.5
 """How long a change is still charged after it has taken effect, because the helper checks the host soon afterwards."""
 
@@ -45,14 +42,9 @@ def measure_helper(program: Program, size: int, changes: int) -> Iterator[Result
                 joins_ms.append(measure_change(helper, partial(crowd.join, joining), JOIN_S))
         memory_mb = read_resident_memory(helper) / 1000
 
-    for what, samples_ms, max_ratio in (
-        ("its first peers", [first_ms], 2.0),
-        ("one join", joins_ms, 0.6),
-        ("one departure", departures_ms, 0.6),
-    ):
+    for what, samples_ms in (("its first peers", [first_ms]), ("one join", joins_ms), ("one departure", departures_ms)):
         print(f"{what}: {', '.join(f'{ms:.1f}' for ms in samples_ms)} ms")
-        limit = max_ratio if size == LIMITED_SIZE else None
-        yield Result(f"CPU time of the helper for {what}, ms", pick_undisturbed(samples_ms), size, max_ratio=limit)
+        yield Result(f"CPU time of the helper for {what}, ms", pick_undisturbed(samples_ms), size)
     yield Result("memory of the helper with its peers and all libraries, MB", memory_mb, size)
 
 

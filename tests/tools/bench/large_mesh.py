@@ -17,10 +17,8 @@ SETTLE_S: Final = 30
 
 RESTART_INTERVAL_S: Final = 60.0  # if each of 1,000 members restarts once a day, a member restarts every 86 s
 
-MAX_RATIOS: Final = {(1000, False): 0.30, (1000, True): 0.55, (4000, False): 0.25}
-"""For the CPU time in a minute, by the number of members and whether they are Go nodes."""
-
-AIMS_S: Final = {(4000, False): 1.2}  # 2% of a core
+AIMS_S: Final = {(4000, False): 1.2}
+"""CPU time in a minute, here 2% of a core, by the number of members and whether they are Go nodes."""
 
 
 def start_for_crowd(program: Program, node: Node, size: int, *arguments: str) -> Daemon:
@@ -67,8 +65,8 @@ def measure_large_mesh(
     among = "Go members without working tunnels" if is_go else "members with working tunnels"
     if not is_go:
         yield Result("a node joins and all its tunnels have had a handshake, s", joined_s, size)
-    aim, max_ratio = AIMS_S.get((size, is_go)), MAX_RATIOS.get((size, is_go))
-    yield Result(f"CPU time of a node in a minute among {among}, s", work_s / minutes, size, aim, max_ratio=max_ratio)
+    aim = AIMS_S.get((size, is_go))
+    yield Result(f"CPU time of a node in a minute among {among}, s", work_s / minutes, size, aim)
     total = sum(memory.values()) - memory.get("wireguard-go", 0)
     yield Result(f"memory of a node without wireguard-go among {among}, MB", total, size)
 

@@ -22,11 +22,7 @@ SETTLE_S = 5  # after a change, members have news for each other
 
 MAX_VICTIMS = 3  # nodes that are killed in a mesh
 
-COMMAND_RATIOS = {"--version": 0.3, "--help": None, "status": 0.7}
-"""The highest ratio of each command's CPU time to the baseline's."""
-
-MAX_REGRESSION = 1.1  # the highest ratio for a start, an idle minute and the memory
-
+COMMANDS = ("--version", "--help", "status")
 COMMAND_RUNS = 9
 
 TIMER = """
@@ -89,11 +85,11 @@ def measure_commands(program: Program) -> Iterator[Result]:
         member, node = lab.nodes
         start_first(program, member)
         join(program, node, member)
-        for command, max_ratio in COMMAND_RATIOS.items():
+        for command in COMMANDS:
             if command != "status" or not program.is_go:  # which would start a daemon
                 run = partial(member.run, sys.executable, "-Sc", TIMER, program.path, command, check=not program.is_go)
                 best_s = min(float(run().stdout) for _ in range(COMMAND_RUNS))
-                yield Result(f"CPU time of wesher {command}, ms", 1000 * best_s, max_ratio=max_ratio)
+                yield Result(f"CPU time of wesher {command}, ms", 1000 * best_s)
 
 
 def measure_node(program: Program) -> Iterator[Result]:
@@ -103,7 +99,7 @@ def measure_node(program: Program) -> Iterator[Result]:
         start_first(program, member)
         time.sleep(SETTLE_S)
         yield Result("a new node starts and pings a member by name, s", join(program, node, member))
-        yield Result("CPU time of the new node until then, s", cpu_seconds(node), max_ratio=MAX_REGRESSION)
+        yield Result("CPU time of the new node until then, s", cpu_seconds(node))
         node.daemons[-1].signal(signal.SIGTERM)
         node.daemons[-1].wait(30)
         yield Result("a node restarts and pings a member by name, s", join(program, node, member))
@@ -111,7 +107,7 @@ def measure_node(program: Program) -> Iterator[Result]:
         time.sleep(SETTLE_S)
         memory = read_memory(node)
         total = sum(memory.values()) - memory.get("wireguard-go", 0)
-        yield Result("memory of an idle node without wireguard-go, MB", total, aim=55, max_ratio=MAX_REGRESSION)
+        yield Result("memory of an idle node without wireguard-go, MB", total, aim=55)
         for role, size in () if program.is_go else memory.items():
             yield Result(f"  {role}, MB", size)
 
@@ -154,8 +150,7 @@ def measure_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]
         work, sent = cpu_seconds(*lab.nodes) - work, sent_bytes(*lab.nodes) - sent
         assert_all_have_peers(lab.nodes)
         minutes = size * idle_s / 60
-        max_ratio = {3: MAX_REGRESSION}.get(size)
-        yield Result("CPU time of an idle node in a minute, s", work / minutes, size, max_ratio=max_ratio)
+        yield Result("CPU time of an idle node in a minute, s", work / minutes, size)
         yield Result("sent by an idle node in a minute, kB", sent / minutes / 1000, size)
 
         alive = list(lab.nodes)

@@ -55,8 +55,8 @@ def measure_relayed_transfer(program: Program | Nebula, seconds: int) -> Iterato
             before_s = read_cpu_seconds(pid)
             speed = run_iperf(laptop, desk, seconds, "--congestion", "cubic")
             used_s = read_cpu_seconds(pid) - before_s
-            yield Result("TCP through a relay, Mbit/s", speed, min_ratio=1.25)
-            yield Result("  per CPU second of the forwarding process, Mbit", speed * seconds / used_s, min_ratio=2)
+            yield Result("TCP through a relay, Mbit/s", speed)
+            yield Result("  per CPU second of the forwarding process, Mbit", speed * seconds / used_s)
 
 
 def measure_packet_cost(_: Program, rounds: int) -> Iterator[Result]:

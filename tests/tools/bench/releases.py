@@ -39,11 +39,6 @@ def export(commit: str, directory: Path) -> Path:
     return directory
 
 
-def mend_baseline(directory: Path) -> None:
-    """Fix the two faults that keep the exported baseline from ever settling in a mesh of thousands."""
-    subprocess.run(["git", "apply", Path(__file__).with_name("baseline.patch")], cwd=directory, check=True)
-
-
 def provide_releases(checkouts: Sequence[Path], work: Path) -> list[str]:
     """Return the path of each checkout's `wesher`. They last as long as this process and the directory `work` do."""
     homes = [build(checkout, number, work) for number, checkout in enumerate(checkouts, FIRST_NUMBER)]

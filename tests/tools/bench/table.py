@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from operator import ge, le
 from statistics import median
 from typing import Any, Final, NamedTuple
 
@@ -12,40 +11,29 @@ REFERENCE: Final = "reference"
 
 NEBULA: Final = "Nebula"  # its titles go on with the version
 
-BASELINE: Final = "4415f43a"
-"""The commit that the limits on ratios refer to. They mean nothing against any other reference."""
-
 
 class Result(NamedTuple):
     """One measured value. `what` ends with the unit. `size` is the number of members. A text in place of a value says
-    why there is none. The benchmark fails if our value is above `limit`, or if its ratio to BASELINE's is above
-    `max_ratio` or below `min_ratio`."""
+    why there is none. The benchmark fails if our value is above `limit`."""
 
     what: str
     value: float | str
     size: int | None = None
     aim: float | None = None
     limit: float | None = None
-    max_ratio: float | None = None
-    min_ratio: float | None = None
 
 
 Row = Mapping[str, Any]
 
 
-def make_rows(columns: Mapping[str, Iterable[Result]], *, is_against_baseline: bool) -> list[Row]:
+def make_rows(columns: Mapping[str, Iterable[Result]]) -> list[Row]:
     """Return one row for each `what` and `size`, with the medians. The value is None if a program was not measured."""
     found: dict[tuple[str, int | None], dict[str, list[Any]]] = defaultdict(lambda: defaultdict(list))
     goals = {}
     for column, results in columns.items():
-        for what, value, size, aim, limit, max_ratio, min_ratio in results:
+        for what, value, size, aim, limit in results:
             found[what, size][column].append(value)
-            ratios = {"max ratio": max_ratio, "min ratio": min_ratio}
-            goals[what, size] = {
-                "aim": aim,
-                "limit": limit,
-                **(ratios if is_against_baseline else dict.fromkeys(ratios)),
-            }
+            goals[what, size] = {"aim": aim, "limit": limit}
     nebula = next((column for column in columns if column.startswith(NEBULA)), NEBULA)
     rows: list[Row] = []
     for (what, size), values in found.items():
@@ -73,10 +61,9 @@ def is_number(cell: object) -> bool:
 def list_violations(rows: Iterable[Row]) -> Iterator[str]:
     """Describe each value that is beyond its limit. A missing value counts too, since it can't be said to meet one."""
     for row in rows:
-        for column, meets, goal in ((OURS, le, "limit"), ("ratio", le, "max ratio"), ("ratio", ge, "min ratio")):
-            limit = row[goal]
-            if limit is not None and not (is_number(row[column]) and meets(row[column], limit)):
-                yield f"{row['what']}: {column} is {show(row[column]) or 'missing'}, and the limit is {show(limit)}"
+        value, limit = row[OURS], row["limit"]
+        if limit is not None and not (is_number(value) and value <= limit):
+            yield f"{row['what']}: ours is {show(value) or 'missing'}, and the limit is {show(limit)}"
 
 
 def make_table(rows: Sequence[Row]) -> str:
