@@ -305,7 +305,7 @@ class Fault(Enum):
     PEER_REVOKED = ("an owner has revoked its key",
         "to readmit that node, run `sudo wesher status` on it to see how to get a new key")
     PEER_ADDRESS_RESERVED = ("its overlay address belongs to another node, which has a certificate",
-        "if that other node is gone for good, run `sudo wesher release` on this host to see how to release its name")
+        "if that other node is gone for good, run `sudo wesher release-name` here to see how to release its name")
     PEER_TOKEN_REVOKED = ("an owner has revoked the token that admitted it",
         "to readmit that node, get a new token from the owner and run this on the node: sudo wesher join")
     IN_ACCEPTED_NETWORK = ("overlay address is within a subnet listed in --accept-routes",
@@ -567,7 +567,7 @@ _MESH_WIDE_OPTIONS: Final = ("--overlay-net", "--cluster-port", "--wireguard-por
 """Changing one cuts a node off until the others have followed, which `wesher set` only allows with --force."""
 
 _UNQUALIFIED_COMMAND: Final = re.compile(
-    r"sudo wesher (approve|check|events|forget|graph|invite|join|key [a-z]+|leave|members|ping|release|revoke|set"
+    r"sudo wesher (approve|check|events|forget|graph|invite|join|key [a-z]+|leave|members|ping|release-name|revoke|set"
     r"|status|why|wireguard-go)\b(?! --interface| --unit)"
 )
 

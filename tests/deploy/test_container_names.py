@@ -65,7 +65,7 @@ def test_a_running_container_follows_the_names(
 
         machine.run_ok("systemctl", "stop", "wesher-privhelper", "wesher")
         assert look_up(following) == overlay_addresses(member)
-        machine.run_ok("wesher", "release", member.name)
+        machine.run_ok("wesher", "release-name", member.name)
         assert look_up(following) == set()
         machine.run_ok("systemctl", "start", "wesher")
         until(lambda: look_up(following), 30, "the name is back")

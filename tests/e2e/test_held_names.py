@@ -54,10 +54,10 @@ def cloud() -> Iterator[Cloud]:
 @pytest.mark.guards("F-170", "C-110")
 def test_a_stopped_nodes_name_leads_nowhere_until_root_releases_it(cloud: Cloud) -> None:
     db, web = cloud.db, cloud.web
-    assert web.wesher("release", db.name, check=False).returncode == 1
+    assert web.wesher("release-name", db.name, check=False).returncode == 1
     cloud.stop_db()
     assert (web.resolve(db.name), web.ping(db.name)) == (cloud.db_overlay, False)
-    assert web.wesher("release").stdout.split() == [db.name, cloud.db_overlay]
+    assert web.wesher("release-name").stdout.split() == [db.name, cloud.db_overlay]
     fix = web.wesher("why", db.name, check=False).stdout.split("wesher ")[-1].split()
 
     os.kill(cloud.web_daemon.agent_pid, signal.SIGSTOP)

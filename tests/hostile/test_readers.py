@@ -35,7 +35,7 @@ CREDENTIALS = struct.Struct("@3I")  # struct ucred
 WESHER = ("-I", "-m", "wesher")
 IN_OWN_NETWORK = ("unshare", "--net")
 
-KEEP_ROOT = ("approve", "guest", "leave", "release", "revoke")
+KEEP_ROOT = ("approve", "guest", "leave", "release-name", "revoke")
 NEVER_ASK = ("--installer",)  # this isn't a release
 DISPLAYS = [words for words in COMMANDS if words[0] not in KEEP_ROOT and words[-1] not in NEVER_ASK]
 

@@ -81,7 +81,7 @@ _SECTIONS: Final = {
     "Remove a node": {
         "leave": _Entry("leave", "Leave the mesh and stop the daemon."),
         "forget": _Entry("members", "Remove a failed node from the whole mesh."),
-        "release": _Entry("release", "Let the name of an absent node resolve through the DNS."),
+        "release-name": _Entry("release_name", "Let the name of an absent node resolve through the DNS."),
         "revoke": _Entry("owner", "Permanently revoke a node, such as a stolen one."),
         "uninstall": _Entry("service", "Leave the mesh and remove wesher from this host."),
     },

@@ -72,7 +72,7 @@ def _describe_held_name(daemon: Daemon, status: NodeStatus, node: Name) -> list[
         return []
     advice = f"The name {node} points into the mesh, so to log in from outside it, use the host's own address"
     is_held = find_source_address(address) != status.node.overlay_addr
-    return [f"{advice}, or run: sudo wesher release {node.argument}" if is_held else f"{advice}."]
+    return [f"{advice}, or run: sudo wesher release-name {node.argument}" if is_held else f"{advice}."]
 
 
 @click.command()

@@ -1,4 +1,4 @@
-"""`wesher release`: list the names that this host holds for absent nodes, or let the DNS answer for one again."""
+"""`wesher release-name`: list the names that this host holds for absent nodes, or let the DNS answer for one again."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from wesher.messages import CommandError
 from wesher.text import Name
 
 
-@click.command()
+@click.command("release-name")
 @click.argument("names", nargs=-1)
 @pass_daemon
-def release(names: Sequence[str], daemon: Daemon) -> None:
+def release_name(names: Sequence[str], daemon: Daemon) -> None:
     """A node's name stays in the hosts file while the node is away, so that programs can't follow the DNS to it and
     talk unencrypted. Release the name if you want just that, for example to log in and repair the node. It comes back
     with the node's tunnel. Without NAMES, lists the held names.
@@ -45,7 +45,7 @@ def _find_held(name: Name, written: Sequence[WrittenName]) -> list[WrittenName]:
     found = [one for one in written if one.name == wanted]
     found = found or [one for one in written if one.name.partition(".")[0] == wanted]
     if not found:
-        raise CommandError(f"{name} is not held; to list the names that are, run: wesher release")
+        raise CommandError(f"{name} is not held; to list the names that are, run: wesher release-name")
     if any(one.has_tunnel for one in found):
         raise CommandError(
             f"{name} still has a tunnel, so connect to its address instead; if it has failed, you can remove the "
