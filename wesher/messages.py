@@ -23,6 +23,12 @@ class CommandError(UserError):
     """A command was refused, by the daemon or by its own checks, or it has failed."""
 
 
+class ProblemFound(CommandError):
+    """A command that looks for problems has found one."""
+
+    exit_status = 4
+
+
 class NotPossibleInContainer(CommandError):
     """The user has to recreate the containers instead. wesher-owner knows this status, and waits for that."""
 

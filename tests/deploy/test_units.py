@@ -78,7 +78,7 @@ def test_a_check_of_a_unit_reports_problems_between_systemd_and_the_program(mach
     """systemd cannot open the hosts file for the helper."""
     machine.run_ok("sh", "-ec", "mount --bind /etc/hosts /etc/hosts; mount -o remount,bind,ro /etc/hosts")
     done = machine.run("wesher", "check", "--unit", "wesher")
-    assert done.status == 1
+    assert done.status == 4
     assert "/etc/hosts cannot be opened (Read-only file system), so systemd cannot pass it to the helper" in done.out
 
 

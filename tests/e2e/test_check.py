@@ -139,7 +139,7 @@ def test_each_error_of_a_check_is_the_line_with_which_a_start_ends(
 
     checked = check(node, *users, *arguments)
 
-    assert (checked.code, list(checked.of("error"))) == (1, [what])
+    assert (checked.code, list(checked.of("error"))) == (4, [what])
     assert last_words(node.start(*users, *arguments)) == (1, checked.of("error")[what])
 
 
@@ -219,7 +219,7 @@ def test_a_user_with_the_capability_can_check_a_start_without_root(node: Node) -
     until(lambda: status_in(node, "/run/mine/run"), 10, "it starts")
     assert checked.of("warning")["hosts file"] in daemon.stderr_text()
     lacking = check(node, by=as_user(SOMEBODY, "net_admin"))
-    assert (lacking.code, set(lacking.of("error")) >= {"wireguard"}) == (1, True)
+    assert (lacking.code, set(lacking.of("error")) >= {"wireguard"}) == (4, True)
 
 
 def status_in(node: Node, runtime_dir: str) -> object:

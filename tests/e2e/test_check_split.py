@@ -68,7 +68,7 @@ def test_each_error_for_a_helper_is_the_line_with_which_its_start_ends(
     checked = check(node, "--user", USERS, *LISTEN, *arguments)
 
     errors = checked.of("error")
-    assert (checked.code, what in errors) == (1, True)
+    assert (checked.code, what in errors) == (4, True)
     assert last_words(node.start_program(HELPER, "--user", USERS, *LISTEN, *arguments)) == (1, errors[what])
     assert check(node, *BOTH, *arguments).of("error") == errors
 

@@ -94,7 +94,7 @@ def get_findings(run: Run) -> GetFindings:
         code, out, err = run("--json", *arguments, env=env)
         findings = json.loads(out)["findings"]
         assert err == ""
-        assert code == (1 if any(finding["level"] == "error" for finding in findings) else 0)
+        assert code == (4 if any(finding["level"] == "error" for finding in findings) else 0)
         return [(finding["level"], finding["text"]) for finding in findings if finding["what"] == subject]
 
     return get_findings

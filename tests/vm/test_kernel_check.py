@@ -65,7 +65,7 @@ def test_a_check_finds_the_kernels_wireguard_and_foreign_links(node: Node) -> No
 
     text = add_foreign_link(node)
     code, found = check(node)
-    assert (code, found["interface"]) == (1, ("error", text))
+    assert (code, found["interface"]) == (4, ("error", text))
 
 
 @pytest.mark.nightly
@@ -129,4 +129,4 @@ def test_a_check_for_a_separate_helper_accepts_only_a_helpers_link(node: Node) -
     node.run("ip", "link", "set", INTERFACE, "alias", "somebody")
     code, found = check_with(node, *listen)
     text = f"interface {INTERFACE} already exists; if no program needs it, run: sudo ip link del dev {INTERFACE}"
-    assert (code, found["interface"]) == (1, ("error", text))
+    assert (code, found["interface"]) == (4, ("error", text))

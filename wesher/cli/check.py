@@ -17,6 +17,7 @@ from wesher.cli.run import collect_options
 from wesher.faults import use_service
 from wesher.host.systemd import NoUnit, extract_option, read_service
 from wesher.launcher.plan import OptionConflict
+from wesher.messages import ProblemFound
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS
 from wesher.text import replace_unprintable
 
@@ -46,7 +47,7 @@ def _run_check(as_json: bool, **values: Any) -> None:
     """Pass the options you would start the daemon with, or --unit for an installed service. With --listen, it checks
     wesher-privhelper instead. Nothing is changed, and each warning or error comes with a fix.
 
-    Exits with status 1 if the daemon would fail to start.
+    Exits with status 4 if the daemon would fail to start.
     """
     options = collect_options(values)
     service = click.get_current_context().obj  # set by --unit
@@ -61,7 +62,7 @@ def _run_check(as_json: bool, **values: Any) -> None:
     else:
         click.echo("\n".join(map(replace_unprintable, format_findings(findings))))
     if any(finding.level is Level.ERROR for finding in findings):
-        sys.exit(1)
+        sys.exit(ProblemFound.exit_status)
 
 
 check = CheckCommand(

@@ -7,8 +7,9 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import click
 
@@ -24,7 +25,7 @@ from wesher.diagnosis.health import find_admission_fault, is_peer_degraded, list
 from wesher.diagnosis.paths import summarize_path
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
 from wesher.host.reader import delegate
-from wesher.messages import UserError
+from wesher.messages import ProblemFound, UserError
 from wesher.options import GUESTS_FILE
 from wesher.text import (
     Colour,
@@ -37,9 +38,11 @@ from wesher.text import (
     format_size,
 )
 
-EXIT_DEGRADED: Final = 4  # `status --check` or `why` found a problem
-
 REDRAW_INTERVAL_S: Final = 2.0  # for `status --watch`
+
+_LIVE: Final = ("alive", "suspect")
+
+_Status = TypeVar("_Status", NodeStatus, PublicStatus)
 
 _STATUS_COLUMNS: Final = ("NAME", "STATE", "OVERLAY", "ENDPOINT", "HANDSHAKE", "RX", "TX", "RTT")
 _STATUS_PRIORITY: Final = ("NAME", "STATE", "HANDSHAKE", "OVERLAY", "RTT", "RX", "TX", "ENDPOINT")
@@ -65,8 +68,9 @@ def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     """Problems and refused nodes are listed first, followed by subnet routes, peers, nodes that wait for
     approval and, for root, guests.
 
-    STATE and RTT come from gossip, so a tunnel may still work when its node has failed. Under HANDSHAKE, `idle` means
-    that the tunnel is ready but unused, and `never` that the peer has not answered. A narrow terminal drops columns.
+    STATE and RTT come from gossip. A node that has failed has no path, though a recent HANDSHAKE shows that its tunnel
+    still works. There, `idle` means that the tunnel is ready but unused, and `never` that the peer has not answered. A
+    narrow terminal drops columns.
 
     --check also tests idle tunnels, which can take half a minute if some nodes don't answer.
 
@@ -175,11 +179,20 @@ def _read_status(daemon: Daemon) -> NodeStatus | PublicStatus:
     """Return as much of the daemon's status as this user may see, with fixes that suit this host."""
     answer = daemon.get_or_public_view(NodeStatus)
     if isinstance(answer, NodeStatus):
-        return _complete_status(answer, daemon)
+        return _drop_stale_paths(_complete_status(answer, daemon))
     from wesher.host.running_helper import find_helper_service  # noqa: PLC0415 - would slow down root's status
 
     use_service(find_helper_service(daemon.interface))
-    return answer.status
+    return _drop_stale_paths(answer.status)
+
+
+def _drop_stale_paths(status: _Status) -> _Status:
+    """Return `status` without the paths to nodes that have failed or left. WireGuard still has their last endpoints,
+    which `wesher why` tests, but nothing says that packets get there."""
+    peers = (
+        peer if peer.state in _LIVE else replace(peer, path=None, path_reason=None, relay=None) for peer in status.peers
+    )
+    return replace(status, peers=tuple(peers))
 
 
 def _complete_status(status: NodeStatus, daemon: Daemon) -> NodeStatus:
@@ -227,7 +240,7 @@ def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
     elif findings:
         click.echo("\n".join(findings))
     if findings:
-        sys.exit(EXIT_DEGRADED)
+        sys.exit(ProblemFound.exit_status)
 
 
 def _watch_status(daemon: Daemon) -> None:
@@ -262,7 +275,8 @@ def format_status(
         ],
         max_width,
     )
-    yield f"mesh of {mesh.size}: {mesh.alive} alive, {mesh.suspect} suspect, {mesh.failed} failed, {mesh.left} left"
+    total = mesh.alive + mesh.suspect + mesh.failed + mesh.left
+    yield f"mesh of {total}: {mesh.alive} alive, {mesh.suspect} suspect, {mesh.failed} failed, {mesh.left} left"
     if access_rules:
         yield f"access rules: {access_rules}"
     for problem in _list_problems(status):
@@ -350,7 +364,7 @@ def _make_peer_row(peer: ListedPeer, status: NodeStatus) -> tuple[str, ...]:
         str(peer.name),
         peer.state,
         str(peer.overlay_addr or "-"),
-        summarize_path(peer),
+        summarize_path(peer) if peer.state in _LIVE else "-",
         _format_handshake(peer, status),
         format_size(peer.rx_bytes),
         format_size(peer.tx_bytes),

@@ -8,7 +8,7 @@ import sys
 import click
 
 from wesher.cli.options import complete_member, pass_daemon
-from wesher.cli.status import EXIT_DEGRADED, is_guest
+from wesher.cli.status import is_guest
 from wesher.cli.terminal import show_text, style_line
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
@@ -20,7 +20,7 @@ from wesher.diagnosis.steps import StepState, find_cause, format_steps
 from wesher.diagnosis.targets import examine_pair, examine_target, try_direct_path
 from wesher.gateway.names.contacts import find_own_line
 from wesher.host.addresses import find_source_address
-from wesher.messages import CommandError
+from wesher.messages import CommandError, ProblemFound
 from wesher.text import Name, abbreviate_list
 
 
@@ -61,7 +61,7 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
         notes = [] if cause is None or other is not None else _describe_held_name(daemon, status, far)
         show_text("\n".join(map(style_line, [*format_steps(steps), "", end, *notes])))
     if cause is not None:
-        sys.exit(EXIT_DEGRADED)
+        sys.exit(ProblemFound.exit_status)
 
 
 def _describe_held_name(daemon: Daemon, status: NodeStatus, node: Name) -> list[str]:
@@ -81,7 +81,7 @@ def _describe_held_name(daemon: Daemon, status: NodeStatus, node: Name) -> list[
 def ping(node: str | None, daemon: Daemon) -> None:
     """With NODE, it also tests the path outside the tunnel, and tries for a direct path if the tunnel is relayed.
 
-    Needs root or the agent's group. The exit status is 1 if a tunnel does not work.
+    Needs root or the agent's group. The exit status is 4 if a tunnel does not work.
     """
     status = daemon.get(NodeStatus)
     wanted = node and Name(node)
@@ -91,7 +91,8 @@ def ping(node: str | None, daemon: Daemon) -> None:
     named = [peer for peer in status.peers if peer.name == wanted and wanted not in refused]
     peers = named if wanted else [peer for peer in status.peers if peer.state != "left"]
     if wanted and not peers:
-        raise CommandError(f"{wanted} has no tunnel here; to see why, run: sudo wesher why {wanted.argument}")
+        error = ProblemFound if wanted in refused else CommandError
+        raise error(f"{wanted} has no tunnel here; to see why, run: sudo wesher why {wanted.argument}")
     if not peers:
         raise CommandError("this node has no tunnel to test; see: sudo wesher status")
     proofs = prove_tunnels(peers, daemon)
@@ -107,7 +108,7 @@ def ping(node: str | None, daemon: Daemon) -> None:
         click.echo(f"{wanted} outside the tunnel ({outer}): {result}")
     broken = [name for name, proof in proofs.items() if not proof.works]
     if broken:
-        raise CommandError(
+        raise ProblemFound(
             f"the tunnel to {abbreviate_list(broken)} does not work; to see why, run: sudo wesher why "
             f"{broken[0].argument}"
         )

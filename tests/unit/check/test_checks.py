@@ -74,7 +74,7 @@ def test_each_line_has_a_level_a_subject_and_a_text(run, directory, helper):
     assert all(" " <= character <= "~" or character == "\n" for character in out)
     assert {line.split()[0] for line in out.splitlines()} <= {"ok", "warning", "error"}
     assert [line for line in out.splitlines() if line.startswith("warning  join")] != []
-    assert code == ("\nerror" in out)
+    assert code == (4 if "\nerror" in out else 0)
 
 
 def test_a_cluster_key_on_the_command_line_is_not_shown(directory):

@@ -20,6 +20,8 @@ from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.graphs import EVIL, MIXED
 from tests.unit.cli.terminal import KEY, ROOT, Terminal
 from tests.unit.command_line import Run
+from wesher.cli import why
+from wesher.diagnosis.proof import Proof
 from wesher.faults import Fault
 from wesher.host import running_helper
 
@@ -473,6 +475,24 @@ def test_a_test_of_all_tunnels_fails_if_there_is_none(run, daemon_answers):
     code, out, err = run("ping")
     assert (code, out) == (1, "")
     assert "this node has no tunnel to test" in err
+
+
+def test_a_broken_tunnel_has_the_exit_status_of_any_other_problem(run, daemon_answers, monkeypatch):
+    monkeypatch.setattr(why, "prove_tunnels", lambda peers, _: {peer.name: Proof(None) for peer in peers})
+    daemon_answers["/status"] = status_answers.status(
+        status_answers.peer(), refused=(status_answers.refusal("weak", "PEER_WEAK_KEY"),)
+    )
+    assert [run("ping", *names)[0] for names in ((), ("weak",), ("typo",))] == [4, 4, 1]
+
+
+@pytest.mark.parametrize("state", ["failed", "left"])
+def test_a_node_that_is_gone_has_no_path(run, daemon_answers, state):
+    """WireGuard still has the endpoint that it last used."""
+    gone = status_answers.peer(state=state, relay="web1", path="relayed", path_reason="idle")
+    daemon_answers["/status"] = status_answers.status(gone)
+    (peer,) = json.loads(run("status", "--json")[1])["peers"]
+    assert (peer["path"], peer["path_reason"], peer["relay"]) == (None, None, None)
+    assert run("status")[1].splitlines()[-1].split()[:4] == ["node-b", state, "10.1.2.3", "-"]
 
 
 @pytest.mark.guards("F-60")

@@ -30,7 +30,7 @@ def test_the_status_shows_problems_and_refused_members_before_the_peers():
     problems = (Fault.HOSTS_REPLACED.encode(),)
     assert show(format_status, status(peer(), gone, refused=refused, problems=problems)) == [
         "node-a  10.9.9.9 on wgoverlay (kernel, port 51820)  gossip 192.0.2.1:7946  up 3d",
-        "mesh of 2: 1 alive, 1 suspect, 3 failed, 4 left",
+        "mesh of 9: 1 alive, 1 suspect, 3 failed, 4 left",
         f"problem: {Fault.HOSTS_REPLACED()}",
         "no tunnel to bad, worse: public key is weak",
         "no hosts line for localhost: name is reserved",

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from math import inf
 from typing import Any, Final
 
-from wesher.agent.api.status import STATE_NAMES
+from wesher.agent.api.status import LIVE_STATES, STATE_NAMES
 from wesher.faults import read_fault
 from wesher.host.clock import monotonic
 from wesher.mesh.peer_selection import is_valid_peer_name
@@ -105,7 +105,7 @@ def format_metrics(
             [({"result": result}, count) for result, count in punch_results.items()]),
         ("wesher_peer_path", "gauge", "1 for the tunnel's path, direct or relayed, and a reason such as over_tcp.",
             [({"peer": peer["name"], "path": peer["path"], "reason": peer["path_reason"]}, 1)
-             for peer in peers if peer["name"] in active_names and peer["path"] is not None]),
+             for peer in peers if peer["name"] in active_names and peer["state"] in LIVE_STATES and peer["path"]]),
         ("wesher_peer_state", "gauge", "1 for the peer's gossip state: alive, suspect, failed or left.",
             [({"peer": peer["name"], "state": peer["state"]}, 1) for peer in peers]),
         ("wesher_peer_round_trip_seconds", "gauge", "Round-trip time of the last gossip ping.",

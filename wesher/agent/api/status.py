@@ -44,6 +44,8 @@ STATE_NAMES: Final[Mapping[NodeState, str]] = {
     NodeState.LEFT: "left",
 }
 
+LIVE_STATES: Final = ("alive", "suspect")
+
 _REVOKED: Final = "revoked"  # an owner has revoked the node's key, so gossip ignores it
 _ABSENT: Final = "absent"  # an owner has approved the node, but it has never joined or has been forgotten
 
@@ -161,7 +163,7 @@ def build_status(
             {name: entry[name] for name in _PEER_FIELDS}
             | build_tunnel_fields(entry)
             | {
-                "rtt_ms": round_trip.get(entry["name"]),
+                "rtt_ms": round_trip.get(entry["name"]) if entry["state"] in LIVE_STATES else None,
                 "missed_pings": missed_pings.get(entry["name"], 0),
                 "failed_dials": dials.get(entry["gossip_addr"], 0) if entry["in_gossip"] else 0,
             }

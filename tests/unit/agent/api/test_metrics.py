@@ -8,6 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
@@ -138,6 +139,12 @@ def test_the_time_of_a_handshake_does_not_change_between_two_pages(unix_time, ag
     known = peer(last_handshake_s=round(unix_time - handshake))
     found = parse(status(known), unix_time=unix_time)
     assert found[series("wesher_peer_last_handshake_timestamp_seconds", peer="node-b")] == handshake
+
+
+@pytest.mark.parametrize("state", ["suspect", "failed"])
+def test_the_retained_tunnel_of_a_failed_member_has_no_path(state):
+    found = parse(status(peer(state=state)), active={"node-b"})
+    assert any(name == "wesher_peer_path" for name, _ in found) == (state == "suspect")
 
 
 def test_a_member_without_a_tunnel_has_only_its_state():

@@ -214,6 +214,12 @@ def test_a_member_without_a_tunnel_or_metadata_is_listed_too():
     assert (found["last_handshake_s"], found["rtt_ms"], found["rx_bytes"], found["tx_bytes"]) == (None, None, 0, 0)
 
 
+@pytest.mark.parametrize("state", NodeState)
+def test_only_a_live_member_has_a_round_trip_time(state):
+    (found,) = status(member("b", state), round_trips={"b": 0.002})["peers"]
+    assert found["rtt_ms"] == (2 if state in (NodeState.ALIVE, NodeState.SUSPECT) else None)
+
+
 def test_a_handshake_in_the_future_has_the_age_0():
     """The clock was set back after the handshake."""
     assert status(member("b"), tunnels=[tunnel("b", int(CALENDAR) + 9)])["peers"][0]["last_handshake_s"] == 0
