@@ -52,7 +52,7 @@ _JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` on that node, then `
 _SHOWS_COMMAND: Final = "that includes its security group, if any, and `sudo wesher check[unit]` there shows how"
 _SAME_PORT: Final = "check that `sudo wesher status` shows the same port on both nodes"
 """Gossip doesn't carry WireGuard's port, so a node that has another one looks just like one whose port is closed."""
-_RETRIES_UDP: Final = "tries UDP again within 15 minutes"  # MAX_RETRY_DELAY_S in mesh/paths.py
+_RETRIES_UDP: Final = "tries UDP again within 15 minutes"  # MAX_RETRY_DELAY_S in mesh/tunnel_rules.py
 _OPEN_UDP_THERE: Final = (
     f"{_SAME_PORT}; if so, open UDP ports {{port}} and {{wireguard_port}} on the remote node; {_SHOWS_COMMAND}; "
     f"this node {_RETRIES_UDP}, or at once if you [restart]"

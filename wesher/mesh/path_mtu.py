@@ -7,7 +7,7 @@ uses the larger of the two nodes' MTUs, both ends reach the same verdict and nei
 
     Watch          when to test, and what to report
     Measurement    one test
-    NarrowPaths    what paths.py remembers of the verdicts, and where a narrow tunnel goes next
+    NarrowPaths    what a tunnel remembers of the verdicts, and where a narrow tunnel goes next
 
 Sizes are those of IP packets inside the tunnel, and times are on the node's monotonic clock.
 """

@@ -197,7 +197,9 @@ SETS: Final = {
     ),
     "paths": Rules(
         modules={
+            "wesher.mesh.path_order": ALL,
             "wesher.mesh.paths": ALL,
+            "wesher.mesh.tunnel_rules": ALL,
             "wesher.mesh.tunnel_silence": ALL,
             "wesher.mesh.traversal.attempts": ALL,
             "wesher.mesh.traversal.demand": ALL,
@@ -215,7 +217,7 @@ SETS: Final = {
             "tests/unit/mesh/traversal",
         ),
         excuses={
-            "_Tunnel.on_working: * -> not self.has_better_path": "the first answer to gossip resets the delay too",
+            "Tunnel.on_working: * -> not self.has_better_path": "the first answer to gossip resets the delay too",
             "Paths.observe: self._former_overlay &= * -> pass": "this only saves memory: a removed peer sends nothing",
             "Paths._get_key_order_delay: * < * -> * <= *": "no peer has this node's key",
             "Silence.__init__: 0 -> -1": "the first reading or restart replaces the time of the handshake",

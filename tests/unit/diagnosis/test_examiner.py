@@ -24,7 +24,7 @@ from wesher.diagnosis.probes import EndpointResult
 from wesher.diagnosis.proof import Proof
 from wesher.diagnosis.steps import find_cause
 from wesher.faults import Fault, read_reason
-from wesher.mesh.paths import MAX_RETRY_DELAY_S
+from wesher.mesh.tunnel_rules import MAX_RETRY_DELAY_S
 from wesher.text import Name
 
 Examine = Callable[..., TunnelExaminer]

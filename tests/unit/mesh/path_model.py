@@ -10,12 +10,8 @@ from typing import Any
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
-from wesher.mesh.paths import (
-    Path,
-    Paths,
-    Reach,
-    RelayPeer,
-)
+from wesher.mesh.path_order import Path, Reach, RelayPeer
+from wesher.mesh.paths import Paths
 from wesher.mesh.peer_status import PeerStatus
 
 WIREGUARD_PORT = 51820

@@ -18,7 +18,8 @@ from tests.unit.mesh.path_model import (
     make_relayed_node,
     time_next_reset,
 )
-from wesher.mesh.paths import PATH_REST_S, Path, Reach
+from wesher.mesh.path_order import Path, Reach
+from wesher.mesh.tunnel_rules import PATH_REST_S
 from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, PATIENCE_S
 
 CARRIED = Path(LOOPBACK)

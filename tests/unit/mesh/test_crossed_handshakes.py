@@ -9,7 +9,8 @@ from math import inf
 import pytest
 
 from privhelper.protocol import Peer
-from wesher.mesh.paths import Paths, Reach, RelayPeer
+from wesher.mesh.path_order import Reach, RelayPeer
+from wesher.mesh.paths import Paths
 from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.tunnel_silence import CONFIRMATION_S, HANDSHAKE_CHECK_INTERVAL_S, PATIENCE_S, SECOND_CONFIRMATION_S
 

@@ -23,7 +23,8 @@ from tests.unit.mesh.path_model import (
     time_next_reset,
 )
 from wesher.mesh.path_mtu import AVOID_S, FIRST_SEARCH_DELAY_S, LEAVE_DELAY_S
-from wesher.mesh.paths import HIGHER_KEY_PATH_DELAY_S, Path, Reach
+from wesher.mesh.path_order import Path, Reach
+from wesher.mesh.paths import HIGHER_KEY_PATH_DELAY_S
 from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, PATIENCE_S
 
 WIDTH_BYTES = 1200

@@ -30,16 +30,9 @@ from tests.unit.mesh.path_model import (
     make_relayed_node,
     time_next_reset,
 )
-from wesher.mesh.paths import (
-    FIRST_RETRY_DELAY_S,
-    HIGHER_KEY_PATH_DELAY_S,
-    MAX_RELAYS_TRIED,
-    OPENING_DELAY_S,
-    Path,
-    Paths,
-    Reach,
-    RelayPeer,
-)
+from wesher.mesh.path_order import MAX_RELAYS_TRIED, Path, Reach, RelayPeer
+from wesher.mesh.paths import HIGHER_KEY_PATH_DELAY_S, OPENING_DELAY_S, Paths
+from wesher.mesh.tunnel_rules import FIRST_RETRY_DELAY_S
 from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, KEEPALIVE_PATIENCE_S, PATIENCE_S
 
 ADVERTISING = ANSWERING._replace(working=None)

@@ -29,17 +29,10 @@ from tests.unit.mesh.path_model import (
     VIA_R2,
     Node,
 )
-from wesher.mesh.paths import (
-    FIRST_PACKET_SPREAD_PER_PEER_S,
-    FIRST_RETRY_DELAY_S,
-    HIGHER_KEY_PATH_DELAY_S,
-    OPENING_DELAY_S,
-    PATH_REST_S,
-    Path,
-    Paths,
-    Reach,
-)
+from wesher.mesh.path_order import Path, Reach
+from wesher.mesh.paths import HIGHER_KEY_PATH_DELAY_S, OPENING_DELAY_S, Paths
 from wesher.mesh.peer_status import PeerStatus
+from wesher.mesh.tunnel_rules import FIRST_PACKET_SPREAD_PER_PEER_S, FIRST_RETRY_DELAY_S, PATH_REST_S
 from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, KEEPALIVE_PATIENCE_S, PATIENCE_S
 
 

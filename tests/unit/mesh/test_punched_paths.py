@@ -27,7 +27,8 @@ from tests.unit.mesh.path_model import (
     Node,
     make_relayed_node,
 )
-from wesher.mesh.paths import Path, Paths, Reach
+from wesher.mesh.path_order import Path, Reach
+from wesher.mesh.paths import Paths
 from wesher.mesh.tunnel_silence import PATIENCE_S
 
 

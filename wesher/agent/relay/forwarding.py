@@ -10,7 +10,7 @@ source address. Each packet goes to one other client or is dropped:
 
 The sender of an initiation or a response chooses a new index and puts it in bytes 4 to 7. A relay can therefore only
 carry sessions whose handshake it has seen. Two things ensure that it has: a peer that moves to a relay starts a new
-session (mesh/paths.py), and the indexes outlive the relay's agent (index_file.py).
+session (mesh/tunnel_rules.py), and the indexes outlive the relay's agent (index_file.py).
 """
 
 from __future__ import annotations

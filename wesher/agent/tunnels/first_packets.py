@@ -21,7 +21,7 @@ from typing import Final
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
 from wesher.agent.local_node import LocalNode
-from wesher.mesh.paths import FIRST_PACKET_SPREAD_PER_PEER_S
+from wesher.mesh.tunnel_rules import FIRST_PACKET_SPREAD_PER_PEER_S
 from wesher.options import DISCARD_PORT
 
 LOWER_KEY_PACKET_DELAY_S: Final = 0.3
@@ -32,7 +32,7 @@ MAX_JITTER_PER_MOVED_PEER_S: Final = 0.04
 """What each peer adds to the longest random delay for peers that have moved to a relay, because when a relay fails, the
 next one gets the handshakes of every pair. Only idle tunnels wait; busy ones start their handshake at once."""
 
-MAX_MOVED_JITTER_S: Final = 4.0  # the handshake must come before the path counts as failed (mesh/paths.py)
+MAX_MOVED_JITTER_S: Final = 4.0  # the handshake must come before the path counts as failed
 
 
 def schedule_first_packets(

@@ -33,7 +33,8 @@ from wesher.agent.waiting import wait_for_event
 from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden, read_overlay_addr
-from wesher.mesh.paths import Path, Paths, Reach, RelayPeer
+from wesher.mesh.path_order import Path, Reach, RelayPeer
+from wesher.mesh.paths import Paths
 from wesher.mesh.peer_status import PeerStatus
 from wesher.options import DISCARD_PORT
 from wesher.swim.io import Endpoint, is_private, is_same_link
