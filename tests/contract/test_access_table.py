@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -24,14 +25,16 @@ from tests.lab import Lab, Node, until
 from tests.lab.namespaces import inside
 from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.host.access_names import name_set, name_table
+from wesher.launcher.nftables import NETLINK_NETFILTER
 from wesher.launcher.wireguard import access_table
-from wesher.launcher.wireguard.access_table import NETLINK_NETFILTER, open_access_table
+from wesher.launcher.wireguard.access_table import open_access_table
 from wesher.options import MAX_ACCEPTED_ROUTES, MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
 from wesher.settings.clients import Client, is_outsider, list_tracked_clients
 
 pytestmark = pytest.mark.root
 
 RULES = "web*:5432,admin*:22+8000-8099,backup1"
+SAMPLE = Path(__file__).with_name("access_table.nft")
 NUMBERS = {"db1": 1, "web1": 2, "admin1": 3, "backup1": 4, "other1": 5}
 GOSSIP_PORT = 7000
 DELETE_CONNECTIONS = 0x102  # <linux/netfilter/nfnetlink_conntrack.h>
@@ -189,6 +192,17 @@ def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
         host.run("sysctl", "-q", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
         until(lambda: others.ping(str(inner[2])), 10, "the container is reachable")
         yield Bench(host, others, container, Pinned("db1", net, "wg9", 51820, 1420, 4000, 0, False), stack)
+
+
+@pytest.mark.parametrize("bench", ["10.9.0.0/24"], indirect=True)
+def test_the_table_is_the_one_in_the_sample(bench: Bench) -> None:
+    """Each version of nft words rules differently, so the sample goes through the kernel as well."""
+    bench.pinned = replace(bench.pinned, accept_routes=(AcceptedSubnet(ip_network("192.168.7.0/24"), ()),))
+    bench.host.inside.ip("address flush dev wg9 scope link")  # a real tunnel has no such address
+    bench.start_with(RULES, "web1", "admin1")
+    bench.others.inside.nft(SAMPLE.read_text())
+    ours, sample = (node.run("nft", "--stateless", "list", "ruleset").stdout for node in (bench.host, bench.others))
+    assert ours[ours.index("\tset ") :].splitlines() == sample[sample.index("\tset ") :].splitlines()
 
 
 @pytest.mark.guards("T-66")

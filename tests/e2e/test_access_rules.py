@@ -20,7 +20,7 @@ from tests.lab.faults import expect_cause
 from tests.lab.namespaces import inside
 from wesher.cli.identity import EXIT_CUTS_CONNECTION, EXIT_LOSES_ACCESS
 from wesher.faults import Fault
-from wesher.launcher.wireguard.access_table import NETLINK_NETFILTER
+from wesher.launcher.nftables import NETLINK_NETFILTER
 
 pytestmark = pytest.mark.root
 

@@ -1,0 +1,392 @@
+"""An assembler for nftables: tables, chains, sets and rules as netlink messages, so that no `nft` program is needed.
+
+A rule is a sequence of expressions, which are joined with `+`. A `load_` expression puts a value into a register,
+`compare` and `look_up` stop the rule unless that value fits, and a `match_` function does both. A verdict comes last:
+
+    match_ports(IPPROTO_TCP, 22, 22) + accept()    # tcp dport 22 accept
+
+All numbers are from <linux/netfilter/nf_tables.h>, whose names they keep without the prefix. privhelper/access.py has
+the few messages that the helper sends too.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from contextlib import closing, suppress
+from enum import IntEnum, IntFlag
+from typing import Final
+
+from privhelper.access import DELETE_ELEMENTS, DELETE_TABLE, commit, encode_table, encode_text
+from privhelper.addressing import Network
+from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, nested
+from wesher.host.files import read_text
+
+NETLINK_NETFILTER: Final = 12
+
+# Messages
+_NEWTABLE, _GETTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0xA00, 0xA01, 0xA03, 0xA06, 0xA08
+_NEWSET, _GETSET, _DELSET = 0xA09, 0xA0A, 0xA0B
+_NFGENMSG_BYTES: Final = 4  # what comes before the attributes
+
+# Attributes of messages
+_TABLE_FLAGS = 2
+_CHAIN_NAME, _CHAIN_HOOK, _CHAIN_TYPE = 3, 4, 7
+_HOOK_HOOKNUM, _HOOK_PRIORITY = 1, 2
+_RULE_CHAIN, _RULE_EXPRESSIONS = 2, 4
+_SET_NAME, _SET_FLAGS, _SET_KEY_TYPE, _SET_KEY_LEN, _SET_ID, _SET_TIMEOUT = 2, 3, 4, 5, 10, 11
+_SET_ELEM_LIST_SET = 2
+
+# Attributes of expressions
+_LIST_ELEM = 1
+_EXPR_NAME, _EXPR_DATA = 1, 2
+_DATA_VALUE, _DATA_VERDICT = 1, 2
+_VERDICT_CODE, _VERDICT_CHAIN = 1, 2
+_BITWISE_SREG, _BITWISE_DREG, _BITWISE_LEN, _BITWISE_MASK, _BITWISE_XOR = 1, 2, 3, 4, 5
+_CMP_SREG, _CMP_OP, _CMP_DATA = 1, 2, 3
+_CT_DREG, _CT_KEY, _CT_DIRECTION, _CT_SREG = 1, 2, 3, 4
+_DYNSET_SET_NAME, _DYNSET_OP, _DYNSET_SREG_KEY = 1, 3, 4
+_FIB_DREG, _FIB_RESULT, _FIB_FLAGS = 1, 2, 3
+_IMMEDIATE_DREG, _IMMEDIATE_DATA = 1, 2
+_LOOKUP_SET, _LOOKUP_SREG = 1, 2
+_META_DREG, _META_KEY = 1, 2
+_PAYLOAD_DREG, _PAYLOAD_BASE, _PAYLOAD_OFFSET, _PAYLOAD_LEN = 1, 2, 3, 4
+
+# Their values
+_REG_VERDICT, _REG_1, _REG32_00 = 0, 1, 8  # _REG_1 has 16 bytes, and overlaps the first four 32-bit registers
+_DROP, _ACCEPT, _GOTO = 0, 1, -4
+_SET_HAS_TIMEOUT, _SET_EVAL = 0x10, 0x20
+_DYNSET_OP_UPDATE = 1
+_META_IIFNAME, _META_OIFNAME, _META_NFPROTO, _META_L4PROTO, _META_IIFGROUP = 6, 7, 15, 16, 21
+_CT_KEY_STATE, _CT_KEY_DIRECTION, _CT_KEY_LABELS, _CT_KEY_SRC_IP, _CT_KEY_SRC_IP6 = 0, 1, 13, 19, 21
+_FIB_RESULT_OIFNAME, _FIB_RESULT_ADDRTYPE = 2, 3
+_NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
+
+_RTN_LOCAL: Final = 2  # <linux/rtnetlink.h>
+_IFNAMSIZ: Final = 16
+
+_ADDRESS_TYPES: Final = {4: 7, 6: 8}
+"""ipv4_addr and ipv6_addr. The kernel only stores a set's type, so that nft can print the elements."""
+_TYPE_BITS: Final = 6  # of each part in the type of a concatenation
+
+# The offset and the length of header fields, in bytes
+_SOURCE: Final = {4: (12, 4), 6: (8, 16)}
+_DESTINATION: Final = {4: (16, 4), 6: (24, 16)}
+SOURCE_PORT, DESTINATION_PORT, UDP_LENGTH, TCP_FLAGS, ICMP_TYPE = (0, 2), (2, 2), (4, 2), (13, 1), (0, 1)
+
+
+class TableFlag(IntFlag):
+    OWNER = 2  # only the socket that created the table can change it, and the table goes when that is closed
+    PERSIST = 4  # it stays even then
+
+
+class Hook(IntEnum):
+    PREROUTING = 0
+    POSTROUTING = 4
+
+
+class Comparison(IntEnum):
+    EQUAL = 0
+    NOT_EQUAL = 1
+    AT_MOST = 3
+    AT_LEAST = 5
+
+
+class State(IntFlag):
+    """What connection tracking makes of a packet."""
+
+    ESTABLISHED = 2
+    RELATED = 4
+    NEW = 8
+
+
+class Direction(IntEnum):
+    ORIGINAL = 0
+    REPLY = 1
+
+
+class RouteKey(IntFlag):
+    """What a route is looked up by."""
+
+    SOURCE = 1
+    DESTINATION = 2
+    INPUT_INTERFACE = 8
+
+
+# --- Asking the kernel
+
+
+def open_netfilter() -> closing[Netlink]:
+    return closing(Netlink(connect(NETLINK_NETFILTER)))
+
+
+def read_set_names(table: str) -> set[str]:
+    """Return the sets of a table, which need not exist. Raises OSError."""
+
+    def read_name(body: bytes) -> str:
+        return attributes(body, _NFGENMSG_BYTES)[_SET_NAME].rstrip(b"\0").decode()
+
+    with suppress(FileNotFoundError), open_netfilter() as netfilter:
+        return set(netfilter.dump(_GETSET, encode_table(table), read_name))
+    return set()
+
+
+def delete_if_present(table: str, owner: socket.socket | None = None) -> None:
+    """Delete a table, unless a socket other than `owner` owns it."""
+    with suppress(OSError):
+        if not _is_loaded():  # asking would load it
+            return
+        with open_netfilter() as netfilter:
+            if netfilter.ask(_GETTABLE, encode_table(table)):  # asking is much faster than a failed change
+                commit(netfilter if owner is None else Netlink(owner), [delete_table(table)])
+
+
+def _is_loaded() -> bool:
+    """A part that is built into the kernel is not among the modules, but nfnetlink always has a socket."""
+    protocols = {line.split()[1] for line in read_text("/proc/net/netlink").splitlines()}
+    modules = {line.split()[0] for line in read_text("/proc/modules").splitlines()}
+    return "nf_tables" in modules or (str(NETLINK_NETFILTER) in protocols and "nfnetlink" not in modules)
+
+
+# --- Changes, for `commit`
+
+
+def add_table(table: str, flags: TableFlag) -> Change:
+    return Change(_NEWTABLE, encode_table(table) + _number(_TABLE_FLAGS, flags), CREATE)
+
+
+def delete_table(table: str) -> Change:
+    return Change(DELETE_TABLE, encode_table(table))
+
+
+def add_chain(table: str, chain: str, hook: Hook | None = None, priority: int = 0) -> Change:
+    """Without a `hook`, the chain only sees the packets that another one sends there."""
+    body = encode_table(table) + encode_text(_CHAIN_NAME, chain)
+    if hook is not None:
+        body += nested(_CHAIN_HOOK, _number(_HOOK_HOOKNUM, hook), _number(_HOOK_PRIORITY, priority))
+        body += encode_text(_CHAIN_TYPE, "filter")
+    return Change(_NEWCHAIN, body, CREATE)
+
+
+def flush_chain(table: str, chain: str) -> Change:
+    return Change(_DELRULE, encode_table(table) + encode_text(_RULE_CHAIN, chain))
+
+
+def add_rule(table: str, chain: str, rule: bytes) -> Change:
+    body = encode_table(table) + encode_text(_RULE_CHAIN, chain) + nested(_RULE_EXPRESSIONS, rule)
+    return Change(_NEWRULE, body, CREATE | APPEND)
+
+
+def add_address_set(table: str, name: str, net: Network, set_id: int) -> Change:
+    """Add a set for addresses of the same IP version as `net`. `set_id` must be unique within the commit."""
+    key = _number(_SET_KEY_TYPE, _ADDRESS_TYPES[net.version]) + _number(_SET_KEY_LEN, net.max_prefixlen // 8)
+    return _add_set(table, name, key, set_id)
+
+
+def add_pair_set(table: str, name: str, net: Network, set_id: int, timeout_ms: int) -> Change:
+    """Like `add_address_set`, for pairs of addresses that rules add with `update_set`, and that expire."""
+    kind = _ADDRESS_TYPES[net.version]
+    fields = _number(_SET_KEY_TYPE, kind << _TYPE_BITS | kind) + _number(_SET_KEY_LEN, 2 * net.max_prefixlen // 8)
+    fields += _number(_SET_FLAGS, _SET_HAS_TIMEOUT | _SET_EVAL) + attribute(_SET_TIMEOUT, timeout_ms.to_bytes(8))
+    return _add_set(table, name, fields, set_id)
+
+
+def _add_set(table: str, name: str, fields: bytes, set_id: int) -> Change:
+    body = encode_table(table) + encode_text(_SET_NAME, name) + fields + _number(_SET_ID, set_id)
+    return Change(_NEWSET, body, CREATE)
+
+
+def flush_set(table: str, name: str) -> Change:
+    return Change(DELETE_ELEMENTS, encode_table(table) + encode_text(_SET_ELEM_LIST_SET, name))
+
+
+def delete_set(table: str, name: str) -> Change:
+    return Change(_DELSET, encode_table(table) + encode_text(_SET_NAME, name))
+
+
+# --- Expressions. The docstrings say how nft shows them.
+
+
+def match_input(interface: str, comparison: Comparison = Comparison.EQUAL) -> bytes:
+    """iifname NAME"""
+    return _match_meta(_META_IIFNAME, _encode_name(interface), comparison)
+
+
+def match_input_prefix(prefix: str) -> bytes:
+    """iifname PREFIX*"""
+    return _match_meta(_META_IIFNAME, prefix.encode())
+
+
+def match_input_group(group: int) -> bytes:
+    """iifgroup GROUP"""
+    return _match_meta(_META_IIFGROUP, struct.pack("=I", group))
+
+
+def match_output(interface: str) -> bytes:
+    """oifname NAME"""
+    return _match_meta(_META_OIFNAME, _encode_name(interface))
+
+
+def match_family(net: Network) -> bytes:
+    """meta nfproto ipv4, which must come before an address is loaded"""
+    return _match_meta(_META_NFPROTO, bytes([socket.AF_INET if net.version == 4 else socket.AF_INET6]))
+
+
+def match_protocol(protocol: int) -> bytes:
+    """meta l4proto PROTOCOL, which must come before a field of its header is loaded"""
+    return _match_meta(_META_L4PROTO, bytes([protocol]))
+
+
+def match_icmp(net: Network) -> bytes:
+    return match_protocol(socket.IPPROTO_ICMP if net.version == 4 else socket.IPPROTO_ICMPV6)
+
+
+def match_field(field: tuple[int, int], value: int, comparison: Comparison = Comparison.EQUAL) -> bytes:
+    """udp length VALUE, or another `field` of the transport header"""
+    return _load(_TRANSPORT_HEADER, field) + compare(value.to_bytes(field[1]), comparison)
+
+
+def match_ports(protocol: int, first: int, last: int) -> bytes:
+    """tcp dport FIRST-LAST"""
+    if first == last:
+        return match_protocol(protocol) + match_field(DESTINATION_PORT, first)
+    is_above = match_field(DESTINATION_PORT, first, Comparison.AT_LEAST)
+    return match_protocol(protocol) + is_above + compare(last.to_bytes(2), Comparison.AT_MOST)
+
+
+def match_without_tcp_flags(flags: int) -> bytes:
+    """tcp flags & FLAGS != FLAGS"""
+    return _load(_TRANSPORT_HEADER, TCP_FLAGS) + _lack_bits(bytes([flags]))
+
+
+def match_local_route(key: RouteKey) -> bytes:
+    """fib KEY type local"""
+    return _load_route(key, _FIB_RESULT_ADDRTYPE) + compare(struct.pack("=I", _RTN_LOCAL))
+
+
+def match_route_through(key: RouteKey, interface: str, comparison: Comparison = Comparison.EQUAL) -> bytes:
+    """fib KEY oifname NAME"""
+    return _load_route(key, _FIB_RESULT_OIFNAME) + compare(_encode_name(interface), comparison)
+
+
+def match_state(state: State) -> bytes:
+    """ct state STATE"""
+    return _load_tracked(_CT_KEY_STATE) + _mask(struct.pack("=I", state)) + compare(bytes(4), Comparison.NOT_EQUAL)
+
+
+def match_direction(direction: Direction) -> bytes:
+    """ct direction DIRECTION"""
+    return _load_tracked(_CT_KEY_DIRECTION) + compare(bytes([direction]))
+
+
+def match_without_label(label: bytes) -> bytes:
+    """ct label & LABEL != LABEL"""
+    return _load_tracked(_CT_KEY_LABELS) + _lack_bits(label)
+
+
+def load_source(net: Network, *, is_second: bool = False) -> bytes:
+    """ip saddr. If it `is_second`, it completes a pair with the address that was loaded before."""
+    return _load(_NETWORK_HEADER, _SOURCE[net.version], _choose_register(net, is_second))
+
+
+def load_destination(net: Network) -> bytes:
+    """ip daddr"""
+    return _load(_NETWORK_HEADER, _DESTINATION[net.version])
+
+
+def load_tracked_source(net: Network, direction: Direction, *, is_second: bool = False) -> bytes:
+    """ct DIRECTION ip saddr"""
+    register = _number(_CT_DREG, _choose_register(net, is_second))
+    key = _number(_CT_KEY, _CT_KEY_SRC_IP if net.version == 4 else _CT_KEY_SRC_IP6)
+    return _expression("ct", register, key, attribute(_CT_DIRECTION, bytes([direction])))
+
+
+def compare(value: bytes, comparison: Comparison = Comparison.EQUAL) -> bytes:
+    return _expression("cmp", _number(_CMP_SREG, _REG_1), _number(_CMP_OP, comparison), _data(_CMP_DATA, value))
+
+
+def compare_network(net: Network, comparison: Comparison = Comparison.EQUAL) -> bytes:
+    return _mask(net.netmask.packed) + compare(net.network_address.packed, comparison)
+
+
+def look_up(name: str) -> bytes:
+    """@NAME"""
+    return _expression("lookup", encode_text(_LOOKUP_SET, name), _number(_LOOKUP_SREG, _REG_1))
+
+
+def update_set(name: str) -> bytes:
+    """update @NAME { what was loaded }"""
+    operands = _number(_DYNSET_OP, _DYNSET_OP_UPDATE), _number(_DYNSET_SREG_KEY, _REG_1)
+    return _expression("dynset", encode_text(_DYNSET_SET_NAME, name), *operands)
+
+
+def set_label(label: bytes) -> bytes:
+    """ct label set LABEL"""
+    load = _expression("immediate", _number(_IMMEDIATE_DREG, _REG_1), _data(_IMMEDIATE_DATA, label))
+    return load + _expression("ct", _number(_CT_KEY, _CT_KEY_LABELS), _number(_CT_SREG, _REG_1))
+
+
+def accept() -> bytes:
+    return _decide(_ACCEPT)
+
+
+def count_and_drop() -> bytes:
+    return _expression("counter") + _decide(_DROP)
+
+
+def go_to(chain: str) -> bytes:
+    return _decide(_GOTO, encode_text(_VERDICT_CHAIN, chain))
+
+
+def _decide(code: int, chain: bytes = b"") -> bytes:
+    verdict = nested(_DATA_VERDICT, _number(_VERDICT_CODE, code), chain)
+    return _expression("immediate", _number(_IMMEDIATE_DREG, _REG_VERDICT), nested(_IMMEDIATE_DATA, verdict))
+
+
+def _match_meta(key: int, value: bytes, comparison: Comparison = Comparison.EQUAL) -> bytes:
+    return _expression("meta", _number(_META_DREG, _REG_1), _number(_META_KEY, key)) + compare(value, comparison)
+
+
+def _load(header: int, field: tuple[int, int], register: int = _REG_1) -> bytes:
+    offset, length = field
+    place = _number(_PAYLOAD_BASE, header), _number(_PAYLOAD_OFFSET, offset), _number(_PAYLOAD_LEN, length)
+    return _expression("payload", _number(_PAYLOAD_DREG, register), *place)
+
+
+def _load_route(key: RouteKey, result: int) -> bytes:
+    return _expression("fib", _number(_FIB_DREG, _REG_1), _number(_FIB_RESULT, result), _number(_FIB_FLAGS, key))
+
+
+def _load_tracked(key: int) -> bytes:
+    return _expression("ct", _number(_CT_DREG, _REG_1), _number(_CT_KEY, key))
+
+
+def _choose_register(net: Network, is_second: bool) -> int:
+    return _REG32_00 + net.max_prefixlen // 32 if is_second else _REG_1
+
+
+def _lack_bits(bits: bytes) -> bytes:
+    return _mask(bits) + compare(bits, Comparison.NOT_EQUAL)
+
+
+def _mask(bits: bytes) -> bytes:
+    registers = _number(_BITWISE_SREG, _REG_1), _number(_BITWISE_DREG, _REG_1)
+    operands = _data(_BITWISE_MASK, bits), _data(_BITWISE_XOR, bytes(len(bits)))
+    return _expression("bitwise", *registers, _number(_BITWISE_LEN, len(bits)), *operands)
+
+
+def _encode_name(interface: str) -> bytes:
+    return os.fsencode(interface).ljust(_IFNAMSIZ, b"\0")
+
+
+def _expression(name: str, *fields: bytes) -> bytes:
+    return nested(_LIST_ELEM, encode_text(_EXPR_NAME, name), nested(_EXPR_DATA, *fields))
+
+
+def _data(kind: int, value: bytes) -> bytes:
+    return nested(kind, attribute(_DATA_VALUE, value))
+
+
+def _number(kind: int, number: int) -> bytes:
+    return attribute(kind, number.to_bytes(4, signed=True))
