@@ -8,17 +8,7 @@ You can reword any text, but some codes are part of the wire protocol. A node th
 and so must the members of the helper's `PeerVerdict`, from which the PEER_ codes are built. They are recorded in
 tests/golden/1.0/faults.txt; if you send another one, add it to `_SENT_FAULTS` in tests/golden/interfaces.py.
 
-Square brackets in a fix mark a step that depends on how wesher runs, by hand, as a systemd service or in containers:
-
-    [start], [restart]    start or restart wesher
-    [--mtu 1340]          set this option: with `wesher set`, or by restarting wesher with it
-    [--routes +NET]       add to this list, in the same way
-    [without --no-relay]  return these options to their defaults
-    [wireguard-go]        start wireguard-go
-    [unit]                the --unit option of `wesher check`, if there is a service
-
-In a second mesh, each `sudo wesher COMMAND` also gets the option that selects that mesh, because the bare command would
-act on the first one. For root on a host without sudo, the commands are printed without it.
+Square brackets in a fix mark a step that depends on how wesher runs, such as [restart]; advice.py has the list.
 """
 
 from __future__ import annotations
@@ -29,11 +19,12 @@ from enum import Enum
 from posix import strerror  # a pure module may not import os
 from typing import Final, NamedTuple
 
+from wesher.advice import get_setup
 from wesher.text import SHOWN_NAME, escape_name
 
 _SAME_NET: Final = "choose one network NET for all nodes, then [--overlay-net NET] on every node"
 _NEW_KEY: Final = (
-    "if one host is a clone of the other, delete the clone's node key for this mesh (`sudo wesher check[unit]` on the "
+    "if one host is a clone of the other, delete the clone's node key for this mesh (`sudo wesher check` on the "
     "clone shows the key file, if there is one) and [restart]"
 )
 _RENAME: Final = "rename that host, then [restart] on it"
@@ -49,7 +40,7 @@ _RUN_GATEWAY: Final = "run `sudo wesher gateway`, with --watch and the same --ro
 _FORGET: Final = "run: sudo wesher forget {name.argument}"
 _START: Final = "on {name}, [start]"
 _JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` on that node, then `sudo wesher join` on this one"
-_SHOWS_COMMAND: Final = "that includes its security group, if any, and `sudo wesher check[unit]` there shows how"
+_SHOWS_COMMAND: Final = "that includes its security group, if any, and `sudo wesher check` there shows how"
 _SAME_PORT: Final = "check that `sudo wesher status` shows the same port on both nodes"
 """Gossip doesn't carry WireGuard's port, so a node that has another one looks just like one whose port is closed."""
 _RETRIES_UDP: Final = "tries UDP again within 15 minutes"  # MAX_RETRY_DELAY_S in mesh/tunnel_rules.py
@@ -221,7 +212,7 @@ class Fault(Enum):
     NETWORK_NOT_ACCEPTED = ("{name} advertises {address}, but this node does not accept the route",
         "if you trust {name}, [--accept-routes +{address}]")
     NETWORK_HOST_SILENT = ("{address} is not responding through {name}",
-        "check that the host is up; if it is, run this on {name}: sudo wesher check[unit]")
+        "check that the host is up; if it is, run this on {name}: sudo wesher check")
 
     # refused commands
     IS_THIS_NODE = "{name} is this node itself", "to take it out of the mesh, run: sudo wesher leave"
@@ -537,9 +528,9 @@ class Diagnosis(NamedTuple):
 
     @property
     def remedy(self) -> str:
-        """The fix, worded for the service and the mesh that `use_service` and `use_interface` have selected."""
-        text = self.fault.remedy.format_map(self.values)
-        return qualify_commands(_STEP.sub(lambda found: _expand_step(found[1]), text))
+        """The fix, worded for this host."""
+        setup = get_setup()
+        return setup.adapt_commands(setup.expand_steps(self.fault.remedy).format_map(self.values))
 
     def __str__(self) -> str:
         return "; ".join(filter(None, (self.cause, self.remedy)))
@@ -553,107 +544,6 @@ class Explanation(Diagnosis):
 
     def __str__(self) -> str:
         return self.cause
-
-
-_DEFAULT_INTERFACE: Final = "wgoverlay"
-
-_HOST: Final = {"service": "", "interface": _DEFAULT_INTERFACE, "sudo": "sudo "}
-
-_PLACE: Final = {"is_container": False}
-
-_STEP: Final = re.compile(r"\[(start|restart|wireguard-go|unit|(?:without )?--[^\]]+)\]")
-
-_MESH_WIDE_OPTIONS: Final = ("--overlay-net", "--cluster-port", "--wireguard-port")
-"""Changing one cuts a node off until the others have followed, which `wesher set` only allows with --force."""
-
-_UNQUALIFIED_COMMAND: Final = re.compile(
-    r"sudo wesher (approve|check|events|forget|graph|invite|join|key [a-z]+|leave|members|ping|release-name|revoke|set"
-    r"|status|why|wireguard-go)\b(?! --interface| --unit)"
-)
-
-
-_LOCAL_SUDO: Final = re.compile(r"(?<![\w.-])(?<!ssh HOST )sudo ")
-
-
-def use_sudo(is_needed: bool) -> None:
-    """Choose whether the commands that this process suggests start with sudo, as they do by default."""
-    _HOST["sudo"] = "sudo " if is_needed else ""
-
-
-def use_interface(name: str) -> None:
-    """Make the commands that this process suggests act on the mesh with this interface."""
-    _HOST["interface"] = name
-
-
-def get_interface_option() -> str:
-    """Return ` --interface NAME` in a second mesh, and nothing in the first."""
-    return "" if _HOST["interface"] == _DEFAULT_INTERFACE else f" --interface {_HOST['interface']}"
-
-
-def qualify_commands(text: str) -> str:
-    """Return `text` with its commands ready to be pasted on this host: see `use_interface` and `use_sudo`."""
-    return _LOCAL_SUDO.sub(_HOST["sudo"], _select_mesh(text))
-
-
-def _select_mesh(text: str) -> str:
-    """Return `text` with the option that selects this mesh added to each `sudo wesher COMMAND` that lacks it."""
-    option, unit = get_interface_option(), _expand_step("unit")
-    instance = unit or f" --unit wesher@{_HOST['interface']}"
-    special = {"check": unit or option, "join": instance, "set": instance}
-    return _UNQUALIFIED_COMMAND.sub(lambda found: found[0] + special.get(found[1], option), text) if option else text
-
-
-def use_service(name: str) -> None:
-    """Word fixes for the systemd service that runs the helper on this host, such as wesher-privhelper@lab. An empty
-    name, which is the default, means that wesher is run by hand."""
-    _HOST["service"] = name
-
-
-def use_container(is_container: bool) -> None:
-    """Choose whether to word fixes for wesher's containers, whose options are environment variables."""
-    _PLACE["is_container"] = is_container
-
-
-def _expand_container_step(step: str) -> str:
-    match re.sub(r"--([a-z-]+)", lambda found: f"WESHER_{found[1].upper().replace('-', '_')}", step).split():
-        case ["unit"]:
-            return ""
-        case ["start" | "restart"]:
-            return f"{step} wesher's containers"
-        case ["wireguard-go"]:
-            return "start the wireguard-go container"
-        case ["without", *variables]:
-            return f"recreate wesher's containers without {', '.join(variables)}"
-        case [variable, value] if value.startswith("+"):
-            return f"recreate wesher's containers with {value[1:]} added to {variable}"
-        case words:
-            return f"recreate wesher's containers with {'='.join(words)}"
-
-
-def _expand_step(step: str) -> str:
-    """Spell out a step that a fix has in square brackets."""
-    if _PLACE["is_container"]:
-        return _expand_container_step(step)
-    base, at, instance = _HOST["service"].partition("@")
-    unit = f"{base.removesuffix('-privhelper')}{at}{instance}"
-    match step.split():
-        case ["unit"]:  # without it, `wesher check` would miss the ports in the service's settings
-            return f" --unit {unit}" if unit else ""
-        case ["start" | "restart"]:
-            return f"run `sudo systemctl {step} {unit}`" if unit else f"{step} wesher"
-        case ["wireguard-go"]:
-            command = f"systemctl enable --now wesher-wireguard-go{at}{instance}" if unit else "wesher wireguard-go"
-            return f"run `sudo {command}`"
-        case ["without", *options]:
-            by_hand, words = f"without {', '.join(options)}", [f"{option[2:]}=" for option in options]
-        case [option, value] if value.startswith("+"):
-            by_hand, words = f"with {value[1:]} added to {option}", [f"{option[2:]}+={value[1:]}"]
-        case _:
-            option, value = step.split()
-            by_hand, words = f"with {step}", [*["--force"] * (option in _MESH_WIDE_OPTIONS), f"{option[2:]}={value}"]
-    if not unit:
-        return f"restart wesher {by_hand}"
-    return f"run `sudo wesher set{at and f' --unit {unit}'} {' '.join(words)}`"
 
 
 _FORMS: Final = {

@@ -9,7 +9,7 @@ import os
 import sys
 from contextlib import suppress
 
-from wesher.faults import qualify_commands
+from wesher.advice import adapt_commands
 from wesher.journal import JOURNAL, Priority, file_identity, is_journal, journal_prefix
 
 
@@ -46,7 +46,7 @@ def error(text: str) -> None:
 
 def _print_message(kind: str, text: str, priority: Priority) -> None:
     with suppress(OSError):  # a lost terminal must not stop the work halfway
-        print(f"{journal_prefix(priority)}wesher: {kind}: {qualify_commands(text)}", file=sys.stderr, flush=True)
+        print(f"{journal_prefix(priority)}wesher: {kind}: {adapt_commands(text)}", file=sys.stderr, flush=True)
 
 
 def explain_open_error(error: OSError, path: str) -> str:

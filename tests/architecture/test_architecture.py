@@ -15,7 +15,7 @@ Graph = Mapping[str, Set[str]]
 LAYERS = tuple(  # each may import only those before it
     f"wesher.{name}"
     for name in """
-    version caches text faults bounded_json journal log messages
+    version caches text advice faults bounded_json journal log messages
     wire swim mesh options
     host control gateway agent launcher owner diagnosis check settings joining installer cli __main__
     """.split()
@@ -40,6 +40,7 @@ PURE = (
     "wesher.control.answers",
     "wesher.control.command_answers",
     "wesher.control.public_answers",
+    "wesher.advice",
     "wesher.bounded_json",
     "wesher.caches",
     "wesher.faults",

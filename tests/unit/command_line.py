@@ -10,16 +10,17 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict
 from ipaddress import IPv4Address
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from wesher.advice import Setup, update_setup
 from wesher.agent.address import advertised
 from wesher.check import start
 from wesher.cli import main as cli
-from wesher.faults import use_container, use_interface, use_service, use_sudo
 from wesher.host.addresses import InterfaceAddress
 from wesher.launcher import plan
 
@@ -31,10 +32,7 @@ GetFindings = Callable[..., list[tuple[str, str]]]
 def by_hand() -> Iterator[None]:
     """The next test expects the remedies for a wesher that is no service."""
     yield
-    use_service("")
-    use_sudo(True)
-    use_container(False)
-    use_interface("wgoverlay")
+    update_setup(**asdict(Setup()))
 
 
 def set_addresses(monkeypatch: pytest.MonkeyPatch, *found: InterfaceAddress) -> None:

@@ -9,18 +9,9 @@ import pytest
 from tests.lab.faults import assert_reports, expect, expect_cause, expect_fix
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.status_answers import peer, status
+from wesher.advice import Setup, adapt_commands, update_setup
 from wesher.cli.main import CommandTable
-from wesher.faults import (
-    Fault,
-    encode_names,
-    qualify_commands,
-    read_fault,
-    read_reason,
-    use_container,
-    use_interface,
-    use_service,
-    use_sudo,
-)
+from wesher.faults import Fault, encode_names, read_fault, read_reason
 from wesher.options import HELPER_OPTIONS, OPTIONS_BY_NAME
 from wesher.settings.changes import parse_changes
 from wesher.text import Name
@@ -78,7 +69,7 @@ def test_an_empty_text_is_no_fault() -> None:
     ],
 )
 def test_a_fix_changes_a_setting_in_the_way_that_fits_the_service(service: str, setting: str, unsetting: str) -> None:
-    use_service(service)
+    update_setup(service=service)
     assert Fault.LARGE_PACKETS_LOST(mtu=1340).remedy == f"on both nodes, {setting}"
     assert Fault.NO_RELAY().remedy.endswith(unsetting)
 
@@ -86,12 +77,12 @@ def test_a_fix_changes_a_setting_in_the_way_that_fits_the_service(service: str, 
 def test_the_fix_for_a_subnet_keeps_those_that_are_already_accepted() -> None:
     fault = Fault.NETWORK_NOT_ACCEPTED(name="gw", address="192.168.7.0/24")
     assert fault.remedy.endswith("restart wesher with 192.168.7.0/24 added to --accept-routes")
-    use_service("wesher-privhelper")
+    update_setup(service="wesher-privhelper")
     assert fault.remedy.endswith("run `sudo wesher set accept-routes+=192.168.7.0/24`")
 
 
 def test_a_fix_in_a_container_names_variables_instead_of_options() -> None:
-    use_container(True)
+    update_setup(is_container=True)
     assert Fault.LARGE_PACKETS_LOST(mtu=1340).remedy.endswith(" with WESHER_MTU=1340")
     fixes = " ".join(fault(**dict.fromkeys(fault.fields, Name("x"))).remedy for fault in Fault)
     variables = set(re.findall(r"WESHER_\w+", fixes))
@@ -100,7 +91,7 @@ def test_a_fix_in_a_container_names_variables_instead_of_options() -> None:
 
 
 def test_wesher_set_knows_every_setting_that_a_fix_names() -> None:
-    use_service("wesher-privhelper")
+    update_setup(service="wesher-privhelper")
     fixes = " ".join(fault(**dict.fromkeys(fault.fields, Name("x"))).remedy for fault in Fault)
     commands = re.findall(r"`sudo wesher set (?:--force )?([^`]+)`", fixes)
     assert len(commands) > 20
@@ -111,21 +102,21 @@ def test_wesher_set_knows_every_setting_that_a_fix_names() -> None:
 
 def test_a_start_of_the_agent_also_starts_its_helper() -> None:
     """A start of the helper alone would not start the agent."""
-    use_service("wesher-privhelper@a")
+    update_setup(service="wesher-privhelper@a")
     assert Fault.NOT_RUNNING(name="b").remedy == "on b, run `sudo systemctl start wesher@a`"
 
 
 def test_a_remedy_checks_the_service_because_its_settings_have_the_ports() -> None:
     fault = Fault.WIREGUARD_CLOSED(name="b")
     assert "`sudo wesher check`" in fault.remedy
-    use_service("wesher-privhelper@a")
+    update_setup(service="wesher-privhelper@a")
     assert "`sudo wesher check --unit wesher@a`" in fault.remedy
 
 
 @pytest.mark.parametrize("service", ["", "wesher-privhelper"])
 def test_each_part_of_a_remedy_in_brackets_is_known(service: str) -> None:
     """A wrong word would be shown in brackets."""
-    use_service(service)
+    update_setup(service=service)
     for fault in Fault:
         assert "[" not in fault(**dict.fromkeys(fault.fields, Name("x"))).remedy
 
@@ -133,8 +124,7 @@ def test_each_part_of_a_remedy_in_brackets_is_known(service: str) -> None:
 @pytest.mark.parametrize("service", ["", "wesher-privhelper@lab"])
 @pytest.mark.parametrize("fault", Fault, ids=lambda fault: fault.name)
 def test_no_fix_for_a_second_mesh_touches_the_first(fault: Fault, service: str) -> None:
-    use_service(service)
-    use_interface("lab")
+    update_setup(service=service, interface="lab")
     fix = fault(**dict.fromkeys(fault.fields, Name("lab"))).remedy
     assert re.findall(r"wgoverlay|/wesher(?:-priv)?(?![\w-])|systemctl [^`]*wesher[\w-]*[ `]", fix) == []
     for command, words, option in re.findall(r"sudo wesher ([a-z-]+)((?: [a-z]+)?)( --\w+ [\w@]+)?", fix):
@@ -173,14 +163,32 @@ def test_an_expected_fault_fits_no_other_code_or_value() -> None:
 
 @pytest.mark.parametrize("fault", Fault, ids=lambda fault: fault.name)
 def test_without_sudo_a_fix_loses_only_that_word(fault: Fault) -> None:
-    use_interface("lab")
+    update_setup(interface="lab")
     diagnosis = fault(**dict.fromkeys(fault.fields, Name("web1")))
     usual = str(diagnosis)
-    use_sudo(False)
+    update_setup(needs_sudo=False)
     assert str(diagnosis) == usual.replace("sudo ", "")
 
 
 @pytest.mark.parametrize("text", ["add: | ssh HOST sudo sh", "no-sudo is alive"])
 def test_names_and_logins_to_other_hosts_keep_their_sudo(text: str) -> None:
-    use_sudo(False)
-    assert qualify_commands(text) == text
+    update_setup(needs_sudo=False)
+    assert adapt_commands(text) == text
+
+
+def test_a_value_that_looks_like_a_step_is_printed_as_it_is() -> None:
+    assert Fault.NOT_RUNNING(name="[restart]").remedy == "on [restart], start wesher"
+
+
+@pytest.mark.parametrize(
+    ("command", "adapted"),
+    [
+        ("sudo wesher release-name db1", "sudo wesher release-name --interface lab db1"),
+        ("sudo wesher check-rename a b", "sudo wesher check-rename a b"),
+        ("sudo wesher leave --interface other", "sudo wesher leave --interface other"),
+        ("sudo journalctl -u wesher status", "sudo journalctl -u wesher status"),
+    ],
+)
+def test_only_a_whole_command_gets_the_option_for_a_second_mesh_and_only_once(command: str, adapted: str) -> None:
+    setup = Setup(interface="lab")
+    assert setup.adapt_commands(command) == setup.adapt_commands(adapted) == adapted

@@ -29,6 +29,7 @@ from privhelper.sandbox import NoSandbox, Sandbox, drop_privileges
 from privhelper.service_manager import ServiceManager
 from wesher import log as logs
 from wesher import messages
+from wesher.advice import update_setup
 from wesher.agent.address.advertised import AddressGone, with_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.api.public import PublicFile
@@ -39,7 +40,6 @@ from wesher.agent.signals import Signals
 from wesher.agent.state import StartError, StateFile, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession, SessionError, open_session
-from wesher.faults import use_container, use_interface
 from wesher.host.addresses import InterfaceReader
 from wesher.host.release import is_in_container
 from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState
@@ -52,8 +52,7 @@ log = logging.getLogger("agent")
 
 def main() -> NoReturn:
     config = _read_config()
-    use_interface(config.interface)
-    use_container(is_in_container())
+    update_setup(interface=config.interface, is_container=is_in_container())
     logs.configure(config.log_level, config.log_format)
     logging.getLogger("asyncio").setLevel(logging.ERROR)  # its warnings are about errors that the agent handles
     asyncio.run(_run_and_exit(config))

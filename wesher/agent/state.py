@@ -24,8 +24,8 @@ from errno import EFBIG, EINVAL
 from itertools import count
 from typing import BinaryIO, Final
 
+from wesher.advice import get_setup
 from wesher.agent.config import AgentConfig
-from wesher.faults import get_interface_option
 from wesher.host.files import write_file
 from wesher.mesh.cluster_keys import ClusterKeys, apply_configured_key
 from wesher.mesh.metadata import MetaFormat
@@ -238,7 +238,7 @@ def _choose_keys(config: AgentConfig, saved: SavedState, remarks: list[str]) -> 
             "the cluster key of --cluster-key, --cluster-key-file or WESHER_CLUSTER_KEY %s; set it to the newer "
             "key (wesher key show%s), or remove it",
             remark,
-            get_interface_option(),
+            get_setup().interface_option,
         )
     elif new.primary.key != saved.cluster_key:
         remarks.append("the configured cluster key replaces the saved one")

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from wesher.advice import adapt_commands
 from wesher.check import machine, network
 from wesher.check.start import CheckOutput, Component, Finding, PlannedStart, plan_start, run_check
-from wesher.faults import qualify_commands
 from wesher.launcher.start_options import StartOptions
 
 
@@ -55,6 +55,4 @@ def run_checks(options: StartOptions, *, is_service: bool = False) -> list[Findi
     """Run the checks that apply to this start, and return their findings. Raises OptionConflict."""
     start = replace(plan_start(options), is_service=is_service)
     rows = [row for row in CHECKS if row.components & start.components]
-    return [
-        Finding(level, row.name, qualify_commands(text)) for row in rows for level, text in run_check(row.run, start)
-    ]
+    return [Finding(level, row.name, adapt_commands(text)) for row in rows for level, text in run_check(row.run, start)]

@@ -13,8 +13,9 @@ from privhelper.hosts import MAX_FILE, parse_names
 from privhelper.options import Pinned
 from privhelper.rules import HostsVerdict, add_suffix, judge_name
 from privhelper.sandbox import NET_ADMIN, NoSandbox
+from wesher.advice import get_setup
 from wesher.check.start import START_FAILURES, CheckOutput, Component, PlannedStart, error, ok, rate_failure, warning
-from wesher.faults import Fault, get_interface_option
+from wesher.faults import Fault
 from wesher.host.systemd import Service, describe_misplaced_settings
 from wesher.host.users import has_capability
 from wesher.launcher.directories import (
@@ -256,7 +257,7 @@ def _compare_with_saved_keys(keys: ClusterKeys, key: bytes) -> CheckOutput:
     """Report if a start would ignore the configured `key`, or replace the saved `keys` with it."""
     _, remark = apply_configured_key(keys, key)
     if remark is not None:
-        yield ok(f"the given key {remark}; update your configuration (wesher key show{get_interface_option()})")
+        yield ok(f"the given key {remark}; update your configuration (wesher key show{get_setup().interface_option})")
     elif key not in keys.raw_keys:
         yield warning(
             "the state file has a different key, which wesher will back up; this node will not join nodes that use "

@@ -9,12 +9,12 @@ from typing import Any
 
 import click
 
+from wesher.advice import update_setup
 from wesher.check.checks import run_checks
 from wesher.check.machine import check_service
 from wesher.check.start import Finding, Level, format_findings
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, complete_service, make_click_option
 from wesher.cli.run import collect_options
-from wesher.faults import use_service
 from wesher.host.systemd import NoUnit, extract_option, read_service
 from wesher.launcher.plan import OptionConflict
 from wesher.messages import ProblemFound
@@ -39,7 +39,7 @@ class CheckCommand(GroupedCommand):
             del os.environ[variable]
         os.environ.update(service.variables)
         ctx.obj = service
-        use_service((service.helper or service.settings)["Id"].removesuffix(".service"))
+        update_setup(service=(service.helper or service.settings)["Id"].removesuffix(".service"))
         return super().parse_args(ctx, [*service.words, *rest])
 
 

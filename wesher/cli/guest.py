@@ -20,9 +20,9 @@ import click
 
 from privhelper.addressing import Network
 from wesher import messages
+from wesher.advice import adapt_commands
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.control.daemon import Daemon
-from wesher.faults import qualify_commands
 from wesher.gateway import guest_link
 from wesher.gateway.exits import read_exits
 from wesher.gateway.guests import (
@@ -198,7 +198,7 @@ def _describe_rights(new: Guest, mesh_networks: Sequence[Network]) -> Iterator[s
         if own := select_rules(new, rules):
             yield f"On this node, {new.name} may reach what these access rules allow: {describe_value(tuple(own))}"
         else:
-            yield qualify_commands(
+            yield adapt_commands(
                 f"None of this node's access rules names {new.name}, so it reaches no port on this node or in its "
                 f"subnets. To open one: sudo wesher set allow+={Name(new.name).argument}:PORT"
             )
@@ -277,7 +277,7 @@ def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bo
         )
     if not has_systemd():
         yield f"This host has no systemd, so run this after each boot: {guest_link.describe_manual_start()}"
-    yield qualify_commands(f"To remove this guest: sudo wesher guest remove {new.name}")
+    yield adapt_commands(f"To remove this guest: sudo wesher guest remove {new.name}")
 
 
 @guest.command("list")

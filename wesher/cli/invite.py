@@ -17,11 +17,11 @@ from ipaddress import ip_address
 import click
 
 from privhelper.addressing import Network
+from wesher.advice import adapt_commands, update_setup
 from wesher.cli.options import pass_daemon
 from wesher.cli.owner import owner_key_option
 from wesher.control.command_answers import InvitationData
 from wesher.control.daemon import Daemon
-from wesher.faults import qualify_commands, use_service
 from wesher.host.reader import delegate, keep_root
 from wesher.host.release import find_release
 from wesher.host.running_helper import find_helper_service
@@ -123,7 +123,7 @@ def _invite(
         keep_root()
     can_ask, ask_for_address = os.isatty(0) and os.isatty(1), delegate(_ask_for_address, daemon)
     answer = daemon.get(InvitationData)
-    use_service(find_helper_service(daemon.interface))
+    update_setup(service=find_helper_service(daemon.interface))
     configured = daemon.settings
     overlay_net = configured.get("overlay-net", answer.overlay_net)
     contacts = [TokenContact(one.name.raw, str(one.addr)) for one in answer.contacts]
@@ -186,7 +186,7 @@ def _print_token(invitation: Invitation) -> None:
     """The advice comes last, and doesn't say where the token is, because ssh may reorder the two streams."""
     click.echo(encode_token(invitation))
     hint = "\nOn the new host, install wesher, run `sudo wesher join`, and paste the token."
-    click.echo(qualify_commands(hint), err=True)
+    click.echo(adapt_commands(hint), err=True)
     risk = "can join the mesh and impersonate any node"
     if invitation.grant is not None:
         grant, key = invitation.grant, encode_key(invitation.grant.public_key)

@@ -11,12 +11,13 @@ from contextlib import closing
 import click
 
 from privhelper.addressing import Address
+from wesher.advice import adapt_commands
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import MemberList
 from wesher.control.daemon import Daemon
 from wesher.control.public_answers import PublicStatus
-from wesher.faults import Fault, qualify_commands
+from wesher.faults import Fault
 from wesher.host.addresses import InterfaceReader, find_source_address
 from wesher.messages import CommandError
 from wesher.text import Name
@@ -37,7 +38,7 @@ def ip(name: str | None, daemon: Daemon) -> None:
     address = status.node.overlay_addr if node == status.node.name else _find_address(node, status, daemon)
     if not _is_tunnelled_or_blocked(address, daemon.interface):
         hint = f"to see why, run: sudo wesher why {node.argument}"
-        raise CommandError(qualify_commands(f"the address of {node} is not routed through {daemon.interface}; {hint}"))
+        raise CommandError(adapt_commands(f"the address of {node} is not routed through {daemon.interface}; {hint}"))
     click.echo(address)
 
 
@@ -49,7 +50,7 @@ def _find_address(name: Name, status: NodeStatus | PublicStatus, daemon: Daemon)
     is_refused = any(refusal.name == name and refusal.peer_reason for refusal in status.refused)
     if is_refused or member.state == "revoked" or member.overlay_addr is None:
         hint = f"to see why, run: sudo wesher why {name.argument}"
-        raise CommandError(qualify_commands(f"this node has no tunnel to {name}; {hint}"))
+        raise CommandError(adapt_commands(f"this node has no tunnel to {name}; {hint}"))
     return member.overlay_addr
 
 

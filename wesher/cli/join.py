@@ -21,13 +21,14 @@ from typing import Final
 
 import click
 
+from wesher.advice import adapt_commands, update_setup
 from wesher.cli.options import complete_service
 from wesher.cli.secret import read_secret
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.diagnosis.examiner import TunnelExaminer
 from wesher.diagnosis.proof import prove_tunnels
 from wesher.diagnosis.remedies import complete_remedies
-from wesher.faults import Fault, qualify_commands, use_interface
+from wesher.faults import Fault
 from wesher.host.clock import seconds_since_2020
 from wesher.host.files import read_text
 from wesher.host.instance import read_variables
@@ -129,7 +130,7 @@ def _read_invitation(token: str | None) -> Invitation:
 
 def _join(service: InstalledService, host: str | None, token: str | None, owners: tuple[bytes, ...]) -> None:
     """Run the steps above, with `token` or a secret from the prompt. Raises UserError or ValueError."""
-    use_interface(service.interface)
+    update_setup(interface=service.interface)
     invitation = None
     if host:
         contacts = MeshContacts(parse_join(host), service.unit.options.parse("cluster-port"))
@@ -219,7 +220,7 @@ def _finish_join(service: InstalledService, name: str, signing: SelfSigning | No
     """Wait for the service that has just been started, or say how to start it."""
     if isinstance(service, ManualService):
         then = "" if signing is None else ", and then repeat this join so that the token can sign the node"
-        command = qualify_commands(make_start_command(service.settings_file))
+        command = adapt_commands(make_start_command(service.settings_file))
         click.echo(
             f"{name} has the mesh's settings and key, but has not joined yet, because systemd cannot run wesher "
             f"here. Run this, or have your init system run it{then}:\n    {command}"
@@ -235,7 +236,7 @@ def _check_own_contacts(service: InstalledService, settings: str, contacts: Mesh
     own = parse_join(service.find_setting("WESHER_JOIN", strip_join_settings(settings)))
     for contact in contacts.with_other_port:
         if own and contact not in own:
-            command = qualify_commands(f"sudo wesher set {shlex.quote(f'join+={contact}')}")
+            command = adapt_commands(f"sudo wesher set {shlex.quote(f'join+={contact}')}")
             warn(f"this host has its own join setting, which lacks {contact}; to use that port, run: {command}")
     return bool(own)
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
+from wesher.advice import adapt_commands
 from wesher.cli.options import pass_daemon
 from wesher.cli.status import read_guests_file
 from wesher.control.client import DaemonNotRunning
 from wesher.control.command_answers import Left
 from wesher.control.daemon import Daemon
-from wesher.faults import qualify_commands
 from wesher.host.release import is_in_container
 from wesher.joining.next_boot import NextBoot
 from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root
@@ -47,6 +47,6 @@ def leave(daemon: Daemon) -> None:
     if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
         raise failure
     for line in (done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):
-        click.echo(qualify_commands(line))
+        click.echo(adapt_commands(line))
     if read_guests_file():
-        click.echo(qualify_commands("this host still serves its guests; see: sudo wesher guest list"))
+        click.echo(adapt_commands("this host still serves its guests; see: sudo wesher guest list"))

@@ -19,7 +19,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from wesher import messages
-from wesher.faults import use_container, use_sudo
+from wesher.advice import update_setup
 from wesher.host.reader import keep_root, read_without_root
 from wesher.host.release import is_in_container
 from wesher.host.signals import obey_stop_signals
@@ -185,7 +185,7 @@ def main() -> NoReturn:
 
 
 def _run_command() -> NoReturn:
-    use_sudo(os.geteuid() != 0 or _is_sudo_installed())
+    update_setup(needs_sudo=os.geteuid() != 0 or _is_sudo_installed())
     try:
         os.environ.update(unquote_variables(os.environ))
     except ValueError as error:
@@ -222,7 +222,7 @@ def _adapt_to_container(command: str) -> None:
     """Word all fixes for containers, and raise CommandError if the command only works on a host."""
     from wesher.cli.container import refuse_host_command  # noqa: PLC0415 - a host never needs it
 
-    use_container(True)
+    update_setup(is_container=True)
     refuse_host_command(command, sys.argv[2:])
 
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem
 
-from wesher.faults import use_interface
+from wesher.advice import update_setup
 from wesher.options import DAEMON_OPTIONS, GUESTS_FILE, HELPER_OPTIONS, OPTIONS_BY_NAME, Option, OptionGroup
 
 HELP_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
@@ -133,7 +133,7 @@ def get_click_settings(option: Option) -> dict[str, Any]:
 
 def _use_interface_in_hints(_context: click.Context, _parameter: click.Parameter, interface: str) -> str:
     """Make the commands that error messages suggest carry the same --interface, and return it unchanged."""
-    use_interface(interface)
+    update_setup(interface=interface)
     return interface
 
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import click
 
-from wesher.faults import qualify_commands
+from wesher.advice import adapt_commands
 from wesher.host.release import find_release
 from wesher.host.signals import ignore_signals
 from wesher.messages import UserError
@@ -71,7 +71,7 @@ def install(package: bool, take_over: bool, no_hints: bool) -> None:
     ignore_signals()
     install(_get_release(), is_packaged=package, take_over=take_over, say=_echo_if_possible)
     for line in () if no_hints else list_next_steps():
-        click.echo(qualify_commands(line))
+        click.echo(adapt_commands(line))
 
 
 @service.command()

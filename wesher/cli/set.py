@@ -15,13 +15,13 @@ import click
 from privhelper.addressing import Address
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
+from wesher.advice import update_setup
 from wesher.agent.state import EMPTY_STATE, StateFile
 from wesher.cli.gateway import gateway
 from wesher.cli.options import complete_service
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import MemberList
 from wesher.control.daemon import Daemon
-from wesher.faults import use_interface, use_service
 from wesher.gateway.exits import find_local_overlaps
 from wesher.gateway.guests import read_guests, read_port, select_rules
 from wesher.host.addresses import find_source_address
@@ -336,8 +336,7 @@ def _try(
 ) -> bool:
     """Return whether there were other nodes to test the new settings with."""
     daemon = Daemon(old.get_text("runtime-dir"), old.get_text("interface"))
-    use_interface(daemon.interface)
-    use_service(unit)
+    update_setup(interface=daemon.interface, service=unit)
     clients = [client for client in list_clients() if str(client.port) != old.get_text("cluster-port")]
     changed_mtu = 0 if str(new.mtu) == old.get_text("mtu") else new.mtu
     if (identity_trial := _plan_identity_change(unit, file, daemon, clients, old, new)) is not None:

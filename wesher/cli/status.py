@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from wesher.advice import adapt_commands, update_setup
 from wesher.bounded_json import to_json
 from wesher.cli.options import pass_daemon
 from wesher.cli.tables import DEGRADED_URGENCY, URGENCY, format_ranked_table
@@ -23,7 +24,7 @@ from wesher.control.daemon import Daemon
 from wesher.control.public_answers import PublicPeer, PublicStatus
 from wesher.diagnosis.health import find_admission_fault, is_peer_degraded, list_stale_tunnels
 from wesher.diagnosis.paths import summarize_path
-from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
+from wesher.faults import Diagnosis, Fault
 from wesher.host.reader import delegate
 from wesher.messages import ProblemFound, UserError
 from wesher.options import GUESTS_FILE
@@ -155,7 +156,7 @@ def _format_status_with_guests(status: NodeStatus, max_width: int | None, *, acc
         rows = [(URGENCY["alive"], row) for row in table[1:]]
         yield from format_ranked_table(table[0], _GUESTS_PRIORITY, rows, max_width)
     if problem:
-        yield from colour_lines(fold(_split_words(f"problem: {qualify_commands(problem)}"), max_width), Colour.WRONG)
+        yield from colour_lines(fold(_split_words(f"problem: {adapt_commands(problem)}"), max_width), Colour.WRONG)
 
 
 @delegate
@@ -182,7 +183,7 @@ def _read_status(daemon: Daemon) -> NodeStatus | PublicStatus:
         return _drop_stale_paths(_complete_status(answer, daemon))
     from wesher.host.running_helper import find_helper_service  # noqa: PLC0415 - would slow down root's status
 
-    use_service(find_helper_service(daemon.interface))
+    update_setup(service=find_helper_service(daemon.interface))
     return _drop_stale_paths(answer.status)
 
 
@@ -210,12 +211,12 @@ def _find_host_problems(interface: str) -> list[str]:
     from wesher.diagnosis.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
     from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
 
-    use_service(find_helper_service(interface))
+    update_setup(service=find_helper_service(interface))
     findings: list[str] = []
     if text := read_guests_file():
         from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
 
-        findings += map(qualify_commands, find_problems(text))
+        findings += map(adapt_commands, find_problems(text))
     return [*findings, *map(str, (*find_saved_access_rules(interface), *find_blocking_failure(interface)))]
 
 
@@ -231,7 +232,7 @@ def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
     findings = TunnelExaminer(daemon, answer).explain_status()
     # This is not among the node's problems, or `wesher set` would undo it while a mesh is getting its owner.
     if daemon.settings.find("unsigned") == "all":
-        use_service(find_helper_service(daemon.interface))
+        update_setup(service=find_helper_service(daemon.interface))
         findings.append(str(Fault.ACCEPTS_UNSIGNED()))
     findings += find_host_problems()
     findings += map(str, find_stale_mounts(answer, list_containers()))

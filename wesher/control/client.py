@@ -19,12 +19,13 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
+from wesher.advice import get_setup
 from wesher.bounded_json import WrongForm, parse_json
 from wesher.control.answers import Failure
 from wesher.control.public_answers import PublicView
 from wesher.control.public_file import request_view
 from wesher.control.socket import connect_control_socket
-from wesher.faults import Fault, get_interface_option
+from wesher.faults import Fault
 from wesher.host.reader import delegate, drop_root_after_opening
 from wesher.host.release import is_in_container
 from wesher.messages import CommandError, UserError
@@ -146,7 +147,7 @@ def _translate_errors(socket_path: str, timeout_s: float) -> Iterator[None]:
     try:
         yield
     except (FileNotFoundError, ConnectionRefusedError):
-        fix = f"start it with: wesher{get_interface_option()}"
+        fix = f"start it with: wesher{get_setup().interface_option}"
         if is_in_container():
             fix = "run this in the agent's container, or see that container's log"
         raise DaemonNotRunning(f"no daemon is listening on {socket_path}; {fix}") from None

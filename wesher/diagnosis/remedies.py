@@ -15,9 +15,10 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from privhelper.addressing import Address, Network, derive, is_derived
+from wesher.advice import adapt_commands, update_setup
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
-from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
+from wesher.faults import Diagnosis, Fault
 from wesher.host.release import is_in_container
 from wesher.host.running_helper import ConfiguredSettings, find_helper_service
 from wesher.options import parse_address_range, parse_overlay_net
@@ -27,7 +28,7 @@ from wesher.text import Name
 
 def complete_remedies(status: NodeStatus, daemon: Daemon) -> NodeStatus:
     """Return `status` with its fixes filled in for this host. From now on, all fixes name this host's service."""
-    use_service(find_helper_service(daemon.interface))
+    update_setup(service=find_helper_service(daemon.interface))
     return replace(status, problems=tuple(_complete_remedy(problem, status, daemon) for problem in status.problems))
 
 
@@ -79,4 +80,4 @@ def describe_given_address(net: Network, name: Name, address: Address) -> str:
 
 def make_approve_command(name: Name, keys: str, address: str) -> str:
     """Return the command with which the owner approves a node. `keys` may be a fingerprint, and `address` empty."""
-    return qualify_commands(" ".join(filter(None, ("sudo wesher approve", name.argument, keys, address))))
+    return adapt_commands(" ".join(filter(None, ("sudo wesher approve", name.argument, keys, address))))

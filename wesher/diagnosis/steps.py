@@ -12,12 +12,13 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
+from wesher.advice import adapt_commands
 from wesher.control.command_answers import End
 from wesher.diagnosis.contacts import find_contact_fault
 from wesher.diagnosis.health import MIN_MISSED_PINGS, SESSION_LIFETIME_S, classify_broken_tunnel
 from wesher.diagnosis.probes import EndpointResult, compute_overlay_mtu
 from wesher.diagnosis.proof import Proof
-from wesher.faults import Diagnosis, Fault, qualify_commands
+from wesher.faults import Diagnosis, Fault
 from wesher.text import Colour, Line, Name, Span, format_duration
 
 _SAFE_PACKET_BYTES: Final = 1360  # nearly every path on the internet carries packets of this size
@@ -129,7 +130,7 @@ def broken(fault: Diagnosis, prefix: str = "") -> Step:
 
 def unknown(text: str) -> Step:
     """Return a step that could not be tested."""
-    return Step(StepState.UNKNOWN, qualify_commands(text))
+    return Step(StepState.UNKNOWN, adapt_commands(text))
 
 
 def is_ignoring(end: End) -> bool:

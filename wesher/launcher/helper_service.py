@@ -19,7 +19,8 @@ from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from wesher import log as logs
 from wesher import messages
-from wesher.faults import Fault, use_container, use_interface
+from wesher.advice import update_setup
+from wesher.faults import Fault
 from wesher.host.files import umask
 from wesher.host.release import is_in_container
 from wesher.host.signals import obey_stop_signals
@@ -52,7 +53,7 @@ log = logging.getLogger("helper")
 
 def main() -> NoReturn:
     obey_stop_signals(is_daemon=True)
-    use_container(is_in_container())
+    update_setup(is_container=is_in_container())
     arguments = parse_arguments(sys.argv[1:], os.environ)
     try:
         launch_helper(arguments)
@@ -69,7 +70,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     spawn.restore_default_sigint()
     fill_standard_descriptors()
     logs.configure(arguments.log_level, arguments.log_format)
-    use_interface(arguments.pinned.interface)
+    update_setup(interface=arguments.pinned.interface)
     if not has_capability(NET_ADMIN):
         raise LaunchError(str(Fault.NEEDS_NET_ADMIN()))
     check_kernel_support(arguments.sandbox)

@@ -16,10 +16,10 @@ from typing import Final
 from privhelper.addressing import Network
 from privhelper.owner import is_certified, is_signed
 from privhelper.protocol import Peer
+from wesher.advice import update_setup
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import AcceptedStatements, InvitationData, ListedMember, MemberList, StatementSet
 from wesher.control.daemon import Daemon
-from wesher.faults import use_service
 from wesher.host.running_helper import find_helper_service
 from wesher.mesh.statements import Statements
 from wesher.messages import CommandError
@@ -101,7 +101,7 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
     """Return the daemon's mesh, having checked that the key file `owner_key` belongs to one of its owners. `-` stands
     for wesher-owner. Raises CommandError."""
     reported_net = daemon.get(InvitationData).overlay_net
-    use_service(find_helper_service(daemon.interface))
+    update_setup(service=find_helper_service(daemon.interface))
     settings = daemon.settings
     owners = settings.get_text("owner")
     if not owners and settings.find("interface") is None:

@@ -25,9 +25,9 @@ from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
 from privhelper.addressing import MAX_NAME, Network
 from privhelper.owner import PROOF, Proof, is_signed, revocation_statement, token_statement, wrap_statement
+from wesher.advice import adapt_commands
 from wesher.control.command_answers import AcceptedStatements, InvitationData, ListedMember, MemberList, StatementSet
 from wesher.control.daemon import Daemon
-from wesher.faults import qualify_commands
 from wesher.host.addresses import find_default_route_sources
 from wesher.mesh.statements import Statements, Token
 from wesher.messages import CommandError, UserError
@@ -179,7 +179,7 @@ def check_not_token_node(mesh: OwnedMesh, name: str) -> None:
             if member.state == "revoked":
                 raise CommandError(f"{member.name} was admitted by a token for {Name(prefix)}*, and is already revoked")
             program = f"wesher-owner {Name(mesh.own_name)}" if isinstance(mesh.key, RemoteKey) else "sudo wesher"
-            command = qualify_commands(f"{program} revoke {shlex.quote(prefix + '*')}")
+            command = adapt_commands(f"{program} revoke {shlex.quote(prefix + '*')}")
             raise CommandError(
                 f"{member.name} was admitted by a token, which it could use to rejoin; to revoke the token and all its "
                 f"nodes, run: {command}"

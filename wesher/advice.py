@@ -1,0 +1,166 @@
+"""Word a fix for the host that it is printed on, so that its commands can be pasted there.
+
+Messages are written for the common case, in which an administrator with sudo runs one mesh. `Setup.adapt_commands`
+turns their commands into those for a second mesh, or for root on a host without sudo.
+
+A fix in faults.py can also have steps in square brackets, which `Setup.expand_steps` spells out for a wesher that runs
+by hand, as a systemd service or in containers:
+
+    [start], [restart]    start or restart wesher
+    [wireguard-go]        start wireguard-go
+    [--mtu 1340]          set this option
+    [--routes +NET]       add to this list
+    [without --no-relay]  return these options to their defaults
+
+A `Setup` is immutable, and its methods are pure. Like the locale, one of them applies to the whole process, because
+errors and log lines get their words far from the code that knows the host.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, Final, NamedTuple
+
+_DEFAULT_INTERFACE: Final = "wgoverlay"
+
+
+class _Wordings(NamedTuple):
+    by_hand: str
+    as_service: str
+    in_containers: str
+
+
+_STEPS: Final = {
+    "start": _Wordings(
+        "start wesher",
+        "run `sudo systemctl start {unit}`",
+        "start wesher's containers",
+    ),
+    "restart": _Wordings(
+        "restart wesher",
+        "run `sudo systemctl restart {unit}`",
+        "restart wesher's containers",
+    ),
+    "wireguard-go": _Wordings(
+        "run `sudo wesher wireguard-go`",
+        "run `sudo systemctl enable --now wesher-wireguard-go{instance}`",
+        "start the wireguard-go container",
+    ),
+    "set": _Wordings(
+        "restart wesher with {options} {value}",
+        "run `sudo wesher set {force}{settings}={value}`",
+        "recreate wesher's containers with {variables}={value}",
+    ),
+    "add": _Wordings(
+        "restart wesher with {value} added to {options}",
+        "run `sudo wesher set {settings}+={value}`",
+        "recreate wesher's containers with {value} added to {variables}",
+    ),
+    "without": _Wordings(
+        "restart wesher without {options}",
+        "run `sudo wesher set {settings}=`",
+        "recreate wesher's containers without {variables}",
+    ),
+}
+
+_MESH_WIDE_OPTIONS: Final = {"--overlay-net", "--cluster-port", "--wireguard-port"}
+"""Changing one cuts a node off until the others have followed, which `wesher set` only allows with --force."""
+
+_COMMANDS_WITH_INTERFACE: Final = (
+    *("approve", "events", "forget", "graph", "invite", "key list", "key rotate", "key show", "leave", "members"),
+    *("ping", "release-name", "revoke", "status", "why", "wireguard-go"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """How wesher runs on a host. `service` is the systemd service of the agent or the helper, such as
+    wesher-privhelper@lab, or empty if there is none."""
+
+    interface: str = _DEFAULT_INTERFACE
+    service: str = ""
+    is_container: bool = False
+    needs_sudo: bool = True
+
+    @property
+    def interface_option(self) -> str:
+        """` --interface NAME` in a second mesh, and nothing in the first."""
+        return "" if self.interface == _DEFAULT_INTERFACE else f" --interface {self.interface}"
+
+    def expand_steps(self, template: str) -> str:
+        """Spell out the steps in square brackets. Fields in braces stay, so that no value can pass for a step."""
+        text, *pieces = template.split("[")
+        for piece in pieces:
+            step, _, rest = piece.partition("]")
+            text += self._word_step(step) + rest
+        return text
+
+    def adapt_commands(self, text: str) -> str:
+        """Make each command that starts with `sudo` fit this host. Doing that twice changes nothing more."""
+        adapted, *commands = text.split("sudo ")
+        for command in commands:
+            is_for_this_host = not (_is_part_of_word(adapted[-1:]) or adapted.endswith((".", "ssh HOST ")))
+            adapted += "sudo " if self.needs_sudo or not is_for_this_host else ""
+            adapted += self._select_mesh(command)
+        return adapted
+
+    @property
+    def _unit(self) -> str:
+        """The agent's service."""
+        name, at, instance = self.service.partition("@")
+        return "" if self.is_container else f"{name.removesuffix('-privhelper')}{at}{instance}"
+
+    def _word_step(self, step: str) -> str:
+        match step.split():
+            case ["without", *options]:
+                kind, value = "without", ""
+            case [option, value]:
+                kind, options, value = "add" if value.startswith("+") else "set", [option], value.removeprefix("+")
+            case _:
+                kind, options, value = step, [], ""
+        by_hand, as_service, in_containers = _STEPS[kind]
+        names = [option.removeprefix("--") for option in options]
+        return (in_containers if self.is_container else as_service if self._unit else by_hand).format(
+            unit=self._unit,
+            instance="".join(self._unit.partition("@")[1:]),
+            options=", ".join(options),
+            settings="= ".join(names),
+            variables=", ".join(f"WESHER_{name.upper().replace('-', '_')}" for name in names),
+            force="--force " if _MESH_WIDE_OPTIONS.intersection(options) else "",
+            value=value,
+        )
+
+    def _select_mesh(self, command: str) -> str:
+        """Add the option without which a command of wesher would act on the first mesh, unless it has one."""
+        is_second = "@" in self._unit or self.interface != _DEFAULT_INTERFACE
+        unit_option = f" --unit {self._unit or f'wesher@{self.interface}'}"
+        options = dict.fromkeys(_COMMANDS_WITH_INTERFACE, self.interface_option)
+        options["join"] = options["set"] = unit_option if is_second else ""
+        options["check"] = unit_option if self._unit else self.interface_option  # only the service knows its ports
+        for name, option in options.items():
+            before, found, rest = command.partition(f"wesher {name}")
+            if found and not before and not _is_part_of_word(rest[:1]):
+                return command if rest.startswith((" --interface", " --unit")) else f"{found}{option}{rest}"
+        return command
+
+
+def _is_part_of_word(character: str) -> bool:
+    """A node may well be called no-sudo."""
+    return character.isalnum() or character in ("-", "_")
+
+
+_setup = Setup()
+
+
+def get_setup() -> Setup:
+    return _setup
+
+
+def update_setup(**changes: Any) -> None:
+    """Record what this process has learned about its host, as fields of `Setup`."""
+    global _setup  # noqa: PLW0603 - see the module's docstring
+    _setup = replace(_setup, **changes)
+
+
+def adapt_commands(text: str) -> str:
+    return _setup.adapt_commands(text)
