@@ -34,9 +34,9 @@ PURE = (
     "wesher.gateway.verdicts",
     "wesher.gateway.names.answers",
     "wesher.diagnosis.health",
-    "wesher.cli.graph.dot",
-    "wesher.cli.graph.model",
-    "wesher.cli.graph.text",
+    "wesher.cli.troubleshooting.graph.dot",
+    "wesher.cli.troubleshooting.graph.model",
+    "wesher.cli.troubleshooting.graph.text",
     "wesher.control.answers",
     "wesher.control.command_answers",
     "wesher.control.public_answers",
@@ -100,7 +100,7 @@ HOMES = {  # a library, and the only modules that may import it
     "h11": {"wesher.agent.api.server"},
     "click": {"wesher.cli"},
     "asyncio": {"wesher.agent"},
-    "segno": {"wesher.cli.guest"},
+    "segno": {"wesher.cli.setup.guest"},
     "pwd": {"wesher.host.users"},
     "subprocess": {"wesher.host.programs"},
     "shutil": {"wesher.launcher.wireguard.wireguard_go", "wesher.installer"},
@@ -370,7 +370,7 @@ def test_only_the_command_line_starts_processes() -> None:
     modules = build_graph()
 
     starting = {n for n, targets in modules.items() if "wesher.launcher.launch" in targets}
-    assert starting == {"wesher.cli.run", "wesher.launcher.plan"}
+    assert starting == {"wesher.cli.daemon.run", "wesher.launcher.plan"}
     assert not any(is_inside(t, {"wesher.launcher"}) for t in find_dependencies("wesher.agent.process", modules))
 
 
@@ -390,7 +390,7 @@ def test_the_checks_themselves_can_fail() -> None:
     assert find_cycles({"a": {"b"}, "b": {"a"}})
     assert find_misplaced_imports({"wesher.mesh.peer_selection": {"cryptography.hazmat"}})
     assert find_forbidden_imports({"wesher.agent": {"privhelper.routes"}})
-    assert find_forbidden_imports({"wesher.cli.status": {"privhelper.server.Server"}})
+    assert find_forbidden_imports({"wesher.cli.troubleshooting.status": {"privhelper.server.Server"}})
     assert not find_forbidden_imports({"wesher.agent": {"privhelper", "privhelper.protocol"}})
     assert set(find_imports("if TYPE_CHECKING:\n    import os\nelse:\n    import time\nfrom socket import socket")) == {
         "time",

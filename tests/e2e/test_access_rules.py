@@ -18,7 +18,7 @@ from tests.lab import Lab, Node, until
 from tests.lab.datagrams import stream_datagrams
 from tests.lab.faults import expect_cause
 from tests.lab.namespaces import inside
-from wesher.cli.identity import EXIT_CUTS_CONNECTION, EXIT_LOSES_ACCESS
+from wesher.cli.internal.identity import EXIT_CUTS_CONNECTION, EXIT_LOSES_ACCESS
 from wesher.faults import Fault
 from wesher.launcher.nftables import NETLINK_NETFILTER
 

@@ -27,9 +27,10 @@ from privhelper.rules import PeerVerdict
 from tests.golden.formats import STATE, TOKENS, WIRE
 from wesher.agent.api.metrics import format_metrics
 from wesher.check.start import Finding, Level
-from wesher.cli import check, guest, status, why
 from wesher.cli.main import cli
 from wesher.cli.options import make_click_option
+from wesher.cli.setup import guest
+from wesher.cli.troubleshooting import check, status, why
 from wesher.control import answers, command_answers
 from wesher.diagnosis.steps import Step, StepState
 from wesher.faults import Fault
@@ -134,15 +135,24 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
     yield from ((name, _make_answer(kind)) for name, kind in _PRINTED_ANSWERS.items())
 
     findings = [Finding(level, _TEXT, _TEXT) for level in Level]
-    yield "check", _run(check.check, {"cli.check.collect_options": None, "cli.check.run_checks": findings})
+    yield (
+        "check",
+        _run(
+            check.check,
+            {"cli.troubleshooting.check.collect_options": None, "cli.troubleshooting.check.run_checks": findings},
+        ),
+    )
 
     steps = {state: Step(state, _TEXT, MagicMock(remedy=_TEXT)) for state in StepState}
-    examined = {"cli.why.try_direct_path": MagicMock(), "cli.why.examine_target": (_TEXT, steps)}
+    examined = {
+        "cli.troubleshooting.why.try_direct_path": MagicMock(),
+        "cli.troubleshooting.why.examine_target": (_TEXT, steps),
+    }
     yield "why", _run(why.why, examined, node=_TEXT, other=None, daemon=MagicMock())
 
     host: dict[str, Any] = {
-        "cli.status._complete_status": None,
-        "cli.status.read_guests_file": "",
+        "cli.troubleshooting.status._complete_status": None,
+        "cli.troubleshooting.status.read_guests_file": "",
         "diagnosis.examiner.TunnelExaminer": MagicMock(explain_status=lambda: [_TEXT]),
         "diagnosis.saved_ruleset.find_saved_access_rules": [],
     }
@@ -150,13 +160,13 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
 
     guests = [Guest("phone", "key", ip_address("172.31.87.2"), (ip_network("10.0.0.0/8"),))]
     link = {
-        "cli.guest.read_guests": guests,
+        "cli.setup.guest.read_guests": guests,
         "gateway.guests.read_guests": guests,
         "gateway.guest_link.lock_file": MagicMock(),
         "gateway.guest_link.read_tunnels": {"key": GuestTunnel(_TEXT, 1)},
-        "cli.status.read_guests_file": _TEXT,
-        "cli.status._read_status": None,
-        "cli.status.to_json": {},  # the daemon's part is listed above
+        "cli.troubleshooting.status.read_guests_file": _TEXT,
+        "cli.troubleshooting.status._read_status": None,
+        "cli.troubleshooting.status.to_json": {},  # the daemon's part is listed above
     }
     yield "guest list", _run(guest.guest_list, link)
     yield "status", _run(status.status, link, check=False, watch=False, daemon=None)

@@ -1,1 +1,1 @@
-"""The `wesher` command line: arguments and output. Most files are named after their command."""
+"""The `wesher` command line: arguments and output. Each heading of `wesher --help` has a package; see main.py."""

@@ -61,34 +61,34 @@ class _Entry(NamedTuple):
 
 _SECTIONS: Final = {
     "Set up the mesh": {
-        "invite": _Entry("invite", "Print a token that lets another node join the mesh."),
-        "join": _Entry("join", "Join a mesh and start the installed service."),
-        "set": _Entry("set", "Show or change the settings of this node."),
-        "guest": _Entry("guest", "Connect phones and laptops that run the WireGuard app."),
-        "key": _Entry("key", "Show or rotate the cluster key."),
-        "approve": _Entry("owner", "Admit a node to a mesh that has an owner."),
+        "invite": _Entry("setup.invite", "Print a token that lets another node join the mesh."),
+        "join": _Entry("setup.join", "Join a mesh and start the installed service."),
+        "set": _Entry("setup.set", "Show or change the settings of this node."),
+        "guest": _Entry("setup.guest", "Connect phones and laptops that run the WireGuard app."),
+        "key": _Entry("setup.key", "Show or rotate the cluster key."),
+        "approve": _Entry("setup.approve", "Admit a node to a mesh that has an owner."),
     },
     "Inspect and troubleshoot": {
-        "status": _Entry("status", "Show this node, its tunnels and any problems."),
-        "members": _Entry("members", "List all nodes, including those that failed or left."),
-        "ip": _Entry("ip", "Print the overlay address of this node, or of another."),
-        "ping": _Entry("why", "Test the tunnel to a node, or to all nodes."),
-        "why": _Entry("why", "Explain why this node cannot reach another."),
-        "graph": _Entry("graph.command", "Show which nodes can see each other."),
-        "events": _Entry("events", "Follow what happens in the mesh."),
-        "check": _Entry("check", "Check whether the daemon can start on this host."),
+        "status": _Entry("troubleshooting.status", "Show this node, its tunnels and any problems."),
+        "members": _Entry("troubleshooting.members", "List all nodes, including those that failed or left."),
+        "ip": _Entry("troubleshooting.ip", "Print the overlay address of this node, or of another."),
+        "ping": _Entry("troubleshooting.why", "Test the tunnel to a node, or to all nodes."),
+        "why": _Entry("troubleshooting.why", "Explain why this node cannot reach another."),
+        "graph": _Entry("troubleshooting.graph.command", "Show which nodes can see each other."),
+        "events": _Entry("troubleshooting.events", "Follow what happens in the mesh."),
+        "check": _Entry("troubleshooting.check", "Check whether the daemon can start on this host."),
     },
     "Remove a node": {
-        "leave": _Entry("leave", "Leave the mesh and stop the daemon."),
-        "forget": _Entry("members", "Remove a failed node from the whole mesh."),
-        "release-name": _Entry("release_name", "Let the name of an absent node resolve through the DNS."),
-        "revoke": _Entry("owner", "Permanently revoke a node, such as a stolen one."),
-        "uninstall": _Entry("service", "Leave the mesh and remove wesher from this host."),
+        "leave": _Entry("removal.leave", "Leave the mesh and stop the daemon."),
+        "forget": _Entry("removal.forget", "Remove a failed node from the whole mesh."),
+        "release-name": _Entry("removal.release_name", "Let the name of an absent node resolve through the DNS."),
+        "revoke": _Entry("removal.revoke", "Permanently revoke a node, such as a stolen one."),
+        "uninstall": _Entry("removal.uninstall", "Leave the mesh and remove wesher from this host."),
     },
     "Normally run for you by systemd or a container": {
-        "agent": _Entry("run", "Start the daemon. This is the default command."),
-        "gateway": _Entry("gateway", "Forward traffic to the subnets that this node advertises."),
-        "wireguard-go": _Entry("run", "Run userspace WireGuard for a separate helper."),
+        "agent": _Entry("daemon.run", "Start the daemon. This is the default command."),
+        "gateway": _Entry("daemon.gateway", "Forward traffic to the subnets that this node advertises."),
+        "wireguard-go": _Entry("daemon.run", "Run userspace WireGuard for a separate helper."),
     },
     "About wesher": {
         "help": _Entry("about", "Show the help for wesher, or for one of its commands."),
@@ -99,11 +99,11 @@ _SECTIONS: Final = {
 
 _COMMANDS: Final = {
     **{name: entry for section in _SECTIONS.values() for name, entry in section.items()},
-    "check-rename": _Entry("identity", ""),
-    "identity": _Entry("identity", ""),
-    "roster": _Entry("owner", ""),
-    "service": _Entry("service", ""),
-    "upgrade": _Entry("upgrade", ""),
+    "check-rename": _Entry("internal.identity", ""),
+    "identity": _Entry("internal.identity", ""),
+    "roster": _Entry("internal.roster", ""),
+    "service": _Entry("internal.service", ""),
+    "upgrade": _Entry("internal.upgrade", ""),
 }
 
 

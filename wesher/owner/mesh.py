@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from privhelper.addressing import Network
-from privhelper.owner import is_certified, is_signed
+from privhelper.owner import is_certified, is_signed, revocation_statement
 from privhelper.protocol import Peer
 from wesher.advice import update_setup
 from wesher.control.answers import NodeStatus
@@ -78,6 +78,11 @@ class OwnedMesh:
         approved = {encode_key(one.public_key) for one in statements.approvals.values()}
         return {*(self.read_record().revoked - approved), *map(encode_key, statements.revoked)}
 
+    def is_delivered(self, statement: bytes) -> bool:
+        """Return whether the daemon already has this owner's signature of the statement."""
+        held = self.daemon.get(StatementSet).statements
+        return any(one.statement == statement and self.has_signed(one) for one in held)
+
     def sign_and_send(self, statements: Sequence[bytes]) -> None:
         """Sign the statements, and wait until the daemon has applied them. Raises CommandError."""
         pairs = zip(self.key.sign(self.net, statements), statements, strict=True)
@@ -131,6 +136,10 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
 
 def encode_key(key: bytes) -> str:
     return base64.b64encode(key).decode("ascii")
+
+
+def make_unsigned_revocation(public_key: str) -> bytes:
+    return revocation_statement(parse_public_key(public_key))
 
 
 def parse_public_key(text: str) -> bytes:

@@ -20,7 +20,7 @@ from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.graphs import EVIL, MIXED
 from tests.unit.cli.terminal import KEY, ROOT, Terminal
 from tests.unit.command_line import Run
-from wesher.cli import why
+from wesher.cli.troubleshooting import why
 from wesher.diagnosis.proof import Proof
 from wesher.faults import Fault
 from wesher.host import running_helper

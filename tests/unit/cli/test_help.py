@@ -12,7 +12,7 @@ import click
 import pytest
 
 from tests.unit.command_line import Run
-from wesher.cli.main import cli
+from wesher.cli.main import _SECTIONS, cli
 from wesher.launcher.helper_arguments import parse_arguments
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, Option, OptionGroup
 
@@ -85,10 +85,15 @@ def test_the_helpers_help_has_the_same_groups(capsys: pytest.CaptureFixture[str]
     assert "[default: 51820]" in " ".join(text.split())
 
 
+def test_the_commands_under_one_heading_are_in_one_package() -> None:
+    packages = [{entry.module.partition(".")[0] for entry in section.values()} for section in _SECTIONS.values()]
+    assert sum(map(len, packages)) == len(set().union(*packages)) == len(_SECTIONS)
+
+
 def test_the_list_of_commands_imports_none_of_them() -> None:
     """Otherwise `wesher --help` would take several times as long as `wesher --version`."""
     script = (
-        "import sys; from wesher.cli.main import cli; cli.main(sys.argv[1:], standalone_mode=False); "
+        "import sys; from wesher.cli.main import _SECTIONS, cli; cli.main(sys.argv[1:], standalone_mode=False); "
         "print(*sorted(name for name in sys.modules if name.startswith(('wesher', 'privhelper'))))"
     )
     version, listing = (

@@ -14,7 +14,7 @@ import pytest
 from tests.lab.owner import Owner
 from tests.unit.cli.saved_state import KEY
 from tests.unit.command_line import Run
-from wesher.cli import join
+from wesher.cli.setup import join
 from wesher.joining import containers
 from wesher.joining.self_signing import settle_owners
 from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token

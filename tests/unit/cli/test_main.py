@@ -20,7 +20,7 @@ from privhelper.sandbox import NET_ADMIN
 from tests.unit.command_line import set_addresses, subprocess_run
 from wesher.agent.config import AgentConfig
 from wesher.cli import main as cli
-from wesher.cli import run as daemon_command
+from wesher.cli.daemon import run as daemon_command
 from wesher.cli.main import extract_cluster_key, restart_without_key
 from wesher.host.addresses import InterfaceAddress
 from wesher.launcher import plan

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.command_line import Run
-from wesher.cli import set as command
+from wesher.cli.setup import set as command
 from wesher.host.instance import read_variables
 from wesher.host.systemd import Service
 from wesher.settings.file import SettingsFile

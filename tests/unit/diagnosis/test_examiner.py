@@ -13,7 +13,7 @@ import pytest
 from tests.unit.cli.shown import read, show
 from tests.unit.cli.status_answers import peer, status
 from tests.unit.diagnosis.samples import DESK, OUTER, REPORT, make_hidden
-from wesher.cli.status import format_status
+from wesher.cli.troubleshooting.status import format_status
 from wesher.control.answers import ListedPeer, NodeStatus
 from wesher.control.command_answers import End, TunnelEnds
 from wesher.control.daemon import Daemon

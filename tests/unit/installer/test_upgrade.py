@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from wesher.cli import upgrade
+from wesher.cli.internal import upgrade
 from wesher.host import release
 
 

@@ -14,7 +14,7 @@ from privhelper.owner import certificate_statement, revocation_statement
 from tests.unit.owner.test_script import ask
 from tests.unit.owner.test_script_in_a_mesh import SSH as SSH_TO_DB1_AND_DB2
 from tests.unit.owner.test_script_in_a_mesh import Mesh
-from wesher.cli.identity import EXIT_CUTS_CONNECTION, EXIT_LOSES_ACCESS
+from wesher.cli.internal.identity import EXIT_CUTS_CONNECTION, EXIT_LOSES_ACCESS
 from wesher.owner.mesh import encode_key
 from wesher.owner.record import parse_record
 

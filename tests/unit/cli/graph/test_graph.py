@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from tests.unit.cli.graphs import EVIL, MIXED, A, F, S, complete_mesh, graph, row
 from tests.unit.cli.shown import read, remove_colours, show, show_coloured
 from wesher.bounded_json import WrongForm
-from wesher.cli.graph.dot import RED, format_graph_as_dot, quote_dot
-from wesher.cli.graph.model import Graph, Pair
-from wesher.cli.graph.text import MAX_MATRIX_MEMBERS, format_graph_as_text
+from wesher.cli.troubleshooting.graph.dot import RED, format_graph_as_dot, quote_dot
+from wesher.cli.troubleshooting.graph.model import Graph, Pair
+from wesher.cli.troubleshooting.graph.text import MAX_MATRIX_MEMBERS, format_graph_as_text
 from wesher.control.command_answers import GraphReport
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from wesher.cli.graph.model import Graph, Pair
+from wesher.cli.troubleshooting.graph.model import Graph, Pair
 from wesher.control.command_answers import GraphReport
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.text import format_duration, shorten

@@ -17,7 +17,7 @@ from privhelper.options import AccessRule
 from privhelper.rules import matches_name
 from wesher.advice import update_setup
 from wesher.agent.state import EMPTY_STATE, StateFile
-from wesher.cli.gateway import gateway
+from wesher.cli.daemon.gateway import gateway
 from wesher.cli.options import complete_service
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import MemberList

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from wesher.cli.graph.model import ALIVE, SUSPECT, Graph, Pair
+from wesher.cli.troubleshooting.graph.model import ALIVE, SUSPECT, Graph, Pair
 from wesher.control.command_answers import GraphReport
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.text import Colour, Line, Name, Span, abbreviate_list, colour_lines, fold, format_duration, shorten

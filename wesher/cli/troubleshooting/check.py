@@ -13,8 +13,8 @@ from wesher.advice import update_setup
 from wesher.check.checks import run_checks
 from wesher.check.machine import check_service
 from wesher.check.start import Finding, Level, format_findings
+from wesher.cli.daemon.run import collect_options
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, complete_service, make_click_option
-from wesher.cli.run import collect_options
 from wesher.host.systemd import NoUnit, extract_option, read_service
 from wesher.launcher.plan import OptionConflict
 from wesher.messages import ProblemFound

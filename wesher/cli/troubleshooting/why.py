@@ -8,8 +8,8 @@ import sys
 import click
 
 from wesher.cli.options import complete_member, pass_daemon
-from wesher.cli.status import is_guest
 from wesher.cli.terminal import show_text, style_line
+from wesher.cli.troubleshooting.status import is_guest
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip

@@ -6,7 +6,7 @@ import click
 
 from wesher.advice import adapt_commands
 from wesher.cli.options import pass_daemon
-from wesher.cli.status import read_guests_file
+from wesher.cli.troubleshooting.status import read_guests_file
 from wesher.control.client import DaemonNotRunning
 from wesher.control.command_answers import Left
 from wesher.control.daemon import Daemon

@@ -26,7 +26,7 @@ import click
 
 from privhelper.addressing import derive
 from wesher.cli.options import pass_daemon
-from wesher.cli.set import find_service, refuse_overridden
+from wesher.cli.setup.set import find_service, refuse_overridden
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import MemberList
 from wesher.control.daemon import Daemon

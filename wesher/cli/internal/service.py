@@ -1,7 +1,6 @@
-"""`wesher uninstall`, and the `wesher service` steps that the systemd units and the installers run.
+"""`wesher service`: the steps that the systemd units and the installers run.
 
-The latter aren't meant to be typed, so --help leaves them out. Every start of the service imports this module, so the
-installer is imported only where it is used.
+Every start of the service imports this module, so the installer is imported only where it is used.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ def install(package: bool, take_over: bool, no_hints: bool) -> None:
     from wesher.installer.install import install, list_next_steps  # noqa: PLC0415
 
     ignore_signals()
-    install(_get_release(), is_packaged=package, take_over=take_over, say=_echo_if_possible)
+    install(require_release(), is_packaged=package, take_over=take_over, say=_echo_if_possible)
     for line in () if no_hints else list_next_steps():
         click.echo(adapt_commands(line))
 
@@ -82,29 +81,9 @@ def remove() -> None:
 
     ignore_signals()
     reminders = remind_of_installed_approvals()
-    shut_down(_get_release())
+    shut_down(require_release())
     for line in reminders:
         _echo_if_possible(line)
-
-
-@click.command()
-@click.option("--purge", is_flag=True, help="Also delete the state, keys, settings and users.")
-def uninstall(purge: bool) -> None:
-    """Without --purge, the state, keys, settings and users stay, so that the node can rejoin its mesh if you install
-    wesher again. If wesher has replaced a Go wesher, that is restored. Needs root.
-    """
-    from wesher.installer.uninstall import uninstall  # noqa: PLC0415
-    from wesher.owner.reminders import remind_of_installed_approvals  # noqa: PLC0415
-
-    release, reminders = _get_release(), remind_of_installed_approvals()
-    click.echo("Removing wesher. If you are logged in through the mesh, you will be cut off, but the removal finishes.")
-    ignore_signals()
-    uninstall(release, purge=purge)
-    click.echo(
-        "wesher is removed." if purge else "wesher has been removed. Its state, keys, settings and users were kept."
-    )
-    for line in reminders:
-        click.echo(line)
 
 
 def _echo_if_possible(line: str) -> None:
@@ -112,7 +91,8 @@ def _echo_if_possible(line: str) -> None:
         click.echo(line)
 
 
-def _get_release() -> str:
+def require_release() -> str:
+    """Return the directory of this release. Raises UserError unless there is one, and this is root."""
     release = find_release()
     if release is None:
         raise UserError("this wesher was not installed from a release file; remove it with the tool that installed it")

@@ -16,8 +16,8 @@ import click
 from wesher.advice import adapt_commands, update_setup
 from wesher.bounded_json import to_json
 from wesher.cli.options import pass_daemon
-from wesher.cli.tables import DEGRADED_URGENCY, URGENCY, format_ranked_table
 from wesher.cli.terminal import render, show_text
+from wesher.cli.troubleshooting.tables import DEGRADED_URGENCY, URGENCY, format_ranked_table
 from wesher.control.answers import ListedPeer, ListedRoute, ListedSubnet, NodeStatus
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
@@ -102,7 +102,7 @@ def read_guests_file() -> str:
 @delegate
 def _describe_guests() -> dict[str, list[dict[str, Any]]]:
     if text := read_guests_file():
-        from wesher.cli.guest import describe_guests  # noqa: PLC0415 - most nodes have no guests
+        from wesher.cli.setup.guest import describe_guests  # noqa: PLC0415 - most nodes have no guests
         from wesher.gateway.guests import read_guests  # noqa: PLC0415
 
         with suppress(UserError, ValueError):  # `status --check` reports it
@@ -164,7 +164,7 @@ def _tabulate_guests() -> tuple[list[tuple[str, ...]], str]:
     """Return the guests' table with its headings, and what is wrong with their link. Either may be empty."""
     if not (text := read_guests_file()):
         return [], ""
-    from wesher.cli.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
+    from wesher.cli.setup.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
     from wesher.gateway import guest_link  # noqa: PLC0415
     from wesher.gateway.guests import read_guests  # noqa: PLC0415
 

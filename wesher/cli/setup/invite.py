@@ -18,8 +18,7 @@ import click
 
 from privhelper.addressing import Network
 from wesher.advice import adapt_commands, update_setup
-from wesher.cli.options import pass_daemon
-from wesher.cli.owner import owner_key_option
+from wesher.cli.options import owner_key_option, pass_daemon
 from wesher.control.command_answers import InvitationData
 from wesher.control.daemon import Daemon
 from wesher.host.reader import delegate, keep_root

@@ -1,7 +1,4 @@
-"""`wesher approve` and `wesher revoke`: the owner admits nodes to the mesh and removes them.
-
-Both sign statements with the owner's private key and hand them to the local daemon, which gossips them to every node.
-"""
+"""`wesher approve`: sign a node's certificate with the owner's key, and have the daemon gossip it to every node."""
 
 from __future__ import annotations
 
@@ -16,42 +13,35 @@ from typing import Final, NamedTuple
 import click
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
-from privhelper.owner import certificate_statement, revocation_statement
-from wesher.cli.key import wait_option
-from wesher.cli.options import complete_member, pass_daemon
+from privhelper.owner import certificate_statement
+from wesher.cli.options import owner_key_option, pass_daemon
+from wesher.cli.setup.key import wait_option
 from wesher.cli.terminal import wait_for_nodes
 from wesher.control.answers import NodeStatus
-from wesher.control.command_answers import ListedMember, MemberList, StatementSet
+from wesher.control.command_answers import ListedMember
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.remedies import describe_given_address, join_keys, make_approve_command, read_own_range
 from wesher.faults import Fault
-from wesher.gateway.guests import read_guests
-from wesher.host.files import read_text
-from wesher.host.release import is_in_container
 from wesher.mesh.metadata import GOSSIP_KEY_SIZE
 from wesher.mesh.statements import Statements
 from wesher.messages import CommandError, warn
-from wesher.options import GUESTS_FILE, parse_access_rules, parse_node_name
+from wesher.options import parse_node_name
 from wesher.owner.fingerprint import drop_address, make_fingerprint, read_fingerprint
-from wesher.owner.mesh import OwnedMesh, encode_key, open_mesh, parse_node_keys, parse_public_key
+from wesher.owner.mesh import (
+    OwnedMesh,
+    encode_key,
+    make_unsigned_revocation,
+    open_mesh,
+    parse_node_keys,
+    parse_public_key,
+)
 from wesher.owner.record import add_to_record
-from wesher.owner.reminders import remind_of_guests
 from wesher.owner.remote import RemoteKey
-from wesher.owner.roster import list_roster
-from wesher.owner.tokens import check_not_covered, check_not_own_token, check_not_token_node, find_token_keys
-from wesher.settings.audit import list_access
+from wesher.owner.tokens import check_not_covered
 from wesher.text import Name, abbreviate_list, format_table
 
 _LIVE_STATES: Final = ("alive", "suspect")
 _KEY_OR_TOKEN: Final = re.compile(r".{43}=|.*\*")
-
-
-owner_key_option: Final = click.option(
-    "--owner-key",
-    metavar="FILE",
-    help="The owner's private key, if it is on this host. Defaults to ~/.ssh/wesher of the user who ran sudo. "
-    "wesher-owner passes `-`, and signs on the owner's computer instead.",
-)
 
 
 class Candidate(NamedTuple):
@@ -127,10 +117,10 @@ def approve(
         if replaced:
             click.echo(f"{candidates[0].name} was approved with key {' and '.join(replaced)}; that key will be revoked")
             _confirm("Continue?", yes=yes)
-        elif name is None and _is_done(mesh, candidates[0].certificate):
+        elif name is None and mesh.is_delivered(candidates[0].certificate):
             click.echo(f"{candidates[0].name} is already approved")
             return
-    mesh.sign_and_send([*map(_make_unsigned_revocation, sorted(replaced)), *(one.certificate for one in candidates)])
+    mesh.sign_and_send([*map(make_unsigned_revocation, sorted(replaced)), *(one.certificate for one in candidates)])
     signed = [f"signed {one.name.raw} {one.address} {encode_key(one.public_key)}" for one in candidates]
     add_to_record(mesh.key, [*signed, *(f"revoked {former}" for former in replaced)])
 
@@ -178,12 +168,6 @@ def _list_addresses_in_use(mesh: OwnedMesh) -> list[Address]:
     """
     others = (one for one in mesh.read_members() if one.name.raw != mesh.own_name and one.state in _LIVE_STATES)
     return [one.overlay_addr for one in others if one.overlay_addr and one.token is None and mesh.is_signed(one)]
-
-
-def _is_done(mesh: OwnedMesh, statement: bytes) -> bool:
-    """Return whether the daemon already has this owner's signature of the statement."""
-    held = mesh.daemon.get(StatementSet).statements
-    return any(one.statement == statement and mesh.has_signed(one) for one in held)
 
 
 def _find_candidate(mesh: OwnedMesh, statements: Statements, name: str, key: str, address: str | None) -> Candidate:
@@ -339,10 +323,6 @@ def _read_unapproved(mesh: OwnedMesh, member: ListedMember) -> Candidate | None:
     return None
 
 
-def _make_unsigned_revocation(public_key: str) -> bytes:
-    return revocation_statement(parse_public_key(public_key))
-
-
 def _confirm(question: str, *, yes: bool) -> None:
     """Ask `question`, unless `yes` is set. Raises CommandError if the user declines or there is no terminal."""
     if yes:
@@ -353,68 +333,3 @@ def _confirm(question: str, *, yes: bool) -> None:
         )
     if not click.confirm(question):
         raise CommandError("nothing was signed")
-
-
-@click.command(hidden=True)
-@click.option("--access", is_flag=True, help="Also say who can reach this node, and whom its guests can.")
-@pass_daemon
-def roster(access: bool, daemon: Daemon) -> None:
-    """Describes this node and its mesh to wesher-owner."""
-    try:
-        guests = read_guests(read_text(GUESTS_FILE)) if access and not is_in_container() else []  # while we are root
-    except ValueError as error:
-        raise CommandError(str(error)) from None
-    lines = [*list_roster(daemon)]
-    if access:
-        name, allow = daemon.settings.get_text("node-name"), daemon.settings.find("allow")
-        lines += list_access(name, parse_access_rules(allow) if allow else (), daemon.get(MemberList).members, guests)
-    click.echo("\n".join(lines))
-
-
-@click.command()
-@click.argument("node", nargs=-1, required=True, metavar="NAME|KEY", shell_complete=complete_member)
-@owner_key_option
-@pass_daemon
-def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None:
-    """Every online node immediately closes its tunnel to the revoked node and frees its name. Offline nodes do so when
-    they return. You can revoke several nodes at once.
-
-    The mesh must have an owner. A revocation can't be undone; to readmit the host, give it a new key and approve that.
-    It holds for as long as its signer is an owner, so repeat another owner's revocations before you remove that owner.
-
-    A NAME such as 'web-*' stands for every token from `wesher invite --for 'web-*'`, and all nodes that they have
-    admitted. To revoke only one of those tokens, pass the KEY that `wesher invite --list` shows.
-    """
-    mesh = open_mesh(owner_key, daemon)
-    statements = mesh.read_statements()
-    targets = {key: word for word in node for key in _find_keys_to_revoke(mesh, statements, word)}
-    check_not_own_token(mesh, statements, targets)
-    missing = [key for key in targets if not _is_done(mesh, _make_unsigned_revocation(key))]
-    if missing:
-        mesh.sign_and_send([*map(_make_unsigned_revocation, missing)])
-    add_to_record(mesh.key, [f"revoked {key}" for key in targets])
-    for key, word in targets.items():
-        what = f"the token for {Name(word[:-1])}* and its nodes" if word.endswith("*") else str(Name(word))
-        what = f"key {key}" if word == key else f"{what} (key {key})"
-        click.echo(f"revoked {what}" if key in missing else f"this node already has your revocation of {what}")
-    if missing:
-        click.echo(remind_of_guests())
-
-
-def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> set[str]:
-    """Return the keys that `word`, a name or a key, stands for. Raises CommandError for this node or an unknown one."""
-    if word in (mesh.own_name, mesh.own_key):
-        raise CommandError(f"{Name(word)} is this node; revoke it from another node")
-    with suppress(ValueError):
-        parse_public_key(word)
-        return {word}
-    keys = mesh.find_keys(word, statements) | find_token_keys(statements, word)
-    if not keys and word.endswith("*"):
-        raise CommandError(f"no token is known for {Name(word[:-1])}*; see: sudo wesher invite --list")
-    if not keys:
-        check_not_token_node(mesh, word)
-        raise CommandError(
-            f"no approved key is known for {Name(word)}; check the spelling, and whether it is already revoked, in "
-            "the output of the `members` command, or pass its key"
-        )
-    return keys  # even those that seem revoked: the node that was told may have kept it to itself

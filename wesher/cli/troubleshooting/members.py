@@ -1,4 +1,4 @@
-"""The commands `wesher members` and `wesher forget`."""
+"""The command `wesher members`."""
 
 from __future__ import annotations
 
@@ -9,16 +9,14 @@ from typing import Final
 import click
 
 from wesher.bounded_json import to_json
-from wesher.cli.options import complete_missing_member, pass_daemon
-from wesher.cli.tables import URGENCY, format_ranked_table
+from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import render, show_text
-from wesher.control.command_answers import Forgotten, ListedMember, MemberList
+from wesher.cli.troubleshooting.tables import URGENCY, format_ranked_table
+from wesher.control.command_answers import ListedMember, MemberList
 from wesher.control.daemon import Daemon
 from wesher.control.public_answers import PublicMember, PublicView
-from wesher.owner.reminders import find_member, remind_of_approval
 from wesher.text import (
     Line,
-    escape_name,
     format_duration,
 )
 
@@ -39,26 +37,6 @@ def members(as_json: bool, daemon: Daemon) -> None:
     """
     answer = daemon.get_or_public_view(MemberList)
     show_text(json.dumps({"members": to_json(answer.members)}, indent=2) if as_json else render(answer, format_members))
-
-
-@click.command()
-@pass_daemon
-@click.argument("name", shell_complete=complete_missing_member)
-def forget(name: str, daemon: Daemon) -> None:
-    """NAME must have failed or left. Every node removes its tunnel to it and stops trying to reconnect.
-
-    This doesn't keep the node from coming back. For that, the owner has to revoke it or, in a mesh without an owner,
-    you have to replace the cluster key.
-
-    Needs root or the agent's group.
-    """
-    member = find_member(daemon, name)
-    if member is not None and member.state == "absent":
-        done = f"nothing is left of {escape_name(name)} except its certificate"
-    else:
-        daemon.post(Forgotten, {"name": name})
-        done = f"this node has forgotten {escape_name(name)}; the other nodes will do the same"
-    click.echo("\n".join([done, *remind_of_approval(member)]))
 
 
 def format_members(answer: MemberList | PublicView, max_width: int | None = None) -> Iterator[Line]:

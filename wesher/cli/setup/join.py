@@ -23,7 +23,7 @@ import click
 
 from wesher.advice import adapt_commands, update_setup
 from wesher.cli.options import complete_service
-from wesher.cli.secret import read_secret
+from wesher.cli.setup.secret import read_secret
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.diagnosis.examiner import TunnelExaminer
 from wesher.diagnosis.proof import prove_tunnels

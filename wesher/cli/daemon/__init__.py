@@ -1,0 +1,1 @@
+"""The commands that systemd or a container normally runs."""

@@ -1,0 +1,1 @@
+"""The commands that inspect a mesh and find its faults."""
