@@ -65,18 +65,18 @@ def write_file(
 
 
 @contextmanager
-def prepare_file(path: str, text: str, *, mode: int = 0o644, owner: int = 0) -> Iterator[Callable[[], None]]:
+def prepare_file(path: str, text: str, *, mode: int = 0o644, owner: int | None = None) -> Iterator[Callable[[], None]]:
     """Write `text` to a temporary file, and yield a function that puts it in place. That step needs no free space, so
     several files can be changed together. An existing file keeps its owner and mode, since it may hold a key.
-    Raises OSError."""
+    A new one belongs to the caller, or to the user and group with the id `owner`. Raises OSError."""
     if os.path.exists(path) and read_text(path) == text:
         yield lambda: None
         return
-    temporary, group = f"{path}.new", owner
+    temporary, ids = f"{path}.new", (os.geteuid(), os.getegid()) if owner is None else (owner, owner)
     with suppress(FileNotFoundError):
         found = os.stat(path)
-        mode, owner, group = found.st_mode & 0o777, found.st_uid, found.st_gid
-    with _stage(temporary, text.encode("utf-8", "surrogateescape"), mode=mode, owner=(owner, group)):
+        mode, ids = found.st_mode & 0o777, (found.st_uid, found.st_gid)
+    with _stage(temporary, text.encode("utf-8", "surrogateescape"), mode=mode, owner=ids):
         yield partial(os.rename, temporary, path)
 
 

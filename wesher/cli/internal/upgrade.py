@@ -36,14 +36,23 @@ def _check_release_name(_ctx: click.Context, _param: click.Parameter, name: str)
 _release_argument = click.argument("release", callback=_check_release_name)
 
 
+class _Step(click.Command):
+    """A command that needs root, although its --help doesn't."""
+
+    def invoke(self, ctx: click.Context) -> object:
+        if os.geteuid() != 0 and not is_in_container():
+            raise UserError("this needs root; use sudo")
+        if self.name != "tunnels":
+            keep_root()
+        return super().invoke(ctx)
+
+
 @click.group(hidden=True)
-@click.pass_context
-def upgrade(ctx: click.Context) -> None:
+def upgrade() -> None:
     """Run a step of `wesher-owner upgrade`. To upgrade only this node, install the new release file."""
-    if os.geteuid() != 0 and not is_in_container():
-        raise UserError("this needs root; use sudo")
-    if ctx.invoked_subcommand != "tunnels":
-        keep_root()
+
+
+upgrade.command_class = _Step
 
 
 @upgrade.command()
