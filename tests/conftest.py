@@ -1,9 +1,10 @@
-"""Hooks for all tests: choosing levels, and dividing the tests among parallel workers."""
+"""Hooks for all tests: choosing levels, dividing the tests among parallel workers, and summing up the skipped ones."""
 
 from __future__ import annotations
 
 import gc
 import os
+from collections import Counter
 from collections.abc import Generator
 from typing import Any
 
@@ -36,6 +37,15 @@ def pytest_collection_finish() -> None:
     """Spare the garbage collector from walking through ten thousand collected tests again and again."""
     gc.collect()
     gc.freeze()
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print one line for each reason to skip tests. With -rs, pytest lists their places as well."""
+    reasons = Counter(
+        report.longrepr[-1].removeprefix("Skipped: ") for report in terminalreporter.stats.get("skipped", ())
+    )
+    for reason, count in reasons.most_common():
+        terminalreporter.write_line(f"{count} skipped: {reason}", yellow=True)
 
 
 def choose_group(item: pytest.Item) -> str:

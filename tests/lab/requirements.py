@@ -16,18 +16,28 @@ TOOLS = ("unshare", "nsenter", "setpriv", "mount", "ip", "ping", "getent", "wire
 
 
 @functools.cache
+def explain_lack_of_namespaces() -> str | None:
+    """Return why this process can't make namespaces, or None. Root in a container usually can't."""
+    if os.geteuid() != 0:
+        return "needs root"
+    if absent := _list_absent(("unshare", "ip")):
+        return absent
+    script = "ip link set lo up"
+    command = ["unshare", "--net", "--mount", "--uts", "--pid", "--fork", "--mount-proc", "sh", "-c", script]
+    tried = subprocess.run(command, env=ENV, capture_output=True, text=True, check=False)
+    return f"needs CAP_SYS_ADMIN and CAP_NET_ADMIN ({tried.stderr.strip()})" if tried.returncode != 0 else None
+
+
+@functools.cache
 def missing() -> str | None:
     """Return the first reason why a `root` test cannot run here, or None."""
-    if os.geteuid() != 0:
-        return "not root"
-    absent = [tool for tool in TOOLS if shutil.which(tool, path=ENV["PATH"]) is None]
-    if absent:
-        return f"not installed: {', '.join(absent)}"
-    if not Path("/dev/net/tun").is_char_device():
-        return "no /dev/net/tun"
-    command = ["unshare", "--net", "--mount", "--uts", "--pid", "--fork", "--mount-proc", "true"]
-    tried = subprocess.run(command, env=ENV, capture_output=True, text=True, check=False)
-    return f"namespaces are not permitted: {tried.stderr.strip()}" if tried.returncode != 0 else None
+    lacks_tun = None if Path("/dev/net/tun").is_char_device() else "needs /dev/net/tun"
+    return explain_lack_of_namespaces() or _list_absent(TOOLS) or lacks_tun
+
+
+def _list_absent(tools: tuple[str, ...]) -> str | None:
+    absent = [tool for tool in tools if shutil.which(tool, path=ENV["PATH"]) is None]
+    return f"needs {', '.join(absent)}" if absent else None
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -63,6 +63,8 @@ def run(directory: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
     monkeypatch.setattr(plan.socket, "gethostname", lambda: "node-a")
     address = InterfaceAddress("eth0", IPv4Address("192.168.1.10"), 24)
     set_addresses(monkeypatch, address)
+    if os.geteuid() == 0:  # in a container, it lacks capabilities that a start needs, but a check doesn't
+        monkeypatch.setattr(plan, "has_capability", lambda _: True)
     (directory / "hosts").write_text("127.0.0.1 localhost\n192.0.2.9 printer\n")
 
     def run(*arguments: str, env: Mapping[str, str] | None = None) -> tuple[int, str, str]:

@@ -1,17 +1,13 @@
-"""The unit tests have a network of their own, with only a loopback interface.
-
-Some of them search a free port, which wesher then binds. On the host, a test in another process could take this port in
-between.
-"""
+"""Where possible, the unit tests have a network of their own, so that they can't touch the host's even as root."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
 
 from tests.lab.namespaces import Namespaces, inside
+from tests.lab.requirements import explain_lack_of_namespaces
 from tests.unit.command_line import ask_daemon, by_hand, directory, get_findings, helper, run
 
 __all__ = ["ask_daemon", "by_hand", "directory", "get_findings", "helper", "run"]
@@ -19,8 +15,8 @@ __all__ = ["ask_daemon", "by_hand", "directory", "get_findings", "helper", "run"
 
 @pytest.fixture(scope="package", autouse=True)
 def _own_network() -> Iterator[None]:
-    """Stay in this network during all unit tests. Without root, use the network of the host."""
-    if os.geteuid() != 0:
+    """Stay in this network during all unit tests. Without the privileges for that, use the host's."""
+    if explain_lack_of_namespaces() is not None:
         yield
         return
     network = Namespaces("ip link set lo up")

@@ -9,6 +9,7 @@ from ipaddress import IPv4Address
 import pytest
 
 from tests.lab import bound
+from tests.unit.ports import find_free_port
 from wesher.agent import transport as gossip
 from wesher.launcher.sockets import bind
 from wesher.swim.io import Action, CloseStream, SendStream, StreamAccepted, StreamInput
@@ -49,7 +50,7 @@ def test_a_closed_stream_that_the_other_end_does_not_read_is_aborted(monkeypatch
     monkeypatch.setattr(gossip, "_LINGER_TIMEOUT_S", 0.1)
 
     async def run() -> int:
-        udp, tcp = bind(IPv4Address("127.0.0.1"), _free_port())
+        udp, tcp = bind(IPv4Address("127.0.0.1"), find_free_port())
         transport = gossip.GossipTransport(GenerousNode(), udp, tcp, on_event=lambda _: None)  # type: ignore[arg-type]
         await transport.start()
         loop, read = asyncio.get_running_loop(), 0
@@ -77,7 +78,7 @@ def test_a_closed_stream_that_was_read_to_its_end_causes_no_error_later(monkeypa
     monkeypatch.setattr(gossip, "_LINGER_TIMEOUT_S", bound(0.3))
 
     async def run() -> tuple[int, list[dict[str, object]]]:
-        udp, tcp = bind(IPv4Address("127.0.0.1"), _free_port())
+        udp, tcp = bind(IPv4Address("127.0.0.1"), find_free_port())
         transport = gossip.GossipTransport(GenerousNode(), udp, tcp, on_event=lambda _: None)  # type: ignore[arg-type]
         await transport.start()
         errors: list[dict[str, object]] = []
@@ -98,7 +99,7 @@ def test_closed_streams_that_are_not_read_can_store_only_a_limited_amount(monkey
     monkeypatch.setattr(gossip, "_MAX_UNSENT_BYTES", 2 * SIZE)
 
     async def run() -> list[int]:
-        udp, tcp = bind(IPv4Address("127.0.0.1"), _free_port())
+        udp, tcp = bind(IPv4Address("127.0.0.1"), find_free_port())
         transport = gossip.GossipTransport(GenerousNode(), udp, tcp, on_event=lambda _: None)  # type: ignore[arg-type]
         await transport.start()
         streams = [await asyncio.open_connection(*tcp.getsockname(), limit=1024) for _ in range(4)]
@@ -125,10 +126,3 @@ def test_closed_streams_that_are_not_read_can_store_only_a_limited_amount(monkey
 
 def _open_descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
-
-
-def _free_port() -> int:
-    """Return a port that no program uses at the moment."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])

@@ -18,6 +18,7 @@ from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.fake_member import FakeMember
 from tests.unit.cli.saved_state import KEY, KEY_ONLY, KEY_TEXT, save
 from tests.unit.command_line import set_addresses, subprocess_run
+from tests.unit.ports import find_free_port
 from wesher.agent.address import advertised
 from wesher.cli import main as cli
 from wesher.diagnosis import firewall
@@ -200,12 +201,10 @@ def own_options(directory: Path) -> Iterator[tuple[str, ...]]:
     """Return the options of a node at 127.0.0.1 with a saved key. Its gossip port is free, and its WireGuard port does
     not answer."""
     save(directory, KEY_ONLY)
-    with socket.socket(type=socket.SOCK_DGRAM) as tunnels, socket.socket(type=socket.SOCK_DGRAM) as gossip:
-        for opened in (tunnels, gossip):
-            opened.bind(("127.0.0.1", 0))
-        ports = [str(opened.getsockname()[1]) for opened in (gossip, tunnels)]
-        gossip.close()
-        yield ("--bind-addr", "127.0.0.1", "--cluster-port", ports[0], "--wireguard-port", ports[1])
+    with socket.socket(type=socket.SOCK_DGRAM) as tunnels:
+        tunnels.bind(("127.0.0.1", 0))
+        gossip_port, wireguard_port = str(find_free_port()), str(tunnels.getsockname()[1])
+        yield ("--bind-addr", "127.0.0.1", "--cluster-port", gossip_port, "--wireguard-port", wireguard_port)
 
 
 @pytest.mark.parametrize(
@@ -338,9 +337,7 @@ def test_a_contact_with_another_cluster_key_is_named(get_findings, own_options):
 
 def test_a_closed_wireguard_port_is_named(get_findings, own_options):
     """The other host reports a closed port by ICMP. An open port is silent, because WireGuard answers no stranger."""
-    with socket.socket(type=socket.SOCK_DGRAM) as closed:
-        closed.bind(("127.0.0.1", 0))
-        port = str(closed.getsockname()[1])
+    port = str(find_free_port())
     with FakeMember(KEY) as member:
         ((level, text),) = get_findings(
             "join", *own_options, "--join", f"127.0.0.1:{member.port}", "--wireguard-port", port

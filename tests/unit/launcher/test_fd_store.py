@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from privhelper.service_manager import ServiceManager
+from tests.unit.ports import find_free_port
 from wesher.launcher import sockets
 
 START = """
@@ -105,13 +106,6 @@ def manager(tmp_path: Path) -> Iterator[FakeServiceManager]:
     made.close()
 
 
-def free_port() -> int:
-    """Return a port that no program uses. It is probably free for UDP, too."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 def is_free(port: int) -> bool:
     """Return whether another user could bind the port."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
@@ -124,7 +118,7 @@ def is_free(port: int) -> bool:
 
 def test_the_next_start_has_the_same_sockets_and_the_port_is_never_free(manager: FakeServiceManager) -> None:
     """Each start stores the sockets again, but they are never there twice."""
-    port = free_port()
+    port = find_free_port()
     for expected in ("0 False", "2 True", "2 True"):
         assert manager.start("127.0.0.1", port) == expected
         assert not is_free(port)
@@ -136,7 +130,7 @@ def test_stored_sockets_with_another_address_or_port_are_closed(
     manager: FakeServiceManager, address: str, port_difference: int
 ) -> None:
     """The service manager must close them, too. Otherwise the new ones could not be bound."""
-    port = free_port()
+    port = find_free_port()
     manager.start("127.0.0.1", port)
     assert manager.start(address, port + port_difference) == "2 False"
     assert len(manager.store) == 2
