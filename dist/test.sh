@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
 # dist/test.sh: run the linters, the unit tests and the main paths of the live tests. It uses sudo unless you are root.
 # dist/test.sh --unprivileged: run only the linters and the unit tests, which is also what happens if sudo fails.
+# dist/test.sh --lint: run only the linters.
+# dist/test.sh --coverage: run only the unit tests, and report which lines of wesher and the helper they reach.
 # [sudo] dist/test.sh ARGUMENTS: run only pytest, with these arguments.
 #
 # The script first installs what the chosen tests need. tests/levels.py says which command runs which tests.
@@ -8,12 +10,11 @@ set -euo pipefail
 # shellcheck source=dist/dev/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/dev/setup.sh"
 
-is_live=
-if [[ $* == --unprivileged ]]; then
-  set --
-elif (($# == 0)) && become_root; then
-  is_live=yes
-fi
+mode=pytest
+case $* in
+  --unprivileged | --lint | --coverage) mode=${1#--} && set -- ;;
+  '') if become_root "$@"; then mode=live; else mode=unprivileged; fi ;;
+esac
 
 arguments=("$@")
 # Return whether the arguments select any tests in the file or directory $1. Without a path, they select every test.
@@ -35,7 +36,7 @@ has_chosen() {
 # BusyBox rebuilds the initramfs.
 unpack() {
   local work=$cache/$1.new
-  [[ ! -d $cache/$1 ]] || return 0
+  [[ ! -d $cache/$1 ]] && command -v apt-get >/dev/null || return 0
   say "unpacking $1"
   rm -rf "$work"
   mkdir -p "$work"
@@ -56,32 +57,15 @@ if ((EUID == 0)); then
   install_packages
   if has_chosen tests/e2e/test_metrics.py; then unpack prometheus; fi
   if has_chosen tests/e2e/test_other_distributions.py; then unpack busybox; unpack rust-coreutils; fi
-  make_venv "${WESHER_TEST_ENVIRONMENT:-dev}" # dist/test-nightly.sh also uses `lowest`
-else
-  cache=${XDG_CACHE_HOME:-${HOME:-/nonexistent}/.cache}/wesher temporary=
-  if ! mkdir -p "$cache" 2>/dev/null || [[ ! -w $cache ]]; then
-    temporary=$(mktemp -d)
-    cache=$temporary
-  fi
-  # shellcheck disable=SC2317 # called by the trap
-  at_exit() {
-    if [[ ! -e $cache/dev/complete ]]; then
-      local missing
-      missing=$(missing_packages "${packages[@]}" | paste -sd ' ')
-      say "FAILED to create the test environment in $cache${missing:+; run this script as root to install $missing}"
-    fi
-    [[ -z $temporary ]] || rm -rf "$temporary"
-  }
-  trap at_exit EXIT
-  make_venv dev
 fi
+make_venv "${WESHER_TEST_ENVIRONMENT:-dev}" # dist/test-nightly.sh also uses `lowest`
 
 cd "$checkout"
 export WESHER_BIN=${WESHER_TEST_RELEASE:-$venv}/bin/wesher # see dist/test-release.sh
 # tools must not write their caches into the checkout, which may belong to another user
 unset PYTHONDONTWRITEBYTECODE # otherwise every test process would recompile every module
 export PYTHONPYCACHEPREFIX=$cache/tools/pycache MYPY_CACHE_DIR=$cache/tools/mypy RUFF_CACHE_DIR=$cache/tools/ruff
-export HYPOTHESIS_STORAGE_DIRECTORY=$cache/tools/hypothesis
+export HYPOTHESIS_STORAGE_DIRECTORY=$cache/tools/hypothesis COVERAGE_FILE=$cache/tools/coverage
 # A busy machine shouldn't fail the tests, so they wait up to six times as long.
 export WESHER_TEST_PATIENCE=${WESHER_TEST_PATIENCE:-6}
 run() { "$venv/bin/python" -m "$@"; }
@@ -100,24 +84,31 @@ pytest+=(--dist loadgroup --no-loadscope-reorder ${CI:+--durations=60})
 # Live tests mostly wait, so each CPU gets two workers. With three, Go nodes timed out in one run out of two.
 workers=$(($(nproc) * 2))
 status=0
-if (($#)); then
-  "${pytest[@]}" "$@" || status=$?
-else
-  run ruff check
-  run ruff format --check
-  types=$(mktemp)
-  check_types >"$types" 2>&1 &
-  if [[ $is_live ]]; then
+case $mode in
+  pytest) exec "${pytest[@]}" "$@" ;;
+  coverage)
+    mkdir -p "$cache/tools"
+    exec "${pytest[@]}" --numprocesses "$workers" --cov --cov-report term --cov-report "html:$cache/tools/htmlcov"
+    ;;
+esac
+
+run ruff check
+run ruff format --check
+types=$(mktemp)
+check_types >"$types" 2>&1 &
+case $mode in
+  live)
     # Compile the tests once, instead of in every worker.
     collected=$("${pytest[@]}" --collect-only -qq tests) || { status=$? && echo "$collected"; }
     "${pytest[@]}" --numprocesses "$workers" tests --level quick --level smoke || status=$?
-  else
-    "${pytest[@]}" --numprocesses "$workers" || status=$?
-  fi
-  wait $! || status=$?
-  cat "$types"
-  rm "$types"
-  [[ -z $is_live ]] || say "only the main paths were tested. To run the remaining live tests, run .ci/run as root"
-fi
-((EUID == 0)) || say "skipped the tests that need root"
+    ;;
+  unprivileged) "${pytest[@]}" --numprocesses "$workers" || status=$? ;;
+esac
+wait $! || status=$?
+cat "$types"
+rm "$types"
+case $mode in
+  live) say "only the main paths were tested. To run the remaining live tests, run .ci/run as root" ;;
+  unprivileged) say "the live tests were left out, because they need root" ;;
+esac
 exit "$status"

@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
 # dist/dev/pin.sh: update dist/requirements.txt to the newest versions that pyproject.toml allows, with the hashes of
-# the wheels that dist/build.sh bundles for amd64 and arm64. python-prctl comes from Debian instead. This needs no root.
+# the wheels that dist/build.sh bundles for amd64 and arm64. python-prctl comes from Debian instead.
+# Then update dist/dev/constraints.txt, which locks the environments of the tests on every supported Python. This needs
+# no root.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 python=3.13
@@ -39,3 +41,12 @@ done
   list_pins
 } >"$work/new"
 mv "$work/new" requirements.txt
+
+# The tests use the same versions as a release, and the newest tools.
+"$work/venv/bin/pip" -qq --disable-pip-version-check install uv
+{
+  echo "# The versions in the environments of the tests, the demo and the benchmark. Made by: dist/dev/pin.sh"
+  "$work/venv/bin/uv" pip compile --quiet --no-cache --no-header --no-annotate --universal --all-extras \
+    --python /usr/bin/python3 --python-version 3.11 --constraint "$work/wanted" ../pyproject.toml
+} >"$work/new"
+mv "$work/new" dev/constraints.txt
