@@ -1,8 +1,11 @@
 """The mesh that dist/demo.sh shows: three machines that ping each other by name.
 
-At first, each machine has only a network address. Run the demo as root with `python -m tests.lab.demo`.
+At first, each machine has only a network address. This needs root, if only that of a user namespace.
 """
 
+import os
+import signal
+import subprocess
 import sys
 from collections.abc import Callable
 from ipaddress import ip_address, ip_network
@@ -10,18 +13,37 @@ from pathlib import Path
 
 import prctl
 
-from tests.lab import Daemon, Lab, Node, command_line, until
+from tests.lab import Daemon, Lab, Node, command_line, until, wesher_command
 from tests.lab.backends import AUTO
 
 OVERLAY = ip_network("10.0.0.0/8")
 USERS = {61001: "wesher", 61002: "wesher-priv"}  # they exist only in the nodes
 KEY_FILE = "/run/cluster.key"  # in a tmpfs of the node
 
+MOUNT_VENV = """
+exec 3<"$0"
+mount -n -t tmpfs -o mode=0755 tmpfs /var/cache
+mkdir -m 755 /var/cache/venv /var/cache/bin
+mount -n --no-canonicalize --bind /proc/self/fd/3 /var/cache/venv
+printf '#!/var/cache/venv/bin/python\\nfrom wesher.cli.main import main\\nmain()\\n' >/var/cache/bin/wesher
+chmod 755 /var/cache/bin/wesher
+"""
+"""The nodes' users may not be allowed into the home directory that has the virtual environment, and a node has its own
+/tmp. So in dist/demo.sh's mount namespace, the environment gets a second place."""
+
+SHELL_HINT = """
+demo: you are now root in node1. Try these, and type `exit` to take the mesh down:
+    wesher status
+    wesher why node2
+    wesher graph
+    ping node3
+"""
+
 ROLES = {
-    "privhelper": ("helper", "checks each request, then sets peers, routes and names"),
+    "privhelper": ("helper", "checks requests, and sets peers, routes and names"),
     "wesher.agent": ("agent", "talks to the network"),
-    "wireguard-go": ("wireguard-go", "runs the tunnels, because this kernel has no WireGuard"),
-    "cat": ("log writer", "passes on the others' messages, so that they hold no terminal"),
+    "wireguard-go": ("wireguard-go", "runs the tunnels if the kernel can't"),
+    "cat": ("log writer", "writes the log, so the others hold no terminal"),
     "sh": ("log shell", "restarts the log writer"),
 }
 """A word of each process's command line, with the process's name and its job."""
@@ -99,36 +121,52 @@ def describe_processes(daemon: Daemon) -> str:
     return "\n".join("{:13} {:12} {:14} {:8} {}".format(*row) for row in rows)
 
 
-def main() -> int:
+def open_shell(node: Node) -> int:
+    """Run a shell in the node, on this process's standard input, and return its exit status."""
+    print(SHELL_HINT, flush=True)
+    path = f"{Path(wesher_command()).parent}:{node.environment['PATH']}"
+    variables = {"PATH": path, "TERM": os.environ.get("TERM", "dumb"), "PS1": r"\h# ", "HISTFILE": os.devnull}
+    signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C is for the shell. SIG_IGN would be inherited
+    return subprocess.call(node.inside.enter("bash", "--norc"), env=node.environment | variables)
+
+
+def show_mesh(lab: Lab) -> bool:
+    """Start the mesh and describe it. Return whether every ping was answered."""
+    print("demo: three nodes, each with its own network, host name and hosts file, on one private bridge", flush=True)
+    first, daemons = lab.nodes[0], start_mesh(lab.nodes)
+    wait(
+        daemons,
+        lambda: all(knows_the_others(node, lab.nodes) for node in lab.nodes),
+        60,
+        "every node has the other two in /etc/hosts",
+    )
+    good = ping_all(lab.nodes)
+    print(f"\n{first.wesher('status').stdout}")
+    print(f"demo: the processes of {first.name}\n{describe_processes(daemons[0])}\n")
+    if good != 6:
+        print(lab.report())
+    print(f"demo: {good} of 6 pings by name through the overlay")
+    return good == 6
+
+
+def main(arguments: list[str]) -> int:
     """Run the demo, and return the exit status."""
+    if "--mount-venv" in arguments:
+        subprocess.run(["sh", "-ec", MOUNT_VENV, sys.prefix], check=True)
+        os.environ["WESHER_BIN"] = "/var/cache/bin/wesher"
     try:
         with Lab(3, backend=AUTO) as lab:
-            print(
-                "demo: three nodes, each with its own network, host name and hosts file, on one private bridge",
-                flush=True,
-            )
-            daemons = start_mesh(lab.nodes)
-            wait(
-                daemons,
-                lambda: all(knows_the_others(node, lab.nodes) for node in lab.nodes),
-                60,
-                "every node has the other two in /etc/hosts",
-            )
-            good = ping_all(lab.nodes)
-            table = lab.nodes[0].wesher("status").stdout
-            processes = describe_processes(daemons[0])
-            if good != 6:
-                print(lab.report())
+            status = 0 if show_mesh(lab) else 1
+            if "--shell" in arguments:
+                status = open_shell(lab.nodes[0]) or status
     except KeyboardInterrupt:
         print("demo: interrupted, everything is taken down", file=sys.stderr)
         return 130
     except (AssertionError, DaemonEnded, RuntimeError) as error:
         print(f"demo: failed: {error}", file=sys.stderr)
         return 1
-    print(f"\n{table.rstrip()}\n\ndemo: the processes of {lab.nodes[0].name}\n{processes}\n")
-    print(f"demo: {good} of 6 pings by name through the overlay")
-    return 0 if good == 6 else 1
+    return status
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

@@ -26,13 +26,13 @@ VENVS = ("/var/cache/wesher/dev", "/var/cache/wesher/run")  # made by dist/dev/s
 
 NODE = f"""
 mount -t tmpfs -o mode=0755 tmpfs /run
-cp -a /etc/. /run/ 2>/dev/null || cp -a /etc/. /run/ # again, because a package installation may remove a lock file
-mount --move /run /etc
+cp -a /etc/. /run/ 2>/dev/null || [ -e /run/passwd ] # a file may be unreadable in a user namespace, or have just gone
+mount -n --move /run /etc
 for directory in {" ".join(PRIVATE)}; do mount -t tmpfs -o mode=0755 tmpfs "$directory"; done
 chmod 1777 /tmp /dev/shm
 mount -t sysfs sysfs /sys
 mount -o remount,bind,ro /
-echo "$1" > /proc/sys/kernel/hostname
+hostname "$1"
 echo "$1" > /etc/hostname
 rm -f /etc/hosts /etc/resolv.conf
 : > /etc/hosts
