@@ -2,9 +2,9 @@
 # dist/build.sh [OPTION]... [amd64] [arm64] [run] [deb] [rpm] [sources] [inputs]
 #
 # Build the release files, by default for both architectures and in every format. They all hold the same directory,
-# which contains Debian's Python, C library and loader, and so needs nothing from a host but its kernel. Building needs
-# no root, compiler or emulator, and the same sources and inputs give the same bytes. With `inputs`, the
-# script only downloads the inputs.
+# which contains Debian's Python, C library and loader, and so needs nothing from a host but its kernel. The script
+# installs the few tools that it needs, through sudo. Otherwise it needs no root, compiler or emulator, and the same
+# sources and inputs give the same bytes. With `inputs`, it only downloads the inputs.
 #
 #   --output DIR    output directory (default: dist/out)
 #   --inputs DIR    use the Debian packages and wheels in DIR; if it has none, download the newest
@@ -72,9 +72,14 @@ check_host() {
   command -v apt-get >/dev/null ||
     fail "building requires Debian or Ubuntu; to build in a container, see docs/reference/installation.md"
   ! wants rpm || needed+=(rpm)
+  [[ ! -e $checkout/.git ]] || command -v git >/dev/null || needed+=(git) # for the build number
   [[ -z $signing_key ]] || needed+=(openssh-client)
   missing=$(missing_packages "${needed[@]}" | paste -sd ' ')
-  [[ -z $missing ]] || fail "some packages are missing; as root, run: apt-get install $missing"
+  if [[ $missing ]]; then
+    echo "build.sh: installing $missing" >&2
+    { apt_get_as_root update && apt_get_as_root install -y --no-upgrade --no-install-recommends "${needed[@]}"; } ||
+      fail "cannot install them; as root, run: apt-get install $missing"
+  fi
   host_architecture=$(dpkg --print-architecture)
   [[ ${machines[$host_architecture]-} ]] || fail "building requires an amd64 or arm64 host"
   [[ -z $signing_key ]] || ssh-keygen -l -f "$signing_key" &>/dev/null || fail "$signing_key is not an SSH key"
@@ -107,6 +112,7 @@ apt_for() {
   )
   if [[ ! -d $state ]]; then
     mkdir -p "$state/partial"
+    [[ $mirror || $(debian_sources "$suite") ]] || apt_get_as_root update || true # a new machine has no lists yet
     # The main archive goes first, because the security archive also lists some sources that it may not serve.
     for name in "$suite" "$wireguard_go_suite"; do
       if [[ $mirror ]]; then

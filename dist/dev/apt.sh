@@ -22,3 +22,11 @@ apt_get() {
     sleep 1
   done
 }
+
+apt_get_as_root() {
+  if ((EUID == 0)); then
+    apt_get "$@"
+  else
+    command -v sudo >/dev/null && sudo bash -c "$(declare -f apt_get); apt_get ${*@Q}" "$0"
+  fi
+}
