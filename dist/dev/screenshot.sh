@@ -7,7 +7,7 @@ if ((EUID != 0)); then
 fi
 # shellcheck source=dist/dev/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
-packages+=(nftables libcap2-bin)
+packages+=(nftables)
 install_packages
 make_venv run
 cd "$checkout"

@@ -1,7 +1,7 @@
 """Draw the README's picture: `dist/dev/screenshot.sh`.
 
 A laptop and a NAS in different homes share a mesh with two public servers. Each command in the picture is run as shown,
-on a terminal of the laptop, and its output is not edited.
+on a terminal of the laptop, and its output is not edited. The laptop's processes follow, as the demo lists them.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Final
 
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, KEY_FILE, managed_names, rename
 from tests.lab import Backbone, Lab, Node, Router, make_public, until, wesher_command
+from tests.lab.demo import add_users, describe_processes
 from tests.lab.terminal import run_on_terminal
 
 COLUMNS: Final = 100
@@ -27,7 +28,6 @@ COLOURS: Final = {"0": "#e6edf3", "31": "#ff7b72", "32": "#3fb950", "33": "#d299
 
 INSTALL: Final = """
 printf '127.0.0.1 localhost\\n127.0.1.1 %s\\n' "$(hostname)" >/etc/hosts
-for user in wesher wesher-priv; do id "$user" || useradd --system --no-log-init "$user"; done
 mount -t tmpfs -o mode=0755 tmpfs /usr/local/bin
 ln -s "$0" /usr/local/bin/wesher
 """
@@ -38,6 +38,7 @@ def start_mesh(nodes: Sequence[Node]) -> None:
     *servers, laptop, nas = nodes
     for node, name in zip(nodes, ("db1", "web1", "laptop", "nas"), strict=True):
         rename(node, name)
+        add_users(node)
         node.run("sh", "-euc", INSTALL, wesher_command())
         node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
         join = () if node is nodes[0] else ("--join", nodes[0].address)
@@ -59,21 +60,13 @@ def type_command(node: Node, command: str, comment: str, *expected: str) -> list
 
 
 def record(laptop: Node) -> list[str]:
-    helper, agent = (laptop.run("pgrep", "-f", f" -m {name}").stdout.strip() for name in ("privhelper", "wesher.agent"))
     return [
         *type_command(laptop, "sudo wesher status", "laptop and nas are both behind NAT", "via "),
         "",
         *type_command(laptop, "sudo wesher ping nas", "traffic turns the relayed path into a direct one", "direct to"),
         "",
-        *type_command(laptop, "ps -C python -o pid,user:12,cmd", "neither process runs as root", "wesher-priv"),
-        "",
-        *type_command(
-            laptop,
-            f"getpcaps {helper} {agent}",
-            "the helper has one capability, the network-facing agent none",
-            f"{helper}: cap_net_admin=ep\n",
-            f"{agent}: =\n",
-        ),
+        "\x1b[90m# wesher's processes on the laptop: none runs as root, and only the helper has a capability",
+        *describe_processes(laptop.daemons[-1]).splitlines(),
     ]
 
 
