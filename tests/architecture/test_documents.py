@@ -14,7 +14,8 @@ from tests.lab.pages import ROOT
 from wesher.cli.main import cli
 from wesher.options import DAEMON_OPTIONS
 
-DOCUMENTS: Final = (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("security/*.md"))
+_PATTERNS: Final = ("*.md", "docs/**/*.md", "security/*.md", "dist/*.md", "tests/*.md")
+DOCUMENTS: Final = tuple(path for pattern in _PATTERNS for path in ROOT.glob(pattern))
 
 
 def list_anchors(path: Path) -> set[str]:
