@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from functools import cache
 from pathlib import Path
 
+from tests.lab.code_lines import code_lines
+
 ROOT = Path(__file__).parent.parent.parent
 
 Graph = Mapping[str, Set[str]]
@@ -311,11 +313,11 @@ def test_only_the_protocol_decodes_requests() -> None:
 
 
 def test_security_md_gives_the_size_of_each_tier_of_the_helper() -> None:
-    lines = {path.stem: len(path.read_text().splitlines()) for path in (ROOT / "privhelper").glob("*.py")}
+    lines = {path.stem: code_lines(path) for path in (ROOT / "privhelper").glob("*.py")}
     rows = re.findall(r"^\| what [^|]+\|([^|]+)\| ([\d,]+) \|$", (ROOT / "SECURITY.md").read_text(), re.MULTILINE)
     sizes = [sum(lines[name] for name in re.findall(r"`(\w+)`", modules)) for modules, _ in rows[:2]]
     sizes.append(sum(lines.values()) - sum(sizes))
-    assert all(abs(size - int(stated.replace(",", ""))) < 100 for size, (_, stated) in zip(sizes, rows, strict=True))
+    assert all(abs(size - int(stated.replace(",", ""))) < 50 for size, (_, stated) in zip(sizes, rows, strict=True))
 
 
 def test_each_answer_of_another_process_is_read_by_its_types() -> None:
@@ -421,7 +423,7 @@ def test_each_numbered_claim_of_the_documents_has_a_test() -> None:
 
 def test_each_module_that_the_documents_name_exists() -> None:
     """The names are paths from the root of the checkout."""
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("security/*.md")]
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("security/*.md"), *ROOT.glob("tests/*.md")]
     named = set(re.findall(r"`((?:tests|wesher|privhelper)/[\w/]+\.py)`", read(pages)))
     assert len(named) > 50
     assert {path for path in named if not (ROOT / path).exists()} == set()
