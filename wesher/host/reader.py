@@ -73,7 +73,7 @@ class _Channel:
             first, fds, _, _ = socket.recv_fds(reply, 1, 1)
             if not first:  # Ctrl-C has interrupted root, whose signal would go on to interrupt our cleanup
                 if threading.current_thread() is threading.main_thread():
-                    signal.signal(signal.SIGINT, signal.SIG_IGN)
+                    signal.signal(signal.SIGINT, lambda *_: None)  # with SIG_IGN, one that is pending is an error
                 raise KeyboardInterrupt
             result = pickle.loads(first + rest.read())  # noqa: S301 - from root
         if isinstance(result, Exception):
