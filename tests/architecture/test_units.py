@@ -33,7 +33,7 @@ MAX_EXPOSURE = {
 def analyze() -> None:
     """Skip the test if systemd-analyze is missing."""
     if shutil.which("systemd-analyze") is None:
-        skip_but_in_ci("systemd-analyze is not here")
+        skip_but_in_ci("this machine has no systemd-analyze")
 
 
 def run_analyze(*command: str) -> str:

@@ -29,8 +29,9 @@ GetFindings = Callable[..., list[tuple[str, str]]]
 
 
 @pytest.fixture(autouse=True)
-def by_hand() -> Iterator[None]:
-    """The next test expects the remedies for a wesher that is no service."""
+def by_hand(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Each test starts with the fixes for a wesher that is run by hand, on a host with sudo."""
+    monkeypatch.setattr(cli, "_is_sudo_installed", lambda: True)
     yield
     update_setup(**asdict(Setup()))
 

@@ -338,7 +338,7 @@ def test_a_link_is_neither_read_nor_followed(path):
 def test_a_save_removes_the_temporary_file_of_another_user(path):
     """The agent owns the directory, so it may remove any file in it."""
     if os.geteuid() != 0:
-        skip_but_in_ci("another user's file takes root to make")
+        skip_but_in_ci("needs root")
     temporary = path.parent / f"{path.name}.new"
     temporary.write_text("half")
     temporary.chmod(0)

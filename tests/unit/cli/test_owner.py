@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import subprocess
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -17,6 +16,7 @@ from tests.lab.owner import Owner, as_argument
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.command_line import Run
+from tests.unit.ssh_keys import make_ssh_key
 from wesher.host import running_helper
 from wesher.mesh.statements import Certificate, Revocation, Token, read_statement
 from wesher.options import describe_value
@@ -84,8 +84,7 @@ class OwnersDaemon:
 @pytest.fixture
 def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ask_daemon: Run) -> Iterator[OwnersDaemon]:
     """Run a daemon in a mesh with two owners. The first one's key is in tmp_path/owner."""
-    path = f"{tmp_path}/owner"
-    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", path], check=True, timeout=60)
+    path = make_ssh_key(tmp_path / "owner")
     made = OwnersDaemon(find_owner_key(path))
     owners = describe_value((made.key.public_key, OTHER_OWNER.public_key))
     monkeypatch.setenv("WESHER_OWNER", owners)

@@ -55,7 +55,7 @@ def test_a_link_to_another_socket_is_no_running_daemon(directory, path):
 def test_for_a_user_without_permission_the_result_is_unknown(path):
     """Only root and the agent's user may connect."""
     if os.geteuid() != 0:
-        skip_but_in_ci("it takes root to make what this user may not use")
+        skip_but_in_ci("needs root")
     with listening(path, 5):
         os.chmod(path, 0o600)
         if (pid := os.fork()) == 0:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from privhelper.owner import is_signed
+from tests.unit.ssh_keys import make_ssh_key
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.messages import CommandError
 from wesher.options import describe_value, parse_owners
@@ -21,15 +22,9 @@ NET = ip_network("10.0.0.0/8")
 STATEMENTS = [b"first", b"second", b"third"]
 
 
-def make_key(path: Path, passphrase: str = "") -> str:
-    """Make a key pair, and return the path of the private key."""
-    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", passphrase, "-f", path], check=True, timeout=60)
-    return str(path)
-
-
 def test_each_statement_gets_a_signature_of_its_own(tmp_path: Path) -> None:
     """The helper accepts them for this mesh only."""
-    key = find_owner_key(make_key(tmp_path / "owner"))
+    key = find_owner_key(make_ssh_key(tmp_path / "owner"))
 
     signatures = key.sign(NET, STATEMENTS)
 
@@ -41,7 +36,7 @@ def test_each_statement_gets_a_signature_of_its_own(tmp_path: Path) -> None:
 
 def test_a_passphrase_is_asked_for_once(tmp_path: Path) -> None:
     """Although there are several statements."""
-    path = make_key(tmp_path / "owner", "open sesame")
+    path = make_ssh_key(tmp_path / "owner", "open sesame")
     pid, terminal = pty.fork()
     if pid == 0:
         status = 1
@@ -67,7 +62,7 @@ def test_without_a_key_the_user_is_sent_to_wesher_owner(tmp_path: Path) -> None:
 
 def test_a_missing_public_key_can_be_made_again(tmp_path: Path) -> None:
     """The message has the whole command."""
-    path = make_key(tmp_path / "owner")
+    path = make_ssh_key(tmp_path / "owner")
     os.unlink(f"{path}.pub")
     with pytest.raises(CommandError) as caught:
         find_owner_key(path)
@@ -87,7 +82,7 @@ def test_other_kinds_of_keys_are_refused(tmp_path: Path, line: str) -> None:
 
 def test_a_signature_of_another_key_is_not_used(tmp_path: Path) -> None:
     """Somebody replaces the files while the command runs. Then one of the two is a wrong copy."""
-    first, second = make_key(tmp_path / "first"), make_key(tmp_path / "second")
+    first, second = make_ssh_key(tmp_path / "first"), make_ssh_key(tmp_path / "second")
     key = find_owner_key(first)
     os.replace(second, first)
     with pytest.raises(CommandError, match=r"cannot sign with .* doesn't match private"):
@@ -99,7 +94,7 @@ def test_a_signature_of_another_key_is_not_used(tmp_path: Path) -> None:
 
 def test_the_reason_of_ssh_keygen_is_shown(tmp_path: Path) -> None:
     """It refuses a private key that others can read, and says so below a large warning."""
-    path = make_key(tmp_path / "owner")
+    path = make_ssh_key(tmp_path / "owner")
     os.chmod(path, 0o644)
     with pytest.raises(CommandError, match=r"cannot sign with .*: Permissions 0644 for '.*' are too open\.$"):
         find_owner_key(path).sign(NET, STATEMENTS)
@@ -108,7 +103,7 @@ def test_the_reason_of_ssh_keygen_is_shown(tmp_path: Path) -> None:
 def test_the_key_of_a_user_whom_only_the_host_knows_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A release can't load the host's module for LDAP, but the host's getent can."""
     (tmp_path / ".ssh").mkdir()
-    path = make_key(tmp_path / ".ssh/wesher")
+    path = make_ssh_key(tmp_path / ".ssh/wesher")
     (tmp_path / "getent").write_text(f"#!/bin/sh\necho $3:*:5000:5000::{tmp_path}:/bin/sh\n")
     (tmp_path / "getent").chmod(0o755)
     monkeypatch.setitem(BASE_ENVIRONMENT, "PATH", str(tmp_path))

@@ -17,6 +17,7 @@ import pytest
 
 from privhelper.owner import certificate_statement, is_signed, revocation_statement, token_statement
 from tests.lab.terminal import SIGN, Session, run_on_terminal
+from tests.unit.ssh_keys import make_ssh_key
 from wesher.owner.fingerprint import drop_address, make_fingerprint
 from wesher.owner.key import find_owner_key
 from wesher.owner.mesh import encode_key
@@ -67,7 +68,7 @@ class Server:
 
 @pytest.fixture(params=["dash", "bash --posix"])
 def server(tmp_path: Path, request: pytest.FixtureRequest) -> Server:
-    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True, timeout=60)
+    make_ssh_key(tmp_path / "key")
     (tmp_path / "login").write_text(PASSWORDLESS_SUDO)
     (tmp_path / "ssh").write_text(SSH)
     (tmp_path / "ssh").chmod(0o755)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 from privhelper.owner import certificate_statement, token_statement
 from tests.lab.terminal import Session, run_on_terminal
 from tests.unit.owner.test_script import KEYS, SCRIPT, ask
+from tests.unit.ssh_keys import make_ssh_key
 from wesher.faults import Fault
 from wesher.owner.mesh import encode_key
 from wesher.owner.record import parse_record
@@ -61,7 +61,7 @@ class Mesh:
         self.write(f"{host}.quirk", f"[ $2 != approve ] || {{ printf '{ask(statement)}'; exit 1; }}")
 
     def make_key(self, name: str) -> str:
-        subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", self.directory / name], check=True, timeout=60)
+        make_ssh_key(self.directory / name)
         return self.read(f"{name}.pub").split()[1]
 
     @property

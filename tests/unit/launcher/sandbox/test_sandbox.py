@@ -128,10 +128,11 @@ def test_off_gives_up_the_privileges_and_does_nothing_else() -> None:
         (remark,) = enter("off")
         open("/etc/hostname").close()
         status = dict(line.split(":\\t") for line in open("/proc/self/status").read().splitlines() if ":\\t" in line)
-        print(status["Seccomp"], status["NoNewPrivs"], status["CapPrm"], remark)
+        print(status["Seccomp_filters"], status["NoNewPrivs"], status["CapPrm"], remark)
         """
     )
-    assert output == "0 1 0000000000000000 sandbox off: neither seccomp nor landlock restricts this process"
+    inherited = Path("/proc/self/status").read_text().partition("Seccomp_filters:")[2].split()[0]  # from a container
+    assert output == f"{inherited} 1 0000000000000000 sandbox off: neither seccomp nor landlock restricts this process"
 
 
 @pytest.mark.guards("F-23")
