@@ -139,6 +139,7 @@ def _parse_invitation(fields: Any) -> Invitation:
     if not contacts:
         raise ValueError
     if prefix and not ranges:
+        _parse_bytes(signature, SIGNATURE_SIZE)  # or this isn't an old token either
         raise _MissingRange
     grant = None
     if prefix or ranges:

@@ -10,7 +10,7 @@ from ipaddress import ip_network
 
 import msgpack
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
@@ -153,6 +153,7 @@ def test_wrong_content_is_refused_although_its_checksum_is_right(field, value):
         max_leaves=9,
     )
 )
+@example([0, 1, 0, 0, 0, 0, 1, 0, 0, 0, 0])  # as many fields as an autoscaling token of rc1
 def test_any_other_content_is_refused(content):
     """No content causes another error."""
     with pytest.raises(ValueError, match="the token is incomplete"):
