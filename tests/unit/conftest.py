@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -25,3 +27,10 @@ def _own_network() -> Iterator[None]:
             yield
     finally:
         network.close()
+
+
+@pytest.fixture
+def tmp_path() -> Iterator[Path]:
+    """Replace pytest's own, whose path has the user's name in it, and can get too long for a Unix socket."""
+    with TemporaryDirectory(dir="/tmp") as path:
+        yield Path(path)
