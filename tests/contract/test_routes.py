@@ -653,7 +653,8 @@ def test_the_kernel_keeps_only_the_helpers_own_route_changes_from_it(
         machine.ip(f"route add blackhole {theirs}", f"route del blackhole {theirs}")
         assert read_kinds() >= {NEW_ROUTE, DELETE_ROUTE}
         link.routes.assign(other)
-        assert NEW_ADDRESS in read_kinds()
+        # For IPv6, the kernel sends this from a work queue, after the request has returned.
+        until(lambda: NEW_ADDRESS in read_kinds(), 5, "the helper hears of its own address")
 
 
 def test_resolvers_inside_the_overlay_net_are_found(netlink: Netlink, index: int) -> None:
