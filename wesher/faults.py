@@ -81,6 +81,8 @@ class Fault(Enum):
         "to write names to the new file, [restart], and then restart any container that still mounts the old one")
     HOSTS_NOT_OPENED = ("node names are not being written because the hosts file could not be opened at startup",
         "fix the problem that `sudo wesher check` reports, then [restart]")
+    PORT_NOT_PERMITTED = ("the helper's firewall rules keep the agent from connecting to port {number}",
+        "give the helper's environment the agent's cluster port, contacts and routes, then [restart]")
     STATE_NOT_WRITTEN = "state file {path} cannot be written: {error}", _MAKE_WRITABLE
     NETWORK_OVERLAPS = (
         "network {address}, probably from DHCP or a router, covers overlay addresses, which are still routed through "

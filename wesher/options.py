@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import binascii
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
@@ -46,6 +46,8 @@ MAX_WILDCARDS: Final = 3  # per pattern; each one multiplies the time that match
 
 GUESTS_FILE: Final = "/etc/wireguard/wesher-guests.conf"
 """Exists as long as this host has guests; see gateway/guests.py."""
+
+DNS_PORT: Final = 53
 
 DISCARD_PORT: Final = 9
 """The discard port (RFC 863), the default for health checks. Nothing listens there, so a live host refuses the
@@ -262,6 +264,15 @@ def parse_shared_contact(text: str) -> Contact:
     if "%" in host:
         raise ValueError("an address with a zone only works on one host")
     return Contact(host if is_dns_name(host) else str(parse_advertise_addr(host)), port)
+
+
+def list_shared_contacts(contacts: Iterable[Contact]) -> list[Contact]:
+    """Return `contacts` without those that only this host can use."""
+    shared = []
+    for contact in contacts:
+        with suppress(ValueError):
+            shared.append(parse_shared_contact(str(contact)))
+    return shared
 
 
 def is_dns_name(text: str) -> bool:
@@ -533,8 +544,8 @@ SANDBOX_OFF: Final = "off"
 SANDBOX_MODES: Final = (SANDBOX_STRICT, SANDBOX_AVAILABLE, SANDBOX_OFF)
 SANDBOX_OPTION: Final = Option("sandbox", "MODE", SANDBOX_STRICT,
     lambda text: parse_choice(text, SANDBOX_MODES), OptionGroup.PROCESSES,
-    "Confine the processes with seccomp and landlock. If the kernel lacks either, strict refuses to start and "
-    "available runs without it. off uses neither.", choices=SANDBOX_MODES)
+    "Confine the processes with seccomp, landlock and nftables. If the kernel lacks one of the first two, strict "
+    "refuses to start and available runs without it. off uses none.", choices=SANDBOX_MODES)
 
 LOG_OPTIONS: Final = (
     Option("log-level", "LEVEL", "info", parse_log_level, OptionGroup.FIRST_START,

@@ -23,6 +23,7 @@ services:
     environment:
       WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8}
       WESHER_OWNER: ${WESHER_OWNER:-}
+      WESHER_JOIN: ${WESHER_JOIN:-} # for the agent's firewall, which also needs any WESHER_CLUSTER_PORT or WESHER_ROUTES
     volumes:
       - line:/run/wesher-priv
       - wireguard:/run/wireguard

@@ -47,6 +47,7 @@ services:
       WESHER_NODE_NAME:
       WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8}
       WESHER_OWNER: ${WESHER_OWNER:-}
+      WESHER_JOIN: ${WESHER_JOIN:-} # for the agent's firewall, which also needs any WESHER_CLUSTER_PORT or WESHER_ROUTES
     volumes:
       - line:/run/wesher-priv
       - { type: bind, source: /etc/wesher/hosts, target: /etc/hosts, bind: { create_host_path: false } }

@@ -4,9 +4,9 @@
 #   kubectl apply -f dist/container/kubernetes-host.yaml
 #
 # wesher uses the host's ports 7946 (TCP and UDP) and 51820 (UDP). If something else has 7946, as MetalLB's speaker
-# does, set WESHER_CLUSTER_PORT. Nodes find each other through the headless Service wesher-host. The state is kept in
-# the host's /var/lib/wesher, so a new pod keeps its overlay address, and with WESHER_OWNER the node key is kept in
-# /var/lib/wesher-priv.
+# does, set WESHER_CLUSTER_PORT in both containers. Nodes find each other through the headless Service wesher-host. The
+# state is kept in the host's /var/lib/wesher, so a new pod keeps its overlay address, and with WESHER_OWNER the node key
+# is kept in /var/lib/wesher-priv.
 apiVersion: v1
 kind: Service
 metadata:

@@ -13,7 +13,10 @@
 # template recreates the pods, so each node leaves the mesh and joins again.
 #
 # The nodes' names go into the pod's /etc/hosts, which all its containers share. The kubelet rewrites that file whenever
-# it starts a container, and the helper restores the names within half a minute, or as soon as the agent is back.
+# it starts a container, and the helper restores the names at once.
+#
+# The helper limits where uid 61001 can connect, so run your own containers as another user. If you give the agent
+# WESHER_CLUSTER_PORT, WESHER_ROUTES or a port in WESHER_JOIN, give the helper the same.
 #
 # The hosts need WireGuard in their kernel. If you have a NetworkPolicy, it must allow the pods' ports 7946 (TCP and
 # UDP) and 51820 (UDP).

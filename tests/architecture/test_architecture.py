@@ -18,7 +18,7 @@ LAYERS = tuple(  # each may import only those before it
     f"wesher.{name}"
     for name in """
     version caches text advice faults bounded_json journal log messages
-    wire swim mesh options
+    wire swim mesh options destinations
     host control gateway agent launcher owner diagnosis check settings joining installer cli __main__
     """.split()
 )
@@ -28,6 +28,7 @@ PURE = (
     "wesher.swim",
     "wesher.mesh",
     "wesher.options",
+    "wesher.destinations",
     "wesher.agent.config",
     "wesher.gateway.rules",
     "wesher.gateway.foreign_rules",
@@ -67,6 +68,7 @@ PURE = (
 SHARED = {  # the helper's modules that each part may import; the launcher may import all of them, and other parts none
     "wesher.mesh": {"addressing", "options", "owner", "protocol", "rules"},
     "wesher.options": {"addressing", "options"},
+    "wesher.destinations": {"addressing"},
     "wesher.host": {"addressing", "netlink", "options", "rules", "sandbox", "wireguard"},
     "wesher.control": {"addressing"},
     "wesher.gateway": {"addressing", "host_networks", "netlink", "options", "rtnetlink", "rules"},
@@ -74,7 +76,7 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.owner": {"addressing", "options", "owner", "protocol", "rules"},
     "wesher.diagnosis": {"addressing", "sandbox"},
     "wesher.check": {"addressing", "hosts", "options", "rules", "sandbox"},
-    "wesher.settings": {"addressing", "hosts", "netlink", "options", "rules"},
+    "wesher.settings": {"addressing", "hosts", "netlink", "options", "rules", "service_manager"},
     "wesher.cli": {"addressing", "options", "owner", "rules"},
     "wesher.joining": {"addressing", "options", "owner", "rules"},
 }

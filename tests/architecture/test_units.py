@@ -15,11 +15,13 @@ import pytest
 from tests.lab.ci import skip_but_in_ci
 
 SHIPPED = Path(__file__).parent.parent.parent / "dist" / "systemd"
-UNITS = sorted(path.name for path in SHIPPED.iterdir() if path.suffix in (".service", ".socket"))
+UNITS = sorted(path.name for path in SHIPPED.iterdir() if path.suffix in (".path", ".service", ".socket"))
 MAX_EXPOSURE = {
     "wesher": 1.1,
     "wesher-privhelper": 1.3,
     "wesher-block": 1.5,
+    "wesher-egress": 1.9,
+    "wesher-hosts": 2.2,
     "wesher-mounts": 1.5,
     "wesher-wireguard-go": 1.9,
     "wesher-gateway": 1.9,

@@ -218,7 +218,7 @@ def test_access_rules_spare_the_login_of_someone_else_unless_they_are_forced(mes
         assert mesh.server.run_ok(*fix.split()).endswith(DONE)
         assert "allow=other,laptop:22" in mesh.server.run_ok("wesher", "set").split()
     assert_applied(set_over_ssh(mesh, "allow="))
-    assert "wesher" not in mesh.server.run_ok("nft", "list", "tables")
+    assert "wesher-wgoverlay" not in mesh.server.run_ok("nft", "list", "tables")
     assert mesh.server.run_ok("systemctl", "show", "--value", "-p", "NFileDescriptorStore", HELPER) == "0\n"
 
 
@@ -259,7 +259,7 @@ def test_a_closed_port_stays_closed_through_a_crash_a_stop_and_a_flush(mesh: Mes
     with stream_datagrams(mesh.laptop.pid, server.pid, address, (5432, 5433)) as tally:
         until(lambda: tally.arrived[5432], 10, "the open port is reached")
         server.run_ok("sh", "-ec", HELPER_FUNCTIONS + UNEXPECTED_ENDS[way])
-        until(lambda: not server.run_ok("nft", "list", "tables"), 10, "the rules are gone")
+        until(lambda: "wesher-wgoverlay" not in server.run_ok("nft", "list", "tables"), 10, "the rules are gone")
         sent = tally.sent
         until(lambda: tally.sent > sent + 100, 10, "more datagrams are sent")
     addresses = server.run_ok("ip", "address")

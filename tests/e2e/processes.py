@@ -15,6 +15,8 @@ HELPER_DESCRIPTORS = {
     "/etc/hosts": 1,
     "settings file": 1,
     "blocked addresses": 1,
+    "inotify": 1,
+    "count of removals": 1,
     "held names": 1,
     "unix": 3,
     "netlink": 2,
@@ -35,7 +37,7 @@ AGENT_DESCRIPTORS = {
 # any descriptors.
 DESCRIPTORS = {
     "launched": {
-        "log process": Counter({"output": 2, "pipe": 2}),
+        "log process": Counter({"output": 2, "pipe": 2, "netlink": 1}),
         "helper": Counter({"/dev/null": 2, "pipe": 2, "seqpacket": 1, **HELPER_DESCRIPTORS}),
         "agent": Counter({"/dev/null": 1, "pipe": 2, **AGENT_DESCRIPTORS}),
     },
@@ -83,6 +85,7 @@ def descriptors(pid: int) -> Counter[str]:
             found["output" if target.startswith("/memfd") else "pipe"] += 1
         else:
             target = re.sub(r"^/proc/\d+/", "/proc/self/", target)
+            target = "count of removals" if target.endswith(".removals") else target
             target = "settings file" if target.startswith(SETTINGS_DIRECTORY) else target
             target = "blocked addresses" if target.endswith(".blocked") else target
             target = "held names" if target.endswith(".names") else target

@@ -24,6 +24,7 @@ LISTENING = 0x10000  # __SO_ACCEPTCON, in the flags of /proc/net/unix
 
 HELPERS = frozenset(option.name for option in HELPER_OPTIONS)
 BOTH = frozenset(("interface", "log-level", "log-format", "owner", "sandbox"))
+REACH = frozenset(("cluster-port", "join", "routes"))  # the agent's options that the helper needs as variables
 
 # Needed before the first service of a node. Like udev, this lets all users open the TUN device. Then it makes the
 # directories of the two users.
@@ -111,7 +112,8 @@ def start_split(node: Node, *arguments: str) -> Split:
     interface = option(arguments, "interface") or INTERFACE
     running = [d for d in node.daemons if d.argv[-2:] == ("--foreground", interface) and d.alive()]
     wireguard = running[0] if running else start_wireguard(node, interface)
-    helper = start_helper(node, *only(arguments, HELPERS))
+    shared = {f"WESHER_{name.upper().replace('-', '_')}": value for name, value in pairs(arguments) if name in REACH}
+    helper = start_helper(node, *only(arguments, HELPERS), env=shared)
     return Split(node, wireguard, helper, start_agent(node, *without(arguments, HELPERS - BOTH)))
 
 

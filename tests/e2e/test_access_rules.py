@@ -98,4 +98,4 @@ def test_a_start_by_hand_is_refused_unless_the_rules_would_survive_a_crash(make_
         status, line = last_words(start(node, *OWNED, "--allow", "web*"))
         assert (status, line.partition(",")[0]) == (1, "--allow needs nftables in Linux 6.9")
         assert "wgoverlay" not in node.run("ip", "link").stdout
-    assert "wesher" not in node.run("nft", "list", "tables").stdout
+    assert "wesher-wgoverlay" not in node.run("nft", "list", "tables").stdout

@@ -34,7 +34,7 @@ def test_this_machine_can_show_every_row_of_the_document(seen: dict[str, Table])
 
 def test_the_document_would_be_different_without_a_sandbox() -> None:
     """So the facts come from the running processes, not from the settings."""
-    found, claimed = facts.read("--sandbox=off"), cells(FILE.read_text(encoding="utf-8"))
+    found, claimed = facts.read("--sandbox", "off"), cells(FILE.read_text(encoding="utf-8"))
     differ = {
         (row, name)
         for title, table in found.items()

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from tests.e2e.mesh import INTERFACE, managed_names
 from tests.lab import Node
+from wesher.host.access_names import name_table
 
 LISTINGS: Final = {
     "links": "ip -j -d link",
@@ -86,12 +87,12 @@ def read_host(node: Node) -> HostState:
 def read_allowed_addresses(node: Node) -> list[str]:
     """Return the addresses in the sets of the access rules."""
     listed = json.loads(node.run("nft", "--json", "list", "ruleset").stdout)["nftables"]
-    sets = [row["set"] for row in listed if "set" in row and _is_access_rule(row)]
+    sets = [row["set"] for row in listed if "set" in row and row["set"]["table"] == name_table(INTERFACE)]
     return sorted(address for one in sets for address in one.get("elem", ()))
 
 
-def _is_access_rule(row: dict[str, Any]) -> bool:
-    """Return whether this object of nftables is wesher's table, or is in it."""
+def _is_weshers_rule(row: dict[str, Any]) -> bool:
+    """Return whether this object of nftables is a table of wesher's, or is in one."""
     (fields,) = row.values()
     return str(fields.get("table", fields.get("name"))).startswith("wesher-")
 
@@ -102,7 +103,7 @@ def _rows(name: str, text: str) -> list[Any]:
         return [line for line in text.splitlines() if f"/{INTERFACE}/" not in line]
     rows = json.loads(text)
     if name == "firewall":
-        return [row for row in rows["nftables"] if not _is_access_rule(row)]
+        return [row for row in rows["nftables"] if not _is_weshers_rule(row)]
     return [row for row in rows if not _belongs_to_mesh(row) and not _is_from_kernel(name, row)]
 
 

@@ -280,6 +280,7 @@ class Agent:
         peer_sync, owner_problems = tunnels.peer_sync, keys.statements.problems
         is_refusal_explained = bool(monitor.name_problem or monitor.clock_skew_problem or owner_problems)
         problems = [
+            monitor.egress_problem,
             monitor.name_problem,
             tunnels.conflicts.problem,
             self.addresses.advertiser.problem,

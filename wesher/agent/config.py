@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 from ipaddress import ip_address, ip_network
 from typing import Any, Final
 
+from wesher.destinations import Destination, list_destinations
 from wesher.options import Contact, Route
 
 HELPER_FD: Final = 3
@@ -81,6 +82,10 @@ class AgentConfig:
     def is_address_fixed(self) -> bool:
         """Whether an option names the address to advertise, or its interface. Other nodes then have no say in it."""
         return not self.is_advertised_addr_automatic or bool(self.bind_iface)
+
+    @property
+    def destinations(self) -> list[Destination]:
+        return list_destinations(self.cluster_port, self.join, self.routes)
 
     def to_json(self) -> bytes:
         return json.dumps(asdict(self), default=_to_json_string).encode("ascii")

@@ -20,6 +20,7 @@ from typing import Final
 
 from wesher.agent.core import Core
 from wesher.agent.events import LogRateLimit
+from wesher.destinations import Destination
 from wesher.faults import Fault, encode_names, read_fault
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.metadata import decode_or_none, is_hidden
@@ -140,9 +141,12 @@ class ProblemMonitor:
         self._ownership = core.local_node.ownership
         self._pinned = core.local_node.session.pinned
         self._last_run = find_last_run(saved) if self._pinned.owners else 0  # without an owner, each run has a new key
+        self.egress_problem = describe_blocked_port(core.config.destinations, self._pinned.destinations)
         self._conflicts: dict[tuple[str, Endpoint], float] = {}  # when each rival first claimed a member's name
         self._other_key: tuple[Endpoint, float] | None = None  # where and when a node last had another cluster key
         self._log_limit = log_limit
+        if self.egress_problem:
+            log.warning("%s", read_fault(self.egress_problem))
 
     @property
     def clock_skew_problem(self) -> str:
@@ -286,6 +290,12 @@ def describe_missing_relay(
     if not missing or any(meta is not None and meta.is_relay for meta in metas):
         return ""
     return Fault.NO_RELAY.encode(encode_names(missing), escape_name(identity.name))
+
+
+def describe_blocked_port(needed: Iterable[Destination], permitted: Collection[str]) -> str:
+    """Return an encoded fault if a separate helper has loaded the egress table for other options, else ""."""
+    blocked = [one for one in needed if permitted and str(one) not in permitted]
+    return Fault.PORT_NOT_PERMITTED.encode(blocked[0].port) if blocked else ""
 
 
 def find_last_run(saved: SavedState) -> int:

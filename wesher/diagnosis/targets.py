@@ -30,12 +30,15 @@ from wesher.diagnosis.examiner import TunnelExaminer, resolve
 from wesher.diagnosis.steps import Step, StepState, broken, find_cause, good, unknown
 from wesher.faults import Diagnosis, Fault
 from wesher.host.addresses import find_source_address
+from wesher.launcher.sandbox.egress import is_confined
 from wesher.messages import CommandError
 from wesher.options import DISCARD_PORT, Contact, parse_join
 from wesher.swim.io import Endpoint
 from wesher.text import Name, abbreviate_list
 
 _ANSWER_TIMEOUT_S: Final = 3.0
+
+_CONFINED: Final = "not tested because this command runs as the agent's user, who may not connect to other services"
 
 _HOPELESS: Final = ("blocked", "disabled", "over_tcp")
 
@@ -110,6 +113,8 @@ def _examine_subnet_host(
 
 def _examine_tcp_port(member: Name, service: Endpoint) -> Step:
     """Connect to a TCP port at a node's overlay address, and return the result as a step."""
+    if is_confined(os.geteuid()):
+        return unknown(_CONFINED)
     values = {"name": member, "address": service.ip, "port": service.port}
     try:
         socket.create_connection((str(service.ip), service.port), _ANSWER_TIMEOUT_S).close()
@@ -184,6 +189,8 @@ def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
 
 def _judge_silence(target: Endpoint, fault: Diagnosis) -> Step:
     """Return the step for a host that `_probe_host` got no answer from. Many hosts answer nothing but a ping."""
+    if is_confined(os.geteuid()) and (target.port or not can_ping(target.ip)):
+        return unknown(_CONFINED)
     if target.port or can_ping(target.ip):
         return broken(fault)
     return unknown(f"not tested because {describe_ping_ban()}; add a TCP port to the address to test that instead")

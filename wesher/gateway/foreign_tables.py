@@ -21,6 +21,7 @@ from wesher.host.syscalls import exchange_socket_option
 from wesher.messages import UserError
 
 NETLINK_NETFILTER: Final = 12
+NFTABLES_GROUP: Final = 1 << 6  # NFNLGRP_NFTABLES
 NFTABLES: Final = 10 << 8  # the upper half of the type of each nftables message
 
 IPTABLES_TABLES: Final = ("filter", "mangle", "security")
@@ -48,6 +49,8 @@ _LEGACY_ATTEMPTS: Final = 5
 
 _MAX_LISTING_CPU_S: Final = 2
 """nft starts over whenever anything changes while it reads, so a busy firewall can keep it from ever finishing."""
+
+_OWN_TABLES: Final = (f"{TABLE}\0".encode(), b"wesher-egress/")
 
 _LISTED_TABLE: Final = re.compile(r"^table (\w+) (\S+) \{(.*?)^\}", re.MULTILINE | re.DOTALL)
 
@@ -80,7 +83,7 @@ def _list_tables_one_by_one(version: int, hooks: Collection[str]) -> str | None:
         found = attributes(chain, _REQUEST.size)
         number = int.from_bytes(attributes(found.get(_CHAIN_HOOK, b"")).get(_HOOK_NUMBER, b""))
         is_wanted = number in [HOOK_NAMES.index(hook.upper()) for hook in hooks]
-        return (chain[0], found[_TABLE_NAME]) if is_wanted and found[_TABLE_NAME] != f"{TABLE}\0".encode() else None
+        return (chain[0], found[_TABLE_NAME]) if is_wanted and not found[_TABLE_NAME].startswith(_OWN_TABLES) else None
 
     def is_named(found: bytes) -> bool:
         return not int.from_bytes(attributes(found, _REQUEST.size).get(_SET_FLAGS, b"")) & _IS_ANONYMOUS

@@ -30,7 +30,7 @@ from wesher.gateway import state
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.budget import Budget
 from wesher.gateway.exits import Exits
-from wesher.gateway.foreign_tables import NETLINK_NETFILTER, NFTABLES, ListingError, read_legacy_tables
+from wesher.gateway.foreign_tables import NETLINK_NETFILTER, NFTABLES, NFTABLES_GROUP, ListingError, read_legacy_tables
 from wesher.gateway.health import judge, list_flows, read_plan_exits
 from wesher.gateway.rules import TABLE, Forwarding
 from wesher.gateway.settings import adopt_running_rules
@@ -44,7 +44,6 @@ _REVIEW_INTERVAL_S: Final = 30.0  # for the few sysctls and files of whose chang
 _LISTING_RETRY_S: Final = 120.0  # a listing that fails has usually taken seconds of CPU time
 _MAX_DATAGRAMS: Final = 1000  # read in one round, which is more than a socket holds
 
-_NFTABLES_GROUP: Final = 1 << 6  # NFNLGRP_NFTABLES
 _SYSCTL_GROUPS: Final = 1 << 23 | 1 << 24  # RTNLGRP_IPV4_NETCONF, RTNLGRP_IPV6_NETCONF
 _HARMLESS: Final = (NFTABLES | 12, NFTABLES | 14, NFTABLES | 15)
 """A set has gained or lost elements, which foreign_rules.py doesn't look at, or a transaction is complete."""
@@ -159,7 +158,7 @@ def _measure_cpu_time() -> float:
 def _wait_for_changes() -> Iterator[_Changed]:
     """Yield what has changed: at once, then after each batch of changes, and at least every _MAX_PAUSE_S."""
     with (
-        netlink.connect(NETLINK_NETFILTER, _NFTABLES_GROUP) as firewall,
+        netlink.connect(NETLINK_NETFILTER, NFTABLES_GROUP) as firewall,
         netlink.connect(socket.NETLINK_ROUTE, GROUPS | _SYSCTL_GROUPS) as routing,
     ):
         changed, reviewed_at = _Changed.NOTHING, time.monotonic()

@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+from wesher.destinations import Destination, list_destinations
 from wesher.messages import CommandError, UserError
 from wesher.options import OPTIONS_BY_NAME, locate_state_file
 
@@ -39,6 +41,17 @@ class Settings:
         """Return the option's value, or None if it has neither a text nor a default. Raises ValueError."""
         text = self.get_text(name)
         return OPTIONS_BY_NAME[name].parse(text) if text else None
+
+    def parse_if_valid(self, name: str) -> Any:
+        """Like `parse`, but return None for an invalid value."""
+        with suppress(ValueError):
+            return self.parse(name)
+        return None
+
+    def list_destinations(self) -> list[Destination]:
+        """An invalid option counts as unset, since no agent starts with it."""
+        cluster_port = self.parse_if_valid("cluster-port") or Settings({}).parse("cluster-port")
+        return list_destinations(cluster_port, self.parse_if_valid("join") or (), self.parse_if_valid("routes") or ())
 
     @property
     def state_file(self) -> str:

@@ -1,8 +1,9 @@
-"""List the processes in /proc. Any user can disguise their own, so never base a security decision on this."""
+"""List the processes in /proc. Any user can disguise their own, so never base a security decision on a name."""
 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from typing import NamedTuple
 
 
@@ -27,6 +28,16 @@ class Process(NamedTuple):
             return self.read_name()
         except OSError:
             return ""
+
+
+def has_processes(uid: int) -> bool:
+    """Return whether this user runs a visible process. One that has exited, but not been waited for, doesn't count."""
+    for process in list_processes():
+        with suppress(OSError), open(f"{process.directory}/status", "rb") as file:
+            status = file.read()
+            if b"\nUid:\t%d\t" % uid in status and not (b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status):
+                return True
+    return False
 
 
 def list_processes(proc_directory: str = "/proc") -> list[Process]:

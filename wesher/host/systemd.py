@@ -24,6 +24,9 @@ from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME
 MIN_SYSTEMD_VERSION: Final = 247
 """Older versions have no credentials, and before 244 every restart would leave the mesh (RestartKillSignal=)."""
 
+IGNORE_DEPENDENCIES: Final = "--job-mode=ignore-dependencies"
+"""For a job from within the agent's start job, which an ordinary one would wait for, or cancel through PartOf=."""
+
 _CREDENTIAL_DIRECTORIES: Final = ("/etc/credstore", "/run/credstore", "/usr/lib/credstore")
 """Where systemd looks for a credential that is named without a path (systemd.exec(5))."""
 
@@ -82,14 +85,14 @@ def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
     name = name.removesuffix(".service")
     if re.fullmatch(r"wesher@priv(-.*)?", name):
         raise UserError(f"{name} would share its user and directories with a helper; choose another name for the mesh")
-    settings, helper = _read_properties(name), None
+    settings, helper = read_properties(name), None
     words, variables = read_command(settings, edit)
     helper_words: list[str] = []
     users = settings["User"]  # empty for root
     socket = extract_option("--helper-socket", words)[0] or variables.get("WESHER_HELPER_SOCKET")
     if socket:
         base, at, instance = name.partition("@")
-        helper = _read_properties(f"{base}-privhelper{at}{instance}")
+        helper = read_properties(f"{base}-privhelper{at}{instance}")
         helper_words, helper_variables = read_command(helper, edit)
         variables = {**helper_variables, "WESHER_LISTEN": socket, **variables}
         users = f"{users}:{helper['User']}" if users and helper["User"] else ""
@@ -144,7 +147,7 @@ def extract_option(option: str, words: Sequence[str]) -> tuple[str | None, list[
     return None, list(words)
 
 
-def _read_properties(name: str) -> _Settings:
+def read_properties(name: str) -> _Settings:
     """Return the properties of the service `name`, which systemd loads if necessary. Raises NoUnit."""
     settings = _load_unit(name)
     if settings["LoadState"] != "loaded":

@@ -94,14 +94,18 @@ def leave_root() -> None:
     prctl.set_dumpable(False)
     if has_capability(SETPCAP):
         _limit_bounding_set(())
-    uid, gid = _choose_reader_id("uid_map"), _choose_reader_id("gid_map")
+    reader = choose_reader()
     if has_capability(SETGID):
         with suppress(PermissionError):  # a user namespace can forbid it
             os.setgroups([])
-        os.setresgid(gid, gid, gid)
+        os.setresgid(reader.gid, reader.gid, reader.gid)
     if has_capability(SETUID):
-        os.setresuid(uid, uid, uid)
+        os.setresuid(reader.uid, reader.uid, reader.uid)
     drop_privileges()
+
+
+def choose_reader() -> Credentials:
+    return Credentials(_choose_reader_id("uid_map"), _choose_reader_id("gid_map"))
 
 
 def _choose_reader_id(map_name: str) -> int:

@@ -23,6 +23,8 @@ _OTHERS: Final = (
     "wesher@*",
     "wesher-wireguard-go*",
     "wesher-block*",
+    "wesher-egress*",
+    "wesher-hosts*",
     "wesher-mounts*",
     "wesher-rules*",
     "wesher-gateway*",

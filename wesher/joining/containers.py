@@ -26,7 +26,7 @@ def write_container_files(directory: str, invitation: Invitation) -> None:
     helper = list_mesh_settings(invitation)
     agent = {
         "WESHER_CLUSTER_KEY_FILE": "/run/secrets/cluster-key",
-        "WESHER_CLUSTER_PORT": helper.pop("WESHER_CLUSTER_PORT"),
+        "WESHER_CLUSTER_PORT": helper["WESHER_CLUSTER_PORT"],
         "WESHER_JOIN": ",".join(f"[{host}]:{port}" if port else f"[{host}]" for _, host, port in invitation.contacts),
         "WESHER_OWNER": helper["WESHER_OWNER"],
     }

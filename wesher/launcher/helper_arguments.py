@@ -3,8 +3,8 @@
     wesher-privhelper --listen /run/wesher-priv/wgoverlay.sock [options]
 
 This uses argparse, because click would be 10,000 more lines loaded with CAP_NET_ADMIN. Every option is also a `WESHER_`
-variable, which the command line overrides. The agent's variables are ignored, so that both programs can share one
-environment file.
+variable, which the command line overrides. Both programs can share one environment file. Of the agent's
+variables, only those that say where it connects are read, and an invalid one is left for the agent to report.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from privhelper.options import Pinned
 from wesher import messages
+from wesher.host.instance import Settings
 from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.start_options import StartOptions, build_pinned
 from wesher.log import printable
@@ -26,6 +27,7 @@ from wesher.options import (
     HELPER_OPTIONS,
     LOG_OPTIONS,
     NODE_NAME_OPTION,
+    Contact,
     Option,
     OptionGroup,
     find_unknown_variables,
@@ -56,6 +58,7 @@ class HelperArguments:
     log_level: str
     log_format: str
     allowed_cluster_port: str = ""  # with --allow, the agent's variable, so that a change of it changes the digest
+    port_contacts: tuple[Contact, ...] = ()  # those in the agent's --join that name a port, for `wesher invite`
 
     @property
     def digest(self) -> str:
@@ -103,6 +106,7 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
         log_level=options.log_level,
         log_format=options.log_format,
         allowed_cluster_port=cluster_port,
+        port_contacts=tuple(contact for contact in Settings(environment).parse_if_valid("join") or () if contact.port),
     )
 
 

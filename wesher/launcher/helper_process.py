@@ -7,7 +7,7 @@ import json
 import os
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Final, NoReturn
@@ -31,6 +31,7 @@ from wesher.host.wireguard import Backend
 from wesher.journal import JOURNAL
 from wesher.launcher import spawn
 from wesher.launcher.keys import NodeKeys
+from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import (
     prepare_sandbox,
@@ -51,7 +52,7 @@ from wesher.launcher.wireguard.link import (
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
 from wesher.launcher.wireguard.notifications import subscribe_to_changes
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
-from wesher.options import OPTIONS_BY_NAME, SANDBOX_OFF, describe_value
+from wesher.options import OPTIONS_BY_NAME, SANDBOX_OFF, Contact, describe_value
 
 HELPER_MODULE: Final = "privhelper"
 
@@ -64,7 +65,8 @@ class HelperConfig:
 
     The helper serves either `agent_connection`, to the agent that the launcher started, or agents that connect to
     `listener`. `has_successor` means that a service manager will start another helper after this one. `kept_open_fds`
-    are merely held open. `cluster_port` is only known if the agent shares the helper's settings.
+    are merely held open. `cluster_port` and `port_contacts` are only known if the agent shares the helper's settings.
+    `egress` is what the launcher has confined the agent to.
     """
 
     pinned: Pinned
@@ -85,6 +87,8 @@ class HelperConfig:
     child_pids: tuple[int, ...] = ()
     kept_open_fds: tuple[int, ...] = ()
     cluster_port: str = ""
+    port_contacts: Sequence[Contact] = ()
+    egress: Egress | None = None
     stored_netfilter: socket.socket | None = None  # the previous helper's, which the service manager has kept
     digest: str = ""  # of a separate helper's options
 
@@ -157,7 +161,11 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
         descriptors={name: first + i for i, name in enumerate(given_fds)},
         revoked=config.node_keys.revoked,
         greeting=encode_greeting(
-            config.pinned, config.link, config.node_keys.private_gossip_key, has_hosts_file=hosts_fd is not None
+            config.pinned,
+            config.link,
+            config.node_keys.private_gossip_key,
+            config.egress,
+            has_hosts_file=hosts_fd is not None,
         ),
         agent_uid=config.agent_uid,
         linger=config.linger,
@@ -199,13 +207,21 @@ def _remove_old_names(hosts_fd: int, path: str) -> None:
             HostsFile(hosts_fd, path, OLD_BANNER).write({}, at_exit=True)
 
 
-def encode_greeting(pinned: Pinned, link: WireGuardLink, private_gossip_key: bytes, *, has_hosts_file: bool) -> bytes:
+def encode_greeting(
+    pinned: Pinned,
+    link: WireGuardLink,
+    private_gossip_key: bytes,
+    egress: Egress | None = None,
+    *,
+    has_hosts_file: bool,
+) -> bytes:
     """Return what the helper tells each agent (`PinnedPolicy` in agent/tunnels/helper_client.py)."""
     state = {
         "backend": link.backend,
         "public_key": link.public_key,
         "has_hosts_file": has_hosts_file,
         "private_gossip_key": private_gossip_key,
+        "destinations": [] if egress is None else [*map(str, egress.destinations)],
     }
     return _encode_json(asdict(replace(pinned, hosts_file="")) | state)
 
@@ -237,6 +253,8 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
         "hosts-suffix": pinned.hosts_suffix,
         "key-dir": config.key_dir,
         "digest": config.digest,
+        "port-contacts": ",".join(map(str, config.port_contacts)),
+        "confined-uid": "" if config.egress is None else config.egress.uid,
         "hosts-file-id": identify_file(pinned.hosts_file),
     }
     if pinned.accept_routes:

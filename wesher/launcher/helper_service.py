@@ -22,6 +22,7 @@ from wesher import messages
 from wesher.advice import update_setup
 from wesher.faults import Fault
 from wesher.host.files import umask
+from wesher.host.instance import Settings
 from wesher.host.release import is_in_container
 from wesher.host.signals import obey_stop_signals
 from wesher.host.users import (
@@ -38,6 +39,7 @@ from wesher.launcher.directories import open_hosts_file_or_warn
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
 from wesher.launcher.keys import NodeKeys, open_node_keys
 from wesher.launcher.preflight import Preflight, make_start_error
+from wesher.launcher.sandbox.egress import Egress, delete_table, load_table
 from wesher.launcher.sandbox.prepare import (
     check_kernel_support,
 )
@@ -46,7 +48,7 @@ from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.access_table import STORED_FD_NAME, choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error
 from wesher.messages import fill_standard_descriptors
-from wesher.options import unquote_variables
+from wesher.options import SANDBOX_OFF, unquote_variables
 
 log = logging.getLogger("helper")
 
@@ -99,6 +101,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             listener = _listen(arguments.listen, agent.uid)
         if not has_lent_capability:
             hosts = hosts or _open_hosts_file(pinned)
+        egress = None if has_successor else _confine_agent(arguments, agent, user)  # systemd has a unit for that
         spawn.block_signals()  # from here on, a signal must not kill us and leave the link behind
     if wireguard is None:
         from wesher.launcher.wireguard import link_setup  # noqa: PLC0415 - slow, and not needed by every start
@@ -122,9 +125,23 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             linger=arguments.linger,
             has_successor=has_successor,
             cluster_port=unquote_variables(os.environ).get("WESHER_CLUSTER_PORT", ""),
+            port_contacts=arguments.port_contacts,
+            egress=egress,
             stored_netfilter=netfilter,
         )
     )
+
+
+def _confine_agent(arguments: HelperArguments, agent: Credentials, helper: Credentials) -> Egress | None:
+    """Load the egress table, and return what it enforces. It is a plain one that stays after the helper, because the
+    agent can end the helper and live on. It would catch too much if the agent shared the helper's uid, or root's."""
+    pinned = arguments.pinned
+    if arguments.sandbox == SANDBOX_OFF or agent.uid in (0, helper.uid):
+        delete_table(pinned.interface)
+        return None
+    destinations = Settings(unquote_variables(os.environ)).list_destinations()
+    egress = Egress(agent.uid, pinned.interface, pinned.wireguard_port, destinations)
+    return egress if load_table(egress) else None
 
 
 def _connect_wireguard_go(arguments: HelperArguments, preflight: Preflight) -> socket.socket | None:

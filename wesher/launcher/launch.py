@@ -1,7 +1,7 @@
 """Start wesher's processes. The launcher runs as root, prepares everything, and finally execs the helper.
 
     process         user          file descriptors from 3 up
-    log process     helper's      a pipe that it merely holds open (`kill_when_pipe_closes`)
+    log process     helper's      what it merely holds open: the egress table, and a pipe (`kill_when_pipe_closes`)
     wireguard-go    helper's      the TUN link and the UAPI listener; not started with the kernel's WireGuard
     agent           agent's       its connection to the helper, its configuration, its sockets, its sandbox
     helper          helper's      its configuration, which lists the rest
@@ -47,6 +47,7 @@ from wesher.launcher.log_process import start_log_process
 from wesher.launcher.node_name import record_name
 from wesher.launcher.preflight import EXIT_TIMEOUT_S, Preflight, make_start_error
 from wesher.launcher.sandbox.agent import add_sandbox_to_config, prepare_agent_sandbox
+from wesher.launcher.sandbox.egress import Egress, load_owned_table, load_table, name_table, open_owner
 from wesher.launcher.sandbox.prepare import (
     check_kernel_support,
 )
@@ -106,7 +107,9 @@ def launch(plan: LaunchPlan) -> NoReturn:
     if plan.pinned.owners:
         record_name(plan.key_dir, plan.pinned.interface, plan.pinned.node_name)
     kill_pipe_reader, kill_pipe_writer = os.pipe()
-    output = start_log_process(plan.helper_user, config.sandbox, kill_pipe_reader)
+    egress, table_fds = _confine_agent(plan)
+    # An exit releases the last file descriptor first, so the agent is killed before its table goes.
+    output = start_log_process(plan.helper_user, config.sandbox, *table_fds, kill_pipe_reader)
     block_signals()  # from here on, a signal must not kill us and leave the link behind
     try:
         agents_end, helpers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -139,6 +142,8 @@ def launch(plan: LaunchPlan) -> NoReturn:
                 child_pids=tuple(children),
                 kept_open_fds=(kill_pipe_writer,),
                 cluster_port=str(config.cluster_port),
+                port_contacts=[contact for contact in config.join if contact.port],
+                egress=egress,
             )
         )
     except (OSError, NoSandbox) as error:
@@ -230,6 +235,29 @@ def _run_preflight(plan: LaunchPlan) -> bool:
     if warning is not None:
         messages.warn(warning)
     return in_kernel
+
+
+def _update_recorded_name(plan: LaunchPlan) -> None:
+    """If that leaves none, `open_node_keys` records the pinned one."""
+    pinned = plan.pinned
+    if pinned.owners:
+        from wesher.launcher.approved_name import record_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
+
+        record_kept_name(
+            plan.key_dir, pinned.interface, plan.agent_config.state_file, pinned.owners, pinned.overlay_net
+        )
+
+
+def _confine_agent(plan: LaunchPlan) -> tuple[Egress | None, list[int]]:
+    """Load the egress table, and return what it enforces and the file descriptor that owns it. The log process holds
+    that, and the agent dies with it. An agent that runs as the operator can't be told from their other programs."""
+    config, pinned = plan.agent_config, plan.pinned
+    if config.sandbox == SANDBOX_OFF or plan.agent_user == plan.helper_user or (owner := open_owner()) is None:
+        return None, []
+    egress = Egress(plan.agent_user.uid, pinned.interface, pinned.wireguard_port, config.destinations)
+    # The last run's log process may be stuck on a paused terminal, and still own a table.
+    is_loaded = load_owned_table(egress, owner, name_table(f"{pinned.interface}.{os.getpid()}")) or load_table(egress)
+    return egress if is_loaded else None, [owner.detach()]
 
 
 def _hand_over_directories(plan: LaunchPlan) -> None:

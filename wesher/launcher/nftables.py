@@ -50,24 +50,26 @@ _DYNSET_SET_NAME, _DYNSET_OP, _DYNSET_SREG_KEY = 1, 3, 4
 _FIB_DREG, _FIB_RESULT, _FIB_FLAGS = 1, 2, 3
 _IMMEDIATE_DREG, _IMMEDIATE_DATA = 1, 2
 _LOOKUP_SET, _LOOKUP_SREG = 1, 2
-_META_DREG, _META_KEY = 1, 2
+_META_DREG, _META_KEY, _META_SREG = 1, 2, 3
 _PAYLOAD_DREG, _PAYLOAD_BASE, _PAYLOAD_OFFSET, _PAYLOAD_LEN = 1, 2, 3, 4
 
 # Their values
 _REG_VERDICT, _REG_1, _REG32_00 = 0, 1, 8  # _REG_1 has 16 bytes, and overlaps the first four 32-bit registers
-_DROP, _ACCEPT, _GOTO = 0, 1, -4
+_DROP, _ACCEPT, _GOTO, _RETURN = 0, 1, -4, -5
 _SET_HAS_TIMEOUT, _SET_EVAL = 0x10, 0x20
 _DYNSET_OP_UPDATE = 1
-_META_IIFNAME, _META_OIFNAME, _META_NFPROTO, _META_L4PROTO, _META_IIFGROUP = 6, 7, 15, 16, 21
+_META_MARK, _META_IIFNAME, _META_OIFNAME, _META_SKUID = 3, 6, 7, 10
+_META_NFPROTO, _META_L4PROTO, _META_IIFGROUP = 15, 16, 21
 _CT_KEY_STATE, _CT_KEY_DIRECTION, _CT_KEY_LABELS, _CT_KEY_SRC_IP, _CT_KEY_SRC_IP6 = 0, 1, 13, 19, 21
 _FIB_RESULT_OIFNAME, _FIB_RESULT_ADDRTYPE = 2, 3
 _NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
 
-_RTN_LOCAL: Final = 2  # <linux/rtnetlink.h>
+_RTN_UNICAST, _RTN_LOCAL = 1, 2  # <linux/rtnetlink.h>
 _IFNAMSIZ: Final = 16
 
 _ADDRESS_TYPES: Final = {4: 7, 6: 8}
 """ipv4_addr and ipv6_addr. The kernel only stores a set's type, so that nft can print the elements."""
+_PORT_TYPE: Final = 13  # inet_service
 _TYPE_BITS: Final = 6  # of each part in the type of a concatenation
 
 # The offset and the length of header fields, in bytes
@@ -83,6 +85,8 @@ class TableFlag(IntFlag):
 
 class Hook(IntEnum):
     PREROUTING = 0
+    INPUT = 1
+    OUTPUT = 3
     POSTROUTING = 4
 
 
@@ -132,13 +136,19 @@ def read_set_names(table: str) -> set[str]:
     return set()
 
 
+def has_table(table: str) -> bool:
+    """Raises OSError."""
+    if not _is_loaded():  # asking would load it
+        return False
+    with open_netfilter() as netfilter:
+        return bool(netfilter.ask(_GETTABLE, encode_table(table)))
+
+
 def delete_if_present(table: str, owner: socket.socket | None = None) -> None:
     """Delete a table, unless a socket other than `owner` owns it."""
     with suppress(OSError):
-        if not _is_loaded():  # asking would load it
-            return
-        with open_netfilter() as netfilter:
-            if netfilter.ask(_GETTABLE, encode_table(table)):  # asking is much faster than a failed change
+        if has_table(table):  # asking is much faster than a failed change
+            with open_netfilter() as netfilter:
                 commit(netfilter if owner is None else Netlink(owner), [delete_table(table)])
 
 
@@ -187,7 +197,17 @@ def add_address_set(table: str, name: str, net: Network, set_id: int) -> Change:
 def add_pair_set(table: str, name: str, net: Network, set_id: int, timeout_ms: int) -> Change:
     """Like `add_address_set`, for pairs of addresses that rules add with `update_set`, and that expire."""
     kind = _ADDRESS_TYPES[net.version]
-    fields = _number(_SET_KEY_TYPE, kind << _TYPE_BITS | kind) + _number(_SET_KEY_LEN, 2 * net.max_prefixlen // 8)
+    return _add_expiring_set(table, name, kind << _TYPE_BITS | kind, 2 * net.max_prefixlen // 8, set_id, timeout_ms)
+
+
+def add_endpoint_set(table: str, name: str, net: Network, set_id: int, timeout_ms: int) -> Change:
+    """Like `add_pair_set`, for an address and a port, which is padded to a whole register."""
+    kind = _ADDRESS_TYPES[net.version] << _TYPE_BITS | _PORT_TYPE
+    return _add_expiring_set(table, name, kind, net.max_prefixlen // 8 + 4, set_id, timeout_ms)
+
+
+def _add_expiring_set(table: str, name: str, kind: int, key_bytes: int, set_id: int, timeout_ms: int) -> Change:
+    fields = _number(_SET_KEY_TYPE, kind) + _number(_SET_KEY_LEN, key_bytes)
     fields += _number(_SET_FLAGS, _SET_HAS_TIMEOUT | _SET_EVAL) + attribute(_SET_TIMEOUT, timeout_ms.to_bytes(8))
     return _add_set(table, name, fields, set_id)
 
@@ -228,6 +248,16 @@ def match_output(interface: str) -> bytes:
     return _match_meta(_META_OIFNAME, _encode_name(interface))
 
 
+def match_user(uid: int) -> bytes:
+    """meta skuid UID"""
+    return _match_meta(_META_SKUID, struct.pack("=I", uid))
+
+
+def match_without_mark(bits: int) -> bytes:
+    """meta mark & BITS != BITS"""
+    return _load_meta(_META_MARK) + _lack_bits(struct.pack("=I", bits))
+
+
 def match_family(net: Network) -> bytes:
     """meta nfproto ipv4, which must come before an address is loaded"""
     return _match_meta(_META_NFPROTO, bytes([socket.AF_INET if net.version == 4 else socket.AF_INET6]))
@@ -255,9 +285,15 @@ def match_ports(protocol: int, first: int, last: int) -> bytes:
     return match_protocol(protocol) + is_above + compare(last.to_bytes(2), Comparison.AT_MOST)
 
 
-def match_without_tcp_flags(flags: int) -> bytes:
-    """tcp flags & FLAGS != FLAGS"""
-    return _load(_TRANSPORT_HEADER, TCP_FLAGS) + _lack_bits(bytes([flags]))
+def match_other_tcp_flags(mask: int, flags: int) -> bytes:
+    """tcp flags & MASK != FLAGS"""
+    return _load(_TRANSPORT_HEADER, TCP_FLAGS) + _mask(bytes([mask])) + compare(bytes([flags]), Comparison.NOT_EQUAL)
+
+
+def match_unless_unicast() -> bytes:
+    """fib daddr type != unicast"""
+    kind = _load_route(RouteKey.DESTINATION, _FIB_RESULT_ADDRTYPE)
+    return kind + compare(struct.pack("=I", _RTN_UNICAST), Comparison.NOT_EQUAL)
 
 
 def match_local_route(key: RouteKey) -> bytes:
@@ -295,6 +331,11 @@ def load_destination(net: Network) -> bytes:
     return _load(_NETWORK_HEADER, _DESTINATION[net.version])
 
 
+def load_port(field: tuple[int, int], *, after: Network) -> bytes:
+    """. udp sport, or the other `field`, which completes a pair with an address of the IP version of `after`"""
+    return _load(_TRANSPORT_HEADER, field, _choose_register(after, is_second=True))
+
+
 def load_tracked_source(net: Network, direction: Direction, *, is_second: bool = False) -> bytes:
     """ct DIRECTION ip saddr"""
     register = _number(_CT_DREG, _choose_register(net, is_second))
@@ -327,8 +368,20 @@ def set_label(label: bytes) -> bytes:
     return load + _expression("ct", _number(_CT_KEY, _CT_KEY_LABELS), _number(_CT_SREG, _REG_1))
 
 
+def change_mark(bits: int, *, is_set: bool) -> bytes:
+    """meta mark set meta mark | BITS, or & ~BITS"""
+    changed = _mask(struct.pack("=i", ~bits), struct.pack("=I", bits if is_set else 0))
+    store = _expression("meta", _number(_META_KEY, _META_MARK), _number(_META_SREG, _REG_1))
+    return _load_meta(_META_MARK) + changed + store
+
+
 def accept() -> bytes:
     return _decide(_ACCEPT)
+
+
+def leave_chain() -> bytes:
+    """return"""
+    return _decide(_RETURN)
 
 
 def count_and_drop() -> bytes:
@@ -345,7 +398,11 @@ def _decide(code: int, chain: bytes = b"") -> bytes:
 
 
 def _match_meta(key: int, value: bytes, comparison: Comparison = Comparison.EQUAL) -> bytes:
-    return _expression("meta", _number(_META_DREG, _REG_1), _number(_META_KEY, key)) + compare(value, comparison)
+    return _load_meta(key) + compare(value, comparison)
+
+
+def _load_meta(key: int) -> bytes:
+    return _expression("meta", _number(_META_DREG, _REG_1), _number(_META_KEY, key))
 
 
 def _load(header: int, field: tuple[int, int], register: int = _REG_1) -> bytes:
@@ -370,9 +427,9 @@ def _lack_bits(bits: bytes) -> bytes:
     return _mask(bits) + compare(bits, Comparison.NOT_EQUAL)
 
 
-def _mask(bits: bytes) -> bytes:
+def _mask(bits: bytes, flipped: bytes = b"") -> bytes:
     registers = _number(_BITWISE_SREG, _REG_1), _number(_BITWISE_DREG, _REG_1)
-    operands = _data(_BITWISE_MASK, bits), _data(_BITWISE_XOR, bytes(len(bits)))
+    operands = _data(_BITWISE_MASK, bits), _data(_BITWISE_XOR, flipped or bytes(len(bits)))
     return _expression("bitwise", *registers, _number(_BITWISE_LEN, len(bits)), *operands)
 
 

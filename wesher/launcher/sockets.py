@@ -106,7 +106,7 @@ def store_sockets(sockets: Sequence[socket.socket], manager: ServiceManager) -> 
     manager.send(f"FDSTORE=1\nFDNAME={_FD_NAME}\nFDPOLL=0", [kept.fileno() for kept in sockets])
 
 
-def _wait_for_barrier(manager: ServiceManager) -> None:
+def wait_for_barrier(manager: ServiceManager) -> None:
     """Wait until the service manager has read all earlier messages, which it signals by closing the socket we pass."""
     ours, theirs = socket.socketpair()
     manager.send("BARRIER=1", [theirs.fileno()])

@@ -13,7 +13,7 @@ from typing import Final
 
 from wesher.host.instance import Instance
 from wesher.host.programs import run_program
-from wesher.host.systemd import show_unit, systemctl
+from wesher.host.systemd import IGNORE_DEPENDENCIES, show_unit, systemctl
 from wesher.messages import CommandError
 from wesher.settings.file import SettingsFile
 from wesher.settings.identity_record import IdentityRecord
@@ -99,7 +99,10 @@ def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> N
             with file.locked(None):
                 if file.is_on_trial:
                     _restore(file, report)
-                    systemctl("start", "--no-block", GATEWAY_UNIT)  # it has already run, with the wrong settings
+                    # These two have already run, with the wrong settings.
+                    systemctl("start", "--no-block", GATEWAY_UNIT)
+                    egress = Instance.of_unit(unit).get_unit("egress")
+                    run_program("systemctl", IGNORE_DEPENDENCIES, "try-restart", egress)
                     file.end_trial()
         if not file.is_on_trial and IdentityRecord.load(file) is not None:
             start_guard(unit.removesuffix(".service"))  # retiring an identity takes a running agent

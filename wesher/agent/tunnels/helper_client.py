@@ -53,11 +53,13 @@ class PinnedPolicy(Pinned):
     public_key: bytes
     has_hosts_file: bool = True  # False with --no-etc-hosts, or if the launcher couldn't open it
     private_gossip_key: bytes = field(default=b"", repr=False)  # empty in a mesh without an owner
+    destinations: tuple[str, ...] = ()  # those that the egress table permits, if the helper's launcher has loaded it
 
     @classmethod
     def from_json(cls, text: bytes) -> Self:
         values = parse_pinned(json.loads(text))
         values["backend"] = Backend(values["backend"])
+        values["destinations"] = tuple(values["destinations"])
         for name in ("public_key", "private_gossip_key"):
             values[name] = bytes.fromhex(values[name])
         return cls(**values)

@@ -6,6 +6,7 @@ Every start of the service imports this module, so the installer is imported onl
 from __future__ import annotations
 
 import os
+import sys
 from contextlib import suppress
 
 import click
@@ -13,7 +14,9 @@ import click
 from wesher.advice import adapt_commands
 from wesher.host.release import find_release
 from wesher.host.signals import ignore_signals
+from wesher.launcher.sandbox.egress import NO_TABLE_STATUS
 from wesher.messages import UserError
+from wesher.settings.egress_unit import confine_agent
 from wesher.settings.file import SettingsFile
 from wesher.settings.identity_record import IdentityRecord
 from wesher.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
@@ -37,6 +40,14 @@ def refresh(unit: str) -> None:
     """Restart UNIT's helper if it has failed or is out of date."""
     undo_abandoned_trial_at_start(unit, click.echo)
     refresh_helper(unit, click.echo)
+
+
+@service.command()
+@click.argument("unit")
+def confine(unit: str) -> None:
+    """Limit where the agent of UNIT can connect."""
+    if not confine_agent(unit):
+        sys.exit(NO_TABLE_STATUS)
 
 
 @service.command()

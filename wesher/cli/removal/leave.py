@@ -12,6 +12,7 @@ from wesher.control.command_answers import Left
 from wesher.control.daemon import Daemon
 from wesher.host.release import is_in_container
 from wesher.joining.next_boot import NextBoot
+from wesher.launcher.sandbox.egress import delete_table_after_agent
 from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root
 from wesher.messages import UserError
 from wesher.owner.reminders import remind_of_own_approval
@@ -44,6 +45,7 @@ def leave(daemon: Daemon) -> None:
     was_enabled = next_boot.disable_service()
     was_blocked = unblock_as_root(daemon.interface)
     next_boot.forget_addresses()
+    delete_table_after_agent(daemon.interface, daemon.settings.recall("confined-uid") or "")
     if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
         raise failure
     for line in (done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):

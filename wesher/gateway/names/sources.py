@@ -14,9 +14,9 @@ from privhelper.rtnetlink import read_addresses
 from wesher.gateway.names.answers import Names, add_aliases, parse_hosts
 from wesher.host.files import read_text
 from wesher.host.running_helper import find_helper, list_hosts_files
+from wesher.options import DNS_PORT
 
 _MAX_RESOLVERS: Final = 3  # as in resolv.conf(5)
-_DNS_PORT: Final = 53
 
 _NAMESERVER: Final = re.compile(r"^nameserver[ \t]+([^\s;#]+)()", re.MULTILINE)
 _DNSMASQ_SERVER: Final = re.compile(r"^server=([\dA-Fa-f.:]+)(?:#(\d+))?[ \t]*$", re.MULTILINE)
@@ -35,7 +35,7 @@ class Resolver(NamedTuple):
     """A DNS server. A link-local `address` includes its interface, as in `fe80::1%eth0`."""
 
     address: str
-    port: int = _DNS_PORT
+    port: int = DNS_PORT
 
 
 def read_names(interface: str) -> Names:
@@ -50,7 +50,7 @@ def read_names(interface: str) -> Names:
 
 
 def _read_own_name(interface: str) -> Names:
-    """Return this node, which has no line in its own hosts file. Raises OSError."""
+    """Return this node, which has a line in its own hosts file only with a suffix. Raises OSError."""
     if (helper := find_helper(interface)) is None:
         return {}
     name, suffix = helper.settings.get("node-name", ""), helper.settings.get("hosts-suffix", "")
@@ -90,4 +90,4 @@ def read_upstreams(*, may_list_directories: bool = True) -> list[Resolver]:
 
 
 def _read_servers(path: str, line: re.Pattern[str]) -> list[Resolver]:
-    return [Resolver(address, int(port or _DNS_PORT)) for address, port in line.findall(read_text(path))]
+    return [Resolver(address, int(port or DNS_PORT)) for address, port in line.findall(read_text(path))]

@@ -2,7 +2,8 @@
 
     files    write the state file, remove the control socket on exit, and read the resolver's files;
              with --routes, read the verdicts of `wesher gateway`
-    TCP      connect to the cluster port, to the ports in --join and --routes, and to 53 for long DNS answers
+    TCP      connect to the cluster port, to the ports in --join and --routes, and to 53 for long DNS answers;
+             egress.py narrows that down, and covers UDP
 
 Landlock rules follow files rather than names, and the resolver's files are replaced by rename whenever the network
 changes. The agent therefore gets to read whatever its uid can in /etc, and in the directory of the real resolv.conf,
@@ -25,19 +26,18 @@ from wesher.launcher.sandbox.prepare import (
     prepare_sandbox,
 )
 from wesher.launcher.sandbox.profiles import AGENT_PROFILE
+from wesher.options import DNS_PORT
 
 _RESOLV_CONF: Final = "/etc/resolv.conf"
-_DNS_PORT: Final = 53
 
 
 def build_grants(config: AgentConfig) -> Grants:
-    ports = {contact.port for contact in config.join if contact.port} | {route.port for route in config.routes}
     resolver = os.path.dirname(_RESOLV_CONF), os.path.dirname(os.path.realpath(_RESOLV_CONF))
     return Grants(
         read=(*resolver, GATEWAY_DIR) if config.routes else resolver,
         write=(os.path.dirname(config.state_file),),
         remove=(config.runtime_dir,),
-        tcp_ports=sorted({config.cluster_port, _DNS_PORT, *ports}),
+        tcp_ports=sorted({DNS_PORT, *(one.port for one in config.destinations)}),
     )
 
 

@@ -172,7 +172,7 @@ def _label_backward_connections(pinned: Pinned) -> bytes:
     outgoing connections from before the first rule keep working.
     """
     leaves = nft.match_output(pinned.interface) + nft.match_state(State.NEW)
-    lacks_syn = nft.match_protocol(socket.IPPROTO_TCP) + nft.match_without_tcp_flags(_TCP_SYN)
+    lacks_syn = nft.match_protocol(socket.IPPROTO_TCP) + nft.match_other_tcp_flags(_TCP_SYN, _TCP_SYN)
     from_server = nft.match_field(nft.SOURCE_PORT, _FIRST_EPHEMERAL_PORT - 1, Comparison.AT_MOST)
     return leaves + lacks_syn + from_server + nft.set_label(_MAYBE_INBOUND)
 

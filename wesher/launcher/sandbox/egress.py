@@ -1,0 +1,310 @@
+"""The nftables table that limits where the agent can connect, so that it can't reach services that trust this host.
+
+Landlock knows no addresses and no UDP, and before Linux 6.7 not even ports. The table goes by the agent's uid, and the
+first row that fits decides:
+
+    a TCP or UDP packet that is                                           is
+    TCP, and opens no connection                                          permitted
+    for the DNS, the cluster port, or WireGuard's or the discard port     permitted
+    for a health check, or for a contact or resolver on loopback          permitted
+    UDP to a caller on 127.0.0.1                                          permitted
+    for this host otherwise, a broadcast, or a cloud's metadata service   dropped
+    UDP to a caller elsewhere                                             permitted
+    for a tunnel otherwise                                                dropped
+    for a port in --join                                                  permitted
+    UDP from port 1024 up, where NAT usually maps nodes                   permitted
+    anything else                                                         dropped
+
+A *caller* is an address and a port that has recently sent to gossip or to a WireGuard on this host. The latter count
+because the kernel attributes a tunnel's packets to the socket that sent the inner one. Their payload would be no way to
+recognise them, since with UDP_SEGMENT the rules only see the first of many datagrams.
+
+Two meshes may run as one user, and then each table sees the packets of both. So a table doesn't drop what it doesn't
+permit. It marks what it permits, drops what no table has marked, and removes the mark before other firewalls see it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
+from socket import IPPROTO_TCP, IPPROTO_UDP
+from typing import Final
+
+from privhelper.access import commit
+from privhelper.addressing import Network
+from privhelper.netlink import Change, Netlink, connect
+from privhelper.rules import LOOPBACK, MIN_NAT_PORT
+from wesher import messages
+from wesher.destinations import Destination
+from wesher.gateway.names.sources import read_upstreams
+from wesher.host.processes import has_processes
+from wesher.host.programs import find_program, run_program
+from wesher.host.users import Credentials, act_as
+from wesher.launcher import nftables as nft
+from wesher.launcher.nftables import Comparison, Hook, TableFlag
+from wesher.options import DISCARD_PORT, DNS_PORT
+
+METADATA_SERVICES: Final = tuple(
+    map(
+        ip_network,
+        (
+            *("169.254.0.0/16", "fe80::/10"),  # most clouds
+            "fd00:ec2::/32",  # AWS
+            "168.63.129.16",  # Azure
+            "fd20:ce::254",  # Google
+            "100.100.100.200",  # Alibaba
+            "192.0.0.192",  # Oracle
+            "fd00:42::42",  # Scaleway
+        ),
+    )
+)
+
+NO_TABLE_STATUS: Final = os.EX_UNAVAILABLE
+"""The exit status of wesher-egress.service if there is no table, and `wesher status --check` shouldn't miss one."""
+
+_PRIORITY: Final = -163  # and the next two: before other firewalls set marks, or translate the destination
+_MARK: Final = 1 << 27
+
+_CALLERS_TIMEOUT_MS: Final = 300_000  # a node behind NAT sends a keepalive every 25 s
+_FAMILIES: Final = (ip_network("0.0.0.0/0"), ip_network("::/0"))
+
+_EXIT_TIMEOUT_S: Final = 2.0
+_POLL_INTERVAL_S: Final = 0.05
+
+_LAST_PORT: Final = 65535
+_TCP_SYN, _TCP_ACK = 2, 16
+_WIREGUARD_TYPE: Final = (8, 4)  # the offset from the UDP header, and the length
+_WIREGUARD_RESPONSE, _WIREGUARD_DATA = 0x02000000, 0x04000000
+
+# nft saves names without quotes, so in a saved ruleset these lose their trailing space (see `_list_changes`).
+_JUDGE_CHAIN, _REFUSE_CHAIN = "judge ", "refuse "
+_PERMIT_CHAIN: Final = "permit"
+
+
+@dataclass(frozen=True, slots=True)
+class Egress:
+    """What the agent of `interface` needs. The first of its `destinations` is the cluster port."""
+
+    uid: int
+    interface: str
+    wireguard_port: int
+    destinations: Sequence[Destination]
+
+    @property
+    def cluster_port(self) -> int:
+        return self.destinations[0].port
+
+
+def name_table(name: str) -> str:
+    """Return the name of the table for an interface or a unit. Its trailing space has the same purpose as in
+    host/access_names.py."""
+    return f"wesher-egress/{re.sub(r'[^A-Za-z0-9_.-]', '_', name)} "
+
+
+def load_owned_table(egress: Egress, owner: socket.socket, table: str) -> bool:
+    """Load a table that no other program can change or flush, and that lasts as long as the netlink socket `owner`.
+    Return False if that takes a newer kernel than this one (5.12), or a newer nft."""
+    with suppress(OSError):
+        if _can_save_owned_tables():
+            commit(Netlink(owner), _list_changes(egress, table, TableFlag.OWNER))
+            delete_table(egress.interface)
+            return True
+    return False
+
+
+def _can_save_owned_tables() -> bool:
+    """Before 0.9.9, nft lists such a table with a syntax error, which would keep a saved ruleset from loading."""
+    return find_program("nft") is None or not re.search(r" v0\.([0-8]\.|9\.[0-8]\b)", run_program("nft", "-v").stdout)
+
+
+def load_table(egress: Egress) -> bool:
+    """Load a table that stays until it is deleted. Return False after a warning if the kernel refuses it."""
+    table = name_table(egress.interface)
+    nft.delete_if_present(table.rstrip())
+    try:
+        with nft.open_netfilter() as netfilter:
+            commit(netfilter, _list_changes(egress, table, TableFlag(0)))
+    except OSError as error:
+        _warn_of_refusal(error)
+        return False
+    return True
+
+
+def open_owner() -> socket.socket | None:
+    """Return a socket for `load_owned_table`, or None after a warning."""
+    try:
+        return connect(nft.NETLINK_NETFILTER)
+    except OSError as error:
+        _warn_of_refusal(error)
+        return None
+
+
+def delete_table(interface: str) -> None:
+    """Delete the table of `load_table`, and any copy of it from a saved ruleset."""
+    nft.delete_if_present(name_table(interface))
+    nft.delete_if_present(name_table(interface).rstrip())
+
+
+def delete_table_after_agent(interface: str, uid_text: str) -> None:
+    """Delete a plain table, unless the agent's user keeps running something: a hostile agent may only pretend to leave.
+    `uid_text` is empty if a service manager has stopped the agent."""
+    deadline = time.monotonic() + _EXIT_TIMEOUT_S
+    while uid_text.isdigit() and has_processes(int(uid_text)):
+        if time.monotonic() > deadline:
+            return
+        time.sleep(_POLL_INTERVAL_S)
+    delete_table(interface)
+
+
+def _warn_of_refusal(error: OSError) -> None:
+    messages.warn(
+        f"nothing keeps the agent from this host's local services, because the kernel refuses its nftables rules "
+        f"({error.strerror}); it needs the modules nf_tables and nft_fib_inet"
+    )
+
+
+def is_confined(uid: int) -> bool | None:
+    """Return whether a firewall keeps this user from localhost, by trying it, which needs no capability. Return None if
+    this process can't act as that user, or loopback is down."""
+    try:
+        with act_as(Credentials(uid, os.getegid())):
+            if os.geteuid() != uid:
+                return None
+            sender = socket.socket(type=socket.SOCK_DGRAM)
+    except OSError:
+        return None
+    with sender:
+        try:
+            sender.sendto(b"", (str(LOOPBACK), 1))  # no table permits that port
+        except OSError as error:
+            return True if error.errno == errno.EPERM else None
+    return False
+
+
+def _list_changes(egress: Egress, table: str, flags: TableFlag) -> Iterator[Change]:
+    """Yield the changes that create the table, or replace it.
+
+    A copy in a saved ruleset would go on enforcing the ports of its day. So the two chains that decide anything each
+    have a twin without the trailing space, which nothing uses. In a copy, the twins merge, and the first rule accepts.
+    """
+    is_agent = nft.match_user(egress.uid)
+    is_filtered = [is_agent + nft.match_protocol(protocol) for protocol in (IPPROTO_TCP, IPPROTO_UDP)]
+    chains = (
+        (_JUDGE_CHAIN.rstrip(), None, 0, [nft.accept()]),
+        (_REFUSE_CHAIN.rstrip(), None, 0, [nft.accept()]),
+        (_PERMIT_CHAIN, None, 0, [nft.change_mark(_MARK, is_set=True)]),
+        (_JUDGE_CHAIN, None, 0, [*_list_verdicts(egress)]),
+        (_REFUSE_CHAIN, None, 0, [nft.match_without_mark(_MARK) + nft.count_and_drop()]),
+        ("mark_permitted", Hook.OUTPUT, _PRIORITY, [one + nft.go_to(_JUDGE_CHAIN) for one in is_filtered]),
+        ("drop_unmarked", Hook.OUTPUT, _PRIORITY + 1, [one + nft.go_to(_REFUSE_CHAIN) for one in is_filtered]),
+        ("remove_mark", Hook.OUTPUT, _PRIORITY + 2, [is_agent + nft.change_mark(_MARK, is_set=False)]),
+        ("note_callers", Hook.INPUT, _PRIORITY, [*_list_caller_rules(egress)]),
+    )
+    yield from (nft.add_table(table, flags), nft.delete_table(table), nft.add_table(table, flags))
+    for set_id, family in enumerate(_FAMILIES):
+        yield nft.add_endpoint_set(table, _name_callers(family), family, set_id, _CALLERS_TIMEOUT_MS)
+    for chain, hook, priority, _ in chains:
+        yield nft.add_chain(table, chain, hook, priority)
+    for chain, _, _, rules in chains:
+        for rule in rules:
+            yield nft.add_rule(table, chain, rule)
+
+
+def _list_verdicts(egress: Egress) -> Iterator[bytes]:
+    """Yield the rules for the table at the top of this module."""
+    permit, refuse = nft.go_to(_PERMIT_CHAIN), nft.leave_chain()
+    is_udp, loopback = nft.match_protocol(IPPROTO_UDP), ip_network(LOOPBACK)
+    _, *others = egress.destinations
+    local = [one for one in others if one.is_health_check or (one.address is not None and one.address.is_loopback)]
+
+    yield nft.match_protocol(IPPROTO_TCP) + nft.match_other_tcp_flags(_TCP_SYN | _TCP_ACK, _TCP_SYN) + permit
+    yield _record_carrier(egress)
+    for port in (egress.cluster_port, DNS_PORT):
+        yield nft.match_field(nft.DESTINATION_PORT, port) + permit
+    for port in (egress.wireguard_port, DISCARD_PORT):
+        yield _match_udp_port(port) + permit
+    for destination in (*local, *_list_resolvers()):
+        yield _match_destination(destination) + permit
+    yield _match_network(loopback) + is_udp + _match_caller(loopback) + permit
+
+    yield nft.match_output("lo") + refuse  # IP_PKTINFO gets a packet for any address delivered here
+    yield nft.match_unless_unicast() + refuse
+    for network in METADATA_SERVICES:
+        yield _match_network(network) + refuse
+    for family in _FAMILIES:
+        yield nft.match_family(family) + is_udp + _match_caller(family) + permit
+
+    yield nft.match_output(egress.interface) + refuse
+    for destination in (one for one in others if one not in local):
+        yield _match_destination(destination) + permit
+    yield nft.match_ports(IPPROTO_UDP, MIN_NAT_PORT, _LAST_PORT) + permit
+
+
+def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
+    """Yield the rules that record who has sent from an unusual port, as a node behind NAT or `wesher why` does.
+    Connection tracking knows that too, but turning it on would change how the whole host behaves under load.
+
+    The agent can have WireGuard send to a service on loopback or on a peer, so an answer from there makes no caller."""
+    usual = egress.cluster_port, egress.wireguard_port
+    is_unusual = b"".join(nft.match_field(nft.SOURCE_PORT, port, Comparison.NOT_EQUAL) for port in usual)
+    is_from_outside = b"".join(nft.match_input(name, Comparison.NOT_EQUAL) for name in ("lo", egress.interface))
+    is_low = nft.match_protocol(IPPROTO_UDP) + nft.match_field(nft.SOURCE_PORT, MIN_NAT_PORT - 1, Comparison.AT_MOST)
+    for conditions in (
+        _match_udp_port(egress.cluster_port) + is_unusual,
+        _match_udp_port(egress.wireguard_port) + is_unusual + is_from_outside,
+        is_low + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_RESPONSE) + is_from_outside,  # the operator's own VPN
+        is_low + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_DATA) + is_from_outside,
+    ):
+        for family in _FAMILIES:
+            yield conditions + _record_caller(family)
+
+
+def _record_carrier(egress: Egress) -> bytes:
+    """A carrier is one of the agent's own sockets, which talks to WireGuard on loopback."""
+    loopback = ip_network(LOOPBACK)
+    return _match_udp_port(egress.wireguard_port) + _match_network(loopback) + _record_caller(loopback)
+
+
+def _record_caller(family: Network) -> bytes:
+    caller = nft.load_source(family) + nft.load_port(nft.SOURCE_PORT, after=family)
+    return nft.match_family(family) + caller + nft.update_set(_name_callers(family))
+
+
+def _match_udp_port(port: int) -> bytes:
+    return nft.match_ports(IPPROTO_UDP, port, port)
+
+
+def _list_resolvers() -> Iterator[Destination]:
+    """Yield the DNS servers on other ports that the agent may ask (gateway/names/contacts.py), such as Pi-hole's."""
+    for resolver in read_upstreams(may_list_directories=False):
+        with suppress(ValueError):
+            if resolver.port != DNS_PORT and 0 < resolver.port <= _LAST_PORT:
+                yield Destination(resolver.port, ip_address(resolver.address))
+
+
+def _match_destination(destination: Destination) -> bytes:
+    """A contact at a known address may really gossip at its port. For all others, only TCP is needed."""
+    port, address, is_health_check = destination
+    is_tcp = nft.match_protocol(IPPROTO_TCP) if is_health_check or address is None else b""
+    is_there = b"" if address is None else _match_network(ip_network(address.packed))
+    return is_there + is_tcp + nft.match_field(nft.DESTINATION_PORT, port)
+
+
+def _match_network(network: Network) -> bytes:
+    return nft.match_family(network) + nft.load_destination(network) + nft.compare_network(network)
+
+
+def _match_caller(family: Network) -> bytes:
+    callee = nft.load_destination(family) + nft.load_port(nft.DESTINATION_PORT, after=family)
+    return callee + nft.look_up(_name_callers(family))
+
+
+def _name_callers(family: Network) -> str:
+    return f"callers_ipv{family.version}"
