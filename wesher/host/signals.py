@@ -27,12 +27,12 @@ def obey_stop_signals(*, is_daemon: bool) -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
 
 
-def signal_when_pipe_closes(read_end: int, pid: int, number: int) -> None:
-    """Have the kernel send `pid` a signal when a byte arrives in the pipe, or its last write end closes. It does so
+def signal_when_pipe_closes(end: int, pid: int, number: int) -> None:
+    """Have the kernel send `pid` a signal when a byte passes through the pipe, or its other end closes. It does so
     with the permissions that this process has now (F_SETOWN and F_SETSIG in fcntl(2))."""
-    fcntl.fcntl(read_end, fcntl.F_SETOWN, pid)
-    fcntl.fcntl(read_end, _F_SETSIG, number)
-    fcntl.fcntl(read_end, fcntl.F_SETFL, fcntl.fcntl(read_end, fcntl.F_GETFL) | os.O_ASYNC)
+    fcntl.fcntl(end, fcntl.F_SETOWN, pid)
+    fcntl.fcntl(end, _F_SETSIG, number)
+    fcntl.fcntl(end, fcntl.F_SETFL, fcntl.fcntl(end, fcntl.F_GETFL) | os.O_ASYNC)
 
 
 def ignore_signals() -> None:

@@ -116,7 +116,7 @@ def launch(plan: LaunchPlan) -> NoReturn:
         refuse_passed_fds(helpers_end)
         # The agent goes first, because its imports take longest. It waits for the helper, and dies with this process.
         children = [_start_agent(plan, agents_end.fileno(), output, sockets)]
-        kill_when_pipe_closes(kill_pipe_reader, children[0])
+        kill_when_pipe_closes(kill_pipe_reader, kill_pipe_writer, children[0])
         agents_end.close()
         uapi = None
         if not in_kernel:

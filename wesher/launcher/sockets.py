@@ -94,8 +94,11 @@ def restore_sockets(environment: Mapping[str, str], manager: ServiceManager) -> 
     passed = take_listen_fds(environment, os.getpid())
     if not passed:
         return []
-    manager.send(f"FDSTOREREMOVE=1\nFDNAME={_FD_NAME}")
-    _wait_for_barrier(manager)
+    for name in {name for name, _ in passed}:  # a hostile agent may have stored its connection to the helper
+        manager.send(f"FDSTOREREMOVE=1\nFDNAME={name}")
+    for fd in (fd for name, fd in passed if name != _FD_NAME):
+        os.close(fd)
+    wait_for_barrier(manager)
     sockets = [socket.socket(fileno=fd) for name, fd in passed if name == _FD_NAME]
     return sorted(sockets, key=lambda kept: kept.type, reverse=True)
 

@@ -74,16 +74,17 @@ def restore_default_sigint() -> None:
     signal.signal(signal.SIGINT, signal.getsignal(signal.SIGTERM) if os.getpid() == 1 else signal.SIG_DFL)
 
 
-def kill_when_pipe_closes(reader: int, pid: int) -> None:
-    """Have the kernel kill `pid` when the pipe's last write end closes. Another process must keep `reader` open.
+def kill_when_pipe_closes(reader: int, writer: int, pid: int) -> None:
+    """Have the kernel kill `pid` when either end of the pipe closes. Two other processes must keep them open.
 
     The agent must die with the helper, or an attacker who controls it could outlive every stop, keeping the cluster key
     and the port. PR_SET_PDEATHSIG can't do that, because the kernel checks whether the dying process may send the
     signal.
 
-    Instead, the agent is made the owner of the read end, and only the helper has a
-    write end. The kernel signals the owner when a byte arrives or the last writer closes, with the permissions of the
-    launcher, which was root. It remembers the process and not the number, so a reused pid is safe. The agent has
-    neither end, so it can't prevent the signal.
+    Instead, the agent is made the owner of both ends, of which the helper has one and the log process the other. The
+    kernel signals the owner of one end when the other closes, with the permissions of the launcher, which was root. It
+    remembers the process and not the number, so a reused pid is safe. The agent has neither end, so it can't prevent
+    the signal. It can make the log process exit first, by closing its own output.
     """
+    signal_when_pipe_closes(writer, pid, signal.SIGKILL)
     signal_when_pipe_closes(reader, pid, signal.SIGKILL)

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from math import inf
 from typing import Final
 
 from wesher.host.instance import Instance
@@ -23,6 +24,9 @@ GATEWAY_UNIT: Final = "wesher-gateway.service"
 
 START_TIMEOUT_S: Final = 60.0
 """The agent waits up to 30 s for an address and 10 s for another node before it reports that it is ready."""
+
+_STOP_TIMEOUT_S: Final = 35.0
+"""systemd kills an agent after 30 s, but a hostile one can ask for more time forever, and so keep the old settings."""
 
 _POLL_INTERVAL_S: Final = 0.3
 
@@ -40,9 +44,12 @@ def restart(unit: str, others: Sequence[str] = ()) -> str:
     units, since = list_units(unit), time.time()
     previous = {name: _show(name)["InvocationID"] for name in (*units, *others)}
     systemctl("restart", "--no-block", *units)
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline, kill_at = time.monotonic() + START_TIMEOUT_S, time.monotonic() + _STOP_TIMEOUT_S
     while time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
+        if time.monotonic() > kill_at and _show(unit)["ActiveState"] == "deactivating":
+            systemctl("kill", "--signal=KILL", unit)
+            deadline, kill_at = time.monotonic() + START_TIMEOUT_S, inf
         # Until a unit has a new invocation, its state is that of the previous settings.
         started = {name: now for name in previous if (now := _show(name))["InvocationID"] not in ("", previous[name])}
         if failed := [name for name, now in started.items() if now["Result"] not in _GOOD_RESULTS]:

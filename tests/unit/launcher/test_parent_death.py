@@ -1,24 +1,27 @@
-"""A process that the kernel kills when the last writing end of a pipe closes. It cannot prevent this."""
+"""A process that the kernel kills when either end of a pipe closes. It cannot prevent this."""
 
 import os
 import signal
 import subprocess
 
+import pytest
+
 from tests.lab.until import until
 from wesher.launcher import spawn
 
 
-def test_a_process_is_killed_when_the_last_writing_end_closes() -> None:
+@pytest.mark.parametrize("index", [0, 1], ids=["reader", "writer"])
+def test_a_process_is_killed_when_the_last_copy_of_either_end_closes(index: int) -> None:
     """It is not killed earlier, and does not survive by ignoring signals."""
-    reader, writer = os.pipe()
-    with subprocess.Popen(["sh", "-c", "trap '' TERM INT HUP IO; while :; do sleep 1000; done"]) as process:
-        spawn.kill_when_pipe_closes(reader, process.pid)
-        second_writer = os.dup(writer)
-        os.close(writer)
+    ends = os.pipe()
+    with subprocess.Popen(["sh", "-c", "trap '' TERM INT HUP IO; exec sleep 60"]) as process:
+        spawn.kill_when_pipe_closes(*ends, process.pid)
+        copy = os.dup(ends[index])
+        os.close(ends[index])
         assert process.poll() is None
-        os.close(second_writer)
+        os.close(copy)
         until(lambda: process.poll() == -signal.SIGKILL, 10, "it is killed")
-    os.close(reader)
+    os.close(ends[1 - index])
 
 
 def test_a_pipe_without_an_owner_kills_no_process() -> None:
