@@ -248,7 +248,7 @@ add_wesher() {
   for row in sysusers tmpfiles modules-load; do
     install -Dm 644 "$checkout/dist/systemd/$row.conf" "$usr/lib/$row.d/wesher.conf"
   done
-  install -Dm 644 -t "$usr/lib/systemd/system" "$checkout"/dist/systemd/*.{service,socket}
+  install -Dm 644 -t "$usr/lib/systemd/system" "$checkout"/dist/systemd/*.{path,service,socket}
   install -Dm 644 "$checkout/dist/systemd/preset" "$usr/lib/systemd/system-preset/90-wesher.preset"
   install -Dm 644 -t "$usr/lib/wesher" "$checkout"/dist/systemd/{await-mounts,guard-rules}
   install -Dm 644 -t "$usr/share/doc/wesher/examples" "$checkout"/dist/systemd/drop-ins/*

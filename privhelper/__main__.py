@@ -74,6 +74,8 @@ def _build_server(config: Configuration) -> Server:
         agent=socket.socket(fileno=fds["agent"]) if "agent" in fds else None,
         listener=socket.socket(fileno=fds["listener"]) if "listener" in fds else None,
         agent_uid=config.agent_uid,
+        hosts_watch=fds.get("hosts watch"),
+        removals=fds.get("removals"),
     )
 
 

@@ -35,6 +35,8 @@ class Configuration:
     netfilter          the socket that owns the nftables table, only with --allow
     agent or listener  the connection to the agent that the launcher started, or the socket that agents connect to
     hosts              the hosts file, if it is managed
+    hosts watch        inotify for that file, and
+    removals           the count of the times that its names were removed, if they could be opened
     revoked            the file of revoked keys, in a mesh with an owner
     blocked, names     the records of the blocked addresses and of their names, if they could be opened
     """

@@ -1,4 +1,4 @@
-"""The peers' names in the hosts file, written through one file descriptor that was opened before the agent started.
+"""The nodes' names in the hosts file, written through one file descriptor that was opened before the agent started.
 
 A managed line ends with a banner that names the interface. The Go wesher writes the same lines:
 
@@ -71,7 +71,7 @@ def parse_names(content: bytes) -> frozenset[str]:
 class HostsFile:
     """The open hosts file `fd`, in which the lines that end with `banner` are ours. Methods raise OSError.
 
-    `host_name` may differ from the node's name, and counts as taken even if none of the operator's lines has it.
+    `host_name` may differ from the node's name, and no peer may have it even if none of the operator's lines has it.
     """
 
     def __init__(self, fd: int, path: str, banner: bytes, host_name: str = "") -> None:
@@ -81,14 +81,15 @@ class HostsFile:
         our_line = rb".*%s[^\S\n]*$\n?" % re.escape(banner)
         self._enabled_line = re.compile(rb"(?m)^(?!#)" + our_line)
         self._gap = re.compile(rb"(?m)(?:^(?=#)%s)+" % our_line)  # one or more disabled lines
-        self._host_names = {host_name.lower(), host_name.lower().partition(".")[0]} - {""}
+        self.host_names = {host_name.lower(), host_name.lower().partition(".")[0]} - {""}
 
     def read_taken_names(self) -> frozenset[str]:
-        """Return the names in the operator's lines and this host's own, in lower case."""
-        return parse_names(self._read()) | self._host_names
+        """Return the names in the operator's lines, in lower case."""
+        return parse_names(self._read())
 
-    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> None:
-        """Make `names` our only lines. Raises OSError (ESTALE) if the file has been replaced.
+    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> bool:
+        """Make `names` our only lines, and return whether any was missing. Raises OSError (ESTALE) if the file has been
+        replaced.
 
         Stale lines are disabled first, so they stop resolving even if the rest fails. Only `at_exit` do we move the
         operator's lines, wait for the disk, and carry on without the lock: a name that outlived its blocked address
@@ -100,7 +101,7 @@ class HostsFile:
         content = self._read()
         is_torn = not content.endswith(b"\n")  # whatever the operator appends would become part of that line
         if not at_exit and not is_torn and sorted(self._enabled_line.findall(content)) == sorted(missing):
-            return
+            return False
         is_locked = self._lock()
         try:
             for line in self._enabled_line.finditer(self._read()):
@@ -117,6 +118,7 @@ class HostsFile:
             self._set_lock(fcntl.F_UNLCK)
             if at_exit:
                 os.fsync(self._fd)
+        return bool(missing)
 
     def disable(self, address: Address, *, except_for: str = "") -> None:
         """Disable our lines for `address`, except the one with the name `except_for`."""

@@ -110,13 +110,13 @@ class Mesh:
     def set_address(self, attempt: int) -> Address:
         """Give this node the overlay address for `attempt`, in place of any peer that has it or uses it as an endpoint.
         Raises OSError (EADDRNOTAVAIL) if this host can't use it."""
-        address = rules.own_address(self.pinned, attempt)
-        is_named = self.names.is_reserved(address) or not self.names.can_vacate(address)
+        address, name = rules.own_address(self.pinned, attempt), self.pinned.node_name
+        is_named = self.names.is_reserved(address) or not self.names.can_vacate(address, except_for=name)
         is_reserved = is_named and self.pinned.address is None
         if is_reserved or address not in rules.possible_addresses(self.pinned, self.host.surroundings()):
             raise OSError(errno.EADDRNOTAVAIL, "this node's overlay address cannot be used on this host")
         self._block(address)
-        self.names.vacate(address)
+        self.names.vacate(address, except_for=name)
         self.save()  # the address outlives a crash, so the next helper must not bring the name back
         former = self.routes.assigned
         self.routes.assign(address)
@@ -148,7 +148,8 @@ class Mesh:
         patterns = rules.list_access_patterns(self.pinned, peer)
         may_have_route = address in self.blocked
         self._block(address)
-        self.names.vacate(address, except_for=peer.name)
+        if self.names.vacate(address, except_for=peer.name) and may_have_route:
+            self.save()  # names are restored from the record, so it must not have another one for the address
         if may_have_route or peer.relay_port:
             self.routes.route_peer(address, is_relayed=bool(peer.relay_port))
         else:
@@ -172,7 +173,7 @@ class Mesh:
     def write_hosts(self) -> None:
         """Drop the inherited peers, since the agent has now set all that it wants, and write the names."""
         self._drop_unasked(self.unconfirmed)
-        self._write_names()
+        self.write_names()
 
     def revoke(self, key: bytes, signature: bytes) -> None:
         """Refuse `key` from now on, even after a restart. Raises OSError (EBADMSG) unless an owner has signed that.
@@ -188,7 +189,7 @@ class Mesh:
                 self.confirm_by = self.clock()  # we can't tell which tokens admitted the inherited peers
                 self._drop_refused()
                 with suppress(OSError):  # `check` tries again
-                    self._write_names()
+                    self.write_names()
         finally:
             self.revoked.save()
 
@@ -215,6 +216,12 @@ class Mesh:
         except OSError:
             self.failure_count += 1
             raise
+
+    def write_names(self) -> bool:
+        """Bring the hosts file up to date, and return whether it lacked a name."""
+        held = self._release_names()
+        self.save()
+        return self.names.write(held=held, own=self.routes.assigned if self.routes.assigned in self.blocked else None)
 
     def shut_down(self, *, keeps_names: bool, unblocks: bool) -> None:
         """Finish a stop that the administrator has asked for, after `take_down`. A name must never point to an open
@@ -354,16 +361,11 @@ class Mesh:
             self.access.withdraw(address)
         self.routes.remove_tunnel(address)
 
-    def _write_names(self) -> None:
-        held = self._release_names()
-        self.save()
-        self.names.write(held=held)
-
     def _release_names(self) -> Collection[Address]:
         """Release the names that are no longer to be held, and return the addresses that may still have a held one."""
         around = self.host.surroundings()
         idle_s = {}
-        for address in set(self.names.entries).difference(self.peers.by_address):
+        for address in set(self.names.entries).difference(self.peers.by_address, self.unconfirmed.values()):
             if address in self.blocked and address not in around.taken and not self._is_needless(address, around):
                 idle_s[address] = self.clock() - self.blocked[address]
             else:
@@ -385,6 +387,9 @@ class Mesh:
         """Write the names, and then unblock the addresses that no longer need it."""
         if self.unconfirmed:  # their names and addresses stay until they are set again or dropped
             self.save()
+            with suppress(OSError):
+                if self.address is None and self.names.entries:  # from the record; the file may have lost them
+                    self.write_names()
             if self.pinned.owners and not any(line.startswith(CONFIRM_BY) for line in self.record.saved):
                 self._drop_unasked(self.unconfirmed)  # the agent may have filled the disk to get more time
             return
@@ -395,7 +400,7 @@ class Mesh:
         needless = [address for address in self.blocked.keys() - in_use if self._is_needless(address, around)]
         report = self.names.report
         try:
-            self._write_names()
+            self.write_names()
         except OSError:  # the agent learns of it from WRITE_HOSTS. A name may be left, so time alone unblocks nothing
             needless = [address for address in needless if rules.covers(around.networks, address)]
         self.has_news |= self.names.report != report

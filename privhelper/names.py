@@ -86,14 +86,16 @@ class Names:
             return True
         return not list(self.hosts.find_lines(address, except_for=rules.add_suffix(self._pinned, except_for)))
 
-    def vacate(self, address: Address, *, except_for: str = "") -> None:
-        """Make sure that no name but `except_for` points to `address`, before a node gets it. The file changes at once,
-        because the agent may never send WRITE_HOSTS."""
+    def vacate(self, address: Address, *, except_for: str = "") -> bool:
+        """Make sure that no name but `except_for` points to `address`, before a node gets it, and return whether one
+        may have. The file changes at once, because the agent may never send WRITE_HOSTS."""
         entry = self.entries.get(address)
-        if self.hosts is not None and (entry is None or entry.name != except_for):
-            self.release(address)
-            with suppress(OSError):  # a broken hosts file must not stop the tunnels
-                self.hosts.disable(address, except_for=rules.add_suffix(self._pinned, except_for))
+        if self.hosts is None or (entry is not None and entry.name == except_for):
+            return False
+        self.release(address)
+        with suppress(OSError):  # a broken hosts file must not stop the tunnels
+            self.hosts.disable(address, except_for=rules.add_suffix(self._pinned, except_for))
+        return True
 
     def claim(self, peer: Peer) -> None:
         """Give an accepted peer its name, unless that would release one that the agent must not be able to."""
@@ -137,21 +139,24 @@ class Names:
         staying = sorted((ip for ip in idle_s if ip in self.entries and may_stay(ip)), key=rank)
         self.release(*idle_s.keys() - staying[: self._pinned.max_peers])
 
-    def write(self, *, held: Collection[Address], at_exit: bool = False) -> None:
-        """Make the acceptable names our only lines. A name that the operator uses gets its line back once they stop.
-        Raises OSError."""
+    def write(self, *, held: Collection[Address], own: Address | None = None, at_exit: bool = False) -> bool:
+        """Make the acceptable names our only lines, and return whether any was missing. `own` is this node's address. A
+        name that the operator uses gets its line back once they stop. Raises OSError."""
         if self.hosts is None:
-            return
-        taken = self.hosts.read_taken_names()
+            return False
+        taken, own_name = self.hosts.read_taken_names(), rules.find_own_hosts_name(self._pinned)
         lines, report = {}, []
         for address, entry in self.entries.items():
-            verdict = entry.verdict or (HostsVerdict.TAKEN if entry.hosts_name.lower() in taken else None)
+            is_taken = entry.hosts_name.lower() in taken or entry.hosts_name.lower() in self.hosts.host_names
+            verdict = entry.verdict or (HostsVerdict.TAKEN if is_taken else None)
             if verdict is None:
                 lines[address] = entry.hosts_name
             if verdict is not None or address in held:
                 report.append(NAME.pack(entry.keys[0], entry.name.encode("ascii"), verdict or HostsVerdict.HELD))
+        if own is not None and own_name and own_name.lower() not in taken:
+            lines[own] = own_name
         self.report = b"".join(report)
-        self.hosts.write(lines, at_exit=at_exit)
+        return self.hosts.write(lines, at_exit=at_exit)
 
     def save(self) -> None:
         """Release the names that root has erased from the record, and record the others."""

@@ -263,6 +263,14 @@ def judge_name(pinned: Pinned, name: str) -> HostsVerdict:
     return HostsVerdict.ACCEPTED if _is_in_our_domain(pinned, full) else HostsVerdict.OTHER_DOMAIN
 
 
+def find_own_hosts_name(pinned: Pinned) -> str:
+    """Return the name under which the other nodes list this one, or "" unless that has the suffix. Without one, the
+    name is the host's, and as with the Go wesher, what it means here is the operator's business."""
+    full = add_suffix(pinned, pinned.node_name)
+    is_listed = pinned.hosts_suffix and _is_in_our_domain(pinned, full.lower()) and not judge_host_name(full)
+    return full if is_listed else ""
+
+
 def judge_host_name(name: str) -> HostsVerdict:
     """Return the first reason why no hosts file should have a line for `name`."""
     labels = name.lower().split(".")

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-CHECK_INTERVAL_S: Final = 30.0  # nothing reports changes to WireGuard's settings or the hosts file, so we have to poll
+CHECK_INTERVAL_S: Final = 30.0  # nothing reports changes to WireGuard's settings, so we have to poll
 PEERS_PER_INTERVAL: Final = 400  # more stretch that interval in proportion, because a check judges them all again
 SETTLE_S: Final = 0.1  # between a notification and the check, because changes often come in bursts
 

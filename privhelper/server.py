@@ -5,12 +5,14 @@ lifetime.py when the helper exits.
 """
 
 import errno
+import os
 import select
 import signal
 import socket
 import struct
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -34,6 +36,9 @@ SIGNALS: Final = {
 }
 
 _UCRED: Final = struct.Struct("=iii")  # pid, uid, gid
+
+_INOTIFY_EVENT: Final = struct.Struct("4x I 8x")  # the mask; events for a watched file have no name
+_IN_CLOSE_WRITE: Final = 8
 
 
 def catch_signals() -> socket.socket:
@@ -59,6 +64,8 @@ class Server:
     agent: socket.socket | None = None  # the current agent; at first the launcher's, if there is one
     listener: socket.socket | None = None
     agent_uid: int = -1  # the only user who may connect to `listener`
+    hosts_watch: int | None = None  # readable once another program has written or replaced the hosts file
+    removals: int | None = None  # gets a byte whenever that has cost a name, for `wesher status --check`
     is_hosts_file_replaced: bool = False
 
     _schedule: Schedule = field(default_factory=Schedule)
@@ -91,7 +98,9 @@ class Server:
 
     def _wait_and_handle(self) -> None:
         """Wait until the next deadline, or handle the first source that is readable. Signals come before requests."""
-        handlers: dict[socket.socket, Callable[[], None]] = {self.signals: self._on_signal}
+        handlers: dict[socket.socket | int, Callable[[], None]] = {self.signals: self._on_signal}
+        if self.hosts_watch is not None:
+            handlers[self.hosts_watch] = partial(self._on_hosts_file_written, self.hosts_watch)
         if isinstance(self.mesh.device, UserspaceDevice) and not self.mesh.is_down:
             handlers[self.mesh.device.socket] = partial(self._advance_lifetime, Cause.WIREGUARD_GONE)
         if self.agent is not None:
@@ -104,7 +113,7 @@ class Server:
         deadline = min(self.lifetime.end_at, self._schedule.check_at, self._watchdog_at)
         readable = dict(poller.poll(max(0.0, deadline - time.monotonic()) * 1000))
         for source, handler in handlers.items():
-            if source.fileno() in readable:
+            if (source if isinstance(source, int) else source.fileno()) in readable:
                 handler()
                 return
 
@@ -260,6 +269,22 @@ class Server:
         elif self._has_host_changed or self.mesh.has_news:
             self._send_news(Event.CHANGED)
         self._has_host_changed = False
+
+    def _on_hosts_file_written(self, watch: int) -> None:
+        """Restore the names at once. A check could be minutes away, and until then, programs would follow the DNS."""
+        events = _INOTIFY_EVENT.iter_unpack(os.read(watch, 4096))
+        if self._handle_replaced_hosts_file():
+            self._send_news(Event.REPAIRED)
+        if not any(mask & _IN_CLOSE_WRITE for (mask,) in events):
+            return  # the other program may be halfway through
+        with suppress(OSError):  # the next check tries again
+            report, was_missing = self.mesh.names.report, self.mesh.write_names()
+            if self.mesh.names.report != report:  # the operator has taken a name, or given it back
+                self._send_news(Event.CHANGED)
+            elif was_missing:
+                self.log.warning("repaired: the names in the hosts file")
+                if self.removals is not None:
+                    os.write(self.removals, b"!")
 
     def _handle_replaced_hosts_file(self) -> bool:
         """Return whether the hosts file has been replaced since the last check. The sandbox keeps us from opening the

@@ -448,6 +448,14 @@ class Fault(Enum):
     SAVED_ACCESS_RULES = (
         "{path} contains a copy of the access rules, which blocks newer nodes after a firewall reload",
         "run: sudo sed -i '/^table inet {table} /,/^}}/d' {path} && sudo nft destroy table inet {table}")
+    AGENT_NOT_CONFINED = (
+        "the nftables table that keeps the agent from this host's local services is gone, as after a firewall reload",
+        "[restart]")
+    NAMES_KEEP_VANISHING = (
+        "another program keeps removing the nodes' names from the hosts file, and until they are back, connections by "
+        "name follow the DNS, unencrypted",
+        "on every node, [--hosts-suffix mesh], and use names such as db1.mesh, which the DNS doesn't answer; if you "
+        "have stopped that program instead, run: sudo truncate -s 0 {path}")
     HOSTS_MOUNT_STALE = ("names are out of date in containers that mounted the hosts file before it was replaced",
         "restart these containers: {containers}")
     ACCEPTS_UNSIGNED = ("unsigned=all admits anyone who has the cluster key, even without the owner's approval",

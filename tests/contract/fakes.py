@@ -290,6 +290,7 @@ class FakeHosts:
     kernel: Kernel = field(default_factory=Kernel)
     taken: frozenset[str] = frozenset()
     lines: tuple[tuple[Address, str], ...] = ()
+    host_names: frozenset[str] = frozenset()
     unreadable: bool = False
     replaced: bool = False
 
@@ -303,12 +304,14 @@ class FakeHosts:
             raise OSError(errno.EIO, "the file cannot be read")
         return self.taken
 
-    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> None:
+    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> bool:
         if self.replaced:
             raise OSError(errno.ESTALE, "the hosts file was replaced")
+        was_missing = not names.items() <= set(self.lines)
         if at_exit or set(self.lines) != names.items():
             self.kernel.step("hosts", tuple(names.items()))
             self.lines = tuple(names.items())
+        return was_missing
 
     def find_lines(self, address: Address, *, except_for: str) -> list[int]:
         return [number for number, (at, name) in enumerate(self.lines) if at == address and name != except_for]

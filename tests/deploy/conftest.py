@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.deploy.cloud_init import Cloud, open_cloud
 from tests.deploy.machine import SUITES, TOOLS, Machine, MachineFactory
 from tests.deploy.releases import DEB, NOW, RUN, Layers, Way, make_releases
 from tests.lab.ci import skip_but_in_ci
@@ -42,6 +43,12 @@ def fresh(factory: MachineFactory, releases: Path) -> Iterator[Machine]:
     """Return a machine without wesher."""
     with factory.machine(releases) as machine:
         yield machine
+
+
+@pytest.fixture
+def cloud(factory: MachineFactory, releases: Path) -> Iterator[Cloud]:
+    with open_cloud(factory, releases) as opened:
+        yield opened
 
 
 @pytest.fixture(params=[RUN, DEB], ids=lambda way: way.suffix)

@@ -327,8 +327,7 @@ def test_the_helper_writes_the_names_again_after_the_engine_has_overwritten_the_
     first, second = pair
     operators = first.node.hosts().partition(b"# the operator's")[0]
     first.node.write_hosts(operators)
-    assert {} == managed_names(first.node)
-    until(lambda: set(managed_names(first.node)) == {second.node.name}, 35, "the helper has noticed")
+    until(lambda: set(managed_names(first.node)) == {second.node.name}, 2, "the helper has noticed")
     assert first.node.hosts().startswith(operators)
 
 

@@ -78,10 +78,12 @@ def pings_by_name(node: Node, other: Node) -> bool:
 
 
 def managed_names(node: Node, interface: str = INTERFACE) -> dict[str, str]:
-    """Return the overlay address of each name in the hosts lines that wesher manages for `interface`."""
+    """Return the overlay address of each other node's name in the hosts lines that wesher manages for `interface`."""
     banner = f"# ! managed automatically by wesher interface {interface}"
     lines = [line for line in node.hosts().decode().splitlines() if line.endswith(banner) and not line.startswith("#")]
-    return {line.split()[1]: line.split()[0] for line in lines}
+    names = {line.split()[1]: line.split()[0] for line in lines}
+    own = overlay_addresses(node, interface) if any(name.startswith(f"{node.name}.") for name in names) else ()
+    return {name: address for name, address in names.items() if address not in own}
 
 
 def move(node: Node, to: str) -> None:

@@ -9,10 +9,13 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.e2e.mesh import await_mesh, managed_names, peer_keys, start
+from tests.e2e.mesh import await_mesh, managed_names, peer_keys, start, status
+from tests.e2e.remedies import Machine
 from tests.lab import Daemon, Lab, Node, make_public, until
+from tests.lab.faults import expect
 from tests.lab.internet import attach
 from tests.lab.resolver import RESOLVER_ADDRESS, Resolver
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -70,6 +73,44 @@ def test_a_stopped_nodes_name_leads_nowhere_until_root_releases_it(cloud: Cloud)
     assert managed_names(web) == {}
     start(db, "--join", web.address)
     await_mesh([db, web])
+
+
+@pytest.mark.guards("F-181")
+@pytest.mark.cures("NAMES_KEEP_VANISHING")
+def test_names_return_without_the_agent_and_their_repeated_removal_is_reported() -> None:
+    with Lab(2) as lab:
+        machine = Machine(lab.nodes[0])
+        node, other = machine.node, Machine(lab.nodes[1], "--join", lab.nodes[0].address)
+        await_mesh(lab.nodes)
+        names = managed_names(node)
+
+        def rewrite() -> None:
+            os.kill(machine.daemon.agent_pid, signal.SIGSTOP)
+            node.run("sh", "-c", "{ chmod 644 /etc/hosts; sleep 0.3; echo 127.0.0.1 localhost; } >/etc/hosts")
+            until(lambda: managed_names(node) == names, 2, "the names are back")
+            os.kill(machine.daemon.agent_pid, signal.SIGCONT)
+
+        rewrite()
+        assert node.wesher("status", "--check").stdout == ""
+        rewrite()
+        line = machine.find(expect(Fault.NAMES_KEEP_VANISHING))
+        for one in (machine, other):
+            one.follow(line.partition(", and use")[0])
+        until(lambda: node.ping("node2.mesh"), 20, "the new name works")
+        names = managed_names(node)
+        rewrite()
+        until(lambda: node.wesher("status", "--check", check=False).stdout == "", 20, "nothing is reported")
+
+
+def test_with_a_suffix_a_nodes_name_leads_to_the_same_address_on_every_node() -> None:
+    with Lab(2) as lab:
+        for node in lab.nodes:
+            start(node, "--hosts-suffix", "mesh", "--join", lab.nodes[0].address)
+        for node in lab.nodes:
+            until(lambda n=node: status(n), 20, "up")
+            name, address = f"{node.name}.mesh", status(node)["node"]["overlay_addr"]
+            until(lambda n=name, a=address: [one.resolve(n) for one in lab.nodes] == [a, a], 20, f"{name} resolves")
+            assert node.wesher("release-name").stdout.count(name) == 0
 
 
 def test_a_contact_whose_name_is_held_is_found_at_its_new_address(cloud: Cloud) -> None:

@@ -253,7 +253,8 @@ class HelperMachine:
 
     def _await_rest(self) -> None:
         pid = self.helper.pid
-        resting = self._resting - Counter(("/etc/hosts", "held names") if "--no-etc-hosts" in self._options else ())
+        for_names = "/etc/hosts", "held names", "inotify", "count of removals"
+        resting = self._resting - Counter(for_names if "--no-etc-hosts" in self._options else ())
         resting += Counter((REVOKED_KEYS,) if "--owner" in self._options else ())
         resting += Counter(("netlink",) if "--allow" in self._options else ())
         until(lambda: descriptors(pid) == resting, 10, "the helper's descriptors are those it began with")

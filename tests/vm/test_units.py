@@ -228,6 +228,8 @@ def test_the_running_units_have_only_the_documented_privileges(peer: Node) -> No
             "settings file": 1,
             "blocked addresses": 1,
             "held names": 1,
+            "inotify": 1,
+            "count of removals": 1,
             "unix": 4,
             "netlink": 3,
         }

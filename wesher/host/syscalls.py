@@ -12,7 +12,9 @@ from privhelper.sandbox import LIBC, check_libc_result
 
 _MFD_CLOEXEC: Final = 1
 _FALLOC_FL_KEEP_SIZE: Final = 1
-_IN_OPEN: Final = 0x20
+IN_ATTRIB: Final = 0x4  # which includes the loss of a link, as when the file is replaced
+IN_CLOSE_WRITE: Final = 0x8
+IN_OPEN: Final = 0x20
 
 # The same on all architectures. glibc has only had functions for them since 2.36.
 _SYS_PIDFD_SEND_SIGNAL: Final = 424
@@ -31,10 +33,10 @@ def preallocate(fd: int, length_bytes: int) -> None:
     check_libc_result(LIBC.fallocate(fd, _FALLOC_FL_KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(length_bytes)))
 
 
-def watch_for_opens(path: str) -> int:
-    """Return an inotify file descriptor that becomes readable when the file is opened. Raises OSError."""
+def watch_file(path: str, events: int) -> int:
+    """Return an inotify file descriptor that becomes readable after any of `events`. Raises OSError."""
     fd = _check_fd(LIBC.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
-    _check_fd(LIBC.inotify_add_watch(fd, os.fsencode(path), _IN_OPEN))
+    _check_fd(LIBC.inotify_add_watch(fd, os.fsencode(path), events))
     return fd
 
 

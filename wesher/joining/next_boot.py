@@ -13,7 +13,7 @@ from wesher.host.systemd import systemctl
 from wesher.joining.service import InstalledService
 from wesher.launcher.wireguard.blocking import erase_record
 from wesher.messages import CommandError
-from wesher.settings.units import locate_boot_link
+from wesher.settings.units import stop_guarding_at_boot
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +40,7 @@ class NextBoot:
             return False
         systemctl("disable", "--quiet", self.service.name)
         systemctl("stop", self.service.name, self.service.unit.helper["Id"])
-        with suppress(FileNotFoundError):
-            os.unlink(locate_boot_link(self.service.unit.helper["Id"].removesuffix(".service")))
+        stop_guarding_at_boot(self.service.unit.helper["Id"].removesuffix(".service"))
         return _was_enabled_when_read(self.service)
 
     def describe(self) -> list[str]:

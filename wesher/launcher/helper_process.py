@@ -23,9 +23,10 @@ from privhelper.service_manager import ServiceManager
 from wesher import messages
 from wesher.host.access_names import name_set, name_table
 from wesher.host.files import identify_file
+from wesher.host.name_removals import open_removals
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.host.running_helper import publish_settings
-from wesher.host.syscalls import make_memfd
+from wesher.host.syscalls import IN_ATTRIB, IN_CLOSE_WRITE, make_memfd, watch_file
 from wesher.host.users import Credentials, set_resource_limits
 from wesher.host.wireguard import Backend
 from wesher.journal import JOURNAL
@@ -140,6 +141,8 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
         "agent": _get_fileno(config.agent_connection),
         "listener": _get_fileno(config.listener),
         "hosts": hosts_fd,
+        "hosts watch": None if hosts_fd is None else _watch_hosts_file(config.pinned.hosts_file),
+        "removals": None if hosts_fd is None else open_removals(config.pinned.interface),
         "revoked": config.node_keys.revoked_fd,
         "blocked": record,
         "names": open_names_record(config.pinned, config.key_dir, config.user) if has_names else None,
@@ -198,6 +201,15 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     if config.sandbox != SANDBOX_OFF:
         set_resource_limits(MAX_OPEN_FDS)
     exec_python_module(HELPER_MODULE, environment, f"--interface={config.pinned.interface}")  # only for ps(1)
+
+
+def _watch_hosts_file(path: str) -> int | None:
+    """A write counts only once its file is closed, so that the helper doesn't meddle with a half-written one."""
+    try:
+        return watch_file(path, IN_CLOSE_WRITE | IN_ATTRIB)
+    except OSError as error:
+        messages.warn(f"cannot watch {path}: {error.strerror}; names that another program removes will return late")
+        return None
 
 
 def _remove_old_names(hosts_fd: int, path: str) -> None:

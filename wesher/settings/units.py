@@ -1,6 +1,6 @@
-"""What the systemd units do around the daemon: block the mesh's addresses, apply changed settings, and clean up.
+"""What the systemd units do around the daemon: block addresses, restore names, apply changed settings, and clean up.
 
-The first two run at every boot, so this module must stay cheap to import.
+The first three run at every boot, so this module must stay cheap to import.
 """
 
 from __future__ import annotations
@@ -8,23 +8,38 @@ from __future__ import annotations
 import os
 import re
 import socket
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from glob import glob
 from typing import Any, Final
 
 from privhelper.hosts import make_banner
 from privhelper.options import Pinned
 from wesher import messages
+from wesher.host.files import identify_file, umask
 from wesher.host.instance import Settings
+from wesher.host.name_removals import count_removal
+from wesher.host.programs import run_program
 from wesher.host.running_helper import find_helper, find_helper_of_service, list_former_interfaces, list_hosts_files
-from wesher.host.systemd import NoUnit, Service, describe_misplaced_settings, read_command, read_service, systemctl
+from wesher.host.systemd import (
+    IGNORE_DEPENDENCIES,
+    NoUnit,
+    Service,
+    describe_misplaced_settings,
+    read_command,
+    read_properties,
+    read_service,
+    systemctl,
+)
 from wesher.launcher.directories import remove_names
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
 from wesher.launcher.node_name import record_name
 from wesher.launcher.start_options import StartOptions, build_pinned
 from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
 from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
+from wesher.launcher.wireguard.held_names import restore_names
 from wesher.launcher.wireguard.unblocking import unblock_as_root
 from wesher.options import OPTIONS_BY_NAME
 
@@ -35,8 +50,11 @@ _UNIT_DIRECTORIES: Final = (
     "/lib/systemd/system",
 )
 
-_IGNORE_DEPENDENCIES: Final = "--job-mode=ignore-dependencies"
-"""A refresh runs within the agent's start job, which an ordinary job for the helper would cancel through PartOf=."""
+_QUIET_S: Final = 0.5
+_MAX_RESTORATIONS: Final = 20  # within the unit's timeout
+
+_HOSTS_LINK: Final = "/etc/systemd/system/basic.target.wants/wesher-hosts.service"
+"""Not in sysinit.target.wants, because the start of any service would then run it again."""
 
 
 def block_known_addresses() -> None:
@@ -88,30 +106,76 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
     elif not _is_current(running.settings, wanted):
         report(f"restarting {helper_unit}, because its settings have changed")
         if running.settings["interface"] == interface:
-            systemctl(_IGNORE_DEPENDENCIES, "try-restart", helper_unit)
+            systemctl(IGNORE_DEPENDENCIES, "try-restart", helper_unit)
         else:
-            systemctl(_IGNORE_DEPENDENCIES, "stop", helper_unit)
+            systemctl(IGNORE_DEPENDENCIES, "stop", helper_unit)
             _migrate_interface_state(running.settings["interface"], wanted, found, report)
-            systemctl(_IGNORE_DEPENDENCIES, "try-restart", _name_wireguard_go_unit(helper_unit))
+            systemctl(IGNORE_DEPENDENCIES, "try-restart", _name_wireguard_go_unit(helper_unit))
     _remove_abandoned_names(wanted.pinned)
-    _keep_blocking_at_boot(helper_unit)
+    _guard_at_boot(helper_unit)
 
 
-def locate_boot_link(helper_unit: str) -> str:
+def restore_held_names(report: Callable[[str], None]) -> None:
+    """Put the names of every mesh that is blocked at boot back into its hosts file, unless a helper is watching it.
+    systemd misses changes while this runs, so it goes on for as long as the other program does."""
+    for _ in range(_MAX_RESTORATIONS):
+        if not _restore_held_names_once(report):
+            return
+        time.sleep(_QUIET_S)
+
+
+def _restore_held_names_once(report: Callable[[str], None]) -> bool:
+    has_restored = False
+    for link in _list_blocking_links():
+        helper_unit = os.path.basename(link).removesuffix(".service").replace("-block", "-privhelper", 1)
+        running = find_helper_of_service(helper_unit)
+        files = list_hosts_files(running.settings["interface"]) if running else ()
+        if running is not None and running.settings["hosts-file-id"] in map(identify_file, files):
+            continue
+        try:
+            wanted = parse_arguments(*read_command(read_properties(helper_unit)))
+            if wanted.pinned.etc_hosts and restore_names(wanted.pinned, wanted.key_dir):
+                report(f"restored the nodes' names in {wanted.pinned.hosts_file}")
+                count_removal(wanted.pinned.interface)
+                has_restored = True
+        except (FileNotFoundError, SystemExit):  # nothing was recorded, or `parse_arguments` has printed an error
+            continue
+        except (OSError, NoUnit) as error:
+            messages.warn(f"cannot restore the names of {helper_unit}: {error}")
+    return has_restored
+
+
+def stop_guarding_at_boot(helper_unit: str) -> None:
+    """Undo `_guard_at_boot`, and make sure that no names are being restored any more. Raises UserError."""
+    with suppress(FileNotFoundError):
+        os.unlink(_locate_blocking_link(helper_unit))
+    is_last = not _list_blocking_links()
+    if is_last:
+        with suppress(FileNotFoundError):
+            os.unlink(_HOSTS_LINK)
+        with suppress(OSError):  # other units may use it too
+            os.rmdir(os.path.dirname(_HOSTS_LINK))
+    run_program("systemctl", "stop", os.path.basename(_HOSTS_LINK), *(["wesher-hosts.path"] if is_last else []))
+
+
+def _guard_at_boot(helper_unit: str) -> None:
+    """Have the addresses blocked and the names restored at boot until `wesher leave`, even if the service is disabled,
+    because the names stay in the hosts file. A read-only /etc is no reason not to start."""
+    for link in (_locate_blocking_link(helper_unit), _HOSTS_LINK) if "-privhelper" in helper_unit else ():
+        template = re.sub("@.*", "@.service", os.path.basename(link))
+        if units := [path for folder in _UNIT_DIRECTORIES if os.path.exists(path := f"{folder}/{template}")]:
+            with suppress(OSError), umask(0o022):
+                os.makedirs(os.path.dirname(link), mode=0o755, exist_ok=True)
+                os.symlink(units[0], link)
+
+
+def _locate_blocking_link(helper_unit: str) -> str:
     """Return the link by which every boot runs the blocking unit of a helper such as wesher-privhelper@lab."""
     return f"/etc/systemd/system/sysinit.target.wants/{helper_unit.replace('-privhelper', '-block', 1)}.service"
 
 
-def _keep_blocking_at_boot(helper_unit: str) -> None:
-    """Have the addresses blocked at boot until `wesher leave`, even if the service is disabled, because their names
-    stay in the hosts file. A read-only /etc is no reason not to start."""
-    link = locate_boot_link(helper_unit)
-    template = re.sub("@.*", "@.service", os.path.basename(link))
-    units = [path for folder in _UNIT_DIRECTORIES if os.path.exists(path := f"{folder}/{template}")]
-    if units and "-block" in template:
-        with suppress(OSError):
-            os.makedirs(os.path.dirname(link), mode=0o755, exist_ok=True)
-            os.symlink(units[0], link)
+def _list_blocking_links() -> list[str]:
+    return sorted(glob(_locate_blocking_link("wesher-privhelper*")))
 
 
 def _remove_abandoned_names(pinned: Pinned) -> None:
@@ -172,7 +236,7 @@ def _run_job(verb: str, unit: str) -> None:
     JobRunningTimeoutSec= is no substitute: if it expires between the agent's stop and its start, the agent stays down.
     """
     try:
-        systemctl(_IGNORE_DEPENDENCIES, verb, unit)
+        systemctl(IGNORE_DEPENDENCIES, verb, unit)
     except messages.UserError:
         raise messages.UserError(f"{unit}.service cannot start; see: sudo journalctl -u {unit}") from None
 

@@ -10,7 +10,7 @@ from privhelper.addressing import Address, derive
 from privhelper.options import Pinned
 from privhelper.protocol import LEARNED, NAME, Op, Peer, Topic, decode_request
 from privhelper.repairs import Repairs
-from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
+from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings, add_suffix
 from tests.contract.fakes import FakeMachine, public_half
 from tests.lab.owner import Owner
 from wesher.agent.tunnels.helper_client import encode_request
@@ -168,7 +168,13 @@ class Helper:
 
     @property
     def lines(self) -> frozenset[tuple[Address, str]]:
-        return frozenset(self.hosts.lines)
+        """The other nodes' lines in the hosts file."""
+        return frozenset(self.hosts.lines) - self.own_lines
+
+    @property
+    def own_lines(self) -> frozenset[tuple[Address, str]]:
+        own_name = add_suffix(self.pinned, self.pinned.node_name)
+        return frozenset((address, name) for address, name in self.hosts.lines if name == own_name)
 
     def is_down(self) -> bool:
         """Return whether the peers, the key, the link and its routes are gone."""

@@ -927,7 +927,7 @@ def test_the_name_of_this_host_is_taken_even_if_the_node_has_another_name(tmp_pa
     path.write_bytes(b"192.0.2.1 printer\n")
     with path.open("r+b") as file:
         hosts = open_as(file.fileno(), path, host_name="Web.Example.org")
-        assert hosts.read_taken_names() == {"printer", "web.example.org", "web"}
+        assert hosts.read_taken_names() | hosts.host_names == {"printer", "web.example.org", "web"}
 
 
 def test_reading_a_small_file_takes_a_small_buffer() -> None:

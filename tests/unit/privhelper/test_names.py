@@ -90,6 +90,38 @@ def test_with_a_suffix_the_whole_name_is_written_held_and_compared() -> None:
     assert helper.configured(whole).lines == lines_of(whole)
 
 
+def test_with_a_suffix_the_nodes_own_name_follows_its_address() -> None:
+    helper = Helper(replace(PINNED, hosts_suffix="mesh")).configured(A)
+    assert helper.own_lines == {(derive(NET, b"self", 0), "self.mesh")}
+    helper.send(Op.SET_ADDR, 1)
+    helper.send(Op.WRITE_HOSTS)
+    assert helper.own_lines == {(derive(NET, b"self", 1), "self.mesh")}
+
+
+@pytest.mark.parametrize(("suffix", "taken"), [("", []), ("mesh", ["self.mesh"])])
+def test_the_own_name_is_left_to_the_operator_without_a_suffix_or_if_they_have_a_line(
+    suffix: str, taken: list[str]
+) -> None:
+    helper = Helper(replace(PINNED, hosts_suffix=suffix))
+    helper.hosts.taken = frozenset(taken)
+    assert helper.configured(A).own_lines == set()
+
+
+def test_no_peer_gets_the_line_of_the_nodes_own_name() -> None:
+    helper = Helper(replace(PINNED, hosts_suffix="mesh")).addressed()
+    helper.set(peer("Self.mesh", 7))
+    helper.send(Op.WRITE_HOSTS)
+    assert {*helper.hosts.lines} == {(derive(NET, b"self", 0), "self.mesh")}
+
+
+@pytest.mark.guards("F-181")
+def test_a_new_helper_restores_the_names_without_an_agent() -> None:
+    helper = Helper().configured(A, B)
+    helper.drop(B)
+    helper.hosts.write({})
+    assert helper.restarted().lines == lines_of(A, B)
+
+
 @pytest.mark.guards("F-70")
 @pytest.mark.parametrize("works", range(3))
 def test_a_peer_that_the_kernel_has_refused_gets_no_name(works: int) -> None:

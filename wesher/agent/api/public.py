@@ -23,7 +23,7 @@ from wesher.agent.tunnels.helper_client import HelperGone
 from wesher.control.public_file import READY, STARTING, encode_view
 from wesher.faults import Fault, read_fault
 from wesher.host.clock import monotonic
-from wesher.host.syscalls import watch_for_opens
+from wesher.host.syscalls import IN_OPEN, watch_file
 
 _NODE_FIELDS: Final = (
     "name", "overlay_addr", "hidden", "interface", "wireguard_port", "backend", "uptime_s", "approved",
@@ -94,7 +94,7 @@ class PublicFile:
             fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)  # while no reader's lock can keep ours out
             self._write(STARTING)
             os.fchmod(self._fd, 0o644)
-            self._watch_fd = watch_for_opens(self._path)
+            self._watch_fd = watch_file(self._path, IN_OPEN)
         except OSError as error:
             log.warning("cannot create %s: %s; `wesher status` will need root", self._path, error.strerror)
             self.remove()

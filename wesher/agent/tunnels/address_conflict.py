@@ -136,7 +136,7 @@ class AddressConflictResolver:
                 address = await self._helper.set_address(attempt)
             except HelperRefused:
                 continue
-            self._peer_sync.request_sync()
+            self._peer_sync.request_sync(resend=True)  # with a suffix, the hosts file has this node's address too
             claim = AddressClaim(attempt, seconds_since_2020())
             await self._local_node.change(session=replace(self._local_node.session, address=address, claim=claim))
             return address

@@ -20,7 +20,7 @@ from wesher.settings.egress_unit import confine_agent
 from wesher.settings.file import SettingsFile
 from wesher.settings.identity_record import IdentityRecord
 from wesher.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
-from wesher.settings.units import block_known_addresses, refresh_helper, remove_abandoned_tunnels
+from wesher.settings.units import block_known_addresses, refresh_helper, remove_abandoned_tunnels, restore_held_names
 
 
 @click.group(hidden=True)
@@ -32,6 +32,12 @@ def service() -> None:
 def block() -> None:
     """Block the addresses of known nodes and the accepted subnets."""
     block_known_addresses()
+
+
+@service.command()
+def names() -> None:
+    """Put the held names back into the hosts file."""
+    restore_held_names(click.echo)
 
 
 @service.command()

@@ -208,7 +208,9 @@ def _complete_status(status: NodeStatus, daemon: Daemon) -> NodeStatus:
 def _find_host_problems(interface: str) -> list[str]:
     """Return the findings of `status --check` that come from root's files, and don't involve the agent."""
     from wesher.diagnosis.boot import find_blocking_failure  # noqa: PLC0415 - would slow down every other status
+    from wesher.diagnosis.egress import find_lost_egress_table  # noqa: PLC0415
     from wesher.diagnosis.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
+    from wesher.host.name_removals import find_repeated_removals  # noqa: PLC0415
     from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
 
     update_setup(service=find_helper_service(interface))
@@ -217,7 +219,8 @@ def _find_host_problems(interface: str) -> list[str]:
         from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
 
         findings += map(adapt_commands, find_problems(text))
-    return [*findings, *map(str, (*find_saved_access_rules(interface), *find_blocking_failure(interface)))]
+    checks = find_saved_access_rules, find_blocking_failure, find_lost_egress_table, find_repeated_removals
+    return [*findings, *(str(fault) for check in checks for fault in check(interface))]
 
 
 def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:

@@ -1,4 +1,4 @@
-"""Root's view of the names that the helper holds (privhelper/names.py), and its way to release one.
+"""Root's view of the names that the helper holds (privhelper/names.py), and its ways to restore or release them.
 
 Nothing here asks the agent, and it works whether the helper runs or not: a running helper looks for erased lines in its
 record before it next writes the hosts file.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import socket
 import stat
 from collections.abc import Collection
 from contextlib import closing, suppress
@@ -16,13 +17,15 @@ from dataclasses import dataclass
 from privhelper import rtnetlink
 from privhelper.addressing import Address
 from privhelper.hosts import MAX_FILE, HostsFile, make_banner
+from privhelper.names import Names
 from privhelper.netlink import Netlink, attributes
 from privhelper.options import Pinned
-from privhelper.record import MAX_LINES, NAMES_LINE_BYTES
+from privhelper.record import MAX_LINES, NAMES_LINE_BYTES, Record
 from wesher.gateway.names.answers import parse_hosts
 from wesher.host.files import read_text
 from wesher.launcher.wireguard.blocking import locate_names_record
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
+from wesher.launcher.wireguard.unblocking import read_blocked
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,14 +39,36 @@ class WrittenName:
 
 
 def list_written_names(interface: str, hosts_files: Collection[str]) -> list[WrittenName]:
-    """Raises OSError."""
+    """Return the lines of the other nodes. Raises OSError."""
     with closing(open_rtnetlink()) as routing:
-        link = find_link(routing, interface)
+        link, own = find_link(routing, interface), _list_own_addresses(routing, interface)
         return [
             WrittenName(name, address, path, link is not None and link.index in _find_next_links(routing, address))
             for path in hosts_files
             for name, address in parse_hosts(read_text(path), interface).items()
+            if address not in own
         ]
+
+
+def restore_names(pinned: Pinned, key_dir: str) -> bool:
+    """Write the recorded names as the helper would, and return whether any was missing. A name must never point to an
+    open address, so this leaves out those that aren't blocked. Raises OSError."""
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+    with closing(open_rtnetlink()) as routing:
+        blocked, own = read_blocked(routing, pinned.interface), _list_own_addresses(routing, pinned.interface)
+    with (
+        open(os.open(locate_names_record(key_dir, pinned.interface), flags), "rb") as record,
+        open(pinned.hosts_file, "r+b", 0) as file,
+    ):
+        hosts = HostsFile(file.fileno(), pinned.hosts_file, make_banner(pinned.interface), socket.gethostname())
+        names = Names(pinned, hosts, Record(record.fileno(), NAMES_LINE_BYTES))
+        names.release(*names.entries.keys() - blocked)
+        return names.write(held=(), own=next((address for address in own if address in blocked), None))
+
+
+def _list_own_addresses(routing: Netlink, interface: str) -> list[Address]:
+    link = find_link(routing, interface)
+    return [one.local for one in rtnetlink.read_addresses(routing) if link is not None and one.index == link.index]
 
 
 def _find_next_links(routing: Netlink, address: Address) -> list[int]:

@@ -105,6 +105,11 @@ def describe_blocked(interface: str) -> list[str]:
     ]
 
 
+def read_blocked(routing: Netlink, interface: str) -> set[Address | Network]:
+    """Return what the instance with `interface` has blocked. Raises OSError."""
+    return set(rtnetlink.read_routes(routing, lambda body: _get_blocked_destination(body, interface)))
+
+
 def _read_leftovers(interface: str) -> tuple[list[bytes], list[bytes]]:
     """Return the blocking routes and the routing rules of the instance with `interface`."""
     with closing(open_rtnetlink()) as routing:

@@ -38,7 +38,7 @@ def _without_delay(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_resolver(node: OwnedNode) -> tuple[AddressConflictResolver, AbstractAsyncContextManager[None]]:
-    peer_sync: Any = SimpleNamespace(active_peers={}, request_sync=lambda: None)
+    peer_sync: Any = SimpleNamespace(active_peers={}, request_sync=lambda **_: None)
     resolver = AddressConflictResolver(
         node.calls, node.node, node.local_node, peer_sync, node.core.known_nodes, MoveBackoff(Random(0)), ()
     )

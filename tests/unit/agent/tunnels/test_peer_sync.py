@@ -58,7 +58,7 @@ def make_helper(*, covered: Iterable[str] = (), **options: Any) -> Helper:
 
 
 def list_names(helper: Helper) -> dict[str, Address]:
-    return {name: address for address, name in helper.hosts.lines}
+    return {name: address for address, name in helper.hosts.lines if address != helper.mesh.address}
 
 
 def count_syncs(helper: Helper) -> int:
