@@ -281,7 +281,7 @@ def test_an_mtu_that_the_network_cannot_carry_is_taken_back(mesh: Mesh) -> None:
         done = set_over_ssh(mesh, "mtu=9000")
     finally:
         mesh.laptop.run_ok("nft", "delete table ip net")
-    assert "to port 22 is cut off" in done.err
+    assert "to port 22, through the tunnel to laptop, is cut off" in done.err
     assert BACK in done.err
 
 
@@ -290,7 +290,7 @@ def test_routes_need_no_other_step_and_are_not_withdrawn_from_under_a_login(mesh
     assert advertised.endswith(f"{DONE}nodes on wgoverlay may reach {OFFICE}\n")
     assert mesh.laptop.run_ok("wesher", "set", f"accept-routes={OFFICE}").endswith(DONE)
 
-    assert "to port 22 is cut off" in set_over_ssh(mesh, "routes=", host=OFFICE_ADDRESS).err
+    assert "to laptop, is cut off" in set_over_ssh(mesh, "routes=", host=OFFICE_ADDRESS).err
     assert OFFICE in mesh.server.run_ok("nft", "list", "ruleset")
 
     mesh.laptop.run_ok("wesher", "set", "accept-routes=")

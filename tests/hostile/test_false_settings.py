@@ -9,7 +9,11 @@ from typing import Final
 import pytest
 
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, start, status
+from tests.e2e.owned_mesh import OWNER
+from tests.e2e.split import as_user, start_split
+from tests.hostile.local_services import DONE, make_attack
 from tests.lab import Lab, until
+from tests.lab.installation import patch_package
 from wesher.joining.token import decode_token
 
 pytestmark = pytest.mark.root
@@ -86,6 +90,21 @@ def test_a_token_never_has_a_net_that_the_administrator_has_not_set() -> None:
         done = node.wesher("invite", check=False)
         assert (done.returncode, done.stdout) == (1, "")
         assert f"the daemon's --overlay-net differs from the value that this command found ({NET}" in done.stderr
+
+
+@pytest.mark.guards("F-178")
+def test_an_agent_that_has_ended_its_helper_gets_no_token_without_the_owner() -> None:
+    """It reports the defaults, which are also what root's empty environment has."""
+    with Lab(1) as lab:
+        (node,) = lab.nodes
+        patch_package(node, "wesher.agent", process=make_attack([], ends_helper=True))
+        split = start_split(node, "--overlay-net", NET, "--owner", OWNER.option)
+        until(lambda: DONE in split.stderr_text() and not split.helper.alive(), 20, "the helper is gone")
+        answer = json.dumps(ANSWER | {"overlay_net": "10.0.0.0/8"})
+        liar = node.start_program(*as_user(AGENT_UID), "/usr/bin/python3", "-c", LIAR, SOCKET, answer)
+        until(lambda: "ready" in liar.stdout_text(), 10, "the attacker answers")
+        done = node.wesher("invite", check=False)
+        assert (done.returncode, done.stdout, "differs" in done.stderr) == (1, "", True), done
 
 
 @pytest.mark.guards("F-107", "F-110")

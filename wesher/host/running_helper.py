@@ -148,10 +148,14 @@ def _read_own_cgroup() -> str:
     return ""
 
 
-def _locate(interface: str) -> str:
-    """Return the path of the settings file. The helper of wesher@NAME has a directory that no other can write."""
+def locate_directory(interface: str) -> str:
+    """The helper of wesher@NAME has a directory that no other can write."""
     own = f"{SETTINGS_DIRECTORY}@{interface}"
-    return f"{own if os.path.isdir(own) else SETTINGS_DIRECTORY}/{_get_namespace_prefix()}{interface}.json"
+    return own if os.path.isdir(own) else SETTINGS_DIRECTORY
+
+
+def _locate(interface: str) -> str:
+    return f"{locate_directory(interface)}/{_get_namespace_prefix()}{interface}.json"
 
 
 def _get_namespace_prefix() -> str:
@@ -203,20 +207,26 @@ def _can_others_write(info: os.stat_result) -> bool:
 
 
 class ConfiguredSettings:
-    """The settings of the daemon on `interface`. If its helper is not visible, for example because this container lacks
-    its volume, they come from the environment."""
+    """The settings of the daemon on `interface`. If no helper has published any, for example because this container
+    lacks its volume, they come from the environment."""
 
     def __init__(self, interface: str) -> None:
         helper = find_helper(interface)
-        self._settings = {} if helper is None else helper.settings
+        self._is_running = helper is not None
+        self._settings = dict(_read_with_pid(_locate(interface))[0].settings) if helper is None else helper.settings
 
     def find(self, name: str) -> str | None:
-        """Return a setting as text, or None if no visible helper has published it."""
+        """Return a setting as text, or None unless a running helper has published it."""
+        return self.recall(name) if self._is_running else None
+
+    def recall(self, name: str) -> str | None:
+        """Like `find`, even if the helper has exited. An agent can end its helper and go on answering, and must not
+        gain the defaults by that."""
         return self._settings.get(name)
 
     def get_text(self, name: str) -> str:
-        """Return an option as text: the helper's value, or else the environment's, or else the default."""
-        if (published := self.find(name)) is not None:
+        """Return an option as text: the last helper's value, or else the environment's, or else the default."""
+        if (published := self.recall(name)) is not None:
             return published
         return Settings(os.environ).get_text(name)
 

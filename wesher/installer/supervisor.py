@@ -33,6 +33,9 @@ ANSWER_WAIT_S: Final = 60.0
 _INSTALL_TIMEOUT_S: Final = 90.0  # as long as systemd gives a unit to start
 _POLL_INTERVAL_S: Final = 0.2
 
+_WITHOUT_TRIAL: Final = "if the release isn't to blame, install its file on this host yourself, which skips this test"
+"""Any member can fail a trial, by holding a connection and falling silent, and so can the agent."""
+
 WORK_DIRECTORY: Final = f"{ROOT}/.upgrade"
 _RECORD: Final = f"{WORK_DIRECTORY}/trial.json"
 
@@ -136,7 +139,9 @@ def _test(trial: Trial, baselines: Sequence[Baseline]) -> str:
         crashed = [unit for unit in trial.units if not now[unit] or now[unit] != started[unit]]
         if crashed:
             return f"{crashed[0]} does not keep running; see: sudo journalctl -u {crashed[0]}"
-        return "the previous version is still running" if services.find_outdated(trial.release) else fault
+        if services.find_outdated(trial.release):
+            return "the previous version is still running"
+        return fault and f"{fault} ({_WITHOUT_TRIAL})"
 
     return find_fault(STEADY_S) or _await_answer() or find_fault(0)
 

@@ -25,6 +25,7 @@ from wesher.options import (
     Contact,
     describe_value,
     is_dns_name,
+    list_shared_contacts,
     parse_address_range,
     parse_hosts_suffix,
     parse_node_name,
@@ -72,8 +73,10 @@ class Invitation:
 
     @property
     def lasting_contacts(self) -> list[Contact]:
-        """The contacts that gossip can't replace: DNS names, which outlast a change of address, and other ports."""
-        return [Contact(address, port) for _, address, port in self.contacts if port or is_dns_name(address)]
+        """The contacts that gossip can't replace: DNS names, which outlast a change of address, and other ports. One
+        on loopback is left out, because the agent's sandbox would open that port of this host."""
+        contacts = (Contact(address, port) for _, address, port in self.contacts if port or is_dns_name(address))
+        return list_shared_contacts(contacts)
 
 
 def encode_token(invitation: Invitation) -> str:

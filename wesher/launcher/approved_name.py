@@ -1,55 +1,103 @@
 """Which name a node with an owner keeps, for a process that can read both its key and the agent's state file.
 
-    the state file                               the node's name, unless --node-name is set
-    has a valid certificate for the key          the one in the certificate
-    has none at all, so it was never approved    the host name
-    is missing, or the owner has changed         the recorded one (node_name.py)
+    the state file                                            the node's name, unless --node-name is set
+    has an owner's certificate for the key                    the one in the certificate
+    has a token's, for the recorded name or --node-name       that one
+    has none at all, and nothing else shows an approval       the host name
+    is anything else, or missing                              the recorded one (node_name.py)
 
-The agent may be compromised, so only an owner's or a token's signature can change the recorded name to another, and
-root leaves it to a reader (host/reader.py) to parse the file and check that signature.
+The name selects the node's access rules in a mesh file, and the agent may be compromised. So a token, which anybody may
+have stolen, only confirms a name that root has given the node. An agent can also hide a certificate, so root remembers
+having seen one, and takes a tunnel to a certified node as proof too. A reader (host/reader.py) parses the file and
+checks the signatures.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final
 
 from nacl.bindings import crypto_scalarmult_base
 
 from privhelper.addressing import Network
+from privhelper.names import Admission
+from privhelper.record import NAMES_LINE_BYTES, Record
 from wesher.agent.state import read_state_bytes
 from wesher.host.reader import call_in_reader, delegate
 from wesher.host.users import Credentials
 from wesher.launcher.keys import locate_node_key, read_node_key
-from wesher.launcher.node_name import act_as_owner, read_recorded_name
+from wesher.launcher.node_name import RecordedName, act_as_owner, read_record, record_name
 from wesher.launcher.spawn import LaunchError
+from wesher.launcher.wireguard.blocking import locate_names_record
 from wesher.mesh.ownership import find_approved_name
 from wesher.mesh.saved_state import StateError, parse_state
 from wesher.messages import UserError
 from wesher.options import parse_node_name
 
+# What the reader reports in place of a name, which can't contain a space.
+_NO_CERTIFICATE: Final = "no certificate"
+_NO_VERDICT: Final = "no verdict"
+
 
 def find_kept_name(key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network) -> str:
     """Return the name by the table above, or "" for the host name."""
-    recorded = read_recorded_name(key_dir, interface)
+    return _choose_name(key_dir, interface, state_file, owners, net).name
+
+
+def record_kept_name(
+    key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network, configured: str = ""
+) -> None:
+    """Bring the record up to date. `configured` is the value of --node-name."""
+    name, is_approved = _choose_name(key_dir, interface, state_file, owners, net, configured)
+    record_name(key_dir, interface, name, is_approved=is_approved)
+
+
+def _choose_name(
+    key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network, configured: str = ""
+) -> RecordedName:
+    recorded = read_record(key_dir, interface)
+    verdict = _ask_reader(key_dir, interface, state_file, owners, net, (recorded.name, configured))
+    if verdict == _NO_CERTIFICATE and not (recorded.is_approved or _has_had_certified_peer(key_dir, interface)):
+        return RecordedName()
+    with suppress(ValueError):
+        return RecordedName(parse_node_name(verdict), is_approved=True)
+    return recorded
+
+
+def _ask_reader(
+    key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network, given: Collection[str]
+) -> str:
+    """Return the name that an owner has signed, or that a token has if it is among the `given` ones."""
     read_files = delegate(_read_files, key_dir, interface, state_file)  # after the fork, which would copy the node key
 
-    def choose_name() -> str:
+    def judge() -> str:
         try:
             public_key, content = read_files()
             saved = parse_state(content) if content else None
         except (OSError, LaunchError, StateError):  # the start reports these
-            return recorded
+            return _NO_VERDICT
         if public_key is None or saved is None or saved.local_node is None:
-            return recorded
+            return _NO_VERDICT
         if not any(public_key in signed.statement for signed in saved.statements):
-            return ""
-        return find_approved_name(saved.statements, public_key, owners, net) or recorded
+            return _NO_CERTIFICATE
+        return find_approved_name(saved.statements, public_key, owners, net, given) or _NO_VERDICT
 
     try:
-        name = call_in_reader(lambda: choose_name().encode("ascii")).decode("ascii")
-        return name and parse_node_name(name)
+        return call_in_reader(lambda: judge().encode("ascii")).decode("ascii")
     except (UserError, ValueError):
-        return recorded
+        return _NO_VERDICT
+
+
+def _has_had_certified_peer(key_dir: str, interface: str) -> bool:
+    """Ask the helper's record of names. Such a node only tells of itself to one that is approved."""
+    with suppress(OSError), act_as_owner(key_dir):
+        fd = os.open(locate_names_record(key_dir, interface), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        with open(fd, "rb"):
+            admissions = {word for line in Record(fd, NAMES_LINE_BYTES).saved for word in line.split()[2:3]}
+        return bool(admissions - {Admission.UNSIGNED})
+    return False
 
 
 def _read_files(key_dir: str, interface: str, state_file: str) -> tuple[bytes | None, bytes | None]:

@@ -44,7 +44,6 @@ from wesher.launcher.directories import (
 from wesher.launcher.helper_process import build_main_environment, exec_python_module
 from wesher.launcher.keys import open_node_keys
 from wesher.launcher.log_process import start_log_process
-from wesher.launcher.node_name import record_name
 from wesher.launcher.preflight import EXIT_TIMEOUT_S, Preflight, make_start_error
 from wesher.launcher.sandbox.agent import add_sandbox_to_config, prepare_agent_sandbox
 from wesher.launcher.sandbox.egress import Egress, load_owned_table, load_table, name_table, open_owner
@@ -103,9 +102,8 @@ def launch(plan: LaunchPlan) -> NoReturn:
     in_kernel = _run_preflight(plan)
     _hand_over_directories(plan)
     hosts = open_hosts_file_or_warn(plan.pinned)
+    _update_recorded_name(plan)
     node_keys = open_node_keys(plan.pinned, plan.key_dir, plan.helper_user)
-    if plan.pinned.owners:
-        record_name(plan.key_dir, plan.pinned.interface, plan.pinned.node_name)
     kill_pipe_reader, kill_pipe_writer = os.pipe()
     egress, table_fds = _confine_agent(plan)
     # An exit releases the last file descriptor first, so the agent is killed before its table goes.

@@ -9,31 +9,47 @@ from __future__ import annotations
 
 import os
 from contextlib import AbstractContextManager, suppress
+from typing import Final, NamedTuple
 
 from wesher import messages
 from wesher.host.files import write_file
 from wesher.host.users import Credentials, act_as
 from wesher.options import parse_node_name
 
+_APPROVED: Final = "approved"  # the second line of the file
+
+
+class RecordedName(NamedTuple):
+    """`is_approved` means that root has seen a certificate for the name and the key."""
+
+    name: str = ""
+    is_approved: bool = False
+
 
 def read_recorded_name(key_dir: str, interface: str) -> str:
     """Return the recorded name, or "" if there is none or its key has been deleted."""
+    return read_record(key_dir, interface).name
+
+
+def read_record(key_dir: str, interface: str) -> RecordedName:
     with suppress(OSError, ValueError), act_as_owner(key_dir):
         os.lstat(f"{key_dir}/{interface}.key")
         with open(os.open(_locate(key_dir, interface), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-            return parse_node_name(os.read(file.fileno(), 100).decode("ascii").removesuffix("\n"))
-    return ""
+            name, *rest = os.read(file.fileno(), 100).decode("ascii").splitlines()
+            return RecordedName(parse_node_name(name), _APPROVED in rest)
+    return RecordedName()
 
 
-def record_name(key_dir: str, interface: str, name: str) -> None:
+def record_name(key_dir: str, interface: str, name: str, *, is_approved: bool = False) -> None:
     """Record `name`, or with "" remove the record. A failure is only a warning, because the node runs anyway."""
     path = _locate(key_dir, interface)
     try:
         with suppress(FileNotFoundError), act_as_owner(key_dir):
             if not name:
                 os.unlink(path)
-            elif name != read_recorded_name(key_dir, interface):
-                write_file(path, f"{name}\n".encode("ascii"))
+            elif (name, is_approved) != read_record(key_dir, interface):
+                lines = (name, _APPROVED) if is_approved else (name,)
+                write_file(path, "".join(f"{line}\n" for line in lines).encode("ascii"))
     except OSError as error:
         messages.warn(
             f"cannot record this node's name in {path}: {error.strerror}; fix that before you rename the host"

@@ -64,14 +64,23 @@ def has_token_certificate(saved: Sequence[SignedStatement], net: Network) -> boo
 
 
 def find_approved_name(
-    saved: Sequence[SignedStatement], public_key: bytes, owners: tuple[bytes, ...], net: Network
+    saved: Sequence[SignedStatement],
+    public_key: bytes,
+    owners: tuple[bytes, ...],
+    net: Network,
+    token_names: Container[str] | None = None,
 ) -> str:
     """Return the name for which an owner, or else a token, has signed this WireGuard key, or "". The `saved` statements
-    come from the agent, so their signatures are checked."""
+    come from the agent, so their signatures are checked. With `token_names`, a token only counts for one of those."""
     decoded = {signed: read_statement(signed) for signed in saved}
     own = [one for one in decoded.values() if isinstance(one, Certificate) and one.public_key == public_key]
     tokens = [signed for signed, one in decoded.items() if isinstance(one, Token)]
-    chains = (read_chain((*one.chain, token)) for one in own for token in tokens)
+    chains = (
+        read_chain((*one.chain, token))
+        for one in own
+        if token_names is None or one.name in token_names
+        for token in tokens
+    )
     offered = itertools.islice(filter(None, itertools.chain(own, chains)), MAX_WRONG_SIGNATURES)
     return next((one.name for one in offered if is_certified(owners, net, one.as_peer())), "")
 

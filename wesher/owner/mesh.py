@@ -109,7 +109,7 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
     update_setup(service=find_helper_service(daemon.interface))
     settings = daemon.settings
     owners = settings.get_text("owner")
-    if not owners and settings.find("interface") is None:
+    if not owners and settings.recall("interface") is None:
         raise CommandError(
             "cannot read the mesh's owner from the helper; use sudo, or set WESHER_OWNER to the same value as for the "
             "daemon"
@@ -127,8 +127,8 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
             "docs/guides/owner.md#replace-the-owner"
         )
     net = settings.get("overlay-net", reported_net)
-    name, public_key = settings.find("node-name"), settings.find("public-key")
-    if name is None or public_key is None:
+    name, public_key = settings.recall("node-name"), settings.recall("public-key")
+    if name is None or public_key is None:  # in a container without the helper's volume
         node = daemon.get(NodeStatus).node
         name, public_key = node.name.raw, node.public_key
     return OwnedMesh(key, net, parse_owners(owners), name, public_key, daemon)

@@ -72,7 +72,7 @@ class IdentityRecord(NamedTuple):
             os.rename(self._old_key_file, self.key_file)
             sync_directory(self.key_dir)
         if self.old.public_key:
-            record_name(self.key_dir, self.interface, self.old.name)
+            record_name(self.key_dir, self.interface, self.old.name, is_approved=True)
 
     def discard_old_key(self) -> None:
         """Call this once the trial is over, or the rollback of a later one could bring a revoked key back."""

@@ -35,13 +35,12 @@ from wesher.host.systemd import (
 )
 from wesher.launcher.directories import remove_names
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
-from wesher.launcher.node_name import record_name
 from wesher.launcher.start_options import StartOptions, build_pinned
 from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
 from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
 from wesher.launcher.wireguard.held_names import restore_names
 from wesher.launcher.wireguard.unblocking import unblock_as_root
-from wesher.options import OPTIONS_BY_NAME
+from wesher.options import NODE_NAME_OPTION, OPTIONS_BY_NAME
 
 _UNIT_DIRECTORIES: Final = (
     "/etc/systemd/system",
@@ -209,9 +208,10 @@ def _update_recorded_name(settings: Settings) -> None:
         _parse_if_valid(name, settings.get_text(name)) for name in ("owner", "overlay-net", "key-dir", "interface")
     )
     if owners and net and key_dir and interface:
-        from wesher.launcher.approved_name import find_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
+        from wesher.launcher.approved_name import record_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
 
-        record_name(key_dir, interface, find_kept_name(key_dir, interface, settings.state_file, owners, net))
+        configured = settings.variables.get(NODE_NAME_OPTION.env_var, "")
+        record_kept_name(key_dir, interface, settings.state_file, owners, net, configured)
 
 
 def _provide_wireguard(helper_unit: str, wanted: HelperArguments) -> None:

@@ -30,7 +30,7 @@ NAMESAKE_FAULTS: Final = frozenset((Fault.NAME_TAKEN, Fault.TOKEN_NAME_TAKEN, Fa
 
 _TOLERATED_FAULTS: Final = frozenset((Fault.GATEWAY_BLOCKED, Fault.NO_WIDE_PATH, Fault.NO_PATH_FOR_IPV6))
 """No setting fixes a blocked gateway, and its fix can only be shown while the new settings are in place. A narrow path
-may have been there before, unnoticed, and `observe` tests a new MTU itself."""
+may have been there before, unnoticed, and `observe` tests a new MTU itself. Tokens expire whatever the settings."""
 
 MAX_WITNESSES: Final = 32
 """The nodes that must all answer again after a change. Each has its own network and settings, so one answer says little
@@ -46,6 +46,7 @@ class Observation:
     routes        for each client that has one, the source address of the route to it
     stranded      the clients that are routed through the mesh, but have no working tunnel
     advertised    the clients that come through the mesh to an address in a subnet for which this node is a gateway
+    carriers      for each client that comes through the mesh, the node whose tunnel it takes, if that is known
     has_tunnel    whether another node answers through its tunnel
     has_gossip    whether such a node also answers gossip; tunnels outlive a broken gossip by minutes
     problems      the cause of each problem, by its fault
@@ -54,6 +55,7 @@ class Observation:
     routes: Mapping[Client, Address] = field(default_factory=dict)
     stranded: Collection[Client] = ()
     advertised: Collection[Client] = ()
+    carriers: Mapping[Client, Name] = field(default_factory=dict)
     has_tunnel: bool = False
     has_gossip: bool = False
     problems: Mapping[Fault, str] = field(default_factory=dict)
@@ -75,7 +77,10 @@ def find_regression(before: Observation, after: Observation) -> str:
         *(client for client in after.stranded if client not in before.stranded),
         *(client for client in before.advertised if client not in after.advertised),
     )
-    return f"{lost[0]} is cut off" if lost else ""
+    if not lost:
+        return ""
+    carrier = before.carriers.get(lost[0])
+    return f"{lost[0]} is cut off" if carrier is None else f"{lost[0]}, through the tunnel to {carrier}, is cut off"
 
 
 def list_new_faults(before: Observation, after: Observation) -> list[Fault]:
@@ -101,6 +106,7 @@ def observe(daemon: Daemon, clients: Sequence[Client], before: Observation | Non
         routes=routes,
         stranded=[client for client in inside if not any(peer.name in working for peer in carriers[client])],
         advertised=[client for client in inside if any(client.local in one.subnet for one in status.routes)],
+        carriers={client: peers[0].name for client, peers in carriers.items() if peers},
         has_tunnel=bool(working),
         has_gossip=any(peer.state == "alive" and peer.rtt_ms is not None for peer in working.values()),
         problems=_list_problems(status),

@@ -145,8 +145,12 @@ def test_a_port_ends_up_in_the_settings_of_the_new_node(
     assert [contact.address for contact in token.contacts].count(PRIVATE) == 1
 
 
-def test_a_node_passes_on_the_ports_that_it_has_joined_with(ask_daemon: Run, invitation: dict[str, Any]) -> None:
-    invitation["port_contacts"] = [f"{PRIVATE}:443", "hub.example.org:443"]
+@pytest.mark.guards("F-180")
+def test_a_node_passes_on_the_ports_that_it_has_joined_with_and_no_others(
+    ask_daemon: Run, invitation: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("WESHER_JOIN", f"{PRIVATE}:443,hub.example.org:443")
+    invitation["port_contacts"] = [f"{PRIVATE}:443", f"{PRIVATE}:6379", "hub.example.org:443", "evil.example.org:443"]
     assert decode_token(ask_daemon("invite")[1]).lasting_contacts == [(PRIVATE, 443), ("hub.example.org", 443)]
 
 

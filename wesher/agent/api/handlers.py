@@ -14,7 +14,6 @@ import base64
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -35,7 +34,7 @@ from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.faults import CommandRefused, Fault
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.metadata import decode_or_none, is_hidden, is_transient
-from wesher.options import Contact, describe_value, is_dns_name, parse_shared_contact
+from wesher.options import describe_value, is_dns_name, list_shared_contacts
 from wesher.swim.io import Endpoint, is_private
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import MIN_VALID_TIME_S
@@ -183,12 +182,13 @@ class ControlApi:
         ]
         joined = self._core.config.join
         dns_names = [host for host, port in joined if is_dns_name(host) and port in (0, identity.port)]
+        port_contacts = list_shared_contacts(one for one in joined if one.port not in (0, identity.port))
         return await self.get_cluster_key() | {
             "name": identity.name,
             "hidden": identity.is_hidden,
             "contacts": [{"name": name, "addr": str(ip)} for name, ip in choose_contacts(identity, others)],
             "dns_names": dns_names[:MAX_DNS_NAMES],
-            "port_contacts": _list_port_contacts(joined, identity.port)[:MAX_PORT_CONTACTS],
+            "port_contacts": [*map(str, port_contacts[:MAX_PORT_CONTACTS])],
             "overlay_net": str(pinned.overlay_net),
             "cluster_port": self._node.identity.port,
             "wireguard_port": pinned.wireguard_port,
@@ -295,13 +295,3 @@ def choose_contacts(identity: Identity, members: Iterable[Member]) -> list[tuple
     own = [identity.own_ip] if identity.is_hidden else [ip for ip in dict.fromkeys(public) if ip is not None]
     found = others if identity.is_hidden and others else [*((identity.name, ip) for ip in own), *others]
     return found[:MAX_CONTACTS]
-
-
-def _list_port_contacts(contacts: Iterable[Contact], cluster_port: int) -> list[str]:
-    """Return the contacts that name another port, except those that only this host can use."""
-    shared = []
-    for contact in contacts:
-        if contact.port not in (0, cluster_port):
-            with suppress(ValueError):
-                shared.append(str(parse_shared_contact(str(contact))))
-    return shared

@@ -117,9 +117,11 @@ def _begin(file: SettingsFile, setting: str) -> None:
     previous, settings = file.read(), _read_settings(file)
     daemon, changes = _get_daemon(settings), parse_changes([setting])
     options, node = check_changes(settings.variables, changes), daemon.get(NodeStatus).node
-    name = options.node_name if "WESHER_NODE_NAME" in changes and options.node_name else node.name.raw
+    if (old_name := daemon.settings.find("node-name")) is None:
+        raise CommandError("cannot read this node's name from the helper; check that it is running")
+    name = options.node_name if "WESHER_NODE_NAME" in changes and options.node_name else old_name
     check_is_free(daemon, name, options.address)
-    old, new, approval = Identity(node.name.raw), Identity(name), None
+    old, new, approval = Identity(old_name), Identity(name), None
     address = options.address or derive(options.overlay_net, name.encode("ascii"), 0)
     if options.owner:
         mesh = open_mesh("-", daemon)

@@ -30,6 +30,7 @@ from wesher.messages import UserError
 from wesher.options import (
     Contact,
     is_dns_name,
+    list_shared_contacts,
     parse_address_range,
     parse_advertise_addr,
     parse_contact,
@@ -126,7 +127,10 @@ def _invite(
     configured = daemon.settings
     overlay_net = configured.get("overlay-net", answer.overlay_net)
     contacts = [TokenContact(one.name.raw, str(one.addr)) for one in answer.contacts]
-    inherited = [*answer.port_contacts, *(Contact(name, 0) for name in answer.dns_names)]
+    inherited = [
+        *_select_configured(answer.port_contacts, configured),
+        *(Contact(name, 0) for name in answer.dns_names),
+    ]
     public_addr = _parse_address(at, overlay_net)
     lacks_address = not (public_addr or answer.hidden or inherited) and _are_private(contacts)
     if lacks_address and can_ask:
@@ -162,6 +166,15 @@ def _invite(
         click.echo(f"{network}. For hosts elsewhere, {fix}.", err=True)
     if release is not None:
         write_installer(release, encode_token(invitation), sys.stdout.buffer)
+
+
+def _select_configured(reported: Sequence[Contact], configured: ConfiguredSettings) -> list[Contact]:
+    """Return the `reported` contacts that are really in --join, because the new node's sandbox opens their ports."""
+    published = parse_join(configured.recall("port-contacts") or "")
+    shared = list_shared_contacts([*published, *(Settings(os.environ).parse_if_valid("join") or ())])
+    for contact in (one for one in reported if one not in shared):
+        warn(f"the token leaves out {contact}, which is not in the helper's WESHER_JOIN; if it is right, use --at")
+    return [contact for contact in reported if contact in shared]
 
 
 def _merge_contacts(contacts: Sequence[TokenContact], cluster_port: int) -> tuple[TokenContact, ...]:

@@ -47,8 +47,9 @@ from wesher.joining.self_signing import SelfSigning, settle_owners
 from wesher.joining.service import Finding, InstalledService, ManualService, find_service
 from wesher.joining.settings import check_owner, list_mesh_settings, merge_settings, strip_join_settings
 from wesher.joining.token import Invitation, decode_token, is_token
+from wesher.launcher.wireguard.blocking import has_record
 from wesher.mesh.cluster_keys import ClusterKeys, merge_record
-from wesher.mesh.saved_state import SavedNode
+from wesher.mesh.saved_state import SavedNode, SavedState
 from wesher.messages import CommandError, UserError, warn
 from wesher.options import Contact, parse_cluster_key, parse_join, parse_owners
 from wesher.settings.service import settle_trial
@@ -158,7 +159,7 @@ def _join_mesh(
     saved, former = service.load_state(), read_text(service.settings_file)
     has_own_contacts = _check_own_contacts(service, former, contacts)
     if invitation is not None:
-        binding = strip_join_settings(former) if saved.cluster_key is None else former  # leaving releases the owner
+        binding = strip_join_settings(former) if _has_left_for_good(service, saved) else former
         check_owner(service.settings_file, service.find_setting("WESHER_OWNER", binding), variables["WESHER_OWNER"])
         if has_own_contacts:
             variables = {**variables, "WESHER_JOIN": ""}  # the administrator's own contacts take precedence
@@ -214,6 +215,11 @@ def _join_mesh(
         click.echo(f"deleted the node key of another name, so {name} joins as a new node", err=True)
     service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
     _finish_join(service, name, signing)
+
+
+def _has_left_for_good(service: InstalledService, saved: SavedState) -> bool:
+    """That releases the owner. The agent could empty its state file, but only `wesher leave` deletes the record."""
+    return saved.cluster_key is None and not has_record(service.unit.options.get_text("key-dir"), service.interface)
 
 
 def _finish_join(service: InstalledService, name: str, signing: SelfSigning | None) -> None:

@@ -363,7 +363,7 @@ def _plan_identity_change(
     if new.owner:
         refuse_unsigned_change(daemon, status, new)
         return None
-    former, name = status.node.name.raw, new.node_name or os.uname().nodename
+    former, name = daemon.settings.recall("node-name") or status.node.name.raw, new.node_name or os.uname().nodename
     if name == former and not is_address_new:
         return None
     check_is_free(daemon, name, new.address)

@@ -85,11 +85,15 @@ def find_former_interface(key_dir: str, interface: str) -> str | None:
     """Return the interface's name before a rename: if `interface` has no record, the only name whose record has
     addresses, or else None. A mesh that was run by hand doesn't count, because it unblocks them when it stops."""
     with suppress(OSError):
-        if not os.path.lexists(_locate_record(key_dir, interface)):
+        if not has_record(key_dir, interface):
             names = [name.removesuffix(_SUFFIX) for name in os.listdir(key_dir) if name.endswith(_SUFFIX)]
             used = [name for name in names if _read_recorded_addresses(_locate_record(key_dir, name))]
             return used[0] if len(used) == 1 else None
     return None
+
+
+def has_record(key_dir: str, interface: str) -> bool:
+    return os.path.lexists(_locate_record(key_dir, interface))
 
 
 def erase_record(key_dir: str, interface: str) -> None:
