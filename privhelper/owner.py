@@ -6,6 +6,9 @@ There are three kinds of statement, told apart by their first byte:
     revocation    02 | WireGuard key or token key, 32
     token         05 | prefix length u8 | name prefix | token key, 32 | netmask length u8 | network address, 4 or 16
 
+A token that expires starts with 06 instead, and ends with that time as a u32, in seconds since 2020. The helper only
+checks that the time is signed. It needs no clock, since a hostile agent could as well withhold a revocation.
+
 A certificate is signed either by an owner, or by a token key that an owner has signed for a prefix of the peer's name
 and a range that contains its address. Without the range, a token's holder could search for a name that yields any
 node's address. The peer's record already has its name, WireGuard key and address, so `Peer.certificate` holds only the
@@ -27,9 +30,9 @@ from typing import Final, NamedTuple, Self
 from privhelper.addressing import Address, Network, is_derived
 from privhelper.protocol import Peer
 
-CERTIFICATE, REVOCATION, TOKEN = b"\x01", b"\x02", b"\x05"
+CERTIFICATE, REVOCATION, TOKEN, EXPIRING_TOKEN = b"\x01", b"\x02", b"\x05", b"\x06"
 
-PROOF: Final = struct.Struct("!32s 64s 32s 64s B B")
+PROOF: Final = struct.Struct("!32s 64s 32s 64s B B I")
 
 
 class Proof(NamedTuple):
@@ -41,6 +44,7 @@ class Proof(NamedTuple):
     token_signature: bytes  # the owner's
     prefix_length: int  # 0 unless a token has signed the certificate
     netmask_length: int  # of the token's range, which follows from this and the peer's address
+    expires_at: int  # the token's time; 0 for never
 
     @classmethod
     def unpack(cls, data: bytes) -> Self:
@@ -56,9 +60,10 @@ def revocation_statement(key: bytes) -> bytes:
     return REVOCATION + key
 
 
-def token_statement(token_key: bytes, prefix: str, addresses: Network) -> bytes:
+def token_statement(token_key: bytes, prefix: str, addresses: Network, expires_at: int = 0) -> bytes:
     packed_range = bytes([addresses.prefixlen]) + addresses.network_address.packed
-    return TOKEN + bytes([len(prefix)]) + prefix.encode("ascii") + token_key + packed_range
+    body = bytes([len(prefix)]) + prefix.encode("ascii") + token_key + packed_range
+    return EXPIRING_TOKEN + body + expires_at.to_bytes(4, "big") if expires_at else TOKEN + body
 
 
 def read_token_scope(proof: Proof, name: str, address: Address) -> tuple[str, Network] | None:
@@ -89,9 +94,10 @@ def is_certified(owners: tuple[bytes, ...], net: Network, peer: Peer) -> bool:
     if scope is None:
         return False
     prefix, addresses = scope
+    token = token_statement(proof.token_key, prefix, addresses, proof.expires_at)
     return (
         is_derived(addresses, peer.name.encode("ascii"), peer.overlay_addr)  # only an owner hands out static addresses
-        and is_signed(owners, net, token_statement(proof.token_key, prefix, addresses), proof.token_signature)
+        and is_signed(owners, net, token, proof.token_signature)
         and is_signed((proof.token_key,), net, statement, proof.signature)
     )
 

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from privhelper.addressing import MAX_ATTEMPT, Address
 
-VERSION: Final = 9
+VERSION: Final = 10
 
 
 class Op(IntEnum):
@@ -39,7 +39,7 @@ class Op(IntEnum):
 LAYOUTS: Final = {  # `Np` is a length byte followed by up to N - 1 bytes
     Op.READ: struct.Struct("!B Q"),  # topic, offset
     Op.SET_ADDR: struct.Struct("!B"),  # attempt (addressing.py)
-    Op.SET_PEER: struct.Struct("!32s 17p 17p 65p 194s H H H ? ? ?"),  # the fields of Peer
+    Op.SET_PEER: struct.Struct("!32s 17p 17p 65p 198s H H H ? ? ?"),  # the fields of Peer
     Op.DROP_PEER: struct.Struct("!32s ?"),  # public key, whether the node has been forgotten
     Op.WRITE_HOSTS: struct.Struct(""),
     Op.REVOKE: struct.Struct("!32s 64s"),  # the public key of a node or a token, an owner's signature

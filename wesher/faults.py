@@ -164,6 +164,13 @@ class Fault(Enum):
         "to readmit this node, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
     TOKEN_REVOKED_HERE = ("an owner has revoked the token that admitted this node",
         "to readmit it, get a new token from the owner and run: sudo wesher join")
+    TOKEN_EXPIRES = ("the token that admitted {names} expires at {date}, and its nodes will then be refused",
+        "have the owner create a new token, and replace those nodes or run `sudo wesher join` on them with it")
+    TOKEN_EXPIRED = ("this node is ignoring {names}, whose token expired at {date}",
+        "if that time has yet to come, set this host's clock; otherwise run `sudo wesher join` there with a new token, "
+        "or have the owner revoke the old one")
+    TOKEN_EXPIRED_HERE = ("the token that admitted this node expired at {date}",
+        "if that time has yet to come, set this host's clock; otherwise get a new token and run: sudo wesher join")
     UNSIGNED_IGNORED = ("this node is ignoring {names} because none of its owners has approved them",
         "--owner, --unsigned and --overlay-net must be the same on both sides; if they match and you trust those "
         "nodes, have the owner run: wesher-owner HOST approve")
@@ -301,6 +308,8 @@ class Fault(Enum):
         "if that other node is gone for good, run `sudo wesher release-name` here to see how to release its name")
     PEER_TOKEN_REVOKED = ("an owner has revoked the token that admitted it",
         "to readmit that node, get a new token from the owner and run this on the node: sudo wesher join")
+    PEER_TOKEN_EXPIRED = ("the token that admitted it has expired",
+        "if `date` is right on both hosts, get a new token from the owner and run this on the node: sudo wesher join")
     IN_ACCEPTED_NETWORK = ("overlay address is within a subnet listed in --accept-routes",
         "on that node, [--accept-routes LIST], using the same LIST as on this node, so that it picks another address")
     PEER_ENDPOINT_TUNNELLED = "endpoint is routed through the overlay interface itself", "remove that route"
@@ -560,6 +569,7 @@ _FORMS: Final = {
     "name": SHOWN_NAME,
     "address": r"[0-9a-f.:/[\]]{2,50}",
     "number": r"[0-9]{1,20}",
+    "date": r"[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}Z",
     "key": r"[0-9a-f]{8}",
     "path": r"/[0-9A-Za-z._/@+-]*",
     "word": r"[a-z_]{1,20}",

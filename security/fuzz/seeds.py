@@ -186,7 +186,7 @@ def _metadata() -> Iterator[bytes]:
         for address in (IPv4Address("10.1.2.3"), IPv6Address("fd00::1")):
             for claim, version in ((None, None), (claimed, None), (claimed, "1.2.3")):
                 yield node_meta.encode(NodeMeta(address, bytes(range(32)), form, claim, version=version))
-            for certificate in (bytes(range(size)) for size in (32, 96, 194)):
+            for certificate in (bytes(range(size)) for size in (32, 96, 194, 198)):
                 yield node_meta.encode(NodeMeta(address, bytes(range(32)), form, claimed, certificate=certificate))
             wide, single = ("10.42.0.0/16", "192.168.7.9") if address.version == 4 else ("fd01::/64", "fd02::9")
             networks = AdvertisedSubnet(ip_network(wide)), AdvertisedSubnet(ip_network(single), is_silent=True)

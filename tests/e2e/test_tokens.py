@@ -21,6 +21,7 @@ from tests.lab.faults import Wording, as_wording, expect, expect_cause
 from tests.lab.owner import Owner
 from wesher.control.command_answers import MemberList
 from wesher.faults import Fault
+from wesher.host.clock import format_date, seconds_since_2020
 from wesher.joining.token import TokenContact, decode_token, encode_token
 from wesher.messages import CommandError
 from wesher.owner.tokens import Grant
@@ -133,6 +134,29 @@ def test_a_token_admits_a_machine_until_it_is_revoked(make_lab: Callable[[int], 
     assert "web-a is in the mesh" in join(web, mesh.invite()).stdout
 
 
+@pytest.mark.cures("TOKEN_EXPIRES", "TOKEN_EXPIRED", "TOKEN_EXPIRED_HERE", "PEER_TOKEN_EXPIRED")
+def test_a_token_admits_a_machine_until_it_expires(make_lab: Callable[[int], Lab]) -> None:
+    db1, web = nodes = make_lab(2).nodes
+    mesh = Mesh.found(db1)
+    join_by_hand(web, "web-a", mesh.invite("--expires", "13d"))
+    await_mesh(nodes)
+    assert expect(Fault.TOKEN_EXPIRES).is_in(check(db1))
+    assert "web-a is in the mesh" in join(web, mesh.invite("--expires", "90d")).stdout
+    until(lambda: check(db1) == check(web) == "", 10, "the new token lasts long enough")
+
+    token = mesh.invite("--expires", "20s")
+    assert format_date(read_grant(token).expires_at) in db1.wesher("invite", "--list").stdout
+    join(web, token)
+    until(lambda: not peer_keys(db1), 40, "db1 has dropped web-a")
+    assert seconds_since_2020() >= read_grant(token).expires_at
+    assert expect(Fault.TOKEN_EXPIRED_HERE).is_in(check(web))
+    until(lambda: expect(Fault.TOKEN_EXPIRED).is_in(check(db1)), 30, "db1 says whom it ignores")
+    assert expect_cause(Fault.PEER_TOKEN_EXPIRED).is_in(db1.wesher("why", "web-a", check=False).stdout)
+    assert_refused(join(web, token), "this token expired")
+    assert "web-a is in the mesh" in join(web, mesh.invite()).stdout
+    until(lambda: check(db1) == check(web) == "", 20, "all is well")
+
+
 def test_a_name_belongs_to_the_owner_or_to_a_token(make_lab: Callable[[int], Lab]) -> None:
     db1, web, other = make_lab(3).nodes
     mesh, keys = Mesh.found(db1), base64.b64encode(b"\1" * 32).decode() * 2
@@ -214,7 +238,7 @@ def test_one_of_two_tokens_is_revoked_by_its_key(make_lab: Callable[[int], Lab])
 
     def list_tokens() -> set[tuple[str, ...]]:
         lines = db1.wesher("invite", "--list").stdout.splitlines()[1:]
-        return {(words[0], *words[2:]) for words in map(str.split, lines)}
+        return {(words[0], *words[2:4]) for words in map(str.split, lines)}
 
     assert join(renewed, new).returncode == 0
     until(lambda: list_tokens() == {("web-*", old_key, "1"), ("web-*", new_key, "1")}, 10, "web-a has the new token")

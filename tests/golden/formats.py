@@ -47,6 +47,8 @@ RING: Final = Keyring([CLUSTER_KEY])
 
 OWNER, TOKEN_KEY = Owner(), Owner(TOKEN_SEED)
 RANGE: Final = ip_network("10.1.0.0/18")
+EXPIRES_AT: Final = 230_000_000
+EXPIRING_GRANT: Final = OWNER.grant(TOKEN_KEY, "web-", RANGE, expires_at=EXPIRES_AT)
 GRANT: Final = OWNER.grant(TOKEN_KEY, "web-", RANGE)
 CHAIN: Final = (TOKEN_KEY.approve("web-1", PUBLIC_KEY, SENDER.public_key, str(derive(RANGE, b"web-1", 0))), GRANT)
 STATEMENTS: Final = (OWNER.approve("db1", PUBLIC_KEY, RECEIVER.public_key, str(OVERLAY)), GRANT, OWNER.revoke(DIGEST))
@@ -65,8 +67,11 @@ _TOKENS: Final = {
     "with a port": replace(_INVITATION, contacts=(TokenContact("db1", str(IPV4), 443),)),
     "owned": _OWNED,
     "autoscaling": replace(_OWNED, grant=Grant("web-", RANGE, TOKEN_SEED, GRANT.signature)),
+    "expiring": replace(_OWNED, grant=Grant("web-", RANGE, TOKEN_SEED, EXPIRING_GRANT.signature, EXPIRES_AT)),
 }
 
+_SCOPE: Final = len("web-"), RANGE.prefixlen, EXPIRES_AT
+_PROOF: Final = PROOF.pack(SENDER.public_key, CHAIN[0].signature, TOKEN_KEY.public_key, GRANT.signature, *_SCOPE)
 _META: Final = NodeMeta(
     OVERLAY,
     PUBLIC_KEY,
@@ -74,15 +79,14 @@ _META: Final = NodeMeta(
     AddressClaim(3, 200_000_000, metadata.RELAY_FLAG | metadata.CARRIER_FLAG),
     (b"abcd", b"efgh"),
     "1.0.0rc2-1",
-    PROOF.pack(
-        SENDER.public_key, CHAIN[0].signature, TOKEN_KEY.public_key, GRANT.signature, len("web-"), RANGE.prefixlen
-    ),
+    _PROOF[:-4],
     IPv4Address("192.168.1.10"),
     (AdvertisedSubnet(ip_network("192.168.7.0/24")), AdvertisedSubnet(ip_network("172.16.0.9"), is_silent=True)),
     IPV6,
 )
 _METADATA: Final = {
     "with every field": _META,
+    "with a token that expires": replace(_META, certificate=_PROOF),
     "for Go 0.2": NodeMeta(IPv6Address("fd00::1"), PUBLIC_KEY, MetaFormat.V02, AddressClaim(255, 7)),
 }
 

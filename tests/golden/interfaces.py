@@ -70,6 +70,7 @@ _SENT_FAULTS: Final = (
     Fault.NOT_A_MEMBER,
     Fault.PEER_LEFT,
     Fault.PEER_TOKEN_REVOKED,
+    Fault.PEER_TOKEN_EXPIRED,
 )
 """What `TunnelReport.refusal` can carry to another node, apart from the helper's verdicts."""
 

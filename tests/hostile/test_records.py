@@ -20,7 +20,7 @@ from wesher.agent.tunnels.helper_client import encode_request
 pytestmark = pytest.mark.root
 
 V = Violation
-RAW_PEER = struct.Struct("!B B 32s 17s 17s 65s 194s 9x")
+RAW_PEER = struct.Struct("!B B 32s 17s 17s 65s 198s 9x")
 """SET_PEER, with the length bytes as part of their fields, so that they can lie."""
 
 

@@ -46,10 +46,10 @@ class Owner:
         overlay = derive(self.net, name.encode(), 0) if address is None else ip_address(address)
         return self.sign(certificate_statement(name, public_key, gossip_key, overlay))
 
-    def grant(self, token: Owner, prefix: str, addresses: Network) -> SignedStatement:
+    def grant(self, token: Owner, prefix: str, addresses: Network, expires_at: int = 0) -> SignedStatement:
         """Return the statement that lets `token`, which signs like an owner, approve names with this prefix at these
         addresses."""
-        return self.sign(token_statement(token.public_key, prefix, addresses))
+        return self.sign(token_statement(token.public_key, prefix, addresses, expires_at))
 
     def certify(
         self, peer: Peer, token: Owner | None = None, prefix: str = "", addresses: Network | None = None
@@ -61,7 +61,7 @@ class Owner:
         addresses, grant = addresses or self.net, (b"", b"", 0, 0)
         if token is not None:
             grant = token.public_key, self.grant(token, prefix, addresses).signature, len(prefix), addresses.prefixlen
-        return replace(peer, certificate=PROOF.pack(gossip_key, own.signature, *grant))
+        return replace(peer, certificate=PROOF.pack(gossip_key, own.signature, *grant, 0))
 
     def revoke(self, public_key: bytes) -> SignedStatement:
         """Return the revocation of a public key."""

@@ -286,10 +286,12 @@ class Machine:
         address = derive(self.address_range or signer.net, self.name.encode(), 0)
         return signer.approve(self.name, self.node_key, self.gossip_key.public_key, str(address))
 
-    def use_token(self, owner: Owner, token: Owner, prefix: str, addresses: Network | None = None) -> None:
+    def use_token(
+        self, owner: Owner, token: Owner, prefix: str, addresses: Network | None = None, *, expires_at: int = 0
+    ) -> None:
         """Prepare a start as a token's node. Without `addresses`, the token has those that wesher would choose."""
         self.address_range = addresses or choose_range(owner.net, prefix, None, (), (), ())
-        self.install(self.get_certificate(token), owner.grant(token, prefix, self.address_range))
+        self.install(self.get_certificate(token), owner.grant(token, prefix, self.address_range, expires_at))
 
     def install(self, *statements: SignedStatement) -> None:
         """Put statements into the state file before a start, as `wesher join` does."""

@@ -183,4 +183,5 @@ def _restore_ownership(session: HelperSession, saved: SavedState) -> tuple[Owner
 
     key = GossipKey(pinned.private_gossip_key)
     ownership = Ownership(pinned, pinned.public_key, key.public_key, session.address, saved.statements)
+    ownership.set_wall_clock(seconds_since_2020())
     return ownership, Door(ownership, key, _make_nonce)

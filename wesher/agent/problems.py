@@ -83,6 +83,7 @@ _EXCLUSIONS: Final = frozenset(
         Fault.KEY_SHARED,
         Fault.KEY_REVOKED_HERE,
         Fault.TOKEN_REVOKED_HERE,
+        Fault.TOKEN_EXPIRED_HERE,
         Fault.NOT_SIGNED_HERE,
         Fault.NEEDS_TOKEN,
         Fault.ADDRESS_LOST,

@@ -56,6 +56,7 @@ _ADMISSION_FAULTS: Final = frozenset(
         Fault.NEEDS_TOKEN,
         Fault.KEY_REVOKED_IN_FILE,
         Fault.TOKEN_REVOKED_HERE,
+        Fault.TOKEN_EXPIRED_HERE,
         Fault.OWNER_MISSING,
         Fault.NAME_TAKEN,
         Fault.TOKEN_NAME_TAKEN,
@@ -243,7 +244,9 @@ def is_peer_degraded(peer: ListedPeer) -> bool:
 
 def _list_unapproved_names(status: NodeStatus) -> set[Name]:
     """Return the nodes that are running but not approved. They look failed, but starting them would not help."""
-    lists = [one.values["names"] for one in status.problems if one.fault is Fault.UNSIGNED_IGNORED]
+    lists = [
+        one.values["names"] for one in status.problems if one.fault in (Fault.UNSIGNED_IGNORED, Fault.TOKEN_EXPIRED)
+    ]
     texts = {name for found in lists if isinstance(found, NameList) for name in found.names}
     return {peer.name for peer in status.peers if str(peer.name) in texts}
 

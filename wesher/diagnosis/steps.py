@@ -134,9 +134,10 @@ def unknown(text: str) -> Step:
 
 
 def is_ignoring(end: End) -> bool:
-    """Return whether this end discards the other's gossip because of its clock, a missing approval or a revocation."""
+    """Return whether this end discards the other's gossip because of its clock, or for lack of a valid approval."""
     fault = None if end.tunnel is None else end.tunnel.refusal.fault
-    return fault in (Fault.CLOCK, Fault.PEER_NOT_SIGNED, Fault.PEER_REVOKED, Fault.PEER_TOKEN_REVOKED)
+    by_owner = Fault.PEER_NOT_SIGNED, Fault.PEER_REVOKED, Fault.PEER_TOKEN_REVOKED, Fault.PEER_TOKEN_EXPIRED
+    return fault in (Fault.CLOCK, *by_owner)
 
 
 # --- the steps

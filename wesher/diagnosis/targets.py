@@ -56,7 +56,8 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     far = Name(target) if member is None else member.name
     if steps and far != examiner.own_name:
         return far, steps
-    if member is not None and member.token and member.state == "failed" and examiner.find_peer(far) is None:
+    is_lost = member is not None and member.token and member.approved and member.state == "failed"  # not just expired
+    if is_lost and examiner.find_peer(far) is None:
         return far, {"member": broken(Fault.INSTANCE_GONE(name=far))}
     steps = examine_pair(examiner, examiner.own_name, far)
     if member is None and (cause := find_cause(steps)) is not None and cause.fault is Fault.NOT_RUNNING:

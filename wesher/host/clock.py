@@ -16,3 +16,8 @@ def monotonic() -> float:
 def seconds_since_2020() -> int:
     """Return the wall clock's seconds since 2020, or 0 if it shows an earlier time."""
     return max(0, int(time.time()) - EPOCH_2020)
+
+
+def format_date(time_since_2020_s: int) -> str:
+    """Return a time in UTC, such as 2027-03-31T12:00Z."""
+    return time.strftime("%Y-%m-%dT%H:%MZ", time.gmtime(EPOCH_2020 + time_since_2020_s))

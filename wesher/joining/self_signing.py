@@ -19,6 +19,7 @@ from privhelper.addressing import MAX_ATTEMPT, Network, derive
 from privhelper.owner import certificate_statement, is_signed
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import StatementSet
+from wesher.host.clock import format_date, seconds_since_2020
 from wesher.joining.service import InstalledService
 from wesher.joining.token import Invitation
 from wesher.mesh.metadata import check_room_for_token
@@ -77,6 +78,11 @@ class SelfSigning:
         return signing
 
     def _check_host(self, name: str) -> None:
+        if 0 < self.grant.expires_at <= seconds_since_2020():
+            raise CommandError(
+                f"this token expired at {format_date(self.grant.expires_at)}, so nothing was changed; get a new one, "
+                "or if that time has yet to come, set this host's clock"
+            )
         if not name.startswith(self.grant.prefix):
             raise CommandError(
                 f"the token only admits nodes named {self.grant.prefix}*, but this one is {Name(name)}; choose a "

@@ -5,8 +5,8 @@ array holds the version, name prefix, seed, cluster key, owner's signature, owne
 overlay net, cluster port, WireGuard port and hosts suffix.
 
 Prefix, seed and signature are empty, except in a token with which machines admit themselves (owner/tokens.py). Such a
-token also has its range of addresses, at the end of the array. A contact is an array of a name, an address and,
-unless it is the cluster port, a port.
+token also has its range of addresses at the end of the array, followed by the time at which it expires, if it does. A
+contact is an array of a name, an address and, unless it is the cluster port, a port.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from wesher.options import (
     parse_owners,
     parse_port,
 )
-from wesher.owner.tokens import SEED_SIZE, Grant, parse_pattern
+from wesher.owner.tokens import MAX_EXPIRY, SEED_SIZE, Grant, parse_pattern
 from wesher.wire.limits import CLUSTER_KEY_SIZE, SIGNATURE_SIZE
 
 VERSION: Final = 1
@@ -90,7 +90,7 @@ def encode_token(invitation: Invitation) -> str:
     grant = invitation.grant
     prefix, seed, signature = ("", b"", b"") if grant is None else (grant.prefix, grant.seed, grant.signature)
     keys = [prefix, seed, invitation.cluster_key, signature, list(invitation.owners)]
-    ranges = [] if grant is None else [str(grant.addresses)]
+    ranges = [] if grant is None else [str(grant.addresses), *([grant.expires_at] if grant.expires_at else [])]
     content: bytes = msgpack.packb([VERSION, *keys, contacts, *shared, *ranges])
     return _PREFIX + base64.urlsafe_b64encode(content + _checksum(content)).decode("ascii").rstrip("=")
 
@@ -146,12 +146,13 @@ def _parse_invitation(fields: Any) -> Invitation:
         raise _MissingRange
     grant = None
     if prefix or ranges:
-        (addresses,) = ranges
+        addresses, *expiry = ranges
         grant = Grant(
             parse_pattern(prefix + "*"),
             _parse_text(addresses, parse_address_range),
             _parse_bytes(seed, SEED_SIZE),
             _parse_bytes(signature, SIGNATURE_SIZE),
+            _parse_expiry(*expiry),
         )
     return Invitation(
         cluster_key=_parse_bytes(key, CLUSTER_KEY_SIZE),
@@ -168,6 +169,12 @@ def _parse_invitation(fields: Any) -> Invitation:
 def _parse_contact(name: Any, address: object, port: object = None) -> TokenContact:
     number = 0 if port is None else parse_port(str(port))
     return TokenContact(parse_node_name(name), _parse_address(str(address)), number)
+
+
+def _parse_expiry(value: object = 0) -> int:
+    if not isinstance(value, int) or not 0 <= value <= MAX_EXPIRY:
+        raise ValueError
+    return value
 
 
 def _parse_bytes(value: object, size: int) -> bytes:

@@ -15,8 +15,8 @@ that use the other. This module reads both, and writes whichever the caller choo
                         | fields: kind u8 | length u8 | that many bytes
 
     kind 2              the start of a `Proof` (privhelper/owner.py): the gossip key alone while the node isn't
-                        approved, 32 bytes; with an owner's signature, 96; with a token's, 194. Only nodes with an
-                        owner have this field. They keep their public keys across restarts
+                        approved, 32 bytes; with an owner's signature, 96; with a token's, 194, or 198 if that expires.
+                        Only nodes with an owner have this field. They keep their public keys across restarts
     kind 3              the node's local address, 4 or 16 bytes: its address in its own network, if it advertises
                         a different one because it is behind NAT or hidden
     kind 4              the version of wesher that the node runs: 1 to 16 ASCII letters, digits, and `.+-~_`
@@ -58,6 +58,7 @@ from wesher.wire.limits import MAX_SENT_META_BYTES, SIGNATURE_SIZE
 PINNED_ATTEMPT = 255  # the address was set by --address
 
 GOSSIP_KEY_SIZE = 32
+EXPIRY_SIZE = 4  # at the end of a `Proof`
 
 FINGERPRINT_SIZE = 4
 MAX_ANNOUNCED_KEYS = 4  # a reader ignores all fingerprints if there are more
@@ -164,7 +165,7 @@ class NodeMeta:
         if self.version is not None and not _VERSION_TEXT.fullmatch(self.version):
             raise ValueError("a version is 1 to 16 letters, digits and .+-~_")
         if self.certificate is not None and not _is_proof(self.certificate):
-            raise ValueError("a certificate has 32, 96 or 194 bytes")
+            raise ValueError("a certificate has 32, 96, 194 or 198 bytes")
         further = (
             self.key_fingerprints or None,
             self.version,
@@ -197,7 +198,8 @@ class NodeMeta:
 
 
 def _is_proof(field: bytes) -> bool:
-    has_token = len(field) == PROOF.size and Proof.unpack(field).prefix_length > 0
+    proof = Proof.unpack(field[: PROOF.size])
+    has_token = proof.prefix_length > 0 and len(field) == PROOF.size - (0 if proof.expires_at else EXPIRY_SIZE)
     return has_token or len(field) in (GOSSIP_KEY_SIZE, GOSSIP_KEY_SIZE + SIGNATURE_SIZE)
 
 
@@ -331,6 +333,12 @@ def read_prefix_length(data: bytes | None) -> int:
     """Return how many characters of a node's name its token vouches for, or 0 unless a token has admitted it."""
     meta = decode_or_none(data)
     return 0 if meta is None or meta.certificate is None else Proof.unpack(meta.certificate).prefix_length
+
+
+def read_expiry(data: bytes | None) -> int:
+    """Return when the token that has admitted a node expires, in seconds since 2020, or 0 if it has no such token."""
+    meta = decode_or_none(data)
+    return 0 if meta is None or meta.certificate is None else Proof.unpack(meta.certificate).expires_at
 
 
 def is_transient(data: bytes | None) -> bool:

@@ -2,6 +2,7 @@
 
     a node                                                      may gossip    is a member
     has a revoked key, or was admitted by a revoked token       no            no
+    was admitted by a token that has expired                    no            no
     has an owner's certificate                                  yes           yes
     has a token's certificate                                   yes           unless an owner has signed its name,
                                                                               key or address for another node
@@ -9,18 +10,21 @@
 
 The helper judges peers by the same rules (`admission_verdict`), except that it doesn't know the owners' other
 certificates. A node that is revoked itself admits nobody, so it removes its tunnels and hosts lines.
+
+An expiry is judged by this node's clock, which may be wrong. So it is never stored or passed on, and it is undone when
+the clock is corrected. For the same reason, a node whose own token has expired carries on until the others refuse it.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from math import inf
 from typing import Final
 
 from privhelper.addressing import Address, Network
 from privhelper.options import Pinned
-from privhelper.owner import get_prefix_length, is_certified, is_signed
+from privhelper.owner import Proof, get_prefix_length, is_certified, is_signed
 from privhelper.protocol import Peer
 from privhelper.rules import is_low_order, needs_certificate
 from wesher.mesh.metadata import is_revoked
@@ -47,6 +51,8 @@ from wesher.wire.limits import MAX_SENT_STATEMENTS
 MAX_WRONG_SIGNATURES: Final = 100
 """After this many statements that no owner has signed, the rest of a batch is ignored, because each check costs 0.1 ms.
 An honest member sends such statements only if it has different owners."""
+
+MAX_EXPIRED_CALLERS: Final = 3  # they are only for a message
 
 MAX_VERIFIED: Final = 8192
 """Certificates that are remembered as checked, besides those in the set. A token's holder can make any number."""
@@ -103,6 +109,9 @@ class Ownership:
         self._own: dict[Certificate, None] = {}  # for any address, even if revoked
         self._current: Certificate | None = None
         self._verified: dict[Certificate, None] = {}
+        self._today = 0
+        self._expiries: set[int] = set()  # of the tokens whose nodes have shown themselves
+        self._expired_callers: dict[str, tuple[int, int]] = {}  # the token's expiry and the last call, by name
         self.merge_local(saved)
         # If `--owner` is missing or wrong in this run, the next one must still find everything.
         self._foreign = [signed for signed in saved if not self._is_known(signed)]
@@ -159,6 +168,11 @@ class Ownership:
             return None
         return ApprovalRequest(self._pinned.node_name, self.public_key, self.gossip_key)
 
+    @property
+    def expires_at(self) -> int:
+        """When the token that has admitted this node expires, in seconds since 2020, or 0 for never."""
+        return 0 if self._current is None else self._current.expires_at
+
     def find_other_name(self) -> str:
         """Return the name for which this node's key was approved, if that isn't the node's present name."""
         name = find_approved_name(self.saved_statements, self.public_key, self._pinned.owners, self._pinned.overlay_net)
@@ -195,6 +209,18 @@ class Ownership:
         """The keys of the nodes and tokens that an owner has revoked."""
         return frozenset(self.statements.revoked)
 
+    def set_wall_clock(self, seconds_since_2020: int) -> bool:
+        """Return whether that may change which nodes are admitted."""
+        earlier, later = sorted((self._today, seconds_since_2020))
+        self._today = seconds_since_2020
+        return any(earlier < expiry <= later for expiry in self._expiries)
+
+    def has_passed(self, expires_at: int) -> bool:
+        return 0 < expires_at <= self._today
+
+    def has_expired(self, peer: Peer) -> bool:
+        return self.has_passed(Proof.unpack(peer.certificate).expires_at)
+
     def is_admitted(self, name: str, meta: bytes) -> bool:
         """Return whether the node with this name and metadata may be a member."""
         if not self.has_owner:
@@ -213,7 +239,8 @@ class Ownership:
 
     def find_certificate(self, name: str, meta: bytes) -> Certificate | None:
         """Return the certificate that a node advertises, if it is valid here."""
-        return self._validate(read_advertised_certificate(name, meta))
+        found = self._verify(read_advertised_certificate(name, meta))
+        return None if found is None or self.has_passed(found.expires_at) else found
 
     def find_gossip_key(self, name: str, meta: bytes) -> bytes | None:
         found = self.find_certificate(name, meta)
@@ -221,8 +248,21 @@ class Ownership:
 
     def authenticate(self, chain: Chain) -> bytes | None:
         """Return the gossip key in a certificate that is valid here, or else None."""
-        found = self._validate(read_chain(chain))
+        found = self._verify(read_chain(chain))
+        if found is not None and self.has_passed(found.expires_at):
+            self._expired_callers.pop(found.name, None)
+            recent = [*self._expired_callers.items(), (found.name, (found.expires_at, self._today))]
+            self._expired_callers = dict(recent[-MAX_EXPIRED_CALLERS:])
+            return None
         return None if found is None else found.gossip_key
+
+    def list_expired_callers(self, within_s: float) -> dict[str, int]:
+        """Return the other nodes that were lately turned away because their token has expired, and when it did."""
+        return {
+            name: expires_at
+            for name, (expires_at, called_at) in self._expired_callers.items()
+            if 0 <= self._today - called_at < within_s and name != self._pinned.node_name
+        }
 
     def is_verified(self, chain: Chain) -> bool:
         """Return whether `authenticate` can decide without checking a signature."""
@@ -237,7 +277,8 @@ class Ownership:
             if one == read_advertised_certificate(one.name, metadata.get(one.name, b""))
         }
 
-    def _validate(self, found: Certificate | None) -> Certificate | None:
+    def _verify(self, found: Certificate | None) -> Certificate | None:
+        """Return the certificate if it is signed and not revoked, even if its token has expired."""
         if found is None or self._is_revoked(found) or is_low_order(found.gossip_key):
             return None
         if not self._was_checked(found):
@@ -246,6 +287,7 @@ class Ownership:
             self._verified[found] = None
             if len(self._verified) > MAX_VERIFIED:
                 del self._verified[next(iter(self._verified))]
+        self._expiries.add(found.expires_at)
         return found
 
     def _was_checked(self, found: Certificate) -> bool:

@@ -4,9 +4,9 @@ privhelper/owner.py has their bytes. A certificate admits one node, a token admi
 prefix at an address in its range, and a revocation excludes a node's key or a token's for good.
 
 A statement is valid by its signature, no matter who delivers it, and it stays in the set until its key is revoked. No
-clocks are compared, so all members converge on the same set in whatever order the statements arrive. If several owners
-have signed the same thing, each signature is kept, so that it outlasts the removal of any one of them. Unknown kinds of
-statements are ignored, which leaves room for new ones.
+clocks are compared, not even for a token that has expired (ownership.py), so all members converge on the same set in
+whatever order the statements arrive. If several owners have signed the same thing, each signature is kept, so that it
+outlasts the removal of any one of them. Unknown kinds of statements are ignored, which leaves room for new ones.
 
 Certificates that a token has signed are not in the set, or machines that come and go would fill it.
 """
@@ -23,6 +23,7 @@ from typing import Final
 from privhelper.addressing import Address, Network
 from privhelper.owner import (
     CERTIFICATE,
+    EXPIRING_TOKEN,
     PROOF,
     REVOCATION,
     TOKEN,
@@ -33,7 +34,7 @@ from privhelper.owner import (
 )
 from privhelper.protocol import Peer
 from wesher.caches import cache_per_node
-from wesher.mesh.metadata import decode_or_none
+from wesher.mesh.metadata import EXPIRY_SIZE, decode_or_none
 from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.wire.extensions import Chain, SignedStatement
 from wesher.wire.limits import DIGEST_SIZE
@@ -49,11 +50,12 @@ class Revocation:
 @dataclass(frozen=True, slots=True)
 class Token:
     """An owner's permission for the Ed25519 key `public_key` to sign certificates for names with this `prefix`, at
-    these `addresses`."""
+    these `addresses`. `expires_at` is in seconds since 2020, or 0 for never."""
 
     public_key: bytes
     prefix: str
     addresses: Network
+    expires_at: int = 0
 
     def has_prefix(self, prefix: str) -> bool:
         """Case is ignored, as it is in the hosts file."""
@@ -89,8 +91,14 @@ class Certificate:
         signature = self.chain[0].signature
         if self.token is None:
             return self.gossip_key + signature
-        lengths = len(self.token.prefix), self.token.addresses.prefixlen
-        return PROOF.pack(self.gossip_key, signature, self.token.public_key, self.chain[1].signature, *lengths)
+        token = self.token
+        scope = len(token.prefix), token.addresses.prefixlen, token.expires_at
+        proof = PROOF.pack(self.gossip_key, signature, token.public_key, self.chain[1].signature, *scope)
+        return proof if token.expires_at else proof[:-EXPIRY_SIZE]
+
+    @property
+    def expires_at(self) -> int:
+        return 0 if self.token is None else self.token.expires_at
 
     def as_peer(self) -> Peer:
         """Return a peer to check the signatures on. Its endpoint means nothing."""
@@ -109,6 +117,8 @@ def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token 
     with suppress(ValueError):  # not an address, or not the first of a network
         if kind == TOKEN and rest:
             return Token(public_key, name, ip_network((rest[1:], rest[0])))
+        if kind == EXPIRING_TOKEN and len(rest) > EXPIRY_SIZE and (expires_at := int.from_bytes(rest[-EXPIRY_SIZE:])):
+            return Token(public_key, name, ip_network((rest[1:-EXPIRY_SIZE], rest[0])), expires_at)
         if kind == CERTIFICATE:
             return Certificate((signed,), name, public_key, rest[:_KEY_BYTES], ip_address(rest[_KEY_BYTES:]))
     return None
@@ -142,7 +152,7 @@ def read_advertised_certificate(name: str, meta: bytes) -> Certificate | None:
         scope = read_token_scope(proof, name, found.overlay_addr)
         if scope is None:
             return None
-        chain += (SignedStatement(token_statement(proof.token_key, *scope), proof.token_signature),)
+        chain += (SignedStatement(token_statement(proof.token_key, *scope, proof.expires_at), proof.token_signature),)
     return read_chain(chain)
 
 

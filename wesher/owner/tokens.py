@@ -29,6 +29,7 @@ from wesher.advice import adapt_commands
 from wesher.control.command_answers import AcceptedStatements, InvitationData, ListedMember, MemberList, StatementSet
 from wesher.control.daemon import Daemon
 from wesher.host.addresses import find_default_route_sources
+from wesher.host.clock import format_date
 from wesher.mesh.statements import Statements, Token
 from wesher.messages import CommandError, UserError
 from wesher.options import parse_owners
@@ -41,6 +42,7 @@ from wesher.wire.extensions import SignedStatement
 from wesher.wire.limits import SIGNATURE_SIZE
 
 SEED_SIZE: Final = 32
+MAX_EXPIRY: Final = 2**32 - 1  # in 2156
 
 _PREFIX: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NAME - 1}}}")
 
@@ -48,12 +50,13 @@ _PREFIX: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NAME - 1}}}")
 @dataclass(frozen=True, slots=True)
 class Grant:
     """The secret part of a token: the `seed` of its key, and the owner's `signature` of that key for `prefix` and
-    `addresses`."""
+    `addresses`, until `expires_at` as in `Token`."""
 
     prefix: str
     addresses: Network
     seed: bytes = field(repr=False)
     signature: bytes
+    expires_at: int = 0
 
     @property
     def public_key(self) -> bytes:
@@ -62,7 +65,8 @@ class Grant:
     @property
     def signed(self) -> SignedStatement:
         """The owner's statement."""
-        return SignedStatement(token_statement(self.public_key, self.prefix, self.addresses), self.signature)
+        statement = token_statement(self.public_key, self.prefix, self.addresses, self.expires_at)
+        return SignedStatement(statement, self.signature)
 
     @property
     def revocation(self) -> bytes:
@@ -88,7 +92,7 @@ def covers(prefix: str, name: str) -> bool:
     return name.startswith(prefix) or prefix.partition(".")[0] == name
 
 
-def issue_token(mesh: OwnedMesh, prefix: str, wanted: Network | None = None) -> Grant:
+def issue_token(mesh: OwnedMesh, prefix: str, wanted: Network | None = None, expires_at: int = 0) -> Grant:
     """Have the owner sign a new key for `prefix`, and tell the mesh. `wanted` is the range, if the owner has chosen
     one. Raises CommandError."""
     statements, record = mesh.read_statements(), mesh.read_record()
@@ -108,9 +112,9 @@ def issue_token(mesh: OwnedMesh, prefix: str, wanted: Network | None = None) -> 
     addresses = choose_range(mesh.net, prefix, wanted, valid, former, _list_used_networks(mesh, statements))
     seed = secrets.token_bytes(SEED_SIZE)
     public_key, _ = crypto_sign_seed_keypair(seed)
-    (signature,) = mesh.key.sign(mesh.net, [token_statement(public_key, prefix, addresses)])
+    (signature,) = mesh.key.sign(mesh.net, [token_statement(public_key, prefix, addresses, expires_at)])
     add_to_record(mesh.key, [f"signed {prefix}* {addresses} {encode_key(public_key)}"])
-    grant = Grant(prefix, addresses, seed, signature)
+    grant = Grant(prefix, addresses, seed, signature, expires_at)
     send_statements(mesh.daemon, [grant.signed])
     return grant
 
@@ -138,9 +142,10 @@ def _list_used_networks(mesh: OwnedMesh, statements: Statements) -> set[Network]
     return subnets.union((ip_network(address.packed) for address in addresses), *map(guess_local_networks, underlay))
 
 
-def list_tokens(daemon: Daemon) -> list[tuple[str, str, str, str]]:
-    """Return the pattern, the range, the key and the number of live nodes of each token that the daemon knows as valid.
-    A hostile one can hide a token, but not pass off another key as one. Raises CommandError."""
+def list_tokens(daemon: Daemon) -> list[tuple[str, str, str, str, str]]:
+    """Return the pattern, the range, the key, the number of live nodes and the expiry of each token that the daemon
+    knows as unrevoked. A hostile one can hide a token, but not pass off another key as one.
+    Raises CommandError."""
     reported, settings = daemon.get(InvitationData), daemon.settings
     owners = tuple(settings.get("owner", reported.owner and parse_owners(reported.owner)))
     net, offered = settings.get("overlay-net", reported.overlay_net), daemon.get(StatementSet).statements
@@ -148,7 +153,13 @@ def list_tokens(daemon: Daemon) -> list[tuple[str, str, str, str]]:
     live = (one for one in daemon.get(MemberList).members if one.state in ("alive", "suspect"))
     counts = Counter(_read_token_key(member) for member in live)
     tokens = {
-        (f"{Name(one.prefix)}*", str(one.addresses), encode_key(one.public_key), str(counts[one.public_key]))
+        (
+            f"{Name(one.prefix)}*",
+            str(one.addresses),
+            encode_key(one.public_key),
+            str(counts[one.public_key]),
+            format_date(one.expires_at) if one.expires_at else "never",
+        )
         for one in statements.tokens
     }
     return sorted(tokens)

@@ -28,7 +28,9 @@ from wesher.text import Name, abbreviate_list
 NAMESAKE_FAULTS: Final = frozenset((Fault.NAME_TAKEN, Fault.TOKEN_NAME_TAKEN, Fault.NAME_SHARED, Fault.KEY_SHARED))
 """What a node reports while the others still know it at its previous address."""
 
-_TOLERATED_FAULTS: Final = frozenset((Fault.GATEWAY_BLOCKED, Fault.NO_WIDE_PATH, Fault.NO_PATH_FOR_IPV6))
+_TOLERATED_FAULTS: Final = frozenset(
+    (Fault.GATEWAY_BLOCKED, Fault.NO_WIDE_PATH, Fault.NO_PATH_FOR_IPV6, Fault.TOKEN_EXPIRES, Fault.TOKEN_EXPIRED)
+)
 """No setting fixes a blocked gateway, and its fix can only be shown while the new settings are in place. A narrow path
 may have been there before, unnoticed, and `observe` tests a new MTU itself. Tokens expire whatever the settings."""
 

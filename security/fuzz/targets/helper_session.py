@@ -131,9 +131,9 @@ class Hosts(HostsFile):
             raise OSError(5, "unreadable")
         return super().read_taken_names()
 
-    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> None:
+    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> bool:
         self.kernel.step("hosts", tuple(names.items()))
-        super().write(names, at_exit=at_exit)
+        return super().write(names, at_exit=at_exit)
 
 
 class Life:

@@ -52,7 +52,7 @@ claims = st.builds(AddressClaim, st.integers(0, 15) | st.just(255), st.integers(
 public_keys = st.binary(min_size=32, max_size=32)
 fingerprints = st.lists(st.binary(min_size=4, max_size=4), max_size=MAX_ANNOUNCED_KEYS).map(tuple)
 versions = st.none() | st.from_regex(r"[0-9A-Za-z.+~_-]{1,16}", fullmatch=True)
-certificates = st.none() | st.sampled_from([bytes(range(size)) for size in (32, 96, 194)])
+certificates = st.none() | st.sampled_from([bytes(range(size)) for size in (32, 96, 194, 198)])
 metas = st.builds(
     NodeMeta, overlay_addresses, public_keys, st.sampled_from(MetaFormat), st.none() | claims
 ) | st.builds(

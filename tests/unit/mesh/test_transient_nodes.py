@@ -28,7 +28,7 @@ from wesher.wire.limits import MAX_SENT_META_BYTES
 
 TODAY, THREE_DAYS_S = 217_000_000, 3 * 86400
 OWNER, CLAIM = Owner(), AddressClaim(0, 0)
-PROOF_OF_TOKEN = PROOF.pack(b"", b"", b"", b"", len("web-"), 18)
+PROOF_OF_TOKEN = PROOF.pack(b"", b"", b"", b"", len("web-"), 18, 1 << 31)
 ME, DB = member("me"), member("db1")
 
 

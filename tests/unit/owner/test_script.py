@@ -18,6 +18,7 @@ import pytest
 from privhelper.owner import certificate_statement, is_signed, revocation_statement, token_statement
 from tests.lab.terminal import SIGN, Session, run_on_terminal
 from tests.unit.ssh_keys import make_ssh_key
+from wesher.host.clock import format_date
 from wesher.owner.fingerprint import drop_address, make_fingerprint
 from wesher.owner.key import find_owner_key
 from wesher.owner.mesh import encode_key
@@ -103,6 +104,14 @@ def test_what_is_shown_is_what_is_signed_and_recorded(server: Server) -> None:
     assert (record.names, record.revoked) == ({first: "db1", third: name, fourth: "web-*"}, {second})
     assert record.keys == {ip_address("10.0.0.1"): first, address: third}
     assert record.ranges == {fourth: RANGE}
+
+
+@pytest.mark.parametrize("expires_at", [1, 5_183_999, 5_184_000, 230_000_000, 2_529_705_600, 2**32 - 1])
+def test_the_prompt_shows_when_a_token_expires(server: Server, expires_at: int) -> None:
+    """The times lie around a leap day, and around the one that 2100 lacks."""
+    screen = server.run(ask(token_statement(KEYS[3], "web-", RANGE, expires_at)), {SIGN: "y"}, INVITE).screen
+    assert f"web-* in {RANGE} until {format_date(expires_at)}, key" in screen
+    assert parse_record(server.read("key.signed")).ranges == {encode_key(KEYS[3]): RANGE}
 
 
 def test_the_record_names_a_revoked_key_and_exposes_a_double(server: Server) -> None:

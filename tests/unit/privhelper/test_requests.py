@@ -43,15 +43,15 @@ def test_the_numbers_in_the_messages_change_only_with_the_version() -> None:
         list(zip("GREETING PEERS COUNTERS NAMES LANS".split(), range(5), strict=True)),
         list(zip("TERMINATE RELOAD CHANGED REPAIRED".split(), range(129, 133), strict=True)),
     ]
-    assert [LAYOUTS[op].size for op in Op] == [9, 1, 334, 33, 0, 96, 0]
-    assert (VERSION, protocol.MAX_REQUEST_BYTES, MAX_NAME, protocol.CHUNK_BYTES) == (9, 21378, 64, 65536)
+    assert [LAYOUTS[op].size for op in Op] == [9, 1, 338, 33, 0, 96, 0]
+    assert (VERSION, protocol.MAX_REQUEST_BYTES, MAX_NAME, protocol.CHUNK_BYTES) == (10, 21634, 64, 65536)
 
 
 def test_a_peer_and_a_reply_have_the_documented_layout() -> None:
-    peer = replace(PEER, certificate=b"c" * 194, relay_port=7946, subnets=5, is_reset=True)
+    peer = replace(PEER, certificate=b"c" * 198, relay_port=7946, subnets=5, is_reset=True)
     texts = b"\4\xc0\0\2\7".ljust(17, b"\0") + b"\x10" + PEER.overlay_addr.packed + b"\6node-a".ljust(65, b"\0")
-    assert encode_request(Op.SET_PEER, peer) == b"\x09\3" + KEY + texts + b"c" * 194 + b"\x1f\x0a\0\5\0\0\0\1\0"
-    assert (encode_reply(Op.SET_PEER, b"\1"), encode_reply(Op.BYE, errno=5)) == (b"\x09\3\0\0\1", b"\x09\7\0\5")
+    assert encode_request(Op.SET_PEER, peer) == b"\x0a\3" + KEY + texts + b"c" * 198 + b"\x1f\x0a\0\5\0\0\0\1\0"
+    assert (encode_reply(Op.SET_PEER, b"\1"), encode_reply(Op.BYE, errno=5)) == (b"\x0a\3\0\0\1", b"\x0a\7\0\5")
 
 
 @pytest.mark.parametrize("op", Op)
@@ -73,7 +73,7 @@ def test_only_set_peer_may_repeat_its_record_and_only_up_to_the_limit() -> None:
             decode_request(wrong, has_owner=False)
 
 
-@given(peers, st.binary(min_size=194, max_size=194), st.booleans(), st.booleans())
+@given(peers, st.binary(min_size=198, max_size=198), st.booleans(), st.booleans())
 def test_a_peer_keeps_every_field_except_its_certificate_in_a_mesh_without_an_owner(
     plain: Peer, certificate: bytes, is_reset: bool, keeps_endpoint: bool
 ) -> None:

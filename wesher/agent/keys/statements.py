@@ -10,7 +10,7 @@ import asyncio
 import base64
 import logging
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from wesher.agent.core import Core
@@ -18,14 +18,24 @@ from wesher.agent.events import MemberLog
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import CommandRefused, Fault, encode_names, read_fault
-from wesher.host.clock import monotonic
-from wesher.mesh.metadata import check_room_for_token, decode_or_none, is_revoked, is_transient, read_public_key
+from wesher.host.clock import format_date, monotonic, seconds_since_2020
+from wesher.mesh.metadata import (
+    check_room_for_token,
+    decode_or_none,
+    is_revoked,
+    is_transient,
+    read_expiry,
+    read_public_key,
+)
 from wesher.mesh.statements import Certificate, Revocation, find_overlapping_tokens, read_statement
 from wesher.swim.event import TurnedAway
 from wesher.swim.io import Endpoint
 from wesher.wire.extensions import SignedStatement
 
-RETRY_INTERVAL_S: Final = 5.0  # for a revocation that the helper could not store
+RETRY_INTERVAL_S: Final = 5.0  # for a revocation that the helper could not store, and for a look at the clock
+
+EXPIRY_NOTICE_S: Final = 14 * 86400
+"""How long before a token expires that counts as a problem, if it has live nodes. That outlasts most holidays."""
 
 MAX_NEWS: Final = 16
 """A few new statements from another node are news, which this node gossips and logs. More at once mean that it is
@@ -72,7 +82,9 @@ class StatementExchange:
             )
             return [Fault.OWNER_MISSING.encode()] if is_owned or self.ignored_names else []
         ignored = Fault.UNSIGNED_IGNORED.encode(encode_names(names)) if (names := self.ignored_names) else ""
-        return [problem for problem in (self._own_problem, ignored, self._token_problem) if problem]
+        return [
+            problem for problem in (self._own_problem, ignored, self._token_problem, *self._list_expiries()) if problem
+        ]
 
     @property
     def _token_problem(self) -> str:
@@ -80,12 +92,29 @@ class StatementExchange:
         pair = find_overlapping_tokens(self._ownership.statements.tokens)
         return "" if pair is None else Fault.TOKENS_OVERLAP.encode(encode_names([f"{one.prefix}*" for one in pair]))
 
+    def _list_expiries(self) -> Iterator[str]:
+        """Yield the encoded faults for the nodes whose tokens have expired but that are still running, and for those
+        whose tokens will soon."""
+        now, has_passed = monotonic(), self._ownership.has_passed
+        live = {member.name: read_expiry(member.meta) for member in self._node.members() if member.is_live}
+        heard = {name: read_expiry(meta) for name, (at, meta) in self._ignored.items() if now - at < IGNORED_EXPIRY_S}
+        heard |= self._ownership.list_expired_callers(IGNORED_EXPIRY_S)
+        if expired := {name: at for name, at in heard.items() if has_passed(at) and name not in live}:
+            yield Fault.TOKEN_EXPIRED.encode(encode_names(expired), format_date(min(expired.values())))
+        soon = seconds_since_2020() + EXPIRY_NOTICE_S
+        if expiring := {name: at for name, at in sorted(live.items()) if 0 < at <= soon and not has_passed(at)}:
+            first = min(expiring.values())
+            names = encode_names(name for name, at in expiring.items() if at == first)
+            yield Fault.TOKEN_EXPIRES.encode(names, format_date(first))
+
     @property
     def _own_problem(self) -> str:
         """The encoded fault that explains why the members ignore this node, or an empty string if they don't."""
         if self._ownership.is_revoked:
             is_own_key = self._ownership.public_key in self._ownership.statements.revoked
             return (Fault.KEY_REVOKED_HERE if is_own_key else Fault.TOKEN_REVOKED_HERE).encode()
+        if self._ownership.has_passed(self._ownership.expires_at):
+            return Fault.TOKEN_EXPIRED_HERE.encode(format_date(self._ownership.expires_at))
         if not self._ownership.needs_approval:
             return ""
         is_reserved = any(self._node.identity.name.startswith(one.prefix) for one in self._ownership.statements.tokens)
@@ -95,12 +124,13 @@ class StatementExchange:
     def ignored_names(self) -> list[str]:
         """Up to MAX_IGNORED_NAMES nodes that this node's owners haven't approved, and that it has dialled or heard of.
 
-        Empty if this node is revoked, which is reason enough for it to ignore everyone.
+        Empty if this node is revoked or its token has expired, which is reason enough for it to be alone.
         """
-        if self._ownership.is_revoked:
+        if self._ownership.is_revoked or self._ownership.has_passed(self._ownership.expires_at):
             return []
         statements, now = self._ownership.statements, monotonic()
         recent = [(name, meta) for name, (at, meta) in self._ignored.items() if now - at < IGNORED_EXPIRY_S]
+        recent = [(name, meta) for name, meta in recent if not self._ownership.has_passed(read_expiry(meta))]
         others = {one.name for one in self._node.members()} | {one.name for one in statements.certificates}
         heard = [name for name, meta in recent if name not in others and not is_revoked(meta, statements.revoked)]
         live = {member.name for member in self._node.get_live_others()}
@@ -117,7 +147,9 @@ class StatementExchange:
         revoked = self._ownership.statements.revoked
         if read_public_key(meta) in revoked:
             return Fault.PEER_REVOKED.encode()
-        return Fault.PEER_TOKEN_REVOKED.encode() if is_revoked(meta, revoked) else ""
+        if is_revoked(meta, revoked):
+            return Fault.PEER_TOKEN_REVOKED.encode()
+        return Fault.PEER_TOKEN_EXPIRED.encode() if self._ownership.has_passed(read_expiry(meta)) else ""
 
     def on_node_ignored(self, name: str, meta: bytes) -> None:
         """Record that gossip has mentioned an unapproved node. Revoked nodes don't count."""
@@ -206,8 +238,10 @@ class StatementExchange:
             self._changed.clear()
             await self._apply()
             while not self._changed.is_set():
-                is_unfinished = self._logged_problem or self._helper_error
-                await wait_for_event(self._changed, RETRY_INTERVAL_S if is_unfinished else None)
+                await wait_for_event(self._changed, RETRY_INTERVAL_S)
+                if self._ownership.set_wall_clock(seconds_since_2020()):
+                    self._node.evict_refused(monotonic())
+                    self._changed.set()
                 await self._revoke_in_helper()
                 self._log_own_problem()  # this node may have moved to the address that was signed for it
 

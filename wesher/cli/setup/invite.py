@@ -21,12 +21,14 @@ from wesher.advice import adapt_commands, update_setup
 from wesher.cli.options import owner_key_option, pass_daemon
 from wesher.control.command_answers import InvitationData
 from wesher.control.daemon import Daemon
+from wesher.host.clock import format_date, seconds_since_2020
+from wesher.host.instance import Settings
 from wesher.host.reader import delegate, keep_root
 from wesher.host.release import find_release
-from wesher.host.running_helper import find_helper_service
+from wesher.host.running_helper import ConfiguredSettings, find_helper_service
 from wesher.installer.repack import write_installer
 from wesher.joining.token import Invitation, TokenContact, encode_token
-from wesher.messages import UserError
+from wesher.messages import CommandError, UserError, warn
 from wesher.options import (
     Contact,
     is_dns_name,
@@ -34,12 +36,15 @@ from wesher.options import (
     parse_address_range,
     parse_advertise_addr,
     parse_contact,
+    parse_join,
     parse_overlay_net,
     parse_owners,
+    parse_seconds,
 )
 from wesher.owner.mesh import encode_key, open_mesh
-from wesher.owner.tokens import issue_token, list_tokens, parse_pattern
+from wesher.owner.tokens import MAX_EXPIRY, issue_token, list_tokens, parse_pattern
 from wesher.swim.io import is_private
+from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.text import format_table
 
 
@@ -52,6 +57,7 @@ from wesher.text import format_table
     "--for", "pattern", metavar="PREFIX*", help="Let nodes with matching names join without the owner's approval."
 )
 @click.option("--range", "range_text", metavar="ADDR/MASK", help="With --for, the addresses that those nodes may have.")
+@click.option("--expires", metavar="DURATION", help="With --for, how long the token and its nodes last, such as 90d.")
 @click.option("--list", "is_list", is_flag=True, help="List the tokens from --for that are not revoked.")
 @owner_key_option
 @pass_daemon
@@ -61,6 +67,7 @@ def invite(
     installer: bool,
     pattern: str | None,
     range_text: str | None,
+    expires: str | None,
     is_list: bool,
     owner_key: str | None,
 ) -> None:
@@ -79,37 +86,44 @@ def invite(
 
     With --for 'web-*', the owner signs a token with which any number of machines with such names admit themselves,
     until `wesher revoke 'web-*'` removes the token and all of them. Their overlay addresses come from a range that all
-    tokens for that prefix share, and no others. A free one is chosen unless you pass --range.
+    tokens for that prefix share, and no others. A free one is chosen unless you pass --range. With
+    --expires, the token admits nobody after that time, and the nodes that it has admitted are refused too.
 
     The settings are those that the helper was started with. If it runs in another container, set the same variables for
     this command, such as WESHER_OVERLAY_NET.
     """
-    if range_text is not None and pattern is None:
-        raise click.UsageError("--range belongs to a token that admits machines; add --for 'PREFIX*'")
+    for option, value in (("--range", range_text), ("--expires", expires)):
+        if value is not None and pattern is None:
+            raise click.UsageError(f"{option} belongs to a token that admits machines; add --for 'PREFIX*'")
     if is_list:
         if at or installer or pattern is not None:
             raise click.UsageError("--list creates no token; leave out the other options")
         tokens = list_tokens(daemon)
-        click.echo(
-            "\n".join(format_table([("FOR", "RANGE", "KEY", "NODES"), *tokens])) if tokens else "there are no tokens"
-        )
+        table = format_table([("FOR", "RANGE", "KEY", "NODES", "EXPIRES"), *tokens])
+        click.echo("\n".join(table) if tokens else "there are no tokens")
         return
     if not installer:
-        _invite(daemon, at, None, pattern, range_text, owner_key)
+        _invite(daemon, at, None, pattern, range_text, expires, owner_key)
         return
     if owner_key == "-":
         raise click.UsageError("wesher-owner cannot pass on an installer; leave out --installer")
     if os.isatty(1):
         raise click.UsageError("the installer is binary; send it to the new host by adding: | ssh HOST sudo sh")
     try:
-        _invite(daemon, at, _get_release(), pattern, range_text, owner_key)
+        _invite(daemon, at, _get_release(), pattern, range_text, expires, owner_key)
     except (UserError, click.UsageError):
         click.echo("exit 1")  # a pipeline has the status of its last command, and an empty script succeeds
         raise
 
 
 def _invite(
-    daemon: Daemon, at: str, release: str | None, pattern: str | None, range_text: str | None, owner_key: str | None
+    daemon: Daemon,
+    at: str,
+    release: str | None,
+    pattern: str | None,
+    range_text: str | None,
+    expires: str | None,
+    owner_key: str | None,
 ) -> None:
     try:
         prefix = None if pattern is None else parse_pattern(pattern)
@@ -119,6 +133,7 @@ def _invite(
         addresses = None if range_text is None else parse_address_range(range_text)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--range") from None
+    expires_at = 0 if expires is None else _parse_expiry(expires)
     if release is not None or prefix is not None:  # to write a binary, or to sign with the owner's key
         keep_root()
     can_ask, ask_for_address = os.isatty(0) and os.isatty(1), delegate(_ask_for_address, daemon)
@@ -150,7 +165,7 @@ def _invite(
         owners=tuple(configured.get("owner", answer.owner and parse_owners(answer.owner))),
     )
     if prefix is not None:  # last, so that no mistake leaves a signed token behind
-        invitation = replace(invitation, grant=issue_token(open_mesh(owner_key, daemon), prefix, addresses))
+        invitation = replace(invitation, grant=issue_token(open_mesh(owner_key, daemon), prefix, addresses, expires_at))
     if release is None:
         _print_token(invitation)
     if _are_private(contacts):
@@ -187,6 +202,21 @@ def _merge_contacts(contacts: Sequence[TokenContact], cluster_port: int) -> tupl
     return tuple(merged.values())
 
 
+def _parse_expiry(text: str) -> int:
+    """Return the time that lies this long ahead. Raises BadParameter."""
+    try:
+        duration_s = int(parse_seconds(text))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--expires") from None
+    if not text[-1].isalpha():  # `--expires 90` hardly means seconds
+        raise click.BadParameter(f"'{text}' has no unit; add s, m, h or d, as in 90d", param_hint="--expires")
+    if not 0 < duration_s <= MAX_EXPIRY - seconds_since_2020():
+        raise click.BadParameter(f"'{text}' is out of range; leave it out for no expiry", param_hint="--expires")
+    if seconds_since_2020() < MIN_VALID_TIME_S:
+        raise CommandError("this host's clock is not set, so the token would have expired already; set the clock")
+    return seconds_since_2020() + duration_s
+
+
 def _get_release() -> str:
     release = find_release()
     if release is None:
@@ -203,6 +233,7 @@ def _print_token(invitation: Invitation) -> None:
     if invitation.grant is not None:
         grant, key = invitation.grant, encode_key(invitation.grant.public_key)
         risk = f"can join as any node named {grant.prefix}* in {grant.addresses}, until you revoke its key {key}"
+        risk += f" or it expires at {format_date(grant.expires_at)}" if grant.expires_at else ""
     elif invitation.owners:
         risk = "can see which nodes are revoked, but needs an owner's approval to join"
     click.echo(f"Anyone who has it {risk}. Treat it like a password.", err=True)

@@ -380,7 +380,7 @@ def test_a_remembered_member_that_is_live_is_shown_as_alive():
 
 def test_a_failed_node_of_a_token_is_in_the_status_only_if_a_subnet_depends_on_it():
     """That holds whether gossip still knows it, or only the state file, or only WireGuard."""
-    proof = PROOF.pack(b"", b"", b"", b"", len("web-"), 18)
+    proof = PROOF.pack(b"", b"", b"", b"", len("web-"), 18, 1)
     meta = encode(NodeMeta(IPv4Address("10.0.0.7"), key("web"), MetaFormat.V03, AddressClaim(0, 0), certificate=proof))
     remembered = {
         "known_nodes": [SavedNode("web-b", "192.0.2.9", meta, TODAY, LastState.FAILED)],

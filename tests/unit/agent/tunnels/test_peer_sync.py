@@ -99,7 +99,8 @@ async def syncing(
     """Run the tasks of a node that knows `members`, and enter the block after their first round."""
     client = DirectClient(helper)
     node = Table(members)
-    ownership = SimpleNamespace(revoked=frozenset(), has_owner=False, is_revoked=False, is_displaced=lambda _: False)
+    ownership = SimpleNamespace(revoked=frozenset(), has_owner=False, is_revoked=False)
+    ownership.is_displaced = ownership.has_expired = lambda _: False
     local_node = SimpleNamespace(session=await client.open_session(), ownership=ownership)
     gossip = SimpleNamespace(relay=relay, set_tunnels=lambda *_: None, process_output=lambda: None)
     gossip.set_relay_clients = partial(GossipTransport.set_relay_clients, gossip)
