@@ -64,6 +64,7 @@ class Reach(NamedTuple):
     is_go_node      it may not stay on a relay, because the Go wesher sets all endpoints again at every change
     tcp_addresses   those to which this node may open a carrier
     prefers_tcp     it has some, and no public node answers this one over UDP
+    is_certified    an owner vouches for it, so a path that works counts for more than what other members say
     """
 
     addresses: Sequence[Address] = ()
@@ -74,6 +75,7 @@ class Reach(NamedTuple):
     is_go_node: bool = False
     tcp_addresses: Sequence[Address] = ()
     prefers_tcp: bool = False
+    is_certified: bool = False
 
     @property
     def needs_traversal(self) -> bool:

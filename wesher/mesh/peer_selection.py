@@ -26,18 +26,21 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final
 
 from privhelper.addressing import MAX_NAME, Address
 from privhelper.options import Pinned
 from privhelper.owner import PROOF, get_prefix_length
 from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import HostsVerdict, PeerVerdict, add_suffix, judge_peer
+from privhelper.rules import HostsVerdict, PeerVerdict, add_suffix, judge_peer, needs_certificate
 from wesher.faults import Fault
 from wesher.mesh.address_claims import Claimant
 from wesher.mesh.metadata import AddressClaim, MetaError, MetaFault, NodeMeta, decode, decode_or_none
 from wesher.swim.member import Member
 from wesher.text import escape_name
+
+_ENDPOINT_VERDICTS: Final = (PeerVerdict.ENDPOINT_CLASS, PeerVerdict.ENDPOINT_OVERLAY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +107,7 @@ def select_peers(
         return get_prefix_length(peer) > 0 and str(peer.overlay_addr) in underlay
 
     live = [member for member in members if member.is_live and member.name != policy.pinned.node_name]
-    found = {member.name: make_peer(member, policy) for member in live}
+    found = {member.name: make_peer(member, policy, active_peers.get(member.name)) for member in live}
     for name in [name for name, one in found.items() if isinstance(one, tuple) and would_capture(one[0])]:
         found[name] = make_refusal(name, PeerVerdict.LOCAL_NETWORK)
     retained = [peer for peer in retained if not would_capture(peer)]
@@ -291,8 +294,11 @@ def find_double_names(names: Collection[str], pinned: Pinned) -> set[str]:
     return {name for name in short_names if add_suffix(pinned, name).lower() in full_names}
 
 
-def make_peer(member: Member, policy: Policy) -> tuple[Peer, AddressClaim | None] | Refusal:
-    """Return the peer that `member` describes, with its address claim, or the reason why it can't be a peer."""
+def make_peer(member: Member, policy: Policy, active: Peer | None = None) -> tuple[Peer, AddressClaim | None] | Refusal:
+    """Return the peer that `member` describes, with its address claim, or the reason why it can't be a peer.
+
+    Any member can announce an unusable address for another. So if a certified node has an `active` peer, that address
+    is left to tunnel_rules.py, which only tries it once the tunnel has fallen silent."""
     if not is_valid_peer_name(member.name):
         return Refusal(member.name, Fault.BAD_NAME.encode())
     try:
@@ -302,6 +308,10 @@ def make_peer(member: Member, policy: Policy) -> tuple[Peer, AddressClaim | None
         return Refusal(member.name, Fault.NO_METADATA.encode() if is_empty else Fault.BAD_METADATA.encode(error.fault))
     peer = build_peer(member.name, member.endpoint.ip, meta, policy.pinned)
     verdict = policy.peer_verdict(peer)
+    has_tunnel = active is not None and _get_key_and_address(active) == _get_key_and_address(peer)
+    if verdict in _ENDPOINT_VERDICTS and has_tunnel and needs_certificate(policy.pinned, peer.name):
+        peer = replace(peer, endpoint=LEARNED)
+        verdict = policy.peer_verdict(peer)
     return (peer, meta.claim) if verdict is PeerVerdict.ACCEPTED else make_refusal(member.name, verdict)
 
 

@@ -28,6 +28,7 @@ from wesher.mesh.path_mtu import NarrowPaths
 from wesher.mesh.path_order import LEARNED_PATH, Path, Reach, Relays, choose_first_path, list_carriers, list_paths
 from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, PATIENCE_S, Silence, Verdict
+from wesher.swim.io import is_private
 
 FIRST_PACKET_SPREAD_PER_PEER_S: Final = 0.005
 """What each peer adds to the longest random delay of a first packet, which spreads a thousand handshakes over 5 s. A
@@ -87,6 +88,11 @@ class Tunnel:
     idle_status: PeerStatus | None = None
 
     @property
+    def is_proven(self) -> bool:
+        """Whether its path counts for more than what members say about the peer, which no owner has signed."""
+        return self.reach.is_certified and self.silence.verdict is Verdict.WORKS
+
+    @property
     def has_better_path(self) -> bool:
         """Whether the peer answers gossip at an address that is preferable to the current path, or a carrier is."""
         if self.reach.prefers_tcp:
@@ -94,6 +100,9 @@ class Tunnel:
         working, addresses = self.reach.working, list(self.reach.addresses)
         if working is None or (working in self.narrow.list_avoided(self.endpoint) and not self.path.is_tcp):
             return False
+        is_local = working != self.reach.advertised and is_private(working)
+        if self.is_proven and not (is_local or self.path.relay_port or self.path.is_tcp):
+            return False  # a liar can have his own address pass gossip on, and nothing else
         is_ranked = self.path.is_direct and self.path.first_hop in addresses
         return not is_ranked or addresses.index(working) < addresses.index(self.path.endpoint)
 
@@ -287,7 +296,7 @@ def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, i
         _move_to_better_path(tunnel, now)
     elif is_over and former is not None:
         tunnel.move(former, is_reset=tunnel.is_reset)
-    elif (is_over and relays) or not (is_hidden and tunnel.reach.needs_traversal):
+    elif (is_over and relays) or not (is_hidden and (tunnel.reach.needs_traversal or tunnel.is_proven)):
         tunnel.move(choose_first_path(tunnel.reach, relays, is_hidden=is_hidden, is_opener=True), is_reset=True)
     elif is_over and tunnel.session_relay is not None:
         tunnel.path, tunnel.endpoint, tunnel.is_reset = LEARNED_PATH, None, True
@@ -315,12 +324,12 @@ def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]
         relayed = around.relays.find_path(endpoint)
         return relayed or LEARNED_PATH, relayed is not None
     if path.is_tcp and endpoint in (LOOPBACK, None):
-        return path, path.endpoint in reach.tcp_addresses
+        return path, tunnel.is_proven or path.endpoint in reach.tcp_addresses
     if path.is_tcp or not path.is_direct:
         is_known = endpoint in (reach.working, reach.advertised)
         path = Path(endpoint) if endpoint is not None and is_known else LEARNED_PATH
         return path, reach.advertised is None or tunnel.silence.verdict is Verdict.WORKS
-    return path, path.endpoint in reach.addresses
+    return path, tunnel.is_proven or path.endpoint in reach.addresses
 
 
 def _start_over(tunnel: Tunnel, around: Surroundings) -> None:

@@ -232,7 +232,10 @@ def build_members(
         found = decode_or_none(meta)
         has_revoked_key = ownership is not None and is_revoked(meta, ownership.statements.revoked)
         is_absent = member is None and peer is None and node is None
-        is_approved = is_absent or (ownership is not None and ownership.find_certificate(name, meta or b"") is not None)
+        if meta is None:  # a forgotten node may have its tunnel for a moment longer
+            is_approved = is_absent or name in approved
+        else:
+            is_approved = ownership is not None and ownership.find_certificate(name, meta) is not None
         return {
             "name": name,
             "state": _REVOKED if has_revoked_key else _ABSENT if is_absent else STATE_NAMES[state],

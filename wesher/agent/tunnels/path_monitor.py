@@ -22,7 +22,7 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import is_carried, is_nat_endpoint
+from privhelper.rules import is_carried, is_nat_endpoint, needs_certificate
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.local_node import LocalNode
 from wesher.agent.relay.carriers import Carriers
@@ -217,6 +217,9 @@ class PathMonitor:
     def list_names_avoiding_narrow_paths(self) -> set[str]:
         return {peer.name for peer in self._peers.values() if self.list_too_narrow(peer.public_key)}
 
+    def is_working(self, public_key: bytes) -> bool:
+        return self._paths.is_working(public_key)
+
     def is_punched(self, public_key: bytes) -> bool:
         return self._paths.is_punched(public_key)
 
@@ -381,6 +384,7 @@ class PathMonitor:
             {ip.version for ip in own if ip is not None},
             is_live=member is not None and member.is_live,
             is_go_node=meta is None or meta.claim is None,
+            is_certified=needs_certificate(self._local_node.session.pinned, peer.name),
         )
 
     def _allow_carriers(self) -> dict[str, Reach]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
 from errno import ESTALE
@@ -20,11 +20,11 @@ from typing import Final
 
 from privhelper.addressing import Address, Network
 from privhelper.protocol import Op, Peer
-from privhelper.rules import HostsVerdict, PeerVerdict, covers
+from privhelper.rules import HostsVerdict, PeerVerdict, covers, needs_certificate
 from wesher.agent.events import LogRateLimit
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.first_packets import schedule_first_packets
+from wesher.agent.tunnels.first_packets import schedule_first_packets, send_into_tunnel
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused, NameReport
 from wesher.agent.tunnels.path_monitor import PathMonitor
@@ -33,6 +33,7 @@ from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, read_fault
 from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
+from wesher.mesh.doubted_peers import TEST_INTERVAL_S, DoubtedPeers
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import is_revoked, is_transient
 from wesher.mesh.new_names import NewNames
@@ -109,6 +110,7 @@ class PeerSync:
         self._names_written = asyncio.Event()
         self._names_written.set()
         self._retained_peers: tuple[Peer, ...] = ()
+        self._doubted = DoubtedPeers()
         self._changed_names = node.watch_members()
         self._selector = PeerSelector(node.get_member, node.rank_members, self._list_underlay_addresses)
         self._wanted: dict[str, Peer] = {}
@@ -222,10 +224,16 @@ class PeerSync:
         )
         return any(differences)
 
-    async def watch_first_handshakes(self) -> None:
-        """Have each deferred name written as soon as its tunnel works, until cancelled."""
+    async def watch_counters(self) -> None:
+        """Have each deferred name written as soon as its tunnel works, and each doubted peer removed as soon as its
+        tunnel doesn't, until cancelled."""
         while True:
-            self._release_names(await self.path_monitor.read_counters(within_s=inf))
+            statuses = await self.path_monitor.read_counters(within_s=TEST_INTERVAL_S if self._doubted.peers else inf)
+            self._release_names(statuses)
+            if self._doubted.observe(statuses, monotonic()):
+                self.request_sync()
+            for peer in self._doubted.peers:
+                send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
 
     async def read_status(self) -> list[PeerStatus]:
         """Return what WireGuard reports about each peer, once the names of those with a handshake are written. Whoever
@@ -297,7 +305,8 @@ class PeerSync:
             self._full_sync_at = now + FULL_SYNC_INTERVAL_PER_MEMBER_S * len(node.members())
         members = [*node.get_gone(), *filter(None, map(node.get_member, self._retention.list_names()))]
         retained = self._retention.update(members, self.active_peers, now)
-        retained = tuple(peer for peer in retained if not ownership.is_displaced(peer))
+        retained += self._find_doubted_peers({peer.name for peer in retained})
+        retained = tuple(peer for peer in retained if not (ownership.is_displaced(peer) or ownership.has_expired(peer)))
         self._retained_peers = () if ownership.is_revoked else retained  # nobody answers a revoked node
         changes = self._selector.select(
             self._changed_names,
@@ -309,6 +318,21 @@ class PeerSync:
         )
         self._changed_names.clear()
         return changes
+
+    def _find_doubted_peers(self, retained_names: Set[str]) -> tuple[Peer, ...]:
+        """Return the certified peers with a working tunnel that would otherwise go on the word of gossip alone."""
+        pinned, was_testing = self._local_node.session.pinned, bool(self._doubted.peers)
+        names = {*self._changed_names, *(peer.name for peer in self._retained_peers), *self._doubted.names}
+        given_up = [
+            self.active_peers[name]
+            for name in sorted(names - retained_names)
+            if name in self.active_peers and needs_certificate(pinned, name)
+            if not ((member := self._node.get_member(name)) and member.is_live)
+        ]
+        self._doubted.update([peer for peer in given_up if self.path_monitor.is_working(peer.public_key)])
+        if self._doubted.peers and not was_testing:
+            self.path_monitor.request_reading()
+        return tuple(self._doubted.peers)
 
     def _update_wanted(self, routed: Mapping[str, Peer | None]) -> bool:
         """Take over the `routed` peers, assign the subnets and defer new names. Return whether that is any news for the

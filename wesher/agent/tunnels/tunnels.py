@@ -97,7 +97,7 @@ class Tunnels:
     def tasks(self) -> list[Coroutine[Any, Any, None]]:
         return [
             self.peer_sync.run(),
-            self.peer_sync.watch_first_handshakes(),
+            self.peer_sync.watch_counters(),
             self.peer_sync.watch_helper(),
             self.peer_sync.path_monitor.run(),
             self.puncher.run(),

@@ -49,7 +49,7 @@ class Client:
         status = PeerStatus(self.peers["peer"].public_key, self.peers[in_use].overlay_addr, 0, 0, 0)
         helper = SimpleNamespace(read_status=lambda: asyncio.sleep(0, [status]))
         session = SimpleNamespace(
-            pinned=SimpleNamespace(public_key=own_key, accepted_subnets=[], wireguard_port=51820),
+            pinned=SimpleNamespace(public_key=own_key, accepted_subnets=[], wireguard_port=51820, owners=()),
             active_peers=self.peers,
         )
         known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
