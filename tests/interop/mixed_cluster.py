@@ -26,8 +26,10 @@ RESTART_LINES = (
 )
 """Lines in the log of a Go node that has started again with the same name."""
 
-MISSED_PROBE = "other probes failed|Failed fallback ping"
-"""What a Go node logs if it happens to probe a node whose agent is restarting."""
+_STREAM_CUT = "(connection refused|connection reset by peer|EOF|broken pipe)"
+
+MISSED_AGENT = rf"other probes failed|Failed fallback ping|(Push/Pull with \S+ failed:|[Ff]ailed to) .*{_STREAM_CUT}"
+"""What a Go node logs if its probe or its periodic state exchange happens to meet an agent that is restarting."""
 
 DEVICE_FILE = "/run/device"
 """The settings that a Go peer's WireGuard device got, on its machine."""
@@ -186,9 +188,8 @@ class MixedCluster:
     def _remove(self, node: Node) -> Member:
         """Remove the node from `running`, and return its program. Allow the log lines of Go nodes that still try to
         reach it."""
-        down = "(connection refused|connection reset by peer|EOF|broken pipe)"
-        self.go_peers.allow(rf"(Push/Pull with {node.name} failed|Failed fallback ping): .*{down}")
-        self.go_peers.allow(rf"[Ff]ailed to .*{down} from={re.escape(node.address)}:")
+        self.go_peers.allow(rf"(Push/Pull with {node.name} failed|Failed fallback ping): .*{_STREAM_CUT}")
+        self.go_peers.allow(rf"[Ff]ailed to .*{_STREAM_CUT} from={re.escape(node.address)}:")
         self._former.add(node.name)
         return self.running.pop(node.name)
 

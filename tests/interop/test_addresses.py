@@ -12,7 +12,7 @@ import pytest
 from privhelper.addressing import derive
 from tests.e2e.mesh import managed_names, overlay_addresses, rename, start, status
 from tests.interop.go import GoPeer, GoPeers, WesherMeta
-from tests.interop.mixed_cluster import MISSED_PROBE, Peer, device
+from tests.interop.mixed_cluster import MISSED_AGENT, Peer, device
 from tests.lab import Lab, Node, until
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
@@ -63,9 +63,7 @@ def test_a_go_node_keeps_its_address_and_the_wesher_node_moves_and_stays_there(
 
     until(lambda: have_settled(ours, theirs, peer, meta), 15, "each has an address")
     moved = overlay_addresses(ours)
-    peers.allow(rf"(Push/Pull with {ours.name} failed|Failed fallback ping): .*(connection refused|reset by peer|EOF)")
-    peers.allow(r"[Ff]ailed to .*(connection refused|reset by peer|EOF)")
-    peers.allow(MISSED_PROBE)
+    peers.allow(MISSED_AGENT)
     running.kill()
     running = start(ours, *OPTIONS)
     until(lambda: have_settled(ours, theirs, peer, meta), 15, "and again after a crash of ours")

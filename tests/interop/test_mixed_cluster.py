@@ -17,7 +17,7 @@ from tests.e2e.labs import LABS
 from tests.e2e.mesh import move, states
 from tests.e2e.split import Split, start_agent, start_split
 from tests.interop.go import Event, GoPeer, GoPeers
-from tests.interop.mixed_cluster import MISSED_PROBE, MixedCluster, device
+from tests.interop.mixed_cluster import MISSED_AGENT, MixedCluster, device
 from tests.interop.watched_program import PEERS
 from tests.lab import Lab, until
 
@@ -185,7 +185,7 @@ def test_the_tunnels_survive_a_restart_of_the_agent_in_the_split_layout(cluster:
     assert isinstance(split, Split)
     before, marks = device(node), cluster.mark_all()
 
-    cluster.go_peers.allow(MISSED_PROBE)
+    cluster.go_peers.allow(MISSED_AGENT)
     for number in (signal.SIGKILL, signal.SIGTERM):
         split.agent.signal(number)
         split.agent.wait(10)

@@ -13,7 +13,7 @@ import pytest
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, KEY_FILE, public_key, states, status
 from tests.e2e.split import as_user, helper_socket, start_wireguard
 from tests.interop.go import GoPeers
-from tests.interop.mixed_cluster import MISSED_PROBE, give_tunnels, overlay
+from tests.interop.mixed_cluster import MISSED_AGENT, give_tunnels, overlay
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.lab import wesher_command
 from tests.lab.pinging import Pinging
@@ -72,7 +72,7 @@ def test_a_mesh_with_a_go_node_gets_an_owner_and_loses_no_packet(
     keys = {node.name: public_key(node) for node in ours}
     streams = {(node.name, other.name): Pinging(node.start_program, overlay(other.name), 0.1) for node, other in pairs}
 
-    peers.allow(MISSED_PROBE)
+    peers.allow(MISSED_AGENT)
     first.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", OWNER_KEY)
     owner = first.read(f"{OWNER_KEY}.pub").decode().split()[1]
     for node in ours:
