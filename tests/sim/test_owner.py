@@ -12,6 +12,7 @@ from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.owned import OwnedWorld
 from wesher.agent.problems import MIN_SUSPICIONS
+from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S
 from wesher.mesh.known_nodes import FORGET_TRANSIENT_AFTER_S
 
 
@@ -133,7 +134,7 @@ def test_instances_that_come_and_go_leave_nothing_behind():
             world.terminate(instance)
         cluster.run(30)
         assert [computer.check_status() for computer in world.computers] == [[], []]
-        cluster.run(FORGET_TRANSIENT_AFTER_S + 60)
+        cluster.run(FORGET_TRANSIENT_AFTER_S + 1.5 * MAX_DELAY_AFTER_LEAVE_S)  # until the next attempt, with jitter
         for computer, other in permutations(world.computers):
             assert _list_memories(computer) == {
                 "members": {computer.name, other.name},
