@@ -31,6 +31,7 @@ from tests.sim.world.host import Host
 from tests.sim.world.internet import Internet, Kind, Line, Packet, Site, can_open
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
+from wesher.mesh.traversal.attempts import PUNCH_REST_S
 from wesher.options import Route
 
 HEAL_WITHIN_S: Final = 30.0
@@ -62,6 +63,7 @@ class World:
         self.computers: list[Computer] = []
         self.sites: list[Site] = []
         self.blocked: list[Pair] = []
+        self._once_blocked: list[Pair] = []
         self.has_dns_name = has_dns_name
         self.has_narrow_line = False
         self.knows_public_ipv4 = has_dns_name
@@ -222,6 +224,8 @@ class World:
     def expect_calm(self) -> None:
         """Check that a whole mesh settles: no problems, no needless relays, and then no lost pings."""
         cluster, deadline = self.cluster, self.cluster.now + SETTLE_WITHIN_S
+        if any(self.can_punch(*pair) for pair in self._once_blocked):
+            deadline += PUNCH_REST_S  # the filter may have spoiled the only attempt of the round that could succeed
         pairs = list(permutations(self.computers, 2))
         calm_since = cluster.now
         while cluster.now < calm_since + HEAL_WITHIN_S:
@@ -290,6 +294,7 @@ class World:
             f"{'everything' if is_total else 'WireGuard'} between {one.name} and {other.name} is dropped"
         )
         self.blocked.append((one, other))
+        self._once_blocked.append((one, other))
 
         def is_cut(sender: Host, receiver: Host, packet: Packet) -> bool:
             is_tunnel = WIREGUARD_PORT in (packet.source.port, packet.to.port)
