@@ -8,14 +8,17 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from wesher.host.files import read_text
 from wesher.host.instance import Instance
-from wesher.host.programs import find_program, run_program
+from wesher.host.programs import ProgramResult, find_program, run_program
 from wesher.host.release import ROOT
-from wesher.host.systemd import NoUnit, has_systemd, is_unbooted_image, read_service, show_unit, systemctl
+from wesher.host.systemd import NoUnit, has_systemd, is_unbooted_image, read_service, show_unit
+from wesher.installer.layout import CURRENT
+from wesher.messages import UserError
 from wesher.settings.changes import check_settings
+from wesher.settings.service import STOP_TIMEOUT_S, kill_if_stopping
 
 _AGENT: Final = re.compile(r"wesher(@.+)?\.service")
 _HELPERS: Final = ("wesher-privhelper*",)
@@ -49,9 +52,18 @@ def find_outdated(release: str) -> dict[str, str]:
 
 
 def _find_pythons() -> dict[str, tuple[str, str]]:
-    programs = {unit: _find_running_program(_show(unit, "MainPID")) for unit in _list_active("wesher*.service")}
+    """Map services to their release and their program. A hostile agent can hide its program by exiting only its main
+    thread, and then counts as an outdated process of the current release."""
     python = re.compile(rf"({re.escape(os.path.realpath(ROOT))}/[^/]+)/bin/python( \(deleted\))?")
-    return {unit: (found[1], path) for unit, path in programs.items() if (found := python.fullmatch(path))}
+    pythons = {}
+    for unit in _list_active("wesher*.service"):
+        pid = _show(unit, "MainPID")
+        path = _find_running_program(pid)
+        if found := python.fullmatch(path):
+            pythons[unit] = found[1], path
+        elif not path and pid != "0" and _AGENT.fullmatch(unit):
+            pythons[unit] = os.path.realpath(CURRENT), path
+    return pythons
 
 
 def _find_running_program(pid: str) -> str:
@@ -59,7 +71,8 @@ def _find_running_program(pid: str) -> str:
     try:
         return os.readlink(f"/proc/{pid}/exe")
     except OSError:
-        return os.path.realpath(read_text(f"/proc/{pid}/cmdline").partition("\0")[0])
+        path = read_text(f"/proc/{pid}/cmdline").partition("\0")[0]
+        return path and os.path.realpath(path)
 
 
 def find_mistake_in_settings(units: Iterable[str]) -> str:
@@ -94,9 +107,18 @@ def is_in_use() -> bool:
 def restart(units: list[str]) -> list[str]:
     """Restart the units together, so that each helper hands its tunnels to the next. Return those that failed."""
     with suppress(TimeoutError):
-        if not units or run_program("systemctl", "restart", *units).returncode == 0:
+        if not units or _run_jobs("restart", units).returncode == 0:
             return []
     return [unit for unit in units if _show(unit, "ActiveState") != "active"]
+
+
+def _run_jobs(verb: Literal["restart", "stop"], units: list[str]) -> ProgramResult:
+    """Run systemctl, and kill any agent that holds it up. Raises TimeoutError."""
+    with suppress(TimeoutError):
+        return run_program("systemctl", verb, *units, timeout_s=STOP_TIMEOUT_S)
+    for agent in list_agents():
+        kill_if_stopping(agent)
+    return run_program("systemctl", "start" if verb == "restart" else verb, *units)  # joins the jobs that are left
 
 
 def stop_everything() -> None:
@@ -107,8 +129,8 @@ def stop_everything() -> None:
         is_ours = "--helper-socket" in read_text(_show("wesher.service", "FragmentPath") or os.devnull)
         others = (*_OTHERS, "wesher.service") if is_ours else _OTHERS
         for patterns in (_HELPERS, others):  # helpers first, because their agents then leave the mesh
-            if units := _list_active(*patterns):
-                systemctl("stop", *units)
+            if (units := _list_active(*patterns)) and (done := _run_jobs("stop", units)).returncode != 0:
+                raise UserError(f"cannot stop wesher's services: {done.stderr.strip()}")
         for pattern in (*_HELPERS, *others):
             run_program("systemctl", "reset-failed", pattern)
             for link in Path("/etc/systemd/system").glob(f"*.wants/{pattern}"):

@@ -25,8 +25,8 @@ GATEWAY_UNIT: Final = "wesher-gateway.service"
 START_TIMEOUT_S: Final = 60.0
 """The agent waits up to 30 s for an address and 10 s for another node before it reports that it is ready."""
 
-_STOP_TIMEOUT_S: Final = 35.0
-"""systemd kills an agent after 30 s, but a hostile one can ask for more time forever, and so keep the old settings."""
+STOP_TIMEOUT_S: Final = 35.0
+"""systemd kills an agent after 30 s, but a hostile one can ask for more time forever, and so never be replaced."""
 
 _POLL_INTERVAL_S: Final = 0.3
 
@@ -44,11 +44,10 @@ def restart(unit: str, others: Sequence[str] = ()) -> str:
     units, since = list_units(unit), time.time()
     previous = {name: _show(name)["InvocationID"] for name in (*units, *others)}
     systemctl("restart", "--no-block", *units)
-    deadline, kill_at = time.monotonic() + START_TIMEOUT_S, time.monotonic() + _STOP_TIMEOUT_S
+    deadline, kill_at = time.monotonic() + START_TIMEOUT_S, time.monotonic() + STOP_TIMEOUT_S
     while time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
-        if time.monotonic() > kill_at and _show(unit)["ActiveState"] == "deactivating":
-            systemctl("kill", "--signal=KILL", unit)
+        if time.monotonic() > kill_at and kill_if_stopping(unit):
             deadline, kill_at = time.monotonic() + START_TIMEOUT_S, inf
         # Until a unit has a new invocation, its state is that of the previous settings.
         started = {name: now for name in previous if (now := _show(name))["InvocationID"] not in ("", previous[name])}
@@ -57,6 +56,14 @@ def restart(unit: str, others: Sequence[str] = ()) -> str:
         if all(name in started and started[name]["ActiveState"] == "active" for name in units):
             return ""
     return f"{unit}.service did not start within {START_TIMEOUT_S:.0f} s: {_read_error(unit, since)}"
+
+
+def kill_if_stopping(unit: str) -> bool:
+    """Kill an agent that has had STOP_TIMEOUT_S to stop, and return whether that was necessary."""
+    is_stopping = _show(unit)["ActiveState"] == "deactivating"
+    if is_stopping:
+        run_program("systemctl", "kill", "--signal=KILL", unit)  # which fails if it has just exited
+    return is_stopping
 
 
 def _show(unit: str) -> dict[str, str]:
