@@ -460,6 +460,8 @@ class Fault(Enum):
     AGENT_NOT_CONFINED = (
         "the nftables table that keeps the agent from this host's local services is gone, as after a firewall reload",
         "[restart]")
+    EGRESS_UNIT_FAILED = ("{unit}.service has failed, so nothing keeps the agent from this host's local services",
+        "`sudo journalctl -b -u {unit}` shows why; it tries again every few seconds")
     NAMES_KEEP_VANISHING = (
         "another program keeps removing the nodes' names from the hosts file, and until they are back, connections by "
         "name follow the DNS, unencrypted",

@@ -6,7 +6,7 @@ import pytest
 
 from tests.deploy.machine import Machine
 from tests.deploy.mesh import AGENT, HELPER, start_pair, start_peer, status
-from tests.deploy.releases import on_each_debian
+from tests.deploy.releases import LATER, RUN, on_each_debian
 from tests.hostile.local_services import DONE, make_attack
 from tests.lab import until
 from tests.lab.faults import expect_cause
@@ -32,6 +32,22 @@ async def _cling(self):
         time.sleep(1)
 if os.path.exists("{ORDER}"):
     Agent.run = _cling
+"""
+HIDES = """
+import ctypes, platform, time
+from privhelper.protocol import VERSION, Op
+_manager, _syscall = ServiceManager(os.environ), ctypes.CDLL(None).syscall
+_SYS_EXIT = {"x86_64": 60, "aarch64": 93}[platform.machine()]
+def _stay():
+    while True:
+        _manager.send("WATCHDOG=1\\nEXTEND_TIMEOUT_USEC=60000000")
+        time.sleep(1)
+async def _hide(self):
+    _manager.ready("in the mesh")
+    os.write(HELPER_FD, bytes([VERSION, Op.BYE]))
+    asyncio.get_running_loop().run_in_executor(None, _stay)
+    _syscall(_SYS_EXIT, 0)  # only the main thread
+Agent.run = _hide
 """
 COUNT_PACKETS = """
 table inet witness {
@@ -62,17 +78,23 @@ def check(machine: Machine) -> str:
     return machine.run("wesher", "status", "--check").out
 
 
+def add_drop_in(machine: Machine, unit: str, line: str) -> None:
+    machine.run_ok("mkdir", f"/etc/systemd/system/{unit}.d")
+    machine.write(f"/etc/systemd/system/{unit}.d/own.conf", f"[Service]\n{line}\n")
+    machine.run_ok("systemctl", "daemon-reload")
+
+
 @on_each_debian
 def test_the_table_outlasts_reloads_and_restarts_and_follows_the_settings(machine: Machine) -> None:
     start_pair(machine)
     start_peer(machine)
     assert (can_send(machine), can_send(machine, "nobody")) == (False, True)
-    machine.run_ok("systemctl", "stop", "peer")
     machine.write("/etc/nftables.conf", "flush ruleset\n" + machine.run_ok("nft", "list", "ruleset"))
     machine.run_ok("nft", "flush", "ruleset")
     await_table(machine)
     assert check(machine) == ""
 
+    machine.run_ok("systemctl", "stop", "peer")
     new_port = "udp/127.0.0.1/7947"
     assert not can_send(machine, to=new_port)
     machine.run_ok("wesher", "set", "--force", "cluster-port=7947")
@@ -132,6 +154,25 @@ def test_the_table_follows_a_new_interface_and_settings_that_root_does_not_own(m
     assert not can_send(machine, to=contact)
 
 
+@pytest.mark.cures("EGRESS_UNIT_FAILED")
+def test_drop_ins_never_remove_the_table_unnoticed(machine: Machine) -> None:
+    machine.write("/root/wesher.env", "WESHER_SANDBOX=off\n")
+    add_drop_in(machine, HELPER, "EnvironmentFile=/root/wesher.env")
+    start_pair(machine)
+    assert not can_send(machine)
+
+    add_drop_in(machine, "wesher-egress.service", "InaccessiblePaths=/root")
+    machine.run_ok("systemctl", "stop", AGENT, "wesher-egress")
+    machine.run_ok("systemctl", "start", AGENT)
+    assert expect_cause(Fault.EGRESS_UNIT_FAILED, unit="wesher-egress").is_in(check(machine))
+    log = machine.run_ok("journalctl", "-b", "-u", "wesher-egress")
+    assert ("/root/wesher.env" in log, "Traceback" in log) == (True, False)
+
+    machine.run_ok("systemctl", "revert", "wesher-egress")
+    until(lambda: check(machine) == "", 20, "the unit has tried again")
+    assert not can_send(machine)
+
+
 @pytest.mark.guards("F-184", "F-185")
 def test_an_agent_that_clings_to_its_helper_cannot_keep_new_settings_or_a_clean_agent_out(machine: Machine) -> None:
     machine.run_ok("sh", "-ec", APPEND_TO_AGENT, stdin=CLINGS)
@@ -147,3 +188,18 @@ def test_an_agent_that_clings_to_its_helper_cannot_keep_new_settings_or_a_clean_
     machine.run_ok("rm", ORDER)
     machine.run_ok("wesher", "set", "--force", "mtu=1300")
     assert "mtu 1300" in machine.run_ok("ip", "link", "show", "wgoverlay")
+
+
+@pytest.mark.guards("F-186")
+def test_an_agent_that_hides_its_program_and_never_stops_is_replaced_by_an_upgrade(machine: Machine) -> None:
+    machine.run_ok("sh", "-ec", APPEND_TO_AGENT, stdin=HIDES)
+    start_pair(machine)
+    until(lambda: machine.run("systemctl", "is-active", HELPER).status != 0, 20, "the helper is gone")
+    pid = machine.run_ok("systemctl", "show", "--value", "--property=MainPID", AGENT).strip()
+    assert "zombie" in machine.run_ok("cat", f"/proc/{pid}/status")
+
+    done = RUN.install(machine, LATER)
+
+    assert done.status == 0, done
+    assert machine.run("test", "-e", f"/proc/{pid}").status != 0
+    assert status(machine)

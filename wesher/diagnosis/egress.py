@@ -17,17 +17,22 @@ from wesher.messages import UserError
 def find_lost_egress_table(interface: str) -> Iterator[Diagnosis]:
     """Only root and the agent's own user can tell."""
     settings = ConfiguredSettings(interface)
-    uid = settings.recall("confined-uid") or _ask_systemd(settings.recall("service") or "")
-    if uid.isdigit() and is_confined(int(uid)) is False:
-        yield Fault.AGENT_NOT_CONFINED()
-
-
-def _ask_systemd(helper_service: str) -> str:
-    """Return the uid that wesher-egress.service is meant to confine, or ""."""
-    name, _, instance = helper_service.partition("@")
-    if name == "wesher-privhelper" and os.geteuid() == 0:
+    name, _, instance = (settings.recall("service") or "").partition("@")
+    if uid := settings.recall("confined-uid"):
+        if _is_unconfined(uid):
+            yield Fault.AGENT_NOT_CONFINED()
+    elif name == "wesher-privhelper" and os.geteuid() == 0:
         with suppress(UserError):
-            unit = show_unit(Instance(instance).get_unit("egress"), "LoadState", "ExecMainStatus")
-            if unit["LoadState"] == "loaded" and unit["ExecMainStatus"] != str(NO_TABLE_STATUS):
-                return show_unit(Instance(instance).get_unit(), "UID")["UID"]
-    return ""
+            yield from _check_service(Instance(instance))
+
+
+def _check_service(instance: Instance) -> Iterator[Diagnosis]:
+    unit = instance.get_unit("egress")
+    state = show_unit(unit, "LoadState", "ExecMainStatus", "Result")
+    is_meant = state["LoadState"] == "loaded" and state["ExecMainStatus"] != str(NO_TABLE_STATUS)
+    if is_meant and _is_unconfined(show_unit(instance.get_unit(), "UID")["UID"]):
+        yield Fault.AGENT_NOT_CONFINED() if state["Result"] == "success" else Fault.EGRESS_UNIT_FAILED(unit=unit)
+
+
+def _is_unconfined(uid_text: str) -> bool:
+    return uid_text.isdigit() and is_confined(int(uid_text)) is False

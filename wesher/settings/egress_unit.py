@@ -16,7 +16,7 @@ from typing import Final, NoReturn
 from privhelper.netlink import connect
 from privhelper.service_manager import ServiceManager
 from wesher.gateway.foreign_tables import NETLINK_NETFILTER, NFTABLES_GROUP
-from wesher.host.systemd import read_service
+from wesher.host.systemd import Service, read_command, read_service
 from wesher.host.users import resolve_agent_user
 from wesher.launcher.nftables import delete_if_present, has_table
 from wesher.launcher.sandbox.egress import Egress, delete_table, load_owned_table, load_table, name_table, open_owner
@@ -28,7 +28,7 @@ _PAUSE_S: Final = 0.05  # between two tests, however many changes there are
 
 def confine_agent(unit: str) -> bool:
     """Load the table for the agent of `unit`, or remove the last one. Return whether there is one now. Raises
-    UserError if the unit's settings can't be read, which leaves the last table in place."""
+    NoUnit or UserError if the unit's settings can't be read, which leaves the last table in place."""
     manager, stored = ServiceManager(os.environ), take_listen_fds(os.environ, os.getpid())
     owner = socket.socket(fileno=stored[0][1]) if stored else None
     egress, table = _read_needs(unit), name_table(unit)  # not named after the interface, which may have changed
@@ -71,7 +71,8 @@ def _read_needs(unit: str) -> Egress | None:
     service = read_service(unit)
     options = service.options
     interface, wireguard_port = options.parse_if_valid("interface"), options.parse_if_valid("wireguard-port")
-    if service.helper is None or not (interface and wireguard_port) or options.get_text("sandbox") == SANDBOX_OFF:
+    sandbox = Service(*read_command(service.settings), service.settings, None).options.get_text("sandbox")  # its own
+    if service.helper is None or not (interface and wireguard_port) or sandbox == SANDBOX_OFF:
         return None
     agent = resolve_agent_user(service.settings["User"] or options.get_text("user"))
     return Egress(agent.uid, interface, wireguard_port, options.list_destinations())

@@ -14,6 +14,7 @@ import click
 from wesher.advice import adapt_commands
 from wesher.host.release import find_release
 from wesher.host.signals import ignore_signals
+from wesher.host.systemd import NoUnit
 from wesher.launcher.sandbox.egress import NO_TABLE_STATUS
 from wesher.messages import UserError
 from wesher.settings.egress_unit import confine_agent
@@ -52,7 +53,11 @@ def refresh(unit: str) -> None:
 @click.argument("unit")
 def confine(unit: str) -> None:
     """Limit where the agent of UNIT can connect."""
-    if not confine_agent(unit):
+    try:
+        is_confined = confine_agent(unit)
+    except NoUnit as error:
+        raise UserError(str(error)) from None
+    if not is_confined:
         sys.exit(NO_TABLE_STATUS)
 
 
