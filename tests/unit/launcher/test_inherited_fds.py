@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import subprocess
@@ -43,7 +44,7 @@ def listen(files: list[Path], whose: str, **environment: str) -> list[list[Any]]
     opened = [os.open(path, os.O_RDWR) for path in files]
 
     def place() -> None:
-        moved = [os.dup2(fd, 20 + i) for i, fd in enumerate(opened)]
+        moved = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 3 + len(opened)) for fd in opened]
         for i, fd in enumerate(moved):
             os.dup2(fd, 3 + i)
 
