@@ -16,11 +16,17 @@ class AcceptedSubnet(NamedTuple):
 
 
 class AccessRule(NamedTuple):
-    """A rule of --allow. Nodes whose names match `pattern` (`rules.matches_name`) may connect to `ports`, which are
-    ranges of TCP and UDP ports, each as its first and last. Without any, they may send everything."""
+    """A rule of --allow. Nodes whose names match one of `names` (`rules.matches_name`) may connect to `ports`, which
+    are ranges of TCP and UDP ports, each as its first and last. Without any, they may send everything. A `destination`
+    limits the rule to packets for that part of a subnet."""
 
-    pattern: str
+    pattern: str  # the names, joined by +. They share one set; the empty pattern matches no node
     ports: tuple[tuple[int, int], ...] = ()
+    destination: Network | None = None
+
+    @property
+    def names(self) -> list[str]:
+        return self.pattern.split("+")
 
     def covers(self, port: int) -> bool:
         return not self.ports or any(first <= port <= last for first, last in self.ports)
@@ -68,5 +74,10 @@ def parse_pinned(values: dict[str, Any]) -> dict[str, Any]:
         "accept_routes": tuple(
             AcceptedSubnet(ip_network(subnet), tuple(gateways)) for subnet, gateways in values["accept_routes"]
         ),
-        "allow": tuple(AccessRule(pattern, tuple(map(tuple, ports))) for pattern, ports in values["allow"]),
+        "allow": tuple(read_access_rule(*fields) for fields in values["allow"]),
     }
+
+
+def read_access_rule(pattern: str, ports: list[Any], destination: str | None = None) -> AccessRule:
+    """Given the fields of an `AccessRule` as parsed JSON, return it."""
+    return AccessRule(pattern, tuple(map(tuple, ports)), ip_network(destination) if destination else None)

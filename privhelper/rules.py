@@ -132,7 +132,7 @@ def list_allowed_ips(pinned: Pinned, peer: Peer) -> list[Network]:
 
 def list_access_patterns(pinned: Pinned, peer: Peer) -> set[str]:
     """Return the patterns of --allow whose rights the accepted `peer` has."""
-    return {rule.pattern for rule in pinned.allow if matches_name([rule.pattern], peer.name, get_prefix_length(peer))}
+    return {rule.pattern for rule in pinned.allow if matches_name(rule.names, peer.name, get_prefix_length(peer))}
 
 
 def matches_name(patterns: Collection[str], name: str, prefix_length: int = 0) -> bool:

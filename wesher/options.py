@@ -41,8 +41,16 @@ MAX_UNSIGNED: Final = 100  # names
 MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each
 MAX_GATEWAYS: Final = 8  # names per subnet
 MAX_ACCESS_RULES: Final = 16
+MAX_ACCESS_NAMES: Final = 400  # in all of a node's groups; `re` caches 512 patterns, and the helper tries each per peer
+_MAX_ACCESS_CHARS: Final = 1 << 16  # Linux passes at most twice that in one variable
 MAX_PORT_RANGES: Final = 8  # per rule; with these limits, all rules fit into one netlink datagram
 MAX_WILDCARDS: Final = 3  # per pattern; each one multiplies the time that matching a long name can take
+
+NO_RULES: Final = "none"
+"""The value of --allow that turns filtering on without allowing anything."""
+
+NOBODY: Final = AccessRule("")
+"""What that stands for: a rule that names no node."""
 
 GUESTS_FILE: Final = "/etc/wireguard/wesher-guests.conf"
 """Exists as long as this host has guests; see gateway/guests.py."""
@@ -361,11 +369,22 @@ def _describe_part(part: object) -> str:
             return _encode_owner_key(part)
         case AcceptedSubnet(network, gateways):
             return f"{network}={'+'.join(gateways)}" if gateways else str(network)
-        case AccessRule(pattern, ports):
-            ranges = "+".join(str(first) if first == last else f"{first}-{last}" for first, last in ports)
-            return f"{pattern}:{ranges}" if ports else pattern
+        case AccessRule(pattern, ports, destination):
+            return ":".join(filter(None, (pattern or NO_RULES, _describe_destination(destination), join_ports(ports))))
         case _:
             return str(part) or "all"
+
+
+def join_ports(ports: Iterable[tuple[int, int]]) -> str:
+    """Return ranges of ports as in an access rule: 22+8000-8099."""
+    return "+".join(str(first) if first == last else f"{first}-{last}" for first, last in ports)
+
+
+def _describe_destination(network: Network | None) -> str:
+    if network is None:
+        return ""
+    text = str(network.network_address if network.num_addresses == 1 else network)
+    return f"[{text}]" if network.version == 6 else text
 
 
 def _encode_owner_key(key: bytes) -> str:
@@ -445,21 +464,45 @@ def _parse_name_pattern(text: str) -> str:
 
 
 def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
-    """Parse rules such as `web*:5432,admin*:22+8000-8099,backup1`."""
-    rules = tuple(dict.fromkeys(_parse_access_rule(part.strip()) for part in text.split(",")))
+    """Parse rules such as `web*:5432,anna+bob:22+8000-8099,ci:192.168.7.0/24:443,backup1`, or `none`. If there are too
+    many, those that differ only in their names are combined."""
+    parts = (part.strip() for part in text.split(","))
+    rules = tuple(dict.fromkeys(parse_access_rule(part) for part in parts if part != NO_RULES)) or (NOBODY,)
+    if len(rules) > MAX_ACCESS_RULES:  # not otherwise, because a set that changes is empty for a moment
+        rules = _combine_rules(rules)
     if len(rules) > MAX_ACCESS_RULES:
-        raise ValueError(f"{len(rules)} rules are too many; list at most {MAX_ACCESS_RULES}")
+        raise ValueError(f"{len(rules)} different rules are too many; list at most {MAX_ACCESS_RULES}")
+    count = sum(map(len, {tuple(rule.names) for rule in rules}))
+    if count > MAX_ACCESS_NAMES or len(text) > _MAX_ACCESS_CHARS:
+        raise ValueError(f"the rules are too long; use at most {MAX_ACCESS_NAMES} names, and patterns such as web*")
     return rules
 
 
-def _parse_access_rule(text: str) -> AccessRule:
-    pattern, colon, ports = text.partition(":")
-    if re.fullmatch(r"[0-9+-]+", pattern):  # `web*:80,443` would otherwise open everything to a node named 443
+def _combine_rules(rules: Iterable[AccessRule]) -> tuple[AccessRule, ...]:
+    names: dict[AccessRule, list[str]] = {}
+    for rule in rules:
+        names.setdefault(rule._replace(pattern=""), []).extend(rule.names)
+    return tuple(rule._replace(pattern="+".join(dict.fromkeys(names[rule]))) for rule in names)
+
+
+def parse_access_rule(text: str) -> AccessRule:
+    """Parse NAMES[:DESTINATION][:PORTS]. An IPv6 destination is in brackets."""
+    found = re.fullmatch(r"([^:]*)(?::(?:\[(.+)\]|([0-9]+\.[^:]*)))?(?::(.*))?", text, re.DOTALL)
+    assert found is not None  # noqa: S101 - every part is optional
+    names, destination, ports = found[1].split("+"), found[2] or found[3], found[4]
+    if any(re.fullmatch(r"[0-9-]+", name) for name in names):  # `web*:80,443` would open everything to a node 443
         raise ValueError(f"'{text}' names no node; use NAME:PORT, and + between ports, as in web*:80+443")
-    ranges = tuple(map(_parse_port_range, ports.split("+"))) if colon else ()
+    ranges = () if ports is None else tuple(map(_parse_port_range, ports.split("+")))
     if len(ranges) > MAX_PORT_RANGES:
         raise ValueError(f"'{text}' has more than {MAX_PORT_RANGES} ports; use ranges, or a second rule for that name")
-    return AccessRule(_parse_name_pattern(pattern).lower(), ranges)
+    pattern = "+".join(dict.fromkeys(_parse_name_pattern(name).lower() for name in names))
+    return AccessRule(pattern, ranges, None if destination is None else parse_subnet(destination))
+
+
+def is_open_to(rule: AccessRule, address: Address | None, port: int | None = None) -> bool:
+    """Return whether the rule is for packets to `address`, where None is the node itself, and to `port` if any."""
+    is_for_address = rule.destination is None or (address is not None and address in rule.destination)
+    return is_for_address and (port is None or rule.covers(port))
 
 
 def _parse_port_range(text: str) -> tuple[int, int]:
@@ -516,7 +559,8 @@ PINNED_OPTIONS: Final = (
     OWNER_OPTION,
     Option("allow", "NAME[:PORTS],...", "", parse_access_rules, OptionGroup.OWNER,
         "With --owner, accept connections through the tunnels only from these nodes, to these TCP and UDP ports, as in "
-        "`web*:5432,admin*:22+8000-8099,backup1`. A name without ports may send anything."),
+        "`web*:5432,anna+bob:22+8000-8099,backup1`. A name without ports may send anything, and `none` accepts nobody. "
+        "On a gateway, `ci:192.168.7.0/24:443` is for that destination only."),
     Option("unsigned", "NAME,...", "", parse_unsigned, OptionGroup.OWNER,
         "With --owner, accept the nodes with these names without approval, for example Go nodes. `all` accepts every "
         "node."),

@@ -74,7 +74,7 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.gateway": {"addressing", "host_networks", "netlink", "options", "rtnetlink", "rules"},
     "wesher.agent": {"addressing", "options", "owner", "protocol", "rules", "sandbox", "service_manager"},
     "wesher.owner": {"addressing", "options", "owner", "protocol", "rules"},
-    "wesher.diagnosis": {"addressing", "sandbox"},
+    "wesher.diagnosis": {"addressing", "options", "sandbox"},
     "wesher.check": {"addressing", "hosts", "options", "rules", "sandbox"},
     "wesher.settings": {"addressing", "hosts", "netlink", "options", "rules", "service_manager"},
     "wesher.cli": {"addressing", "options", "owner", "rules"},

@@ -71,7 +71,7 @@ class Bench:
         assert sets is not None
         for name in NUMBERS:
             address = ip_address(self.locate(name))
-            patterns = [rule.pattern for rule in parse_access_rules(rules) if matches_name([rule.pattern], name)]
+            patterns = [rule.pattern for rule in parse_access_rules(rules) if matches_name(rule.names, name)]
             granted = patterns if name in names else []
             sets.withdraw(address, except_for=granted)
             sets.grant(address, granted)
@@ -216,8 +216,35 @@ def test_a_node_reaches_exactly_the_ports_that_its_rules_list(bench: Bench) -> N
     assert [bench.arrives(name, 5432, fragmented) for name in ("web1", "other1")] == [True, False]
 
 
-def test_a_node_without_a_rule_can_reply_and_keep_its_tunnel_working(bench: Bench) -> None:
-    bench.start_with(RULES)
+def test_a_group_of_250_names_is_one_set(bench: Bench) -> None:
+    group = "+".join([*(f"{'person' * 9}{number}" for number in range(248)), "web1", "admin*"])
+    bench.start_with(f"{group}:22,{group}:443", "web1", "admin1", "other1")
+    assert [bench.arrives(name, 443) for name in ("web1", "admin1", "other1")] == [True, True, False]
+    assert bench.host.run("nft", "list", "sets").stdout.count("set ipv") == 1
+
+
+def test_a_rule_with_a_destination_opens_nothing_else(bench: Bench) -> None:
+    inner, next_door = ("172.17.0.2", "172.17.0.3") if bench.pinned.overlay_net.version == 4 else ("fd17::2", "fd17::3")
+    bench.start_with(f"web1:[{inner}]:22,admin1:[{next_door}]", "web1", "admin1")
+
+    def arrives_behind(name: str, port: int) -> bool:
+        with (
+            bench.open(bench.container, socket.SOCK_DGRAM, port=port) as receiver,
+            bench.open(bench.others, socket.SOCK_DGRAM, bench.locate(name)) as sender,
+            suppress(TimeoutError),
+        ):
+            sender.sendto(b"x", (inner, port))
+            return receiver.recv(1) == b"x"
+        return False
+
+    assert [arrives_behind(*one) for one in (("web1", 22), ("web1", 23), ("admin1", 22))] == [True, False, False]
+    assert [bench.arrives(name, 22) for name in ("web1", "admin1")] == [False, False]
+
+
+@pytest.mark.parametrize("rules", [RULES, "none"])
+def test_a_node_without_a_rule_can_reply_and_keep_its_tunnel_working(bench: Bench, rules: str) -> None:
+    bench.start_with(rules, "other1")
+    assert not bench.is_answered("other1", 22)
     assert bench.others.ping(bench.locate("db1"))
     assert bench.container.ping(bench.locate("other1"))
     assert bench.is_answered("other1", GOSSIP_PORT)
@@ -437,11 +464,11 @@ def test_a_start_removes_a_copy_that_a_saved_ruleset_has_left(bench: Bench) -> N
 
 def test_the_largest_rules_and_the_largest_mesh_fit(bench: Bench) -> None:
     ranges = "+".join(f"{100 * number + 1}-{100 * number + 9}" for number in range(MAX_PORT_RANGES))
-    rules = ",".join(f"{'.' * (62 - number)}*:{ranges}" for number in range(MAX_ACCESS_RULES))
+    first = bench.pinned.overlay_net[NUMBERS["web1"]]
+    rules = ",".join(f"{'.' * (62 - number)}*:[{bench.locate('db1')}]:{ranges}" for number in range(MAX_ACCESS_RULES))
     subnets = (AcceptedSubnet(ip_network(f"fd01:{number}::/64"), ()) for number in range(MAX_ACCEPTED_ROUTES))
     bench.pinned = replace(bench.pinned, accept_routes=tuple(subnets))
     sets = bench.start_with(rules)
-    first = bench.pinned.overlay_net[NUMBERS["web1"]]
     patterns = [rule.pattern for rule in parse_access_rules(rules)]
     for number in reversed(range(4000)):
         sets.grant(first + number, patterns)

@@ -64,6 +64,25 @@ def test_the_rules_follow_a_join_raise_no_alarm_and_end_with_the_node(lab: Lab) 
 
 
 @needs_lasting_tables
+def test_why_knows_which_destinations_a_gateway_opens(make_lab: Callable[[int], Lab]) -> None:
+    """Nothing answers in the subnet, so only the gateway's report tells a forbidden host from a silent one."""
+    gateway, laptop = make_lab(2).nodes
+    rename(gateway, "gw1")
+    rename(laptop, "anna")
+    start_approved(gateway, "--routes", "172.20.7.0/24", "--allow", "anna+bob:172.20.7.0/28:443")
+    start(laptop, *OWNED, "--join", gateway.address, "--accept-routes", "172.20.7.0/24", "--allow", "none")
+    approve(gateway, laptop)
+    until(lambda: laptop.ping("gw1"), 30, "the tunnel works")
+
+    def is_forbidden(target: str) -> bool:
+        return "access rules of gw1" in laptop.wesher("why", target, check=False).stdout
+
+    until(lambda: is_forbidden("172.20.7.99:443"), 30, "the route is in use")
+    assert [is_forbidden(target) for target in ("172.20.7.5:443", "172.20.7.5:22", "gw1:443")] == [False, True, True]
+    assert find_open_ports(gateway, laptop) == set()
+
+
+@needs_lasting_tables
 def test_a_node_knows_whether_the_rename_of_another_would_cut_off_its_login(make_lab: Callable[[int], Lab]) -> None:
     server, laptop = make_lab(2).nodes
     rename(server, "store")

@@ -29,6 +29,8 @@ from wesher.options import (
     PINNED_OPTIONS,
     Option,
     Route,
+    describe_value,
+    parse_access_rules,
     parse_port,
 )
 
@@ -85,7 +87,7 @@ OWNED = "--owner", Owner().option
         ("routes", "fd00:7::/64=fd00:7::1", (Route(CLUSTER, ip_address("fd00:7::1")),)),
         ("accept-routes", "192.168.7.0/24,192.168.1.20", (AcceptedSubnet(OFFICE), AcceptedSubnet(HOME))),
         ("accept-routes", "192.168.7.0/24=gw1+gw2", (AcceptedSubnet(OFFICE, ("gw1", "gw2")),)),
-        ("allow", "Web*:22+80-89, db1", (("web*", ((22, 22), (80, 89))), ("db1", ()))),
+        ("allow", "Web*:22+80-89, db1", (("web*", ((22, 22), (80, 89)), None), ("db1", (), None))),
     ],
 )
 def test_an_option_converts_valid_values(name: str, text: str, value: Any) -> None:
@@ -141,7 +143,7 @@ def test_an_option_converts_valid_values(name: str, text: str, value: Any) -> No
         *(("accept-routes", f"192.168.7.0/24={text}") for text in ("+", "gw 1", "gw1+", "****", "+".join("abcdefghi"))),
         *(("allow", text) for text in ("", ",", "a b", "a*b*c*d*", ":22", "a:", "a:0", "a:65536", "a:ssh", "a:9-1")),
         *(("allow", text) for text in ("a:1-", "a:1+", "a:1:2", "a:80,443", "a:1+2+3+4+5+6+7+8+9")),
-        ("allow", ",".join(f"node{number}" for number in range(17))),
+        ("allow", ",".join(f"node:{number + 1}" for number in range(17))),
         *(("hosts-file", text) for text in ("", "hosts", "./hosts", "../etc/hosts", "~/hosts")),
     ],
 )  # fmt: skip
@@ -305,3 +307,23 @@ def test_a_chosen_name_cannot_be_a_list_but_a_host_name_is_taken_as_it_is(monkey
     assert parse_arguments([], {}).pinned.node_name == "a,b"
     with pytest.raises(SystemExit, match="2"):
         parse_arguments(["--node-name=a,b"], {})
+
+
+@pytest.mark.parametrize(
+    "text", ["none", "anna+ops-*:22+80-89", "ci:192.168.7.0/24", "ci:192.168.7.5:22", "ci:[fd00:7::/64]:22,db1"]
+)
+def test_access_rules_are_printed_as_they_are_written(text: str) -> None:
+    assert describe_value(parse_access_rules(text)) == text
+
+
+def test_many_names_with_the_same_ports_become_one_rule() -> None:
+    rules = parse_access_rules(",".join(f"person{number}:{22 + number % 2}" for number in range(250)))
+    assert [(len(rule.names), rule.ports) for rule in rules] == [(125, ((22, 22),)), (125, ((23, 23),))]
+    with pytest.raises(ValueError, match="at most 400 names"):
+        parse_access_rules("+".join(f"person{number}" for number in range(401)))
+
+
+@pytest.mark.parametrize("text", ["a+:22", "a+443", "a:", "a:[]:22", "a:192.168.7.1/24", "a:1.2.3:22", "a:fd00::1"])
+def test_a_malformed_access_rule_is_refused(text: str) -> None:
+    with pytest.raises(ValueError):  # noqa: PT011
+        parse_access_rules(text)

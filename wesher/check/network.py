@@ -33,7 +33,7 @@ from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard import wireguard_go
 from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error, predict_kernel_wireguard
-from wesher.options import Route, describe_value
+from wesher.options import NOBODY, Route, describe_value
 from wesher.text import abbreviate_list, escape_name
 
 _KERNEL_WIREGUARD_UNKNOWN: Final = "cannot tell whether the kernel has WireGuard, because its modules are hidden here"
@@ -302,9 +302,9 @@ def check_access_rules(start: PlannedStart) -> CheckOutput:
     if has_capability(NET_ADMIN):
         choose_table_flags(has_store=start.options.has_separate_helper and can_run_services())
     names = [node.name for node in start.known_state.nodes]
-    for rule in start.pinned.allow:
+    for rule in (one for one in start.pinned.allow if one != NOBODY):
         text = describe_value((rule,))
-        named = [name for name in names if matches_name([rule.pattern], name)]
+        named = [name for name in names if matches_name(rule.names, name)]
         yield ok(f"{text} applies to {abbreviate_list(named)}") if named else warning(f"{text} matches no known node")
 
 

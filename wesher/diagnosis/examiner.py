@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,6 +15,7 @@ from itertools import compress
 from typing import Final
 
 from privhelper.addressing import Address
+from privhelper.options import AccessRule
 from wesher.control.answers import ListedPeer, NodeStatus
 from wesher.control.command_answers import End, InvitationData, Key, TunnelEnds
 from wesher.control.daemon import Daemon
@@ -51,7 +53,7 @@ from wesher.host.release import is_in_container
 from wesher.host.users import Credentials
 from wesher.launcher.wireguard.link import find_rules_in_front
 from wesher.messages import CommandError, UserError
-from wesher.options import Contact, parse_join
+from wesher.options import Contact, describe_value, parse_join
 from wesher.swim.io import Endpoint
 from wesher.text import Name, abbreviate_list
 
@@ -162,14 +164,20 @@ class TunnelExaminer:
             facts = replace(facts, relay_fault=self._find_relay_fault(relay, far))
         return examine(facts)
 
-    def find_forbidding_rule(self, far: Name, port: int, target: str) -> Diagnosis | None:
-        """Ask `far` whether its access rules keep this node from `port`, where 0 stands for a ping that it would have
-        to forward. `target` describes the destination."""
-        report = self._daemon.post(TunnelEnds, {"name": far.raw}).ends[1].tunnel
+    def find_forbidding_rule(self, far: Name, port: int, behind: Address | None = None) -> Diagnosis | None:
+        """Ask `far` whether its access rules keep this node from `port`, there or on a host `behind` it. Port 0 stands
+        for a ping that it would have to forward."""
+        question = {"name": far.raw} if behind is None else {"name": far.raw, "destination": str(behind)}
+        report = self._daemon.post(TunnelEnds, question).ends[1].tunnel
+        if report is None and behind is not None:  # 1.0.0rc2 knows no destinations, and its rules hold for all of them
+            report = self._daemon.post(TunnelEnds, {"name": far.raw}).ends[1].tunnel
         if report is None or report.open_ports is None or any(low <= port <= high for low, high in report.open_ports):
             return None
-        rule = f"{self.own_name}:{port}" if port else self.own_name
-        return Fault.NOT_ALLOWED(name=far, other_name=self.own_name, target=target, rule=rule)
+        destination = None if behind is None else ip_network(behind)
+        rule = AccessRule(str(self.own_name), ((port, port),) if port else (), destination)
+        target = f"port {port}" if behind is None else str(Endpoint(behind, port) if port else behind)
+        text = shlex.quote(describe_value((rule,)))
+        return Fault.NOT_ALLOWED(name=far, other_name=self.own_name, target=target, rule=text)
 
     def list_port_contacts(self) -> Sequence[Contact]:
         """Return the contacts in --join that name another port than the cluster port."""

@@ -67,7 +67,7 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     elif port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
         steps["connection"] = _examine_tcp_port(far, Endpoint(member.overlay_addr, port))
         if (silence := steps["connection"].fault) and silence.fault is Fault.SERVICE_SILENT:
-            steps["connection"] = broken(examiner.find_forbidding_rule(far, port, f"port {port}") or silence)
+            steps["connection"] = broken(examiner.find_forbidding_rule(far, port) or silence)
     return far, steps
 
 
@@ -174,7 +174,7 @@ def _examine_accepted_subnet(
         steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, path=path))
     if answer is not None:
         return steps | {"connection": answer}
-    if forbidden := examiner.find_forbidding_rule(gateway, target.port, str(target if target.port else target.ip)):
+    if forbidden := examiner.find_forbidding_rule(gateway, target.port, target.ip):
         return steps | {"connection": broken(forbidden)}
     return steps | {"connection": _judge_silence(target, Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))}
 

@@ -159,7 +159,7 @@ def make_app_settings(
 
 def select_rules(guest: Guest, rules: Iterable[AccessRule]) -> list[AccessRule]:
     """Return the access rules that name the guest. Root on this node has chosen its name, so nobody has to sign it."""
-    return [rule for rule in rules if matches_name([rule.pattern], guest.name)]
+    return [rule for rule in rules if matches_name(rule.names, guest.name)]
 
 
 def describe_reach(guest: Guest) -> str:

@@ -217,11 +217,16 @@ def _list_access_rules(family: str, guests: Sequence[Guest], access_rules: Seque
     yield f"fib daddr type local {'icmp' if family == 'ip' else 'icmpv6'} type echo-request return"
     for guest in guests:
         for rule in select_rules(guest, access_rules):
+            ends = f"{family} saddr {guest.address}"
+            if rule.destination is not None:
+                if get_family(rule.destination.version) != family:
+                    continue
+                ends += f" {family} daddr {rule.destination}"
             if not rule.ports:
-                yield f"{family} saddr {guest.address} return"
+                yield f"{ends} return"
             for first, last in rule.ports:
                 ports = first if first == last else f"{first}-{last}"
-                yield f"{family} saddr {guest.address} meta l4proto {{ tcp, udp }} th dport {ports} return"
+                yield f"{ends} meta l4proto {{ tcp, udp }} th dport {ports} return"
     yield "drop"
 
 

@@ -12,7 +12,6 @@ import glob
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Final
 
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
@@ -23,10 +22,7 @@ from wesher.host.instance import Instance, Settings
 from wesher.host.running_helper import find_helper
 from wesher.host.systemd import has_systemd, show_unit
 from wesher.messages import UserError
-from wesher.options import GUESTS_FILE, Route, parse_access_rules, parse_interface
-
-_NOBODY: Final = (AccessRule(""),)
-"""What stands in for access rules that are invalid. No guest has an empty name."""
+from wesher.options import GUESTS_FILE, NOBODY, Route, parse_access_rules, parse_interface
 
 
 def read_forwarding(
@@ -64,7 +60,7 @@ def _parse_rules(text: str) -> tuple[AccessRule, ...]:
     try:
         return parse_access_rules(text) if text else ()
     except ValueError:
-        return _NOBODY
+        return (NOBODY,)
 
 
 def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:

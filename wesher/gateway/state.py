@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from ipaddress import ip_address, ip_network
 from typing import Any, Final
 
-from privhelper.options import AccessRule
+from privhelper.options import read_access_rule
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.verdicts import GATEWAY_DIR
@@ -92,7 +92,7 @@ def read_plan() -> Forwarding | None:
 
 def _decode_overlay(interface: str, net: str, subnets: list[str], access_rules: Any = ()) -> Overlay:
     """The plan outlives an upgrade, and earlier versions saved no access rules."""
-    rules = tuple(AccessRule(pattern, tuple(map(tuple, ports))) for pattern, ports in access_rules)
+    rules = tuple(read_access_rule(*fields) for fields in access_rules)
     return Overlay(interface, ip_network(net), [*map(ip_network, subnets)], rules)
 
 

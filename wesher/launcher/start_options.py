@@ -105,6 +105,7 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
     _check_address_range(options)
     accepted = options.accept_routes
     check_subnets("accept-routes", [one.network for one in accepted], net)
+    check_subnets("allow", [rule.destination for rule in options.allow if rule.destination], net)
     if options.address is not None and any(options.address in one.network for one in accepted):
         raise ValueError(f"--address {options.address} is inside a subnet of --accept-routes; choose another")
     _check_names_are_authenticated(options, [name for one in accepted for name in one.gateways])

@@ -15,11 +15,12 @@ from wesher.control.command_answers import ListedMember
 from wesher.gateway.guests import Guest, select_rules
 from wesher.gateway.rules import NAMES_PORT
 from wesher.host.addresses import find_source_address, is_of_this_host
+from wesher.options import NOBODY, is_open_to
 from wesher.settings.clients import Client
 
 
 def find_unmatched_rules(rules: Iterable[AccessRule], members: Sequence[ListedMember]) -> list[AccessRule]:
-    return [rule for rule in rules if not any(is_named(rule, member) for member in members)]
+    return [rule for rule in rules if rule != NOBODY and not any(is_named(rule, member) for member in members)]
 
 
 def describe_closed_ports(
@@ -28,7 +29,7 @@ def describe_closed_ports(
     """Describe the `listening` ports of each protocol that some node could reach until now, and then none can."""
 
     def is_open(rules: Sequence[AccessRule], port: int) -> bool:
-        return not rules or any(rule.covers(port) for rule in rules)
+        return not rules or any(is_open_to(rule, None, port) for rule in rules)
 
     ports = sorted((port, protocol) for protocol, numbers in listening.items() for port in numbers)
     return [f"{port}/{protocol}" for port, protocol in ports if is_open(old, port) and not is_open(new, port)]
@@ -44,7 +45,7 @@ def describe_forbidden(
         member = by_address.get(client.address)
         if member is None:  # a host in a subnet or on the LAN, which no rule can name
             found.append(f"{client.address} to port {client.port}")
-        elif not any(is_named(rule, member) and rule.covers(client.port) for rule in rules):
+        elif not any(is_named(rule, member) and is_open_to(rule, client.local, client.port) for rule in rules):
             found.append(f"{member.name} to port {client.port}")
     return [*dict.fromkeys(found)]
 
@@ -57,7 +58,7 @@ def describe_forbidden_guests(
     found = []
     for client in clients:
         guest = by_address.get(client.address)
-        if guest is None or any(rule.covers(client.port) for rule in select_rules(guest, rules)):
+        if guest is None or any(is_open_to(rule, client.local, client.port) for rule in select_rules(guest, rules)):
             continue
         if _is_subject_to_rules(client, guest, overlay_addr):
             found.append(f"the guest {guest.name} to port {client.port}")
@@ -72,4 +73,4 @@ def _is_subject_to_rules(client: Client, guest: Guest, overlay_addr: Address) ->
 
 
 def is_named(rule: AccessRule, member: ListedMember) -> bool:
-    return matches_name([rule.pattern], member.name.raw, len(member.token.raw) - 1 if member.token else 0)
+    return matches_name(rule.names, member.name.raw, len(member.token.raw) - 1 if member.token else 0)

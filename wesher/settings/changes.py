@@ -14,7 +14,7 @@ from typing import Any, Final
 from wesher.launcher.helper_arguments import FALSE_VALUES, TRUE_VALUES
 from wesher.launcher.plan import OptionConflict, check_option_conflicts
 from wesher.launcher.start_options import StartOptions, build_pinned
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, Option, check_subnets
+from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, NO_RULES, Option, check_subnets
 from wesher.settings.file import JOIN_MARK
 from wesher.settings.mistakes import refuse_mistakes
 
@@ -57,11 +57,13 @@ def parse_changes(words: Sequence[str], settings: Mapping[str, str] = {}) -> dic
             raise ValueError(f"{name} is not a list; write {name}={option.metavar or 1}")
         if operator:
             old = {**settings, **changes}.get(option.env_var, "")
-            changes[option.env_var] = add_items(old, value) if operator == "+" else _remove_items(option, old, value)
+            changes[option.env_var] = (add_items if operator == "+" else _remove_items)(option, old, value)
         elif changes.setdefault(option.env_var, value) != value:
             raise ValueError(f"{name} is given twice; separate the items of a list with commas")
     if changes.get("WESHER_ALLOW") == "" and "allow=" not in words:
-        raise ValueError("without any rule, every node can reach every port; if you want that, write allow=")
+        raise ValueError(
+            "without any rule, every node can reach every port; write allow= for that, or allow=none to admit nobody"
+        )
     return changes
 
 
@@ -81,8 +83,11 @@ def is_list(option: Option) -> bool:
     return (option.metavar or "").endswith(",...")
 
 
-def add_items(old: str, new: str) -> str:
-    return ",".join(dict.fromkeys((*_split(old), *_split(new))))
+def add_items(option: Option, old: str, new: str) -> str:
+    items = [*dict.fromkeys((*_split(old), *_split(new)))]
+    if option.name == "allow" and len(items) > 1:
+        items = [item for item in items if item != NO_RULES]
+    return ",".join(items)
 
 
 def _remove_items(option: Option, old: str, unwanted: str) -> str:
@@ -125,6 +130,9 @@ def check_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> St
     """Like `check_settings` for the result of `changes`, but stricter with the values that are new."""
     options = check_settings({**settings, **changes})
     refuse_mistakes(options, [option.name for option in _list_changed(settings, changes) if changes[option.env_var]])
+    for destination in filter(None, (rule.destination for rule in options.allow)):
+        if not any(destination[0] in one.network and destination[-1] in one.network for one in options.routes):
+            raise ValueError(f"allow: {destination} is not in a subnet that this node advertises; add it to routes")
     return options
 
 

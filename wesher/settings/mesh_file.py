@@ -72,7 +72,7 @@ def select_settings(sections: Sequence[Section], node_name: str) -> dict[str, st
         for name, value in values.items() if matches_name([pattern], node_name) else ():
             option = find_setting(name)
             is_added = is_list(option) and value
-            selected[option.env_var] = add_items(selected.get(option.env_var, ""), value) if is_added else value
+            selected[option.env_var] = add_items(option, selected.get(option.env_var, ""), value) if is_added else value
     return selected
 
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from privhelper.rules import HostsVerdict, judge_host_name
 from wesher.launcher.start_options import StartOptions
+from wesher.options import NOBODY
 
 NAME_PATTERN: Final = re.compile(r"[\w.*-]+", re.ASCII)
 _BROADCAST: Final = IPv4Address("255.255.255.255")
@@ -76,7 +77,7 @@ def _check_unsigned(options: StartOptions) -> Iterator[str]:
 
 
 def _check_access_rules(options: StartOptions) -> Iterator[str]:
-    for pattern, _ in options.allow:
+    for pattern in (name for rule in options.allow if rule != NOBODY for name in rule.names):
         if not NAME_PATTERN.fullmatch(pattern):
             yield f"'{pattern}' is not the name of a node; use NAME or NAME:PORT, as in web*:80+443"
 

@@ -32,7 +32,7 @@ class Renaming:
 
     def list_lost_access(self, rules: Sequence[AccessRule], clients: Collection[Client]) -> Iterator[Loss]:
         """A rule that stops matching is no loss if those for the new name allow as much."""
-        kept = [rule for rule in rules if matches_name([rule.pattern], self.new_name)]
+        kept = [rule for rule in rules if matches_name(rule.names, self.new_name)]
         used = {client.port for client in clients if client.address == self.node.overlay_addr}
         for rule in rules:
             if not is_named(rule, self.node) or _is_included(rule, kept):

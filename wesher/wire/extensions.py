@@ -25,6 +25,8 @@ They travel in user messages and in a push/pull's user state, which the Go weshe
                                                                    receiver to call it back at its source address
     address report      kind 12: 16 bytes | u8                     that source address, and the result of calling back:
                                                                    1 reached, 2 refused, 0 otherwise
+    access request      kind 13: 16 bytes | name                   a tunnel request, whose report has the ports that are
+                                                                   open at this address in a subnet
 
 A node with more than MAX_HANDSHAKES tunnels sends several reports. Addresses are 16 bytes, with IPv4 in mapped form.
 
@@ -67,6 +69,7 @@ _TUNNEL_REQUEST: Final = 9
 _TUNNEL_REPORT: Final = 10
 _ADDRESS_REQUEST: Final = 11
 _ADDRESS_REPORT: Final = 12
+_ACCESS_REQUEST: Final = 13
 _HEADER: Final = struct.Struct(">BH")
 _INCARNATION: Final = struct.Struct(">I")
 _KEY_RECORD: Final = struct.Struct(">IIB32s")
@@ -179,6 +182,7 @@ class TunnelRequest:
     """A request for a TunnelReport about the receiver's tunnel to the member `peer` (`wesher why`)."""
 
     peer: str  # 1 to 255 bytes; those that are not UTF-8 are surrogates
+    destination: IPv4Address | IPv6Address | None = None  # what `open_ports` is about, if not the receiver itself
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,6 +322,8 @@ def _encode(message: ExtensionMessage) -> bytes:
             kind, body = _HANDSHAKE_REQUEST, b""
         case HandshakeReport(tunnels):
             kind, body = _HANDSHAKE_REPORT, b"".join(map(_encode_handshake, tunnels))
+        case TunnelRequest(peer, IPv4Address() | IPv6Address() as destination):
+            kind, body = _ACCESS_REQUEST, encode_ip(destination) + _encode_name(peer)
         case TunnelRequest(peer):
             kind, body = _TUNNEL_REQUEST, _encode_name(peer)
         case TunnelReport():
@@ -379,6 +385,8 @@ def _decode(kind: int, body: bytes) -> ExtensionMessage:
         return CertificateDigest(body) if kind == _CERTIFICATE_DIGEST else MemberDigest(body)
     if kind == _TUNNEL_REQUEST:
         return TunnelRequest(_decode_name(body))
+    if kind == _ACCESS_REQUEST:
+        return TunnelRequest(_decode_name(body[16:]), decode_ip(body[:16]))
     if kind == _ADDRESS_REQUEST:
         return AddressRequest(decode_ip(body[:16]), _decode_name(body[16:]))
     if kind != _HANDSHAKE_REQUEST:

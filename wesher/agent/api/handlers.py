@@ -15,6 +15,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from ipaddress import ip_address
 from typing import Any, Final
 
 from privhelper.addressing import Address
@@ -204,7 +205,11 @@ class ControlApi:
         name, other = arguments.get("name"), arguments.get("other", self._node.identity.name)
         if not isinstance(name, str) or not isinstance(other, str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
-        return await self._topology.query_ends(other, name)
+        try:
+            destination = ip_address(str(arguments["destination"])) if "destination" in arguments else None
+        except ValueError:
+            raise CommandRefused(Fault.BAD_REQUEST.encode()) from None
+        return await self._topology.query_ends(other, name, destination)
 
     async def try_direct_path(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Attempt NAT traversal to the peer `name` if that is due, and answer with the status once it is over."""

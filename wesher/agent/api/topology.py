@@ -14,6 +14,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
+from privhelper.addressing import Address
 from wesher.agent.api.status import STATE_NAMES
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.reports import TunnelReporter
@@ -83,17 +84,20 @@ class TopologyQuery:
         others.sort(key=lambda member: not member.is_live)
         return others[: MAX_VIEW_ENTRIES // max(1, len(present))]
 
-    async def query_ends(self, name: str, other: str) -> dict[str, Any]:
+    async def query_ends(self, name: str, other: str, destination: Address | None = None) -> dict[str, Any]:
         """Return the answer to `wesher why`. `ends` holds the view of the member `name`, then that of `other`:
 
         name, addr    the reporting member, and the address at which this node's gossip reaches it (None if unknown)
         failure       the encoded fault if it didn't report, else an empty string
         state         the state in which it sees the other member; None if it doesn't know that member
         tunnel        the fields of `TunnelReport`; None for a Go node
-        """
-        return {"ends": list(await asyncio.gather(self._query_end(name, other), self._query_end(other, name)))}
 
-    async def _query_end(self, name: str, other: str) -> dict[str, Any]:
+        With a `destination`, `other` reports the ports that it opens there, and not on itself.
+        """
+        ends = self._query_end(name, other, None), self._query_end(other, name, destination)
+        return {"ends": list(await asyncio.gather(*ends))}
+
+    async def _query_end(self, name: str, other: str, destination: Address | None) -> dict[str, Any]:
         """Ask the member `name`, which may be this node, how it reaches `other`. Return one entry of `ends`."""
         members = {member.name: member for member in self._node.members()}
         if name not in members:
@@ -102,12 +106,12 @@ class TopologyQuery:
         report: TunnelReport | None
         if name == self._node.identity.name:
             states = {member.name: member.state for member in members.values()}
-            report, failure = await self._reporter.build_report(other), ""
+            report, failure = await self._reporter.build_report(other, destination), ""
         else:
             view = ViewQueryFinished(endpoint, "no answer in time")
             with suppress(TimeoutError):
                 async with asyncio.timeout(QUERY_TIMEOUT_S):
-                    view = await self._gossip.query_view(endpoint, TunnelRequest(other))
+                    view = await self._gossip.query_view(endpoint, TunnelRequest(other, destination))
             states = {entry.name: entry.state for entry in view.nodes}
             report, failure = view.tunnel, _encode_failure(view)
         return {

@@ -24,6 +24,7 @@ from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.faults import Fault
 from wesher.host.clock import monotonic
 from wesher.mesh.peer_status import PeerStatus
+from wesher.options import is_open_to
 from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
 from wesher.swim.view_query import make_handshake_reports
@@ -101,13 +102,13 @@ class TunnelReporter:
             if isinstance(request, HandshakeRequest):
                 report = make_handshake_reports(await self._tunnels.read_handshakes())
             else:
-                report = [await self.build_report(request.peer)]
+                report = [await self.build_report(request.peer, request.destination)]
         except HelperGone:
             return  # the agent is about to exit, and logs the reason
         self._node.send_report(request, report)
         self._gossip.process_output()
 
-    async def build_report(self, name: str) -> TunnelReport:
+    async def build_report(self, name: str, destination: Address | None = None) -> TunnelReport:
         """Describe how this node reaches the member `name`, which takes up to DIAL_TIMEOUT_S. During a tunnel test,
         also send a packet back to it. Raises HelperGone."""
         member = next((member for member in self._node.members() if member.name == name), None)
@@ -124,7 +125,7 @@ class TunnelReporter:
             is_tcp_open=is_tcp_open,
             source_ip=None if peer is None or tunnel is None else _find_unexpected_source(peer, tunnel),
             refusal=self._explain_missing_tunnel(name, is_known=member is not None),
-            open_ports=None if peer is None else _list_open_ports(self._local_node.session.pinned, peer),
+            open_ports=None if peer is None else _list_open_ports(self._local_node.session.pinned, peer, destination),
         )
 
     def _track_received_bytes(self, name: str, rx_bytes: int) -> bool:
@@ -153,10 +154,10 @@ class TunnelReporter:
         return "" if is_active else Fault.NO_TUNNEL_YET.encode()
 
 
-def _list_open_ports(pinned: Pinned, peer: Peer) -> tuple[tuple[int, int], ...] | None:
+def _list_open_ports(pinned: Pinned, peer: Peer, destination: Address | None) -> tuple[tuple[int, int], ...] | None:
     """Return the ranges of ports that the access rules open to `peer`, or None if it may send anything."""
     patterns = list_access_patterns(pinned, peer)
-    own = [rule for rule in pinned.allow if rule.pattern in patterns]
+    own = [rule for rule in pinned.allow if rule.pattern in patterns and is_open_to(rule, destination)]
     if not pinned.allow or any(not rule.ports for rule in own):
         return None
     return tuple(ports for rule in own for ports in rule.ports)

@@ -4,7 +4,7 @@
     a reply, in a flow that this side is known to have started            accepted
     an ICMP error about the sender's own flow, or one with a subnet       accepted
     ping, gossip, relayed WireGuard or a tunnel test, for this host       accepted
-    from a node that a rule names, for one of the rule's ports if any     accepted
+    from a node that a rule names, for its ports and destination if any   accepted
     anything else, including packets for containers and subnets           dropped
 
 Linux accepts a packet for any of its addresses on any interface, so a neighbour could simply go around the tunnels:
@@ -225,6 +225,8 @@ def _list_requests(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
 
     for rule in pinned.allow:
         named = nft.match_family(overlay) + nft.load_source(overlay) + nft.look_up(name_set(pinned, rule.pattern))
+        if rule.destination is not None:
+            named += nft.load_destination(overlay) + nft.compare_network(rule.destination)
         if not rule.ports:
             yield named
         for first, last in rule.ports:
