@@ -32,6 +32,10 @@ LOG_FORMATS: Final = ("text", "json")
 _LOG_LEVEL_ALIASES: Final[Mapping[str, str]] = {"warning": "warn", "trace": "debug", "fatal": "error", "panic": "error"}
 """Further levels that the Go wesher's logging library accepts, which an old unit file may still set."""
 
+# The same values that click accepts for a switch.
+TRUE_VALUES: Final = ("1", "true", "t", "yes", "y", "on")
+FALSE_VALUES: Final = ("", "0", "false", "f", "no", "n", "off")
+
 MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ without the NUL
 MAX_PEERS_LIMIT: Final = 4000  # the highest --max-peers
 

@@ -29,7 +29,6 @@ from wesher.host.bind_address import BindAddress
 from wesher.host.users import SETUID, BadUsers, Credentials, has_capability, resolve_helper_service_users
 from wesher.launcher.keys import BadKeyFile
 from wesher.launcher.plan import (
-    check_option_conflicts,
     choose_bind_address,
     choose_users,
     choose_users_as_root,
@@ -40,7 +39,7 @@ from wesher.launcher.plan import (
     read_given_key,
 )
 from wesher.launcher.spawn import LaunchError
-from wesher.launcher.start_options import StartOptions
+from wesher.launcher.start_options import StartOptions, check_option_conflicts
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.nat import AddressAnswer, choose_answer, is_private_path
 from wesher.mesh.saved_state import SavedState

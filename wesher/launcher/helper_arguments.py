@@ -24,9 +24,11 @@ from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.start_options import StartOptions, build_pinned
 from wesher.log import printable
 from wesher.options import (
+    FALSE_VALUES,
     HELPER_OPTIONS,
     LOG_OPTIONS,
     NODE_NAME_OPTION,
+    TRUE_VALUES,
     Contact,
     Option,
     OptionGroup,
@@ -37,10 +39,6 @@ from wesher.options import (
 from wesher.version import VERSION
 
 _OPTIONS: Final = (*HELPER_OPTIONS, *LOG_OPTIONS)
-
-# The same values that click accepts for the agent's switches.
-TRUE_VALUES: Final = ("1", "true", "t", "yes", "y", "on")
-FALSE_VALUES: Final = ("", "0", "false", "f", "no", "n", "off")
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -34,35 +34,25 @@ from wesher.launcher.late_network import wait_for_address
 from wesher.launcher.launch import LaunchPlan
 from wesher.launcher.sockets import is_for_overlay, open_gossip_sockets, open_with_metrics
 from wesher.launcher.spawn import LaunchError
-from wesher.launcher.start_options import StartOptions, build_pinned
+from wesher.launcher.start_options import (
+    HELPER_ONLY_OPTIONS,
+    OptionConflict,
+    StartOptions,
+    build_pinned,
+    check_option_conflicts,
+)
 from wesher.options import (
-    KEY_DIR_OPTION,
     NODE_NAME_OPTION,
     OPTIONS_BY_NAME,
     PINNED_OPTIONS,
-    WIREGUARD_OPTION,
     check_subnets,
     describe_value,
     find_unknown_variables,
     locate_state_file,
 )
 
-_HELPER_ONLY_OPTIONS: Final = (
-    "address",
-    "address-range",
-    "hosts-file",
-    "allow",
-    KEY_DIR_OPTION.name,
-    WIREGUARD_OPTION.name,
-)
-"""With a separate helper, the agent refuses these on its command line."""
-
 _CAPABILITIES_TO_CHANGE_USER: Final = {"CAP_SETUID": SETUID, "CAP_SETGID": SETGID, "CAP_SETPCAP": SETPCAP}
 """What root needs to start an unprivileged process as another user."""
-
-
-class OptionConflict(Exception):
-    """The options contradict each other. The message is a one-line usage error."""
 
 
 def make_plan(options: StartOptions) -> LaunchPlan:
@@ -158,33 +148,9 @@ def list_environment_warnings(options: StartOptions) -> list[str]:
     return found
 
 
-def check_option_conflicts(options: StartOptions) -> None:
-    """Raise OptionConflict if options are mutually exclusive. This doesn't look at the host."""
-    if options.has_separate_helper:
-        _refuse_helper_options(options.command_line_names)
-    if options.bind_addr is not None and options.bind_iface is not None:
-        raise OptionConflict("setting both bind address and bind interface is not supported; set only one of them")
-    if options.cluster_key is not None and options.cluster_key_file is not None:
-        raise OptionConflict("--cluster-key and --cluster-key-file are mutually exclusive; set only one of them")
-    if options.cluster_port == options.wireguard_port and not options.has_separate_helper:
-        raise OptionConflict(f"--cluster-port and --wireguard-port are both {options.cluster_port}; change one of them")
-    if options.metrics is not None and options.metrics.port == options.cluster_port:
-        raise OptionConflict(
-            f"--metrics and gossip both use port {options.cluster_port}; choose another port for --metrics"
-        )
-
-
-def _refuse_helper_options(command_line_names: Collection[str]) -> None:
-    for name in _HELPER_ONLY_OPTIONS:
-        if name in command_line_names:
-            raise OptionConflict(f"--{name} cannot be used with --helper-socket; pass it to wesher-privhelper")
-    if "ip-as-name" in command_line_names:
-        raise OptionConflict("--ip-as-name cannot be used with --helper-socket; pass --node-name to wesher-privhelper")
-
-
 def _list_expected_options(options: StartOptions) -> tuple[tuple[str, str], ...]:
     """Return what the helper must agree on: the interface, the owner, and every pinned option set for this agent."""
-    shared = {option.name for option in PINNED_OPTIONS} - set(_HELPER_ONLY_OPTIONS)
+    shared = {option.name for option in PINNED_OPTIONS} - set(HELPER_ONLY_OPTIONS)
     names = shared & {*options.explicit_names, "interface", "owner"}
     return tuple((name, describe_value(getattr(options, OPTIONS_BY_NAME[name].field_name))) for name in sorted(names))
 

@@ -4,12 +4,36 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from privhelper.addressing import Address, Network, is_edge
 from privhelper.options import AcceptedSubnet, AccessRule, Pinned
 from privhelper.rules import matches_name
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, MIN_MTU_IPV6, Contact, MetricsEndpoint, Route, check_subnets
+from wesher.options import (
+    DAEMON_OPTIONS,
+    HELPER_OPTIONS,
+    KEY_DIR_OPTION,
+    MIN_MTU_IPV6,
+    WIREGUARD_OPTION,
+    Contact,
+    MetricsEndpoint,
+    Route,
+    check_subnets,
+)
+
+HELPER_ONLY_OPTIONS: Final = (
+    "address",
+    "address-range",
+    "hosts-file",
+    "allow",
+    KEY_DIR_OPTION.name,
+    WIREGUARD_OPTION.name,
+)
+"""With a separate helper, the agent refuses these on its command line."""
+
+
+class OptionConflict(Exception):
+    """The options contradict each other. The message is a one-line usage error."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,6 +116,30 @@ class StartOptions:
     @property
     def control_socket(self) -> str:
         return f"{self.runtime_dir}/{self.interface}.sock"
+
+
+def check_option_conflicts(options: StartOptions) -> None:
+    """Raise OptionConflict if options are mutually exclusive. This doesn't look at the host."""
+    if options.has_separate_helper:
+        _refuse_helper_options(options.command_line_names)
+    if options.bind_addr is not None and options.bind_iface is not None:
+        raise OptionConflict("setting both bind address and bind interface is not supported; set only one of them")
+    if options.cluster_key is not None and options.cluster_key_file is not None:
+        raise OptionConflict("--cluster-key and --cluster-key-file are mutually exclusive; set only one of them")
+    if options.cluster_port == options.wireguard_port and not options.has_separate_helper:
+        raise OptionConflict(f"--cluster-port and --wireguard-port are both {options.cluster_port}; change one of them")
+    if options.metrics is not None and options.metrics.port == options.cluster_port:
+        raise OptionConflict(
+            f"--metrics and gossip both use port {options.cluster_port}; choose another port for --metrics"
+        )
+
+
+def _refuse_helper_options(command_line_names: Collection[str]) -> None:
+    for name in HELPER_ONLY_OPTIONS:
+        if name in command_line_names:
+            raise OptionConflict(f"--{name} cannot be used with --helper-socket; pass it to wesher-privhelper")
+    if "ip-as-name" in command_line_names:
+        raise OptionConflict("--ip-as-name cannot be used with --helper-socket; pass --node-name to wesher-privhelper")
 
 
 def build_pinned(node_name: str, options: StartOptions) -> Pinned:

@@ -11,10 +11,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any, Final
 
-from wesher.launcher.helper_arguments import FALSE_VALUES, TRUE_VALUES
-from wesher.launcher.plan import OptionConflict, check_option_conflicts
-from wesher.launcher.start_options import StartOptions, build_pinned
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, NO_RULES, Option, check_subnets
+from wesher.launcher.start_options import OptionConflict, StartOptions, build_pinned, check_option_conflicts
+from wesher.options import DAEMON_OPTIONS, FALSE_VALUES, HELPER_OPTIONS, NO_RULES, TRUE_VALUES, Option, check_subnets
 from wesher.settings.file import JOIN_MARK
 from wesher.settings.mistakes import refuse_mistakes
 

@@ -10,8 +10,8 @@ from click.core import ParameterSource
 
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, make_click_option
 from wesher.launcher.launch import launch, launch_agent, launch_wireguard_go
-from wesher.launcher.plan import OptionConflict, make_plan
-from wesher.launcher.start_options import StartOptions
+from wesher.launcher.plan import make_plan
+from wesher.launcher.start_options import OptionConflict, StartOptions
 from wesher.options import DAEMON_OPTIONS
 from wesher.version import VERSION
 

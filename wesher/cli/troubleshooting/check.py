@@ -16,7 +16,7 @@ from wesher.check.start import Finding, Level, format_findings
 from wesher.cli.daemon.run import collect_options
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, complete_service, make_click_option
 from wesher.host.systemd import NoUnit, extract_option, read_service
-from wesher.launcher.plan import OptionConflict
+from wesher.launcher.start_options import OptionConflict
 from wesher.messages import ProblemFound
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS
 from wesher.text import replace_unprintable
