@@ -152,7 +152,7 @@ class Agent:
         try:
             await self._run_until_stopped(
                 *self.tunnels.tasks(),
-                *self.keys.tasks(),
+                *self.keys.tasks(self.tunnels.peer_sync.synced),
                 self.core.local_node.keep_saving(),
                 self.core.keep_trimming_caches(),
                 self.discovery.run(),

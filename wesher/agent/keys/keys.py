@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, Final
 
 from wesher.agent.core import Core
 from wesher.agent.events import LogRateLimit, MemberLog
@@ -11,6 +12,7 @@ from wesher.agent.keys.revocation_polling import RevocationPolling
 from wesher.agent.keys.rotation import KeyRotation
 from wesher.agent.keys.statements import StatementExchange
 from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.waiting import wait_for_event
 from wesher.swim.event import (
     Event,
     KeyRecordReceived,
@@ -20,6 +22,8 @@ from wesher.swim.event import (
     UnsignedNodeIgnored,
     ViewQueryFinished,
 )
+
+_FIRST_SYNC_TIMEOUT_S: Final = 2.0
 
 
 class Keys:
@@ -42,8 +46,14 @@ class Keys:
         self.statements = StatementExchange(core, helper, member_log, on_statements_applied)
         self.polling = RevocationPolling(core)
 
-    def tasks(self) -> list[Coroutine[Any, Any, None]]:
-        return [self.rotation.run(), self.statements.run(), self.polling.run()]
+    def tasks(self, first_sync: asyncio.Event) -> list[Coroutine[Any, Any, None]]:
+        return [self.rotation.run(), self._run_statements(first_sync), self.polling.run()]
+
+    async def _run_statements(self, first_sync: asyncio.Event) -> None:
+        """After a change of owners, the saved revocations are new to the helper, which then drops every peer that it
+        has inherited and we haven't confirmed. The first sync confirms them, and removes the revoked ones itself."""
+        await wait_for_event(first_sync, _FIRST_SYNC_TIMEOUT_S)
+        await self.statements.run()
 
     def on_event(self, event: Event) -> None:
         match event:
