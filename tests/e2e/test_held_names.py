@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.e2e.mesh import await_mesh, managed_names, peer_keys, start, status
+from tests.e2e.mesh import await_mesh, managed_names, peer_keys, start, states, status
 from tests.e2e.remedies import Machine
 from tests.lab import Daemon, Lab, Node, make_public, until
 from tests.lab.faults import expect
@@ -100,6 +100,16 @@ def test_names_return_without_the_agent_and_their_repeated_removal_is_reported()
         names = managed_names(node)
         rewrite()
         until(lambda: node.wesher("status", "--check", check=False).stdout == "", 20, "nothing is reported")
+
+
+def test_the_name_of_a_failed_node_can_be_released_while_its_tunnel_is_retained(cloud: Cloud) -> None:
+    """That is the state after a rebuild, when the name is needed for ssh."""
+    db, web = cloud.db, cloud.web
+    cloud.db_daemon.kill()
+    until(lambda: states(web)[db.name] == "failed", 20, "it has failed")
+    assert peer_keys(web)
+    web.wesher("release-name", db.name)
+    assert (web.resolve(db.name), peer_keys(web)) == (db.address, set())
 
 
 def test_with_a_suffix_a_nodes_name_leads_to_the_same_address_on_every_node() -> None:

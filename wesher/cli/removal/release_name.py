@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+import sys
+import time
+from collections.abc import Collection, Sequence
+from typing import Final
 
 import click
 
 from wesher.cli.options import pass_daemon
 from wesher.control.daemon import Daemon
+from wesher.host.programs import run_program
 from wesher.host.running_helper import find_helper, list_hosts_files
 from wesher.joining.next_boot import NextBoot
 from wesher.launcher.wireguard.held_names import WrittenName, disable_line, erase_from_record, list_written_names
 from wesher.messages import CommandError
 from wesher.text import Name
+
+_TUNNEL_REMOVAL_TIMEOUT_S: Final = 10.0
+_POLL_INTERVAL_S: Final = 0.2
 
 
 @click.command("release-name")
@@ -24,6 +31,8 @@ def release_name(names: Sequence[str], daemon: Daemon) -> None:
     talk unencrypted. Release the name if you want just that, for example to log in and repair the node. It comes back
     with the node's tunnel. Without NAMES, lists the held names.
 
+    If the node has failed but still has a tunnel, the mesh forgets it first, as after `wesher forget`.
+
     Releasing needs root, and works whether or not the daemon is running.
     """
     hosts_files = dict.fromkeys((*list_hosts_files(daemon.interface), daemon.settings.get_text("hosts-file")))
@@ -33,25 +42,43 @@ def release_name(names: Sequence[str], daemon: Daemon) -> None:
         click.echo("\n".join(held) or "no names are held")
         return
     chosen = [one for name in names for one in _find_held(Name(name), written)]
+    for name in (name for name in names if any(one.has_tunnel for one in _find_held(Name(name), written))):
+        _remove_tunnel(daemon, Name(name), hosts_files)
+    remaining = {(one.name, one.path) for one in list_written_names(daemon.interface, hosts_files)}
     key_dir = NextBoot.read(daemon).key_dir
     for one in chosen:
-        _release(one, daemon.interface, key_dir)
+        if (one.name, one.path) in remaining:  # without an owner, a forgotten node takes its name with it
+            _release(one, daemon.interface, key_dir)
         click.echo(f"released {Name(one.name)}; until its tunnel is back, connections to that name are not encrypted")
 
 
-def _find_held(name: Name, written: Sequence[WrittenName]) -> list[WrittenName]:
-    """Return the lines for `name`, which may lack the hosts suffix. Raises CommandError unless they are held."""
+def _find(name: Name, written: Sequence[WrittenName]) -> list[WrittenName]:
+    """Return the lines for `name`, which may lack the hosts suffix."""
     wanted = name.raw.lower()
-    found = [one for one in written if one.name == wanted]
-    found = found or [one for one in written if one.name.partition(".")[0] == wanted]
-    if not found:
+    return [one for one in written if one.name == wanted] or [
+        one for one in written if one.name.partition(".")[0] == wanted
+    ]
+
+
+def _find_held(name: Name, written: Sequence[WrittenName]) -> list[WrittenName]:
+    if not (found := _find(name, written)):
         raise CommandError(f"{name} is not held; to list the names that are, run: wesher release-name")
-    if any(one.has_tunnel for one in found):
-        raise CommandError(
-            f"{name} still has a tunnel, so connect to its address instead; if it has failed, you can remove the "
-            f"tunnel first: sudo wesher forget {name.argument}"
-        )
     return found
+
+
+def _remove_tunnel(daemon: Daemon, name: Name, hosts_files: Collection[str]) -> None:
+    """Another process talks to the agent, because that costs it root. Raises CommandError if the node is alive."""
+    node = name.raw.removesuffix(f".{daemon.settings.get_text('hosts-suffix')}")
+    options = f"--runtime-dir={daemon.runtime_dir}", f"--interface={daemon.interface}"
+    is_forgotten = not run_program(sys.executable, "-I", "-m", "wesher", "forget", *options, "--", node).returncode
+    deadline = time.monotonic() + _TUNNEL_REMOVAL_TIMEOUT_S * is_forgotten
+    while any(one.has_tunnel for one in _find(name, list_written_names(daemon.interface, hosts_files))):
+        if time.monotonic() > deadline:
+            raise CommandError(
+                f"{name} still has a tunnel, and has not failed; connect to its host's own address instead, or see: "
+                "sudo wesher members"
+            )
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _release(written: WrittenName, interface: str, key_dir: str) -> None:
