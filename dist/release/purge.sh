@@ -10,7 +10,8 @@ rm -rf /var/lib/wesher /var/lib/wesher-priv /etc/credstore/wesher.cluster-key /e
   /etc/default/wesher.before-set /etc/default/wesher.identity \
   /etc/wireguard/wesher-guests.conf /etc/systemd/system/wg-quick@wesher-guests.service.d/wesher.conf
 rmdir /etc/wesher /etc/systemd/system/wg-quick@wesher-guests.service.d 2>/dev/null || true
-if head -n 1 /etc/default/wesher 2>/dev/null | grep -q '^# /etc/default/wesher'; then rm /etc/default/wesher; fi
+heading=$(grep -sv -m 1 '^# Set by a mesh file:' /etc/default/wesher || true)
+case $heading in '# /etc/default/wesher'*) rm /etc/default/wesher ;; esac
 for user in wesher wesher-priv; do
   if grep -qE "^$user:([^:]*:){3}wesher (agent|privileged helper):" /etc/passwd; then
     if command -v userdel >/dev/null; then userdel $user; else deluser $user; fi
