@@ -137,6 +137,7 @@ _EXTENSIONS: Final = {
     "certificate digest": extensions.CertificateDigest(DIGEST),
     "member digest": extensions.MemberDigest(DIGEST),
     "tunnel request": extensions.TunnelRequest("db1"),
+    "access request": extensions.TunnelRequest("db1", IPv4Address("192.168.7.9")),
     "tunnel report": extensions.TunnelReport(5, 1, 2, 3, True, IPV4, "PEER_WEAK_KEY", ((22, 22), (8000, 8080))),
     "address request": extensions.AddressRequest(IPV6, "db1"),
     "address report": extensions.AddressReport(IPV4, is_reached=False, is_refused=True),
