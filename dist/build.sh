@@ -236,8 +236,8 @@ run_python() {
 
 # The `system` directory holds the files that the installer copies to the same paths under /.
 add_wesher() {
-  local tree=$work/$1 usr=$work/$1/system/usr row
-  for row in wesher:wesher.cli.main wesher-privhelper:wesher.launcher.helper_service; do
+  local tree=$work/$1 usr=$work/$1/system/usr row name variable
+  for row in wesher:wesher.cli.main wesher-owner:wesher.cli.owner.main wesher-privhelper:wesher.launcher.helper_service; do
     printf '#!%s/bin/python -IB\nfrom %s import main\n\nmain()\n' "$home" "${row#*:}" >"$tree/bin/${row%:*}"
     chmod 755 "$tree/bin/${row%:*}"
   done
@@ -253,13 +253,16 @@ add_wesher() {
   install -Dm 644 -t "$usr/lib/wesher" "$checkout"/dist/systemd/{await-mounts,guard-rules}
   install -Dm 644 -t "$usr/share/doc/wesher/examples" "$checkout"/dist/systemd/drop-ins/*
   install -m 644 "$checkout/dist/release/copyright" "$usr/share/doc/wesher"
-  install -m 755 "$checkout/dist/wesher-owner" "$tree/bin"
   mkdir -p "$usr/share/man/man1"
   run_python "$checkout/dist/dev/manpages.py" "$usr/share/man/man1"
   gzip -9n "$usr"/share/man/man1/*
-  for row in bash:bash-completion/completions/wesher fish:fish/vendor_completions.d/wesher.fish \
-    zsh:zsh/site-functions/_wesher zsh:zsh/vendor-completions/_wesher; do # Debian's zsh looks in the second
-    _WESHER_COMPLETE=${row%:*}_source run_python "$tree/bin/wesher" | install -Dm 644 /dev/stdin "$usr/share/${row#*:}"
+  for name in wesher wesher-owner; do
+    variable=_${name^^}_COMPLETE
+    for row in "bash:bash-completion/completions/$name" "fish:fish/vendor_completions.d/$name.fish" \
+      "zsh:zsh/site-functions/_$name" "zsh:zsh/vendor-completions/_$name"; do # Debian's zsh looks in the second
+      (export "${variable/-/_}=${row%:*}_source" && run_python "$tree/bin/$name") |
+        install -Dm 644 /dev/stdin "$usr/share/${row#*:}"
+    done
   done
 }
 
@@ -302,7 +305,7 @@ lay_out_package() {
   cp -a "$work/$1" ".$home"
   cp -a "$work/$1/system/." .
   ln -s "$release" opt/wesher/current
-  ln -s /opt/wesher/current/bin/wesher{,-privhelper} usr/bin
+  ln -s /opt/wesher/current/bin/wesher{,-owner,-privhelper} usr/bin
   echo "$2" >opt/wesher/package
   find . -exec touch --no-dereference --date "@$SOURCE_DATE_EPOCH" {} +
 }
@@ -413,7 +416,7 @@ main() {
   check_imports
   ! wants sources || pack_sources "$work/out/wesher-$release-sources.tar"
   cd "$work/out"
-  install "$checkout/dist/wesher-owner" .
+  run_python "$checkout/dist/owner/backend.py" .
   sha256sum -- * | tee "$work/SHA256SUMS" # not here, where the glob could pick it up
   rm -f "$output/SHA256SUMS.sig" # from an earlier build
   mv -- * "$work/SHA256SUMS" "$output"

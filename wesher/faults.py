@@ -59,7 +59,7 @@ _ENABLE_NAT_TRAVERSAL: Final = (
 
 _MAY_HAVE_LEAKED: Final = "so packets for other nodes may have been sent unencrypted until wesher started"
 _NOT_APPROVED: Final = "the other nodes are ignoring this node because no owner has approved it"
-_ASK_OWNER: Final = "have the owner run `wesher-owner HOST approve` for this host"
+_ASK_OWNER: Final = "have the owner run `wesher-owner add NAME` for this host"
 _REVOKED: Final = "an owner has revoked this node's key"
 
 
@@ -146,8 +146,7 @@ class Fault(Enum):
         "set the clock")
     NOT_SIGNED_HERE = _NOT_APPROVED, "`sudo wesher status` shows the command that the owner needs to run"
     NOT_SIGNED_YET = (_NOT_APPROVED,
-        "have the owner run `wesher-owner HOST {approval}`, where HOST is this host or a node that it has contacted, "
-        "or run this on a node that has their key: {command}")
+        "have the owner run `wesher-owner {approval}`, or run this on a node that has their key: {command}")
     NOT_SIGNED_UNPROVEN = (_NOT_APPROVED,
         "if the key in this command starts with the output of `sudo wg show {interface} public-key` on this host, have "
         "the owner run it on a node in the mesh: {command}")
@@ -173,7 +172,7 @@ class Fault(Enum):
         "if that time has yet to come, set this host's clock; otherwise get a new token and run: sudo wesher join")
     UNSIGNED_IGNORED = ("this node is ignoring {names} because none of its owners has approved them",
         "--owner, --unsigned and --overlay-net must be the same on both sides; if they match and you trust those "
-        "nodes, have the owner run: wesher-owner HOST approve")
+        "nodes, have the owner run: wesher-owner add NAME")
     OWNER_MISSING = ("the other nodes have an owner, but this node has none",
         "copy the owner's KEY from another node's settings (`sudo wesher set` lists them), [--owner KEY], then have "
         "the owner approve this node")
@@ -226,7 +225,7 @@ class Fault(Enum):
     # refused commands
     IS_THIS_NODE = "{name} is this node itself", "to take it out of the mesh, run: sudo wesher leave"
     IS_ALIVE = ("{name} is alive",
-        "run this on that node first: sudo wesher leave; if it was stolen, have the owner run: wesher-owner HOST "
+        "run this on that node first: sudo wesher leave; if it was stolen, have the owner run: wesher-owner "
         "revoke {name}")
     NOT_KNOWN = "this node does not know {name}", "see: sudo wesher members"
     CLOCK_NOT_SET = "this node's clock is not set, so the other nodes would ignore this request", "set the clock"
@@ -238,7 +237,7 @@ class Fault(Enum):
     GO_MEMBERS = ("Go nodes cannot change their key, and these nodes are or may be Go nodes: {names}",
         "replace them or, if they no longer exist, run: sudo wesher forget NAME")
     OWNER_REVOKES = ("this mesh has an owner, so its cluster key does not grant access and is never rotated",
-        "to remove a node, have the owner run: wesher-owner HOST revoke NAME")
+        "to remove a node, have the owner run: wesher-owner revoke NAME")
     TOO_MANY_ROUTES = ("--routes does not fit in this node's metadata alongside a token's certificate",
         "choose a shorter LIST, then [--routes LIST] and try again")
     KEY_NOT_SAVED = "the state file cannot be written (see the log)", "nothing has changed"
@@ -301,7 +300,7 @@ class Fault(Enum):
     PEER_WEAK_KEY = "public key is weak", "wesher never generates such a key, so check what is running on that node"
     PEER_TOO_MANY = "more nodes than --max-peers allows", "choose a higher NUMBER, then [--max-peers NUMBER]"
     PEER_NOT_SIGNED = ("no owner has approved it",
-        "if you trust that node, have the owner run: wesher-owner HOST approve")
+        "if you trust that node, have the owner run: wesher-owner add NAME")
     PEER_REVOKED = ("an owner has revoked its key",
         "to readmit that node, run `sudo wesher status` on it to see how to get a new key")
     PEER_ADDRESS_RESERVED = ("its overlay address belongs to another node, which has a certificate",
@@ -317,7 +316,7 @@ class Fault(Enum):
         f"{_NEW_KEY}; if the node was renamed, do the same and then revoke {{name}}")
     COPIED_KEY_HERE = ("{name} already uses this key, so this host is a clone of that node or was renamed",
         "on this host, run `sudo rm {file}`, then [restart] and approve the node again; if it was renamed, "
-        "finish with: wesher-owner HOST revoke {name.argument}")
+        "finish with: wesher-owner revoke {name.argument}")
     BAD_NAME = "name is not 1 to 64 printable ASCII characters", _RENAME
     NO_METADATA = "no metadata", "wait a minute; if this persists, wesher is not running on that node"
     BAD_METADATA = "metadata cannot be used ({word})", "make sure wesher is running on that node, and check its version"
@@ -500,7 +499,7 @@ class Fault(Enum):
         f"check this host's network, that one of these nodes is running, and that it {_REDIRECTS}")
     NO_TOKEN_CONTACT_ANSWERS = ("no node responded ({failures})",
         "start one of these nodes and open its TCP port {port}, or have the owner create a token with an ADDRESS that "
-        f"this host can reach: wesher-owner HOST invite --for '{{prefix}}*' --at ADDRESS{_IF_ONLY_443}")
+        f"this host can reach: wesher-owner invite --for '{{prefix}}*' --at ADDRESS{_IF_ONLY_443}")
     NO_ROUTE_TO_CONTACTS = ("this host has no {version} route to any node in the token ({failures})",
         "connect this host to the network; if it only supports the other IP version, create the token on a node that "
         "supports both")

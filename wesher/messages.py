@@ -35,6 +35,20 @@ class NotPossibleInContainer(CommandError):
     exit_status = 5
 
 
+class NeedsForce(CommandError):
+    """A refusal that --force overrides. wesher-owner has no such option, so it shows only the `reason`."""
+
+    def __init__(self, reason: str, advice: str) -> None:
+        super().__init__(reason + advice)
+        self.reason = reason
+
+
+def tell_progress(text: str) -> None:
+    """Say what the command is waiting for."""
+    with suppress(OSError):
+        print(f"{text} ...", file=sys.stderr, flush=True)
+
+
 def warn(text: str) -> None:
     _print_message("warning", text, Priority.WARNING)
 

@@ -562,9 +562,8 @@ PINNED_OPTIONS: Final = (
         "--routes."),
     OWNER_OPTION,
     Option("allow", "NAME[:PORTS],...", "", parse_access_rules, OptionGroup.OWNER,
-        "With --owner, accept connections through the tunnels only from these nodes, to these TCP and UDP ports, as in "
-        "`web*:5432,anna+bob:22+8000-8099,backup1`. A name without ports may send anything, and `none` accepts nobody. "
-        "On a gateway, `ci:192.168.7.0/24:443` is for that destination only."),
+        "With --owner, accept connections through the tunnels only from these nodes, to these TCP and UDP ports or "
+        "all, as in `web*:5432,anna+bob:22+80-89,ci:192.168.7.0/24`. `none` accepts nobody."),
     Option("unsigned", "NAME,...", "", parse_unsigned, OptionGroup.OWNER,
         "With --owner, accept the nodes with these names without approval, for example Go nodes. `all` accepts every "
         "node."),

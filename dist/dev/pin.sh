@@ -33,6 +33,7 @@ for machine in "${machines[@]}"; do
   for tag in manylinux_2_{36..17} manylinux2014; do platforms+=(--platform "${tag}_$machine"); done
   "$work/venv/bin/pip" -qq --disable-pip-version-check download --only-binary :all: "${platforms[@]}" \
     --python-version "$python" --dest "$work/wheels" -r "$work/wanted"
+  rm -f "$work"/wheels/{markdown_it_py,mdurl,pygments}-* # rich only needs them for what wesher-owner doesn't show
   list_pins | sed 's/ .*//' >"$work/wanted" # the next architecture gets the same versions
 done
 {

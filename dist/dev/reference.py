@@ -33,7 +33,7 @@ COMMANDS: Final = """\
 Without a command, or as `wesher agent`, wesher starts the daemon, which has [its own options](options.md). Most other \
 commands talk to that daemon. If a host runs several, choose one with `--interface DEV`, and add `--runtime-dir DIR` \
 if its control socket is in an unusual place. For scripts, see [JSON output and exit statuses](json.md), and for \
-`wesher-owner`, [the owner's guide](../guides/owner.md).
+`wesher-owner`, its `--help` and [the owner's guide](../guides/owner.md).
 """
 
 OPTIONS: Final = """\

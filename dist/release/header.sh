@@ -69,6 +69,7 @@ install() {
   umask 022
   trap clean_up EXIT
   trap 'exit 1' HUP INT TERM
+  echo "Unpacking wesher ${home##*/} ..."
   if is_read_from_file; then unpack <"$0"; else unpack; fi
   "$home/bin/wesher" service install ${take_over:+--take-over} ${token:+--no-hints} ${1:+--no-hints} </dev/null || exit
   clean_up

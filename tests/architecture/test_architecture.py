@@ -19,7 +19,7 @@ LAYERS = tuple(  # each may import only those before it
     for name in """
     version caches text advice faults bounded_json journal log messages
     wire swim mesh options destinations
-    host control gateway agent launcher owner diagnosis check settings joining installer cli __main__
+    host control gateway agent launcher owner diagnosis check settings joining installer fleet cli __main__
     """.split()
 )
 CORE_WITHOUT_HELPER = ("wesher.wire", "wesher.swim")  # these packages need no module of privhelper
@@ -77,6 +77,7 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.diagnosis": {"addressing", "options", "sandbox"},
     "wesher.check": {"addressing", "hosts", "options", "rules", "sandbox"},
     "wesher.settings": {"addressing", "hosts", "netlink", "options", "rules", "service_manager"},
+    "wesher.fleet": {"addressing", "options", "owner", "rules"},
     "wesher.cli": {"addressing", "options", "owner", "rules"},
     "wesher.joining": {"addressing", "options", "owner", "rules"},
 }
@@ -94,9 +95,10 @@ HOMES = {  # a library, and the only modules that may import it
     "nacl": {
         "privhelper.owner",
         "wesher.wire.envelope",
+        "wesher.fleet.key_proof",
         "wesher.launcher.approved_name",
         "wesher.launcher.wireguard.link_setup",
-        "wesher.owner.tokens",
+        "wesher.owner.grants",
     },
     "pyroute2": {"wesher.launcher.wireguard.link_setup"},
     "msgpack": {"wesher.wire.structs", "wesher.wire.codec", "wesher.joining.token"},
@@ -106,8 +108,10 @@ HOMES = {  # a library, and the only modules that may import it
     "asyncio": {"wesher.agent"},
     "segno": {"wesher.cli.setup.guest"},
     "pwd": {"wesher.host.users"},
-    "subprocess": {"wesher.host.programs"},
-    "shutil": {"wesher.launcher.wireguard.wireguard_go", "wesher.installer"},
+    "rich": {"wesher.fleet.terminal"},
+    "tomlkit": {"wesher.fleet.local.editor"},
+    "subprocess": {"wesher.host.programs", "wesher.fleet.process"},
+    "shutil": {"wesher.launcher.wireguard.wireguard_go", "wesher.installer", "wesher.fleet.remote.session"},
 }
 HELPER_IO = {  # the helper's modules that may import each of these; all but the pure ones may also use `os`
     "socket": {"host_networks", "netlink", "sandbox", "server", "service_manager", "__main__", "wireguard"},
@@ -334,6 +338,8 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.agent.tunnels.helper_client": "the helper",
         "wesher.diagnosis.firewall": "nft",
         "wesher.joining.service": "root's own `wesher check`",
+        "wesher.fleet.local.this_node": "the user's own `wesher members`",
+        "wesher.fleet.local.trust": "the user's own record of what they have reviewed",
         "wesher.gateway.state": "root's own `wesher gateway`",
         "wesher.mesh.saved_state": "the state file, which has a reader of its own",
     }
@@ -405,7 +411,12 @@ def test_the_checks_themselves_can_fail() -> None:
 
 def test_each_imported_library_is_a_declared_dependency() -> None:
     """Otherwise it would be there only because another package needs it."""
-    declared = set("click cryptography h11 jeepney landlockpy msgpack nacl prctl pyroute2 pyseccomp segno".split())
+    declared = {
+        *"click cryptography h11 jeepney landlockpy msgpack nacl prctl pyroute2 pyseccomp".split(),
+        "rich",
+        "segno",
+        "tomlkit",
+    }
     found = {target.split(".")[0] for targets in build_graph().values() for target in targets}
 
     assert found - set(sys.stdlib_module_names) - {"wesher", "privhelper"} == declared

@@ -10,13 +10,14 @@ import contextlib
 import fcntl
 import hashlib
 import os
+import re
 import shutil
 import signal
 import stat
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -61,6 +62,8 @@ LEFT_OUT: Final = (
 )
 """Paths that a snapshot does not contain."""
 
+_PROGRESS: Final = re.compile(r"(?m)^(?:Unpacking wesher|contacting|waiting for|restarting) .* \.\.\.\n")
+
 Snapshot = dict[str, list[object]]
 Environment = Mapping[str, str]
 NOTHING: Final[Environment] = {}
@@ -68,11 +71,17 @@ NOTHING: Final[Environment] = {}
 
 @dataclass(frozen=True)
 class Result:
-    """The result of a command: its exit status and both outputs."""
+    """The result of a command: its exit status and both outputs, apart from the lines that say what it waits for."""
 
     status: int
     out: str
     err: str
+    progress: Sequence[str] = field(default=(), compare=False)
+
+    @classmethod
+    def of(cls, done: subprocess.CompletedProcess[str]) -> Result:
+        out, err = (_PROGRESS.sub("", text) for text in (done.stdout, done.stderr))
+        return cls(done.returncode, out, err, _PROGRESS.findall(done.stdout + done.stderr))
 
 
 class Machine:
@@ -153,7 +162,7 @@ class Machine:
             self.command(*words, environment=environment),
             input=stdin, capture_output=True, text=True, check=False, timeout=seconds,
         )  # fmt: skip
-        return Result(done.returncode, done.stdout, done.stderr)
+        return Result.of(done)
 
     def run_ok(self, *words: str, stdin: str = "", environment: Environment = NOTHING) -> str:
         """Run a command in the machine, and return its output. Raise AssertionError if it fails."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -19,12 +20,15 @@ NOW: Final = VERSION
 LATER: Final = "99.0.1"
 """The same code with a higher number."""
 
+RC2_COMMIT: Final = "6eb90332"
+GIT: Final = ("git", "-c", f"safe.directory={CHECKOUT}", "-C", str(CHECKOUT))
+
 ROOT: Final = "/opt/wesher"
 ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64"}[subprocess.getoutput("uname -m")]
 
 SOURCES: Final = (
     *("wesher", "privhelper", "pyproject.toml", "LICENSE"),
-    *(f"dist/{name}" for name in "build.sh requirements.txt release systemd wesher-owner".split()),
+    *(f"dist/{name}" for name in "build.sh requirements.txt release systemd owner".split()),
     *(f"dist/dev/{name}" for name in "apt.sh debian.sh manpages.py".split()),
 )
 """Everything that goes into a release."""
@@ -39,6 +43,23 @@ def make_releases(factory: MachineFactory, formats: tuple[str, ...] = ("run", "d
             list(pool.map(lambda version: build(version, inputs, srv / version, ARCHITECTURE, *formats), (NOW, LATER)))
 
     return factory.use_cache("+".join(("releases", *formats)), read_files(*SOURCES), fill)
+
+
+def make_rc2(factory: MachineFactory) -> Path:
+    """Return a directory with the .run file of 1.0.0rc2, and with the shell script that wesher-owner then was."""
+
+    def fill(output: Path) -> None:
+        with tempfile.TemporaryDirectory() as sources:
+            archive = subprocess.check_output([*GIT, "archive", RC2_COMMIT])
+            subprocess.run(["tar", "-x", "-C", sources], input=archive, check=True)
+            options = "--inputs", get_inputs(factory), "--output", output, ARCHITECTURE, "run"
+            subprocess.run([f"{sources}/dist/build.sh", *options], check=True, stdin=subprocess.DEVNULL)
+
+    return factory.use_cache("rc2", RC2_COMMIT.encode(), fill)
+
+
+def has_rc2() -> bool:
+    return subprocess.getstatusoutput(f"{shlex.join(GIT)} cat-file -e {RC2_COMMIT}")[0] == 0
 
 
 def get_inputs(factory: MachineFactory, architecture: str = ARCHITECTURE) -> Path:

@@ -18,7 +18,7 @@ import pytest
 from tests.deploy.cloud_init import Cloud
 from tests.deploy.machine import Machine
 from tests.deploy.quick_start import has_members, pings
-from tests.deploy.releases import NOW, RUN
+from tests.deploy.releases import RUN
 from tests.lab import pages, until
 from tests.lab.terminal import SIGN, run_on_terminal
 
@@ -29,9 +29,9 @@ INSTANCES: Final = int(os.environ.get("WESHER_TEST_INSTANCES", "3"))
 
 BOOTS_AT_ONCE: Final = 4
 
-OWNERS_COMPUTER: Final = f"""
-install /srv/{NOW}/wesher-owner /usr/local/bin
-for key in id_ed25519 wesher; do ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/$key; done
+OWNERS_COMPUTER: Final = """
+mkdir -p ~/.ssh/wesher.d
+for key in id_ed25519 wesher.d/owner; do ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/$key; done
 cp ~/.ssh/id_ed25519.pub ~/.ssh/authorized_keys
 printf 'Host db1\\nHostname 127.0.0.1\\nStrictHostKeyChecking accept-new\\n' >~/.ssh/config
 systemctl start ssh
@@ -54,13 +54,13 @@ def start_owned_mesh(db1: Machine) -> None:
 
 def as_owner(db1: Machine, command: str) -> str:
     """Type a command and confirm it. Return what the terminal shows."""
-    session = run_on_terminal(db1.command("sh", "-ec", command), {SIGN: "y"}, 60)
+    session = run_on_terminal(db1.command("sh", "-ec", f"cd; {command}"), {SIGN: "y"}, 60)
     assert session.status == 0, session.screen
     return session.screen
 
 
 def create_token(db1: Machine) -> str:
-    command = pages.FLEETS.find("wesher-owner db1 invite --for").replace("db1.example.com", "192.168.77.10")
+    command = pages.FLEETS.find("wesher-owner invite --for").replace("db1.example.com", "192.168.77.10")
     (token,) = re.findall(r"wesher1_\S+", as_owner(db1, command))
     return str(token)
 
@@ -91,14 +91,15 @@ def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
 ) -> None:
     db1 = cloud.boot("db1", 10)
     start_owned_mesh(db1)
-    owner = db1.run_ok("cat", "/root/.ssh/wesher.pub").split()[1]
-    token = create_token(db1)
-    user_data = pages.FLEETS.find("#cloud-config").replace("KEY", owner).replace(" TOKEN ", f" {token} ")
+    db1.run_ok("tee", "-a", "/root/mesh.toml", stdin='["web-*"]\nallow = ["db1:80"]\n')
+    token, file = create_token(db1), db1.run_ok("base64", "-w0", "/root/mesh.toml")
+    user_data = pages.FLEETS.find("#cloud-config").replace("FILE", file).replace(" TOKEN ", f" {token} ")
 
     names = [f"web-{number}" for number in range(1, INSTANCES + 1)]
     group = dict(zip(names, pool.map(cloud.boot, names, range(101, 250), [user_data] * INSTANCES), strict=True))
     for name, instance in group.items():
         assert f"{name} is in the mesh" in read_log(instance), read_log(instance) + instance.journal()
+        assert read_log(instance).index("allow: (default) -> db1:80") < read_log(instance).index("is in the mesh")
     await_health({"db1": db1, **group})
 
     # web-1 is replaced at once under its name, web-2 loses power and boots again, and web-3 is gone for good.
@@ -121,7 +122,7 @@ def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
     await_health({"db1": db1, **group})
     twin.run_ok("sh", "-c", pages.FLEETS.find("sudo wesher ping").replace("sudo ", ""))
 
-    as_owner(db1, pages.FLEETS.find("wesher-owner db1 revoke"))
+    as_owner(db1, pages.FLEETS.find("wesher-owner revoke"))
     await_health({"db1": db1})
     assert not any(pings(db1, name) for name in group)
     late = cloud.boot("web-late", 22, user_data)

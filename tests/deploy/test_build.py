@@ -55,8 +55,20 @@ def test_a_signed_release_passes_the_documented_check_and_a_forged_one_does_not(
     build = f"{CHECKOUT}/dist/build.sh --inputs {get_inputs(factory)} --output . {ARCHITECTURE} run --sign"
     assert (run(f"{build} SHA256SUMS.sig"), list(tmp_path.glob("*.run"))) == (1, [])
     assert (run(f"{build} publisher"), run(verify)) == (0, 0)
-    for forgery in ("echo >>wesher-owner", "sha256sum wesher-* >SHA256SUMS"):
+    for forgery in ("echo | tee -a *.whl", "sha256sum wesher-* >SHA256SUMS"):
         assert (run(forgery), run(verify) != 0) == (0, True)
+
+
+@pytest.mark.parametrize("source", ["release", "checkout"])
+def test_pip_installs_the_owners_wheel_without_a_compiler(releases: Path, tmp_path: Path, source: str) -> None:
+    (wheel,) = (releases / NOW).glob("*.whl")
+    subprocess.run(["/usr/bin/python3", "-m", "venv", tmp_path], check=True)
+    pip = [f"{tmp_path}/bin/pip", "--quiet", "--disable-pip-version-check"]
+    subprocess.run([*pip, "install", wheel if source == "release" else CHECKOUT / "dist/owner"], check=True)
+    assert subprocess.check_output([tmp_path / "bin/wesher-owner", "--version"], text=True) == f"v{NOW}\n"
+    for platform in ("macosx_11_0_arm64", "macosx_11_0_x86_64", "manylinux2014_aarch64") * (source == "release"):
+        options = "--only-binary=:all:", f"--platform={platform}", "--python-version=3.12", f"--dest={tmp_path}"
+        subprocess.run([*pip, "download", *options, wheel], check=True)
 
 
 def test_every_bundled_file_comes_from_a_listed_package_with_a_license(factory: MachineFactory, releases: Path) -> None:

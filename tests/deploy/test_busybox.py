@@ -42,7 +42,7 @@ class Host:
 
     def run(self, script: str) -> Result:
         done = self.node.run("chroot", CHROOT, "sh", "-c", script, check=False)
-        return Result(done.returncode, done.stdout, done.stderr)
+        return Result.of(done)
 
     def run_ok(self, script: str) -> str:
         done = self.run(script)

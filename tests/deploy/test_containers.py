@@ -36,6 +36,7 @@ from tests.e2e.mesh import (
 )
 from tests.lab import Lab, Node, Pinging, pages, until
 from tests.lab.owner import Owner
+from tests.lab.owners_computer import OWNER_COMMAND, make_environment
 from tests.lab.terminal import Session, run_on_terminal
 from tests.lab.until import bound
 
@@ -764,24 +765,23 @@ def test_nodes_in_containers_get_an_owner_in_three_runs(machines: Callable[[int]
         start_agent(machine, *options, command=("--join", first.node.address) if machine is second else ())
 
     with tempfile.TemporaryDirectory() as directory:
-        hosts = []
+        file = Path(directory, "mesh.toml")
         for machine in pair:
             start_wireguard(machine, forms[machine].user)
             create(machine)
-            enter = Path(directory, machine.node.name)
-            enter.write_text(f'#!/bin/sh\nexec {shlex.join(machine.node.inside.enter("env", "TMPDIR=/tmp"))} "$@"\n')
-            enter.chmod(0o755)
-            hosts.append(f"{machine.node.name}=local {enter} podman exec -i agent")
+        file.write_text("".join(f'[{one.node.name}]\nssh = "{one.node.name}"\npodman = "agent"\n' for one in pair))
+        entrances = {one.node.name: one.node.inside.enter("env", "TMPDIR=/tmp") for one in pair}
+        environment = make_environment(Path(directory), entrances)
         await_mesh(*pair)
 
-        def run_script(*words: str) -> Session:
-            command = ["env", f"WESHER_OWNER_KEY={directory}/key", str(pages.ROOT / "dist/wesher-owner"), *words]
+        def run_owner(*words: str) -> Session:
+            command = [*environment, *OWNER_COMMAND, *words]
             return run_on_terminal(command, {r"\[y/N\] ": "y", r"Enter (same )?passphrase.*: ": ""}, 120)
 
         def recreate_as_told(session: Session) -> None:
             assert session.status == 1
             for machine in pair:
-                (line,) = re.findall(rf"(?ms)^{machine.node.name}:\s.*? with (WESHER_[^\n]*)", session.screen)
+                (line,) = re.findall(rf"(?m)^.*{machine.node.name}.*: .* with (WESHER_.*)", session.screen)
                 variables[machine] |= dict(word.split("=", 1) for word in shlex.split(line))
                 machine.podman("stop", "helper")
                 machine.podman("rm", "--force", "helper", "agent", "wireguard-go")
@@ -789,11 +789,12 @@ def test_nodes_in_containers_get_an_owner_in_three_runs(machines: Callable[[int]
                 create(machine)
                 await_mesh(*pair)
 
+        assert run_owner("trust").status == 0
         for _ in ("the owner", "no more unapproved nodes"):
-            recreate_as_told(run_script("init", *hosts))
-        assert run_script("init", *hosts).status == 0
+            recreate_as_told(run_owner("init"))
+        assert run_owner("init").status == 0
         assert [machine.inside("agent", "wesher", "status", "--check").returncode for machine in pair] == [0, 0]
 
-        Path(directory, "mesh.toml").write_text(f'["{first.node.name}"]\nallow = ["NODE*:80"]')
-        assert "WESHER_ALLOW=" in run_script("apply", f"{directory}/mesh.toml").screen
-        assert run_script("access").screen.count("no access rules") == 2
+        file.write_text(f'{file.read_text()}["{first.node.name}*"]\nallow = ["NODE*:80"]')
+        assert "WESHER_ALLOW=" in run_owner("apply").screen
+        assert run_owner("access").screen.count("wide open") == 2

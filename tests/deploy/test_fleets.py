@@ -96,9 +96,10 @@ def test_machines_join_by_ssh_and_at_their_first_boot(fleet: Mapping[str, Machin
     run(tmp_path, "bash", "-ec", pages.GET_STARTED.find("ssh db1").replace("db1.example.com", "192.168.77.11"))
 
     fleet["web2"].write("/usr/local/bin/curl", f"#!/bin/sh\ncat {RUN.locate()}\n", "755")
-    user_data = pages.FLEETS.find("#cloud-config").replace(" --owner KEY", "")
+    user_data = pages.FLEETS.find("#cloud-config")
     token = fleet["db1"].run_ok("wesher", "invite").split()[-1]
-    for command in re.findall(r"^  - (.*)$", user_data.replace("TOKEN", token), re.MULTILINE):
+    fleet["web2"].write("/run/mesh.toml", "# no rules\n")
+    for command in re.findall(r"^  - ([^{].*)$", user_data.replace("TOKEN", token), re.MULTILINE):
         fleet["web2"].run_ok("sh", "-c", command)
     assert_mesh(fleet)
 

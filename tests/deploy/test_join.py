@@ -23,7 +23,7 @@ from wesher.control import daemon as control
 from wesher.control.client import post
 from wesher.control.command_answers import AcceptedStatements
 from wesher.joining.token import TokenContact, decode_token, encode_token
-from wesher.owner.mesh import parse_node_keys
+from wesher.owner.encoding import parse_node_keys
 from wesher.wire.extensions import SignedStatement
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -205,11 +205,11 @@ def test_a_machine_that_has_joined_waits_for_the_owner(machines: tuple[Machine, 
     approve(first.run_ok("wesher", "status"))
     token = first.run_ok("wesher", "invite").splitlines()[-1]
     done = join(second, token)
-    assert (done.status, done.err) == (0, "")
+    assert (done.status, done.err, bool(done.progress)) == (0, "", True)
     assert done.out.startswith("server12 has reached the mesh and is waiting for approval. ")
     assert f"\nWESHER_OWNER={owner.option}\n" in second.run_ok("cat", SETTINGS)
     assert join(second, token) == done
-    (short,) = re.findall(r"wesher-owner HOST approve server12 \S+$", done.out, re.MULTILINE)
+    (short,) = re.findall(r"wesher-owner approve server12 \S+$", done.out, re.MULTILINE)
     assert short in second.run_ok("wesher", "status")
     approve(second.run_ok("wesher", "status"))
     until(lambda: join(second, token).out.startswith("server12 is in the mesh: 10.88."), 30, "it has a tunnel")

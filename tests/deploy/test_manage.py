@@ -1,50 +1,150 @@
-"""The guide to running the mesh, word for word, from a laptop outside it."""
+"""The guides to owners and to running the mesh, word for word: two administrators and a CI job, on a laptop outside the
+mesh, who share nothing but the mesh file."""
 
 from __future__ import annotations
 
+import json
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
+from tests.deploy.machine import Machine
 from tests.deploy.mesh import status
-from tests.deploy.quick_start import join
+from tests.deploy.quick_start import join, pings
 from tests.deploy.releases import LATER, RUN
-from tests.deploy.test_owner import ANSWERS, MakeSite, make_site  # noqa: F401 - a fixture
+from tests.deploy.test_owner import ANSWERS, MakeSite, Site, make_site  # noqa: F401 - a fixture
 from tests.lab import pages
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
-YES = {**ANSWERS, r"Apply this .*\[y/N\] ": "y"}
+BOB = "export WESHER_OWNER_KEY=~/bob/owner\n"
+
+LISTEN = "import socket, time; s = socket.create_server(('', 5432)), socket.create_server(('', 6000)); time.sleep(9999)"
+KNOCK = """
+import socket, sys, time
+while True:
+    try:
+        socket.create_connection((sys.argv[1], 6000), 0.1).close()
+        print("open", flush=True)
+    except OSError:
+        print("closed", flush=True)
+    time.sleep(0.05)
+"""
 
 
-def test_one_command_each_sets_audits_approves_renames_and_upgrades(make_site: MakeSite) -> None:  # noqa: F811
-    site = make_site(("db1", "web1", "web3"), [])
-    db1, web1, web3 = site.servers.values()
-    site.start_mesh("db1", "web1")
-    site.follow("wesher-owner init db1 web1")
+def run_in_ci(site: Site, commands: str) -> int:
+    """The job has no terminal and no owner key."""
+    done = site.laptop.run(
+        "setsid", "--wait", "sh", "-ec", f"cd; export WESHER_OWNER_KEY=~/ci/none\n{commands}", seconds=600
+    )
+    print(done.out, done.err)
+    return done.status
 
-    (text,) = pages.MANAGE.list_blocks("toml")
-    site.laptop.write("/root/mesh.toml", text)
-    check = pages.MANAGE.find("wesher-owner apply --check")
-    drift = site.type(check)
-    assert (drift.status, "22/tcp" in drift.screen) == (4, False)
-    applied = site.type(pages.MANAGE.find("wesher-owner apply mesh"), YES)
-    assert (applied.status, len(applied.asked), site.type(check).status) == (0, 1, 0)
-    assert ("web*:5432" in db1.run_ok("wesher", "set"), "5432" in web1.run_ok("wesher", "set")) == (True, False)
-    assert re.search(r"5432 +web\*: web1\n", site.follow(pages.MANAGE.find("wesher-owner access")).screen)
 
-    printed = join(web3, db1.run_ok("wesher", "invite").strip())
-    (fingerprint,) = set(re.findall(r"(?:[0-9a-f]{4}-){5}[0-9a-f]{4}", printed.out + printed.err))
-    *command, _ = pages.MANAGE.find("wesher-owner db1 approve").split()
-    site.follow(" ".join((*command, fingerprint)))
-    site.await_mesh("db1", "web1", "web3")
+def append(site: Site, text: str) -> None:
+    site.laptop.run_ok("tee", "-a", "/root/mesh.toml", stdin=f"\n{text}\n")
 
-    site.follow(pages.MANAGE.find("wesher-owner rename"))
-    assert db1.run_ok("getent", "hosts", "shop1").split()[0] == "10.70.0.5"
-    assert re.search(r"5432 +web\*: web3\n", site.follow("wesher-owner access db1").screen)
 
-    site.laptop.run_ok("cp", RUN.locate(LATER), "/root")
+def connects(source: Machine, target: str, port: int) -> bool:
+    program = f"import socket; socket.create_connection(({target!r}, {port}), 2)"
+    return source.run("/opt/wesher/current/bin/python", "-c", program).status == 0
+
+
+@contextmanager
+def never_answering(source: Machine, address: str) -> Iterator[None]:
+    """Keep knocking on the forbidden port 6000."""
+    python = "/opt/wesher/current/bin/python"
+    source.run_ok("systemd-run", "--unit=knock", "-pStandardOutput=truncate:/run/knock", python, "-c", KNOCK, address)
+    yield
+    source.run_ok("systemctl", "stop", "knock")
+    assert {*source.run_ok("cat", "/run/knock").split()} == {"closed"}
+
+
+def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noqa: F811
+    site = make_site([], ("db1", "web1", "laptop1"))
+    db1, web1, laptop1 = site.servers.values()
+    site.follow(pages.OWNER.find("wesher-owner init").replace("db2 ", "").replace("web2 ", "") + "ls ~/.ssh/wesher.d")
+    site.await_mesh("db1", "web1")
+    (net,) = re.findall(r'overlay-net = "(10\.\d+)\.0\.0/16"', site.laptop.run_ok("cat", "/root/mesh.toml"))
+    db1.run_ok("systemd-run", "/opt/wesher/current/bin/python", "-c", LISTEN)
+
+    append(site, *pages.MANAGE.list_blocks("toml"))
+    planned = site.type(pages.MANAGE.find("wesher-owner plan"))
+    assert (planned.status, "port 5432 from web* (web1)" in planned.screen) == (4, True)
+    assert (run_in_ci(site, "wesher-owner apply --yes"), connects(web1, "db1", 6000)) == (1, True)
+    assert run_in_ci(site, pages.MANAGE.find("wesher-owner trust --yes") + "wesher-owner plan") == 0
+    assert [connects(web1, "db1", port) for port in (5432, 6000)] == [True, False]
+    assert "5432" not in web1.run_ok("cat", "/etc/default/wesher")
+    assert site.follow(pages.MANAGE.find("wesher-owner apply\n")).asked == []
+    assert re.search(r"5432 +web\* +web1\n", site.follow(pages.MANAGE.find("wesher-owner access")).screen)
+    assert site.follow(pages.MANAGE.find("wesher-owner status")).screen.count(" matches\n") == 2
+    site.follow(pages.MANAGE.find("wesher-owner run"))
+
+    with never_answering(web1, status(db1)["node"]["overlay_addr"]):
+        site.follow("cp mesh.toml good.toml; sed -i '/^allow/d; /^must-allow/d' mesh.toml")
+        assert run_in_ci(site, "wesher-owner apply --yes --open db1 --open web1") == 1, "must-deny"
+        site.follow("sed -i /^must-/d mesh.toml")
+        assert run_in_ci(site, "wesher-owner apply --yes") == 1
+        assert db1.run("wesher", "set", "--file=-", stdin=site.laptop.run_ok("cat", "/root/mesh.toml")).status == 1
+        site.follow("mv good.toml mesh.toml")
+
+    web1.run_ok("systemd-run", "--unit=pool", "bash", "-c", "exec 3<>/dev/tcp/db1/5432; sleep 999")
+    site.follow("cp mesh.toml good.toml; sed -i 's/^allow = ..web.*/allow = []/; /^must-allow/d' mesh.toml")
+    assert [run_in_ci(site, f"wesher-owner apply --yes --cut-off {name}") for name in ("anna", "web1")] == [1, 0]
+    assert not connects(web1, "db1", 5432)
+    web1.run_ok("systemctl", "stop", "pool")
+    site.follow("mv good.toml mesh.toml; wesher-owner apply")
+
+    site.follow(BOB + pages.OWNER.find("wesher-owner owners keygen"))
+    site.follow(pages.OWNER.find("wesher-owner owners add"))
+    site.follow(BOB + pages.OWNER.find("wesher-owner trust"))
+
+    assert RUN.install(laptop1).status == 0
+    append(site, "[laptop1]\nallow = []")
+    laptop1.run_ok("wesher", "set", "--file=-", stdin=site.laptop.run_ok("cat", "/root/mesh.toml"))
+    (token,) = re.findall(r"wesher1_\S+", site.follow(BOB + pages.OWNER.find("wesher-owner invite")).screen)
+    (fingerprint,) = set(re.findall(r"(?:[0-9a-f]{4}-){5}[0-9a-f]{4}", join(laptop1, token).out))
+    *command, _ = pages.OWNER.find("wesher-owner approve").split()
+    site.follow(BOB + " ".join((*command, fingerprint)))
+    site.await_mesh("db1", "web1", "laptop1")
+
+    renamed = site.follow(BOB + pages.MANAGE.find("wesher-owner rename").replace("10.70", net))
+    assert "shop1 loses port 5432 on db1" in renamed.screen
+    assert db1.run_ok("getent", "hosts", "shop1").split()[0] == f"{net}.0.5"
+
+    site.follow(f"rm wesher-*.run; cp {RUN.locate(LATER)} .; wesher-owner trust")
     site.follow(pages.MANAGE.find("wesher-owner upgrade"))
-    assert [str(status(one)["version"]).startswith(LATER) for one in (db1, web1, web3)] == [True, True, False]
-    address = web1.run_ok("runuser", "-u", "nobody", "--", *pages.MANAGE.find("wesher ip").split())
-    assert address.strip() == status(db1)["node"]["overlay_addr"]
+    assert [str(status(one)["version"]).startswith(LATER) for one in (db1, web1, laptop1)] == [True, True, False]
+
+    assert site.type(f"{pages.OWNER.find('wesher-owner owners remove').strip()} --yes").status == 1, "laptop1"
+    site.follow(pages.OWNER.find("wesher-owner owners remove"))
+    assert all(pings(db1, name) for name in ("shop1", "laptop1"))
+    refused = site.type(BOB + "wesher-owner revoke shop1")
+    assert (refused.status, refused.asked) == (1, [])
+
+    site.follow("wesher-owner owners replace")
+    members = json.loads(db1.run_ok("wesher", "members", "--json"))["members"]
+    assert {one["name"]: one["state"] for one in members}.get("web1", "revoked") == "revoked"
+
+
+def test_a_rebuilt_node_has_its_rules_and_its_address_before_its_first_tunnel(make_site: MakeSite) -> None:  # noqa: F811
+    """`spare` stands for db1 after its rebuild."""
+    site = make_site(("web1", "db1", "spare"), [])
+    web1, db1, spare = site.servers.values()
+    append(site, '["db*"]\nallow = ["web*:5432"]\n[db1]\naddress = "10.70.0.5"')
+    for server in (db1, spare):
+        server.run_ok("systemd-run", "/opt/wesher/current/bin/python", "-c", LISTEN)
+
+    with never_answering(web1, "10.70.0.5"):
+        assert site.type("wesher-owner init web1 db1 --yes").status == 1, "the file has no rules for web1"
+        site.follow("wesher-owner init web1 db1 --open web1")
+        assert connects(web1, "10.70.0.5", 5432)
+        db1.kill()
+        site.follow("sed -i /^address/d mesh.toml")
+        assert re.search(r"\nrevoke +db1 ", site.follow("wesher-owner add db1=spare").screen)
+        assert connects(web1, "10.70.0.5", 5432)
+
+    spare.run_ok("wesher", "uninstall", "--purge")
+    assert spare.run("test", "-e", "/etc/default/wesher").status == 1

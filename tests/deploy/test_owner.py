@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import base64
-import shutil
+import re
+import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
@@ -16,12 +17,11 @@ from typing import Any, Final
 import pytest
 
 from privhelper.addressing import derive
-from tests.deploy.busybox import make_busybox_system
 from tests.deploy.lan import Port
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import count_lost_packets, status
 from tests.deploy.quick_start import NETWORKS, SUDO, has_members, join, pings
-from tests.deploy.releases import ARCHITECTURE, NOW, RUN, Layers, Way
+from tests.deploy.releases import LATER, RUN, Layers, Way, has_rc2, make_rc2
 from tests.interop.go import GoPeer, WesherMeta
 from tests.lab import Cloud, Lab, Router, pages, until
 from tests.lab.terminal import CTRL_C, SIGN, Session, run_on_terminal
@@ -29,14 +29,13 @@ from tests.lab.terminal import CTRL_C, SIGN, Session, run_on_terminal
 pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
 NET: Final = ip_network("10.70.0.0/16")
-OWNER: Final = "/root/.ssh/wesher.pub"
+OWNER: Final = "/root/.ssh/wesher.d/owner.pub"
 RENEW_KEY: Final = "rm /var/lib/wesher-priv/wgoverlay.key; systemctl restart wesher-privhelper wesher"
 PASSWORD: Final = "it's a $ecret\\"
 PASSWORD_PROMPT: Final = r"sudo password on .*: "
 ANSWERS: Final = {
     SIGN: "y",
-    r"Replace the owner\? \[y/N\] ": "y",
-    r"access to it\? \[y/N\] ": "y",
+    r"(Replace the owner|access to it|Apply this.*|Set up .*|Trust this|(Add|Remove) th.* owner.*)\? \[y/N\] ": "y",
     r"Enter (same )?passphrase.*: ": "open sesame",
     PASSWORD_PROMPT: PASSWORD,
 }
@@ -71,11 +70,14 @@ class Site:
     servers: dict[str, Machine] = field(default_factory=dict)
 
     def type(self, commands: str, answers: dict[str, str] = ANSWERS) -> Session:
-        return run_on_terminal(self.laptop.command("sh", "-ec", f"trap : INT; cd\n{commands}"), answers, 60)
+        return run_on_terminal(
+            self.laptop.command("sh", "-ec", f"trap : INT; cd; export TERM=dumb\n{commands}"), answers, 120
+        )
 
     def open_laptop(self) -> None:
         self.laptop.write("/usr/local/bin/sudo", SUDO, "755")
         self.laptop.run_ok("sh", "-ec", "mkdir -p ~/.ssh; ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519")
+        self.laptop.run_ok("cp", RUN.locate(), "/root")
         self.laptop.write("/root/.ssh/config", "StrictHostKeyChecking accept-new\nForwardAgent yes\n")
 
     def add_server(self, name: str, server: Machine, route: str) -> None:
@@ -140,13 +142,13 @@ def make_site(factory: MachineFactory, releases: Path, layers: Callable[[Way], L
             return machine
 
         def make(installed: Sequence[str], bare: Sequence[str]) -> Site:
-            site = Site(lan, start("laptop", 10, ()))
+            site = Site(lan, start("laptop", 10, layers(RUN)))
             site.open_laptop()
             for number, name in enumerate((*installed, *bare), start=11):
                 server = start(name, number, layers(RUN) if name in installed else ())
                 site.add_server(name, server, f"Hostname 192.168.77.{number}")
-            site.servers[installed[0]].run_ok("wesher", "set", f"overlay-net={NET}")
-            site.follow(pages.OWNER.find("scp "))
+            for name in installed[:1]:
+                site.servers[name].run_ok("wesher", "set", f"overlay-net={NET}")
             return site
 
         yield make
@@ -159,7 +161,7 @@ def scattered(factory: MachineFactory, releases: Path, layers: Callable[[Way], L
     The laptop and `nas` share a home router. `office` is behind another, so ssh reaches it only through the mesh.
     """
     with Lab(0) as lab, ExitStack() as stack:
-        disks = {"laptop": (), "nas": (), "db1": layers(RUN), "office": layers(RUN)}
+        disks = {"laptop": layers(RUN), "nas": (), "db1": layers(RUN), "office": layers(RUN)}
         machines = {name: stack.enter_context(factory.machine(releases, disk)) for name, disk in disks.items()}
         ports: dict[str, Any] = {name: Port(lab, one, name, at) for at, (name, one) in enumerate(machines.items(), 1)}
         Cloud(lab, [ports["db1"]]).router.nft("add rule ip cloud group tcp dport 22 accept")
@@ -171,7 +173,6 @@ def scattered(factory: MachineFactory, releases: Path, layers: Callable[[Way], L
         site.add_server("nas", machines["nas"], "Hostname 192.168.1.11")
         site.add_server("office", machines["office"], "ProxyJump db1")
         machines["db1"].run_ok("wesher", "set", f"overlay-net={NET}")
-        site.follow(pages.OWNER.find("scp "))
         yield site, public
 
 
@@ -179,7 +180,6 @@ def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
     four = "db1", "db2", "web1", "web2"
     site = make_site(four, ["web3"])
     db1, web1 = site.servers["db1"], site.servers["web1"]
-    site.laptop.run_ok("cmp", "/usr/local/bin/wesher-owner", f"/srv/{NOW}/wesher-owner")
     site.start_mesh(*four)
 
     refused = site.type("wesher-owner init db1 db2 web1")
@@ -193,35 +193,41 @@ def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
         assert "unsigned" not in site.servers[name].run_ok("wesher", "set")
     site.await_no_complaint(*four)
 
-    assert "web3 is in the mesh" in site.follow(pages.OWNER.find("wesher-owner add db1")).screen
+    assert "web3 is in the mesh" in site.follow(pages.OWNER.find("wesher-owner add")).screen
     site.await_mesh(*four, "web3")
 
-    assert "  revoke web1, key " in site.follow(pages.OWNER.find("wesher-owner db1 revoke")).screen
+    screen = site.follow(pages.OWNER.find("wesher-owner revoke")).screen
+    assert (bool(re.search(r"\nrevoke +web1 ", screen)), "guest" in screen) == (True, False)
     staying = "db1", "db2", "web2", "web3"
     for name in staying:
         until(partial(cannot_reach, web1, name), 30, f"web1 has lost {name}")
-    assert "revoked" in site.follow(pages.OWNER.find("wesher-owner db2 members")).screen
+    assert "revoked" in site.follow("wesher-owner run db2 members").screen
     site.await_no_complaint(*staying)
 
     # The thief of the key brings web1 back, and the laptop is left without the key.
     web1.run_ok("sh", "-ec", RENEW_KEY)
-    site.follow(pages.OWNER.find("wesher-owner web1 approve"))
+    site.follow("cp mesh.toml kept.toml; wesher-owner add web1")
     site.await_mesh("db1", "web1")
-    site.laptop.run_ok("sh", "-ec", "mkdir ~/thief; mv ~/.ssh/wesher* ~/thief")
+    site.follow("mv .ssh/wesher.d thief; mv kept.toml mesh.toml; wesher-owner trust")
 
     with site.losing_no_packet(*staying):
-        screen = site.follow(pages.OWNER.find("wesher-owner replace")).screen
-    assert "locked out until you approve them again: web1\n" in screen
+        screen = site.follow(pages.OWNER.find("wesher-owner owners replace")).screen
+    assert "locked out until you add them again: web1\n" in screen
     for name in staying:
         assert "unsigned" not in site.servers[name].run_ok("wesher", "set")
         until(partial(cannot_reach, web1, name), 30, f"web1 has lost {name}")
-    refused = site.type("WESHER_OWNER_KEY=thief/wesher wesher-owner db1 revoke db2")
-    assert (refused.status, refused.asked) == (1, [])
+    refused = site.follow("cp mesh.toml kept.toml; wesher-owner --key thief/owner revoke db2; mv kept.toml mesh.toml")
+    assert "The revocation has reached web1." in refused.screen
 
     (bring_back,) = (line for line in screen.splitlines() if "set --force" in line)
-    assert site.type(bring_back.replace("HOST", "web1")).status == 0
+    web1.run_ok(*bring_back.split()[1:])
+    site.follow("wesher-owner trust; wesher-owner add web1")
     site.await_mesh(*staying, "web1")
     site.await_no_complaint(*staying, "web1")
+
+    site.follow(pages.OWNER.find("wesher-owner remove"))
+    assert site.servers["web3"].run("systemctl", "is-enabled", "wesher").status != 0
+    assert "web3" not in site.follow("cat mesh.toml; wesher-owner status").screen
 
 
 @pytest.mark.cures("ACCEPTS_UNSIGNED")
@@ -231,14 +237,14 @@ def test_init_and_replace_can_be_interrupted_and_repeated(make_site: MakeSite) -
     site.start_mesh(*names)
     with site.losing_no_packet(*names):
         for interruption in (
-            {"setting the owner on db2\n": CTRL_C},
+            {"db2: setting the owner\n": CTRL_C},
             {SIGN: "n"},
-            {"blocking unapproved nodes on db2\n": CTRL_C},
+            {"db2: blocking unapproved nodes\n": CTRL_C},
         ):
             session = site.type("wesher-owner init db1 db2", ANSWERS | interruption)
             assert (session.status != 0, "Run the same command again" in session.screen) == (True, True)
             if SIGN in interruption:
-                assert site.laptop.run_ok("cat", "/root/.ssh/wesher.signed") == ""
+                assert site.laptop.run("cat", "/root/.ssh/wesher.d/owner.signed").out == ""
                 assert "unsigned=all admits anyone" in site.servers["db2"].run("wesher", "status", "--check").out
         for _ in range(2):
             session = site.type("wesher-owner init db1 db2")
@@ -246,8 +252,8 @@ def test_init_and_replace_can_be_interrupted_and_repeated(make_site: MakeSite) -
         assert "setting the owner" not in session.screen
         site.await_no_complaint(*names)
 
-        assert site.type("wesher-owner replace db1 db2", ANSWERS | {"old owner on db2\n": CTRL_C}).status != 0
-        assert site.type("wesher-owner replace db1 db2").status == 0
+        assert site.type("wesher-owner owners replace", ANSWERS | {"db2: removing the old owner\n": CTRL_C}).status != 0
+        assert site.type("wesher-owner owners replace").status == 0
     owner = site.laptop.run_ok("cat", OWNER).split()[1]
     assert all(f"owner={owner}\n" in server.run_ok("wesher", "set") for server in site.servers.values())
     assert site.laptop.run_ok("sh", "-c", "ls -d /tmp/wesher-owner.*; pgrep -x ssh; true") == ""
@@ -258,27 +264,28 @@ def test_a_node_that_missed_init_is_added_later_and_one_that_a_thief_revoked_com
     db2 = site.servers["db2"]
     site.start_mesh("db1", "db2")
     db2.run_ok("systemctl", "stop", "wesher")
-    until(lambda: site.type("wesher-owner db1 forget db2").status == 0, 30, "db2 is forgotten")
+    until(lambda: site.servers["db1"].run("wesher", "forget", "db2").status == 0, 30, "db2 is forgotten")
     assert site.type("wesher-owner init db1").status == 0
     db2.run_ok("systemctl", "start", "wesher")
-    assert site.type("wesher-owner add db1 db2").status == 0
+    assert site.type("wesher-owner add db2").status == 0
 
-    steal = "mkdir thief; cp .ssh/wesher* thief"
-    assert site.type(f"{steal}; WESHER_OWNER_KEY=thief/wesher wesher-owner db1 revoke db2").status == 0
+    site.follow("mkdir thief; cp .ssh/wesher.d/* mesh.toml thief")
+    site.follow("cd thief; wesher-owner --key owner trust; wesher-owner --key owner revoke db2")
     until(lambda: "has revoked this node" in db2.run("wesher", "status").out, 60, "db2 knows it")
-    assert "the key of db2 was revoked" in site.type("wesher-owner replace db1 db2").screen
-    lock_out = "wesher-owner $host set --force owner=$(cut -d ' ' -f 2 .ssh/wesher.new.pub)"
-    assert site.type(f"for host in db1 db2; do {lock_out}; done").status == 0
-    assert site.type("wesher-owner replace db1 db2").status == 0
+    refused = site.type("wesher-owner owners replace").screen
+    assert "the key of db2 was revoked" in refused
+    site.follow(*(line for line in refused.splitlines() if "set --force" in line))
+    site.follow("wesher-owner owners replace")
     site.await_mesh("db1", "db2")
 
 
-def test_add_asks_for_the_public_address_of_a_server_in_a_cloud(scattered: tuple[Site, str]) -> None:
-    site, public = scattered
-    assert site.type("wesher-owner init db1").status == 0
-    refused = site.type("wesher-owner add db1 nas")
-    assert (refused.status, "try --at with db1's public address" in refused.screen) == (1, True)
-    assert site.type(f"wesher-owner add --at {public} db1 nas").status == 0
+def test_add_finds_the_public_address_of_a_server_in_a_cloud(scattered: tuple[Site, str]) -> None:
+    site, _ = scattered
+    site.follow("wesher-owner init db1")
+    refused = site.type("wesher-owner add nas")
+    assert (refused.status, "--release" in refused.screen) == (1, True)
+    assert site.servers["nas"].run("test", "-e", "/opt/wesher").status == 1
+    site.follow("wesher-owner add nas --installer-from db1")
     site.await_mesh("db1", "nas")
     site.await_no_complaint("db1", "nas")
 
@@ -292,14 +299,14 @@ def test_an_owner_manages_a_node_behind_nat_over_the_tunnel_to_it(scattered: tup
     with site.losing_no_packet("db1", "office"):
         assert site.type("wesher-owner init db1 office").status == 0
 
-    assert site.type("wesher-owner add office nas").status == 0
+    assert site.type("wesher-owner add nas --installer-from office --via office").status == 0
     names = "db1", "office", "nas"
     site.await_mesh(*names)
-    assert site.type("wesher-owner replace db1 office nas").status == 0
+    assert site.type("wesher-owner owners replace").status == 0
     site.await_mesh(*names)
     site.await_no_complaint(*names)
 
-    assert site.type("wesher-owner office revoke nas").status == 0
+    assert site.type("wesher-owner revoke nas").status == 0
     for name in ("db1", "office"):
         until(partial(cannot_reach, site.servers["nas"], name), 30, f"nas has lost {name}")
 
@@ -320,27 +327,21 @@ def test_init_keeps_a_go_node_by_its_name(make_site: MakeSite) -> None:
         until(partial(has_members, db1, 1), 30, "the Go node is still a member")
 
 
-@pytest.mark.parametrize("shell", ["bash --posix", "busybox"])
-def test_a_new_mesh_under_another_shell(make_site: MakeSite, factory: MachineFactory, shell: str) -> None:
-    """The other tests use dash. With BusyBox, every program but OpenSSH's is BusyBox's too."""
+def test_a_wrong_password_or_a_no_changes_nothing_and_a_wrong_passphrase_gets_another_try(make_site: MakeSite) -> None:
+    """This runs on a terminal that can show progress."""
     site = make_site(["db1", "web2"], [])
-    script = f"{shell} /usr/local/bin/wesher-owner"
-    if shell == "busybox":
-        busybox = make_busybox_system(factory, ARCHITECTURE) / "root/bin/busybox"
-        shutil.copy(busybox, f"/proc/{site.laptop.pid}/root/usr/bin")
-        site.laptop.run_ok("sh", "-ec", "mkdir /box; busybox --install -s /box; ln -s /usr/bin/ssh* /box")
-        script = "PATH=/box sh /usr/local/bin/wesher-owner"
-    assert site.type(f"{script} init db1").status == 0
+    assert "0:00:0" in site.follow("TERM=xterm wesher-owner init db1").screen
 
-    wrong = site.type(f"{script} add db1 web2", ANSWERS | {PASSWORD_PROMPT: "wrong"})
-    assert (wrong.status, "sudo on web2 did not accept the password" in wrong.screen) == (1, True)
-    added = site.type(f"{script} add db1 web2")
-    assert (added.status, PASSWORD in added.screen) == (0, False)
+    wrong = site.type("wesher-owner add web2", ANSWERS | {PASSWORD_PROMPT: "wrong"})
+    assert (wrong.status, "did not accept the password" in wrong.screen) == (1, True)
+    retyped = {r"(?s:try again\n.*)Enter passphrase.*: ": "open sesame", r"Enter passphrase.*: ": "typo"}
+    added = site.type("TERM=xterm wesher-owner add web2", retyped | ANSWERS)
+    assert (added.status, PASSWORD in added.screen, "try again" in added.screen) == (0, False, True)
     site.await_mesh("db1", "web2")
 
-    assert site.type(f"{script} web2 revoke db1", ANSWERS | {SIGN: ""}).status == 1
+    assert site.type("wesher-owner revoke db1", ANSWERS | {SIGN: ""}).status == 1
     assert has_members(site.servers["web2"], 1)
-    assert site.type(f"{script} web2 revoke db1").status == 0
+    site.follow("wesher-owner revoke db1")
     assert not pings(site.servers["web2"], "db1")
 
 
@@ -350,22 +351,19 @@ def test_a_hostile_server_reaches_neither_the_key_nor_the_new_host(make_site: Ma
     db1, web1 = site.servers.values()
     assert site.type("wesher-owner init db1").status == 0
     db1.write("/usr/local/bin/wesher", '#!/bin/sh\nssh-add -l >>/run/loot 2>&1\nexec /usr/bin/wesher "$@"\n', "755")
-    with_agent = "ssh-agent sh -ec 'ssh-add .ssh/wesher; {}'".format
-    assert site.type(with_agent("wesher-owner db1 status")).status == 0
+    with_agent = "ssh-agent sh -ec 'ssh-add .ssh/wesher.d/owner; {}'".format
+    assert site.type(with_agent("wesher-owner run db1 status")).status == 0
     assert "ED25519" not in db1.run_ok("cat", "/run/loot")
     assert site.type(with_agent("ssh db1 wesher status")).status == 0
     assert "ED25519" in db1.run_ok("cat", "/run/loot")
 
-    # It adds an owner of its own, and then hides that from the script, but not from the token.
+    # It adds an owner of its own, which its token passes on.
     db1.run_ok("ssh-keygen", "-qt", "ed25519", "-N", "", "-f", "/run/evil")
     evil, owner = (one.run_ok("cat", path).split()[1] for one, path in ((db1, "/run/evil.pub"), (site.laptop, OWNER)))
     db1.run_ok("wesher", "set", f"owner={owner},{evil}")
-    declined = site.type("wesher-owner add db1 web1", {r"Trust these owners.*\? \[y/N\] ": "n"})
-    assert (declined.status, f"other owners besides you: {evil}" in declined.screen) == (1, True)
-    db1.write("/usr/local/bin/wesher", f"#!/bin/sh\n/usr/bin/wesher \"$@\" | sed 's|,{evil}||'\n", "755")
-    deceived = site.type("wesher-owner add db1 web1")
-    assert (deceived.status, "the token's owners do not match" in deceived.screen) == (1, True)
-    assert web1.run_ok("wesher", "set") == ""
+    site.follow("wesher-owner add web1")
+    assert f"owner={owner}\n" in web1.run_ok("wesher", "set")
+    assert re.search(r"\ndb1 +other owners ", site.type("wesher-owner status").screen)
 
 
 def test_add_takes_the_next_address_if_another_owner_has_given_the_first_away(make_site: MakeSite) -> None:
@@ -374,11 +372,28 @@ def test_add_takes_the_next_address_if_another_owner_has_given_the_first_away(ma
     assert site.type("wesher-owner init db1").status == 0
     first, second = (str(derive(NET, b"web1", attempt)) for attempt in (0, 1))
     key = base64.b64encode(bytes([9]) * 32).decode()
-    assert (
-        site.type(f"wesher-owner db1 approve squatter {key}{key} {first} --wait 0; rm .ssh/wesher.signed").status == 0
-    )
-    assert site.type("wesher-owner add db1 web1").status == 0
+    site.follow(f"wesher-owner approve squatter {key}{key} {first}; rm .ssh/wesher.d/owner.signed")
+    assert site.type("wesher-owner add web1").status == 0
     assert status(site.servers["web1"])["node"]["overlay_addr"] == second
+
+
+@pytest.mark.needs(has_rc2(), "the history of the git repository")
+def test_a_mesh_that_the_script_of_rc2_has_set_up_is_upgraded(make_site: MakeSite, factory: MachineFactory) -> None:
+    site, rc2 = make_site([], ["db1", "web1"]), make_rc2(factory)
+    (installer,) = rc2.glob("*.run")
+    for server in site.servers.values():
+        subprocess.run(server.command("sh"), input=installer.read_bytes(), check=True)
+    site.laptop.write("/root/script", (rc2 / "wesher-owner").read_text(), "755")
+    site.laptop.write("/root/mesh.toml", '# ours\n["db*"]\nallow = ["web*:5432"]\n')
+    site.follow("./script init db1; ./script add db1 web1; ./script apply mesh.toml")
+
+    with site.losing_no_packet("db1", "web1"):
+        assert "wesher-owner upgrade" in site.type("wesher-owner init").screen
+        site.follow(f"wesher-owner upgrade {RUN.locate(LATER)}; wesher-owner init; wesher-owner plan")
+    assert len(re.findall(rf" ok .* {LATER}-1 ", site.follow("wesher-owner status").screen)) == 2
+    assert site.laptop.run("sh", "-c", "ls ~/.ssh/wesher ~/.ssh/wesher.pub").out == ""
+    site.follow("wesher-owner revoke web1")
+    assert not pings(site.servers["db1"], "web1")
 
 
 @pytest.mark.parametrize(("is_running", "name"), [(True, "node1"), (False, "NAME")])
@@ -396,4 +411,4 @@ def test_uninstalling_an_approved_node_says_to_revoke_it(
     installed.run_ok("sh", "-ec", commands)
     if not is_running:
         installed.run_ok("systemctl", "stop", "wesher")
-    assert way.uninstall(installed).out.count(f"wesher-owner HOST revoke {name}\n") == 1
+    assert way.uninstall(installed).out.count(f"wesher-owner revoke {name}\n") == 1

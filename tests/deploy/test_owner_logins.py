@@ -18,10 +18,9 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 PASSWORD_PROMPT: Final = r"sudo password on .*: "
 
 SETUP: Final = r"""
-install /opt/wesher/current/bin/wesher-owner /usr/local/bin
 mkdir -p ~/.ssh
 ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519
-ssh-keygen -qt ed25519 -N '' -f ~/.ssh/wesher
+ssh-keygen -qt ed25519 -N '' -f ~/.ssh/other
 install -m 644 ~/.ssh/id_ed25519.pub /etc/ssh/everyone
 for user in admin asked stranger console forced silent sftp nologin keyless twofactor; do
   useradd --create-home $user
@@ -47,8 +46,10 @@ Match User twofactor
   AuthenticationMethods publickey,keyboard-interactive
 END
 systemctl start ssh
+printf '[db1]\nssh = "db1"\n' >~/mesh.toml
+(cd && wesher-owner trust --yes)
 ssh-keyscan localhost 127.0.0.1 >~/.ssh/known_hosts
-echo "other $(cat ~/.ssh/wesher.pub)" >>~/.ssh/known_hosts
+echo "other $(cat ~/.ssh/other.pub)" >>~/.ssh/known_hosts
 nft 'table inet silence { chain input { type filter hook input priority 0; tcp dport 23 drop; }; }'
 echo 127 >/proc/sys/net/ipv4/tcp_syn_retries # so that ssh has to give up by itself
 """
@@ -61,10 +62,12 @@ def server(factory: MachineFactory, releases: Path, layers: Callable[[Way], Laye
         yield machine
 
 
-def run_script(server: Machine, settings: str, words: str = "db1 version") -> Session:
+def run_owner(server: Machine, settings: str, words: str = "run db1 version") -> Session:
     """`settings` are the lines of ssh's configuration for db1, separated by semicolons."""
     server.write("/root/.ssh/config", "\n".join(["Host db1", *settings.split("; "), "Hostname localhost\n"]))
-    return run_on_terminal(server.command("sh", "-c", f"wesher-owner {words}"), {PASSWORD_PROMPT: "secret"})
+    return run_on_terminal(
+        server.command("sh", "-c", f"cd; stty cols 500; TERM=dumb wesher-owner {words}"), {PASSWORD_PROMPT: "secret"}
+    )
 
 
 @pytest.mark.parametrize(
@@ -80,9 +83,9 @@ def run_script(server: Machine, settings: str, words: str = "db1 version") -> Se
     ],
 )
 def test_the_command_runs_whatever_the_ssh_configuration_says(server: Machine, settings: str) -> None:
-    session = run_script(server, settings)
-    output = session.screen.removeprefix("".join(f"{prompt}\n" for prompt in session.asked))
-    assert (session.status, output) == (0, server.run_ok("wesher", "version"))
+    session = run_owner(server, settings)
+    output = [line for line in session.screen.splitlines() if not line.startswith(("db1: ", "sudo password"))]
+    assert (session.status, output) == (0, server.run_ok("wesher", "version").splitlines())
 
 
 @pytest.mark.parametrize(
@@ -105,7 +108,7 @@ def test_the_command_runs_whatever_the_ssh_configuration_says(server: Machine, s
     ],
 )
 def test_a_failed_login_shows_its_cause_and_asks_for_no_password(server: Machine, settings: str, cause: str) -> None:
-    session = run_script(server, settings)
+    session = run_owner(server, settings)
     assert (session.status, session.asked, cause in session.screen) == (1, [], True)
     assert "two-factor" not in session.screen
     assert "PROMPTS" not in session.screen
@@ -114,30 +117,29 @@ def test_a_failed_login_shows_its_cause_and_asks_for_no_password(server: Machine
 def test_the_fix_for_a_login_that_a_held_name_is_in_the_way_of_removes_that_name(server: Machine) -> None:
     line = "10.9.9.9\tgone\t# ! managed automatically by wesher interface wgoverlay"
     server.run_ok("sh", "-ec", f"echo '{line}' >>/etc/hosts; ip route add unreachable 10.9.9.9")
-    *_, fix = run_script(server, "Hostname gone").screen.split("sudo ")
+    *_, fix = run_owner(server, "Hostname gone").screen.split("sudo ")
     server.run_ok(*fix.split())
     assert server.run("getent", "hosts", "gone").out == ""
 
 
 def test_a_user_who_may_not_use_sudo_is_not_told_that_the_password_was_wrong(server: Machine) -> None:
-    last_line = run_script(server, "User stranger").screen.splitlines()[-1]
+    last_line = run_owner(server, "User stranger").screen.splitlines()[-1]
     assert ("root@db1" in last_line, "password" in last_line) == (True, False)
 
 
 def test_the_fix_for_a_second_factor_works(server: Machine) -> None:
-    variable = run_script(server, "User twofactor").screen.split()[-1]
+    variable = run_owner(server, "User twofactor").screen.split()[-1]
     server.write("/etc/sudoers.d/twofactor", "twofactor ALL=NOPASSWD: ALL\n")
-    command = server.command("env", variable, "wesher-owner", "db1", "version")
+    command = server.command("sh", "-c", f"cd; {variable} wesher-owner run db1 version")
     assert run_on_terminal(command, {"Password: ": "secret"}).status == 0
 
 
-@pytest.mark.parametrize("words", ["db1 status", "init db1", "init db1 localhost", "add db1 localhost"])
+@pytest.mark.parametrize("words", ["run db1 status", "status", "plan", "init db1"])
 @pytest.mark.parametrize("settings", ["User root", "User admin"])
 def test_a_host_without_wesher_is_named_as_such(server: Machine, settings: str, words: str) -> None:
     server.run_ok("mv", "/usr/bin/wesher", "/usr/bin/hidden")
     try:
-        session = run_script(server, settings, words)
+        session = run_owner(server, settings, words)
     finally:
         server.run_ok("mv", "/usr/bin/hidden", "/usr/bin/wesher")
-    (line,) = session.screen.splitlines()
-    assert (session.status, "not installed on db1" in line) == (1, True)
+    assert (session.status != 0, "wesher is not installed" in session.screen) == (True, True)

@@ -140,7 +140,7 @@ def await_overlay_net(machine: Machine, prefix: str) -> None:
 
 
 def assert_applied(done: Result) -> None:
-    assert (done.status, done.out.endswith(DONE), done.err) == (0, True, ""), done
+    assert (done.status, done.out.endswith(DONE), done.err, len(done.progress)) == (0, True, "", 1), done
 
 
 def await_end_of_trial(machine: Machine) -> None:

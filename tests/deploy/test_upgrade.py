@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
@@ -12,6 +13,7 @@ from tests.deploy.machine import Machine, MachineFactory, Result, differences
 from tests.deploy.mesh import AGENT, PAIR, main_pid, start_pair, status
 from tests.deploy.releases import DEB, LATER, NOW, ROOT, RPM, RUN, Layers, Way
 from tests.lab import until
+from tests.lab.owners_computer import OWNER_COMMAND, make_environment
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -45,13 +47,16 @@ def node(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers
 
 
 def upgrade(machine: Machine, *files: str) -> Result:
-    done = machine.run(f"/srv/{NOW}/wesher-owner", "--host", "local", "upgrade", *files)
+    machine.write("/run/mesh.toml", '[node1]\nssh = "local"\n')
+    owner = "wesher-owner", "--file=/run/mesh.toml", "--key=/run/owner"
+    machine.run_ok(*owner, "trust", "--yes")
+    done = machine.run(*owner, "upgrade", *files)
     print(done.out, done.err)
     return done
 
 
 def start_trial(machine: Machine, way: Way) -> None:
-    """Go as far as a script that is interrupted just before it confirms the upgrade."""
+    """Go as far as a command that is interrupted just before it confirms the upgrade."""
     machine.run_ok("sh", "-c", f"wesher upgrade start {LATER}-1 <{way.locate(LATER)}")
     until(lambda: machine.run("wesher", "upgrade", "wait").out == "upgrade ready\n", 90, "the trial has passed")
     assert status(machine)["version"] == f"{LATER}-1"
@@ -63,9 +68,15 @@ def await_previous_release(machine: Machine) -> None:
 
 
 @every_way
-def test_a_confirmed_upgrade_leaves_nothing_behind_and_a_second_run_changes_nothing(node: Machine, way: Way) -> None:
+def test_a_confirmed_upgrade_leaves_nothing_behind_and_a_second_run_changes_nothing(
+    node: Machine, way: Way, releases: Path, tmp_path: Path
+) -> None:
+    """The first run is from outside, because a release stays for as long as a process runs from it."""
     files = [one.locate(LATER) for one in (RUN, DEB, RPM)]
-    assert upgrade(node, *files).status == 0
+    (tmp_path / "mesh.toml").write_text('[node1]\nssh = "node1"\n')
+    owner = *make_environment(tmp_path, {"node1": node.command()}), *OWNER_COMMAND
+    subprocess.run([*owner, "trust", "--yes"], check=True)
+    subprocess.run([*owner, "upgrade", *(releases / file.removeprefix("/srv/") for file in files)], check=True)
     assert status(node)["version"] == f"{LATER}-1"
     node.run_ok("sh", "-c", PACKAGE_CHECKS[way])
     marker = "installed" if way is RUN else "package"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -17,10 +18,13 @@ from tests.e2e.owned_mesh import OWNED, approve, start_approved
 from tests.lab import Lab, Node, until
 from tests.lab.datagrams import stream_datagrams
 from tests.lab.faults import expect_cause
+from tests.lab.lab import wesher_command
 from tests.lab.namespaces import inside
-from wesher.cli.internal.identity import EXIT_CUTS_CONNECTION, EXIT_LOSES_ACCESS
 from wesher.faults import Fault
+from wesher.fleet import protocol
+from wesher.fleet.protocol import CheckRename, Losses
 from wesher.launcher.nftables import NETLINK_NETFILTER
+from wesher.text import Name
 
 pytestmark = pytest.mark.root
 
@@ -92,17 +96,20 @@ def test_a_node_knows_whether_the_rename_of_another_would_cut_off_its_login(make
     approve(server, laptop)
     until(lambda: laptop.ping("store"), 30, "the tunnel works")
 
-    def check(name: str) -> int:
-        return server.wesher("check-rename", "laptop", name, check=False).returncode
+    def check(name: str) -> tuple[bool, bool]:
+        request = protocol.encode(CheckRename(old=Name("laptop"), new=Name(name)))
+        answer = subprocess.check_output(server.inside.enter(wesher_command(), "rpc"), input=request)
+        losses = protocol.decode(answer, Losses)
+        return bool(losses.texts), losses.cuts_connection
 
-    assert check("desk") == EXIT_LOSES_ACCESS
+    assert check("desk") == (True, False)
     with inside(server.inside):
         sshd = socket.create_server(("", 22))
     with inside(laptop.inside):
         login = socket.socket()
     with sshd, login:
         login.connect((managed_names(laptop)["store"], 22))
-        assert (check("desk"), check("admin1")) == (EXIT_CUTS_CONNECTION, 0)
+        assert (check("desk"), check("admin1")) == ((True, True), (False, False))
 
 
 def test_a_start_by_hand_is_refused_unless_the_rules_would_survive_a_crash(make_lab: Callable[[int], Lab]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 from collections.abc import Callable, Sequence
 from ipaddress import ip_network
 from itertools import count
@@ -19,18 +20,12 @@ from tests.e2e.test_join_by_hand import SETTINGS, USERS, join
 from tests.lab import Daemon, Lab, Node, Router, make_public, until
 from tests.lab.faults import expect, expect_cause
 from tests.lab.lab import wesher_command
+from tests.lab.owners_computer import OWNER_COMMAND, make_environment
 from tests.lab.terminal import SIGN, run_on_terminal
 from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
-SCRIPT = Path(__file__).parents[2] / "dist/wesher-owner"
-SSH = """#!/bin/sh
-while [ "$1" != -- ]; do shift; done
-line="PATH={path}:/usr/sbin:/usr/bin; $3"
-case $2 in
-{logins}esac
-"""
 KEY = "/run/owner"  # the owner's private key on a node
 
 
@@ -79,7 +74,7 @@ def test_an_owner_lets_nodes_in_and_revokes_them(make_lab: Callable[[int], Lab])
     code, _, err = sign(first, "approve", "alias", keys)
     assert (code, expect(Fault.COPIED_KEY, name=second.name).is_in(err)) == (1, True)
 
-    reminder = f"wesher-owner HOST revoke {second.name}\n"
+    reminder = f"wesher-owner revoke {second.name}\n"
     assert reminder in second.wesher("leave").stdout
     stolen.wait(10)
     until(lambda: reminder in first.wesher("forget", second.name, check=False).stdout, 10, "it is forgotten")
@@ -162,7 +157,7 @@ def test_a_key_under_another_name_is_replaced_as_approve_says(make_lab: Callable
     daemon = restart(daemon)
     code, _, err = sign(second, "approve")
     assert code == 1
-    ((key_file, old_name),) = re.findall(r"`sudo rm (\S+)`.* HOST revoke (\S+)$", err)
+    ((key_file, old_name),) = re.findall(r"`sudo rm (\S+)`.* wesher-owner revoke (\S+)$", err)
     second.run("rm", key_file)
     restart(daemon)
     assert sign(second, "approve")[0] == sign(first, "revoke", old_name)[0] == 0
@@ -171,16 +166,17 @@ def test_a_key_under_another_name_is_replaced_as_approve_says(make_lab: Callable
         until(lambda n=node: n.wesher("status", "--check", check=False).returncode == 0, 20, f"{node.name} is well")
 
 
-def prepare_script(tmp_path: Path, *nodes: Node) -> tuple[str, ...]:
-    """Return the command that runs wesher-owner with the first node's key. A stand-in for ssh enters the nodes.
-    tests/deploy has the real one, and the commands that need systemd."""
-    logins = "".join(f'{node.name}) exec {shlex.join(node.inside.enter("sh", "-c"))} "$line" ;;\n' for node in nodes)
-    (tmp_path / "ssh").write_text(SSH.format(path=Path(wesher_command()).parent, logins=logins))
-    for name in ("owner", "owner.pub"):
-        (tmp_path / name).write_bytes(nodes[0].read(f"/run/{name}"))
-    for name in ("owner", "ssh"):
-        (tmp_path / name).chmod(0o700)
-    return "env", f"PATH={tmp_path}:/usr/sbin:/usr/bin", f"WESHER_OWNER_KEY={tmp_path}/owner", str(SCRIPT)
+def prepare_owner(tmp_path: Path, *nodes: Node) -> list[str]:
+    """Return the command that runs wesher-owner with the first node's key, and with logins on all."""
+    path = f"PATH={Path(wesher_command()).parent}:/usr/sbin:/usr/bin"
+    command = [*make_environment(tmp_path, {one.name: one.inside.enter("env", path) for one in nodes}), *OWNER_COMMAND]
+    for suffix in ("", ".pub"):
+        (tmp_path / f"key{suffix}").write_bytes(nodes[0].read(f"/run/owner{suffix}"))
+    (tmp_path / "key").chmod(0o600)
+    head = f'overlay-net = "10.0.0.0/8"\nowners = ["{(tmp_path / "key.pub").read_text().strip()}"]\n'
+    (tmp_path / "mesh.toml").write_text(head + "".join(f'[{one.name}]\nssh = "{one.name}"\n' for one in nodes))
+    subprocess.run([*command, "trust", "--yes"], check=True)
+    return command
 
 
 @pytest.mark.hosts("plain", because="it makes its own networks")
@@ -201,9 +197,9 @@ def test_a_node_behind_nat_is_listed_as_waiting_and_approved_by_its_fingerprint(
     assert findings(public) == []
     assert sign(public, "approve", "--all", "--yes")[0] == 0
 
-    (words,) = re.findall(r"^ +wesher-owner HOST (.+)", join(laptop, token).stdout, re.MULTILINE)
-    assert (f"`wesher-owner HOST {words}`" in laptop.wesher("status").stdout, len(words) < 50) == (True, True)
-    session = run_on_terminal([*prepare_script(tmp_path, public), public.name, *words.split()], {SIGN: "y"})
+    (words,) = re.findall(r"^ +wesher-owner (.+)", join(laptop, token).stdout, re.MULTILINE)
+    assert (f"`wesher-owner {words}`" in laptop.wesher("status").stdout, len(words) < 50) == (True, True)
+    session = run_on_terminal([*prepare_owner(tmp_path, public), *words.split()], {SIGN: "y"})
     assert session.status == 0, session.screen
     await_mesh(lab.nodes)
     assert status(public)["waiting"] == []
@@ -212,17 +208,16 @@ def test_a_node_behind_nat_is_listed_as_waiting_and_approved_by_its_fingerprint(
 def test_wesher_owner_approves_and_revokes(make_lab: Callable[[int], Lab], tmp_path: Path) -> None:
     first, second = nodes = make_lab(2).nodes
     start_unsigned(*nodes)
-    script = prepare_script(tmp_path, *nodes)
+    owner = prepare_owner(tmp_path, *nodes)
 
     for node in nodes:
-        session = run_on_terminal([*script, node.name, "approve"], {SIGN: "y"})
-        assert (session.status, f", key {read_keys(node)}\n" in session.screen) == (0, True)
+        assert run_on_terminal([*owner, "approve", node.name, read_keys(node)], {SIGN: "y"}).status == 0
     await_mesh(nodes)
-    address = managed_names(first)[second.name]
-    assert f"member {second.name} alive approved {address}\n" in first.wesher("roster").stdout
+    screen = run_on_terminal([*owner, "status"], {}, 90).screen
+    assert re.search(rf"\n{second.name} +ok +{managed_names(first)[second.name]} ", screen)
 
-    session = run_on_terminal([*script, first.name, "revoke", second.name], {SIGN: "y"})
-    assert (session.status, f"  revoke {second.name}, key {public_key(second)}\n" in session.screen) == (0, True)
+    session = run_on_terminal([*owner, "revoke", second.name], {SIGN: "y"})
+    assert (session.status, f" key {public_key(second)}\n" in session.screen) == (0, True)
     until(lambda: not managed_names(first), 10, "the tunnel is gone")
 
 
@@ -260,7 +255,7 @@ def test_each_refusal_says_what_to_do(make_lab: Callable[[int], Lab]) -> None:
         assert (done.returncode, done.stdout) == (1, "")
         return done.stderr.removeprefix("wesher: error: ")
 
-    assert refuse("approve", node.name, key).startswith("no owner key at /run/.ssh/wesher; ")
+    assert refuse("approve", node.name, key).startswith("no owner key at /run/.ssh/wesher.d/owner; ")
     assert refuse("approve", node.name, key, "--owner-key", "/run/other").startswith(
         "/run/other.pub is not in this node's --owner; use the right key"
     )

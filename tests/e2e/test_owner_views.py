@@ -22,7 +22,7 @@ from tests.unit.cli.fake_daemon import serving
 from wesher.control.command_answers import MemberList
 from wesher.faults import Fault
 from wesher.messages import CommandError
-from wesher.owner.mesh import parse_node_keys
+from wesher.owner.encoding import parse_node_keys
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="an owner does not depend on the host's networks")]
 

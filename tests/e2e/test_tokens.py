@@ -75,7 +75,9 @@ class Mesh:
 def join(node: Node, token: str, *words: str) -> CompletedProcess[str]:
     node.run("sh", "-c", f"[ -e {SETTINGS} ] || echo WESHER_USER={USERS} >{SETTINGS}")
     script = 'token=$1; shift; echo "$token" | setsid -w "$@"'
-    return node.run("sh", "-c", script, "sh", token, wesher_command(), "join", *words, check=False, timeout=60)
+    done = node.run("sh", "-c", script, "sh", token, wesher_command(), "join", *words, check=False, timeout=60)
+    done.stderr = "".join(line for line in done.stderr.splitlines(keepends=True) if not line.endswith(" ...\n"))
+    return done
 
 
 def join_by_hand(node: Node, name: str, token: str) -> Daemon:

@@ -26,6 +26,7 @@ from tests.lab import until
 from tests.lab.installation import find_python
 from tests.unit.cli.test_hostile_answers import COMMANDS, make_answers
 from wesher.cli.main import _COMMANDS_THAT_KEEP_ROOT
+from wesher.fleet.protocol import Done, Facts, GetFacts, GetHealth, Health, Refusal, decode, encode
 from wesher.host.users import READER_ID
 
 pytestmark = pytest.mark.root
@@ -253,7 +254,7 @@ runpy.run_module("wesher", run_name="__main__")
 """
 
 
-@pytest.mark.parametrize("command", ["status", "status --check", "why node-b", "why localhost:9", "graph", "roster"])
+@pytest.mark.parametrize("command", ["status", "status --check", "why node-b", "why localhost:9", "graph"])
 def test_the_commands_work_if_only_root_can_read_the_installation(agent: Agent, tmp_path: Path, command: str) -> None:
     """That may go for Python itself, so every import fails once the command has dropped root."""
     shutil.copytree(Path(wesher.__file__).parent, tmp_path / "lib/wesher")
@@ -265,6 +266,22 @@ def test_the_commands_work_if_only_root_can_read_the_installation(agent: Agent, 
     public = agent.run(*python, "-m", "wesher", *command.split())
     assert (private.returncode, private.stdout, private.stderr) == (public.returncode, public.stdout, public.stderr)
     assert "Traceback" not in public.stderr
+    assert_are_readers(agent.clients)
+
+
+@pytest.mark.parametrize("request_", [GetFacts(with_statements=True), GetHealth()], ids=repr)
+def test_wesher_owner_only_reads_through_a_process_that_has_dropped_root(
+    agent: Agent, tmp_path: Path, request_: object
+) -> None:
+    shutil.copytree(Path(wesher.__file__).parent, tmp_path / "lib/wesher")
+    in_container = "import wesher.host.release as release; release.is_in_container = lambda: True"
+    program = ONLY_ROOT_IMPORTS.replace("runpy.run_module", f"{in_container}\nrunpy.run_module")  # to find this agent
+    command = *IN_OWN_NETWORK, sys.executable, "-I", "-c", program, str(tmp_path / "lib"), "rpc"
+    done = subprocess.run(
+        command, input=encode(request_), env=agent.environment, capture_output=True, timeout=60, check=True
+    )
+    assert done.stderr == b""
+    decode(done.stdout, Facts, Health, Done, Refusal)
     assert_are_readers(agent.clients)
 
 

@@ -137,7 +137,7 @@ def replace_instance(world: World, computer: Computer, checks: Checks) -> float:
 
 def revoke_token(world: World, computer: Computer, checks: Checks) -> float:
     """The instances then get a new token."""
-    computer.run(localize_owner_command(pages.FLEETS.find("wesher-owner db1 revoke")))
+    computer.run(localize_owner_command(pages.FLEETS.find("wesher-owner revoke")))
     checks.check_revocation(*(instance.name for instance in world.instances))
     issue_token(world)
     for instance in world.instances:

@@ -93,17 +93,17 @@ def follow_autoscaling_page(world: World) -> None:
 
 def issue_token(world: World) -> None:
     """Make a token for the instances, which becomes `world.token`."""
-    world.token = _invite(world, world.first, localize_owner_command(pages.FLEETS.find("wesher-owner db1 invite")))
+    world.token = _invite(world, world.first, localize_owner_command(pages.FLEETS.find("wesher-owner invite")))
 
 
 def localize_owner_command(command: str) -> str:
-    """Turn a command that wesher-owner passes to db1 into one for the node that has the owner's key."""
-    return command.replace("wesher-owner db1", "sudo wesher")
+    """Turn a command of wesher-owner into one for the node that has the owner's key."""
+    return command.replace("wesher-owner", "sudo wesher")
 
 
 def _become_owner(computer: Computer) -> None:
     computer.run(pages.GET_STARTED.find("sudo wesher set overlay-net="))
-    computer.run(pages.KEYS.find("ssh-keygen"), piped="\n\n")
+    computer.run(pages.KEYS.find("mkdir -p ~/.ssh/wesher.d"), piped="\n\n")
     computer.run_on_terminal(pages.KEYS.find("sudo wesher set owner="), typed="y\n")
 
 

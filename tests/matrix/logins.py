@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from tests.matrix.computer import Computer
 from tests.matrix.world import World
 
-SCRIPT: Final = "/opt/wesher/current/bin/wesher-owner"
+OWNER: Final = ("env", "TERM=dumb", "wesher-owner", "--file=/root/mesh.toml")
+
+
+def write_mesh_file(laptop: Computer, sections: Mapping[str, str], head: str = "") -> None:
+    """Write and trust a file with these sections. That of a node gets its login, unless it has one."""
+    text = head
+    for title, body in sections.items():
+        login = "" if "*" in title or "ssh =" in body else f'ssh = "{"local" if title == laptop.name else title}"'
+        text += f'["{title}"]\n{login}\n{body}\n'
+    laptop.machine.write("/root/mesh.toml", text)
+    laptop.machine.run_ok(*OWNER, "trust", "--yes")
 
 
 def open_logins(world: World) -> Computer:

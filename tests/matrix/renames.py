@@ -20,6 +20,7 @@ from tests.lab import until
 from tests.lab.terminal import CTRL_C, SIGN, run_on_terminal
 from tests.matrix.checks import HEAL_S, Checks
 from tests.matrix.computer import Computer
+from tests.matrix.logins import OWNER, write_mesh_file
 from tests.matrix.world import World
 
 NEW_NAME: Final = "renamed"
@@ -34,10 +35,10 @@ pkill --signal STOP --full 'wesher set node-nam[e]'
 
 
 def rename(world: World, computer: Computer, checks: Checks) -> float:
-    """The second rename finds the node by what the script has remembered of the first."""
+    """The second rename finds the node by what the first has written into the mesh file."""
     _open_login(world, computer)
     assert "wesher-owner rename" in computer.machine.run("wesher", "set", f"node-name={NEW_NAME}").err
-    assert _run_script(world, f"rename {computer.name} {world.first.name}").status == 1
+    assert _run_owner(world, f"rename {computer.name} {world.first.name}").status == 1
     _rename(world, computer, computer.name, NEW_NAME)
     _rename(world, computer, NEW_NAME, computer.name)
     return time.monotonic()
@@ -48,7 +49,8 @@ def rename_unseen(world: World, computer: Computer, checks: Checks) -> float:
     absent = [*world.computers.values()][-1]
     former_key = _get_key(computer)
     absent.cut_power()
-    _rename(world, computer, f"{computer.name}=local", NEW_NAME)
+    _write_file(world, computer)
+    _rename(world, computer, computer.name, NEW_NAME)
     absent.boot()
     _await_identity(world, computer, NEW_NAME, former_key)
     _rename(world, computer, NEW_NAME, computer.name)
@@ -60,13 +62,13 @@ def readdress(world: World, computer: Computer, checks: Checks) -> float:
     _open_login(world, computer)
     usual, fixed = world.overlay_addresses[computer.name], _choose_address(world, computer)
     computer.run(f"nft insert rule inet filter input tcp dport 22 ip daddr != {usual} drop")
-    done = _run_script(world, f"address {computer.name} {fixed}")
+    done = _run_owner(world, f"address {computer.name} {fixed}")
     assert (done.status, "did not log in again" in done.out) == (1, True)
     assert status(computer.machine)["node"]["overlay_addr"] == usual
     computer.run("nft -f /etc/nftables.conf")
     for address in (fixed, usual):
         former_key = _get_key(computer)
-        assert _run_script(world, f"address {computer.name} {address}").status == 0
+        assert _run_owner(world, f"address {computer.name} {address}").status == 0
         _await_identity(world, computer, computer.name, former_key)
         assert world.first.run(f"getent hosts {computer.name}").split()[0] == address
     return time.monotonic()
@@ -84,17 +86,17 @@ def interrupt_rename(world: World, computer: Computer, checks: Checks) -> float:
         _await_identity(world, computer, computer.name, trial_key)
         assert (_get_key(computer), computer.run("wesher set")) == (key, settings)
     _abandon_rename(world, computer)
-    computer.run("systemctl kill --signal=STOP wesher; wesher identity --confirm")
+    computer.run("systemctl kill --signal=STOP wesher; rm /run/wesher.lock.question")
     until(lambda: not _has_file(computer, "/etc/default/wesher.before-set"), 10, "the new identity is kept")
     _cut_power(computer)
     _await_identity(world, computer, NEW_NAME, key)
-    assert _run_script(world, f"rename {NEW_NAME} {NEW_NAME}").status == 0  # which brings the record up to date
+    assert _run_owner(world, f"rename {computer.name}={NEW_NAME} {NEW_NAME}").status == 0  # which updates the file
     _rename(world, computer, NEW_NAME, computer.name)
     return time.monotonic()
 
 
 def set_name(world: World, computer: Computer, checks: Checks) -> float:
-    """Without an owner. The power fails during a first attempt, and the second cuts off its own login. The script
+    """Without an owner. The power fails during a first attempt, and the second cuts off its own login. wesher-owner
     changes the name back. A fixed address then fails, because the other nodes don't accept one."""
     _open_login(world, computer)
     command = f"ssh -o ServerAliveInterval=3 {computer.name} wesher set node-name={NEW_NAME}"
@@ -106,7 +108,8 @@ def set_name(world: World, computer: Computer, checks: Checks) -> float:
     _await_name(world, computer, computer.name, NEW_NAME)
     world.first.machine.run("sh", "-c", command)
     _await_name(world, computer, NEW_NAME, computer.name)
-    assert _run_script(world, f"rename {NEW_NAME} {computer.name}").status == 0
+    write_mesh_file(world.first, {NEW_NAME: ""})
+    assert _run_owner(world, f"rename {NEW_NAME} {computer.name}").status == 0
     _await_name(world, computer, computer.name, NEW_NAME)
     done = computer.machine.run("wesher", "set", "static-addresses=1", f"address={_choose_address(world, computer)}")
     assert (done.status, "are back, and work" in done.err) == (1, True), done
@@ -125,25 +128,34 @@ def _open_login(world: World, computer: Computer) -> None:
     host_key = computer.run("cat /etc/ssh/ssh_host_ed25519_key.pub")
     world.first.run("cat >>~/.ssh/known_hosts", piped=f"{computer.name},{NEW_NAME} {host_key}")
     world.first.run("cat >>~/.ssh/config", piped=f"Host {computer.name} {NEW_NAME}\nStrictHostKeyChecking yes\n")
+    _write_file(world, computer)
 
 
-def _run_script(world: World, words: str) -> Result:
+def _write_file(world: World, computer: Computer) -> None:
+    settings = dict(line.split("=", 1) for line in world.first.run("wesher set").splitlines())
+    head = (
+        f'overlay-net = "{settings["overlay-net"]}"\nowners = ["{settings["owner"]}"]\n' if "owner" in settings else ""
+    )
+    write_mesh_file(world.first, {world.first.name: "", computer.name: ""}, head)
+
+
+def _run_owner(world: World, words: str) -> Result:
     """Run wesher-owner on a terminal, and agree to sign as soon as it asks."""
-    command = world.first.machine.command("/opt/wesher/current/bin/wesher-owner", *words.split())
+    command = world.first.machine.command(*OWNER, *words.split())
     print(f"{world.first.name}$ wesher-owner {words}")
     session = run_on_terminal(command, {SIGN: "y"}, _TRIAL_S)
-    return Result(session.status, session.screen, "")
+    return Result(session.status, " ".join(session.screen.split()), "")  # long messages are folded
 
 
 def _rename(world: World, computer: Computer, node: str, name: str) -> None:
     former_key = _get_key(computer)
-    assert _run_script(world, f"rename {node} {name}").status == 0
+    assert _run_owner(world, f"rename {node} {name}").status == 0
     _await_identity(world, computer, name, former_key)
 
 
 def _abandon_rename(world: World, computer: Computer) -> None:
     """Press Ctrl-C once the node has begun, and return when it waits for the owner."""
-    command = world.first.machine.command("/opt/wesher/current/bin/wesher-owner", "rename", computer.name, NEW_NAME)
+    command = world.first.machine.command(*OWNER, "rename", computer.name, NEW_NAME)
     assert run_on_terminal(command, {SIGN: "y", "can log in\n": CTRL_C}, _TRIAL_S).status != 0
     until(partial(_has_file, computer, "/run/wesher.lock.question"), _TRIAL_S, "the node waits for the owner")
 
@@ -154,7 +166,7 @@ def _cut_power(computer: Computer) -> None:
 
 
 def _kill_command(computer: Computer) -> None:
-    computer.run("pkill --signal KILL --full 'wesher identit[y]'; rm /run/wesher.lock.question")
+    computer.run("pkill --signal KILL --full 'wesher rp[c]'; rm /run/wesher.lock.question")
 
 
 def _await_identity(world: World, computer: Computer, name: str, lost_key: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from typing import Final
 
@@ -11,13 +12,13 @@ from tests.deploy.releases import LATER, NOW, RUN
 from tests.lab import until
 from tests.matrix.checks import Checks
 from tests.matrix.computer import Computer
-from tests.matrix.logins import SCRIPT, open_logins
+from tests.matrix.logins import OWNER, open_logins, write_mesh_file
 from tests.matrix.traffic import ECHO_PORTS
 from tests.matrix.world import World
 
 _INTERRUPTING_SSH: Final = """#!/bin/sh
 case $* in
-  *"'upgrade' '{step}'"*) {pipe} /usr/bin/ssh "$@"; kill -KILL 0 ;;
+  *"wesher upgrade {step}"*) {pipe} /usr/bin/ssh "$@"; kill -KILL $PPID ;;
   *) exec /usr/bin/ssh "$@" ;;
 esac
 """
@@ -26,7 +27,7 @@ _INTERRUPTIONS: Final = (
     ("start", "", False),
     ("keep", "", True),
 )
-"""The step after which the script is killed, what cuts that step short, and whether the node ends up upgraded."""
+"""The step after which wesher-owner is killed, what cuts that step short, and whether the node ends up upgraded."""
 
 _CLOSE_SSH: Final = """
 mkdir /tmp/faulty && cd /tmp/faulty && mkdir tree
@@ -56,7 +57,7 @@ def upgrade_without(world: World, computer: Computer, checks: Checks) -> float:
 
 
 def interrupt_upgrade(world: World, computer: Computer, checks: Checks) -> float:
-    """The script is killed during the upload, during the trial and after its confirmation, and never comes back."""
+    """wesher-owner is killed during the upload, during the trial and after its confirmation, and never comes back."""
     laptop, previous, version = open_logins(world), _get_version(computer), _choose_version(computer)
     for step, pipe, is_upgraded in _INTERRUPTIONS:
         laptop.machine.write("/usr/local/bin/ssh", _INTERRUPTING_SSH.format(step=step, pipe=pipe), "755")
@@ -78,9 +79,8 @@ def upgrade_to_lockout(world: World, computer: Computer, checks: Checks) -> floa
 
 
 def _upgrade(laptop: Computer, file: str, *names: str) -> Result:
-    """Upgrade exactly these nodes, whichever ones earlier runs have remembered."""
-    hosts = " ".join(f"--host {'local' if name == laptop.name else name}" for name in names)
-    command = f"WESHER_OWNER_KEY=$(mktemp -d)/key {SCRIPT} {hosts} upgrade {file}"
+    write_mesh_file(laptop, dict.fromkeys(names, ""))
+    command = f"{shlex.join(OWNER)} upgrade {file}"
     done = laptop.machine.run("setsid", "--wait", "sh", "-c", command, seconds=900)
     print(f"{laptop.name}$ {command}\n{done.out}{done.err}")
     return done

@@ -184,7 +184,7 @@ def test_a_value_that_looks_like_a_step_is_printed_as_it_is() -> None:
     ("command", "adapted"),
     [
         ("sudo wesher release-name db1", "sudo wesher release-name --interface lab db1"),
-        ("sudo wesher check-rename a b", "sudo wesher check-rename a b"),
+        ("sudo wesher check-other a b", "sudo wesher check-other a b"),
         ("sudo wesher leave --interface other", "sudo wesher leave --interface other"),
         ("sudo journalctl -u wesher status", "sudo journalctl -u wesher status"),
     ],

@@ -34,7 +34,6 @@ _DAEMON_COMMANDS: Final = ("agent", "wireguard-go")
 _COMMANDS_THAT_KEEP_ROOT: Final = (
     "approve",
     "guest",
-    "identity",
     "join",
     "leave",
     "revoke",
@@ -99,9 +98,7 @@ _SECTIONS: Final = {
 
 _COMMANDS: Final = {
     **{name: entry for section in _SECTIONS.values() for name, entry in section.items()},
-    "check-rename": _Entry("internal.identity", ""),
-    "identity": _Entry("internal.identity", ""),
-    "roster": _Entry("internal.roster", ""),
+    "rpc": _Entry("internal.rpc", ""),
     "service": _Entry("internal.service", ""),
     "upgrade": _Entry("internal.upgrade", ""),
 }
@@ -172,7 +169,7 @@ def cli() -> None:
     """Connect Linux servers in an encrypted WireGuard mesh.
 
     Without a command, wesher starts the daemon; `wesher agent --help` lists its options. Run `wesher help COMMAND`
-    for help with any other command.
+    for help with any other command. To manage the whole mesh from your own computer, use `wesher-owner`.
     """
 
 

@@ -168,6 +168,5 @@ def pass_daemon(command: Callable[..., None]) -> Callable[..., None]:
 owner_key_option: Final = click.option(
     "--owner-key",
     metavar="FILE",
-    help="The owner's private key, if it is on this host. Defaults to ~/.ssh/wesher of the user who ran sudo. "
-    "wesher-owner passes `-`, and signs on the owner's computer instead.",
+    help="The owner's private key, if it is on this host. Defaults to ~/.ssh/wesher.d/owner of the user who ran sudo.",
 )

@@ -20,7 +20,9 @@ from wesher.host.release import ROOT
 from wesher.messages import UserError
 
 CURRENT: Final = f"{ROOT}/current"
-COMMANDS: Final = {f"/usr/bin/{name}": f"{CURRENT}/bin/{name}" for name in ("wesher", "wesher-privhelper")}
+COMMANDS: Final = {
+    f"/usr/bin/{name}": f"{CURRENT}/bin/{name}" for name in ("wesher", "wesher-owner", "wesher-privhelper")
+}
 """Links and their targets. They aren't in /usr/local/bin, because RHEL's sudo doesn't search there."""
 
 RELEASE_NAME: Final = r"[0-9]+\.[0-9]+\.[0-9a-z]+-[0-9]+"

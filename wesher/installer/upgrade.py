@@ -27,7 +27,7 @@ from wesher.installer.health import list_daemons
 from wesher.installer.progress import Progress, Stage
 from wesher.messages import UserError
 
-_MAX_WAIT_S: Final = 20.0  # then the script asks again, so that its connection is never idle for long
+_MAX_WAIT_S: Final = 20.0  # then wesher-owner asks again, so that its connection is never idle for long
 _POLL_INTERVAL_S: Final = 0.5
 
 

@@ -1,4 +1,4 @@
-"""Signing this node with the key in a token (owner/tokens.py), which never leaves the memory of `wesher join`.
+"""Signing this node with the key in a token (owner/grants.py), which never leaves the memory of `wesher join`.
 
 A certificate is valid for one overlay address, and a conflict may only show up later: when two nodes start at once, a
 partition heals, or an owner approves another node for that address. So the node gets a certificate for each of the
@@ -25,8 +25,9 @@ from wesher.joining.token import Invitation
 from wesher.mesh.metadata import check_room_for_token
 from wesher.messages import CommandError
 from wesher.options import parse_owners, parse_routes
-from wesher.owner.mesh import parse_public_key
-from wesher.owner.tokens import Grant, send_statements
+from wesher.owner.encoding import parse_public_key
+from wesher.owner.grants import Grant
+from wesher.owner.mesh import send_statements
 from wesher.settings.service import START_TIMEOUT_S
 from wesher.text import Name
 
@@ -98,7 +99,7 @@ class SelfSigning:
         if any(is_signed(self.owners, self.net, self.grant.revocation, signature) for signature in signatures):
             raise CommandError(
                 "an owner has revoked this token, so nothing was changed; have them run: "
-                f"wesher-owner HOST invite --for '{self.grant.prefix}*'"
+                f"wesher-owner invite --for '{self.grant.prefix}*'"
             )
 
     def is_other_range(self) -> bool:

@@ -4,7 +4,7 @@ A token is `wesher1_` followed by the unpadded base64url of a msgpack array and 
 array holds the version, name prefix, seed, cluster key, owner's signature, owners (32-byte public keys), contacts,
 overlay net, cluster port, WireGuard port and hosts suffix.
 
-Prefix, seed and signature are empty, except in a token with which machines admit themselves (owner/tokens.py). Such a
+Prefix, seed and signature are empty, except in a token with which machines admit themselves (owner/grants.py). Such a
 token also has its range of addresses at the end of the array, followed by the time at which it expires, if it does. A
 contact is an array of a name, an address and, unless it is the cluster port, a port.
 """
@@ -33,7 +33,7 @@ from wesher.options import (
     parse_owners,
     parse_port,
 )
-from wesher.owner.tokens import MAX_EXPIRY, SEED_SIZE, Grant, parse_pattern
+from wesher.owner.grants import MAX_EXPIRY, SEED_SIZE, Grant, parse_pattern
 from wesher.wire.limits import CLUSTER_KEY_SIZE, SIGNATURE_SIZE
 
 VERSION: Final = 1

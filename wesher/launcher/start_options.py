@@ -114,6 +114,11 @@ class StartOptions:
         return self.helper_socket is not None
 
     @property
+    def can_relay(self) -> bool:
+        is_bound = self.bind_iface or (self.bind_addr is not None and not self.bind_addr.is_unspecified)
+        return not (self.no_relay or is_bound)
+
+    @property
     def control_socket(self) -> str:
         return f"{self.runtime_dir}/{self.interface}.sock"
 

@@ -1,7 +1,7 @@
 """The fingerprint by which an owner approves a node, such as 3f9a-07c1-b2e4-55d0-9a6b-e1c8.
 
-It is made of the SHA-256 of the bytes that the owner signs, so that dist/wesher-owner can check it whatever the host
-that asks for the signature does:
+It is made of the SHA-256 of the bytes that the owner signs, so that wesher-owner can check it whichever node has passed
+the keys on:
 
     the first five groups    80 bits over the certificate without its address: the name, and both keys
     the sixth group          16 bits over the whole certificate

@@ -1,15 +1,13 @@
 """Sign statements with the owner's SSH key, by running `ssh-keygen -Y sign`.
 
 This handles a key that is stored on the node itself, as an ordinary pair of FILE and FILE.pub, and runs ssh-keygen as
-the user who owns it. The recommended setup keeps the key on the owner's computer instead (remote.py).
+the user who owns it. The recommended setup keeps the key on the owner's computer instead (wesher/fleet).
 """
 
 from __future__ import annotations
 
-import base64
 import os
-import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from tempfile import TemporaryDirectory
@@ -17,17 +15,17 @@ from typing import Final
 
 from privhelper.addressing import Network
 from privhelper.owner import is_signed, make_namespace
+from wesher.host.files import read_text
 from wesher.host.programs import run_program
-from wesher.host.users import Credentials
-from wesher.messages import CommandError
+from wesher.host.users import Credentials, act_as
+from wesher.messages import CommandError, warn
 from wesher.options import parse_owners
+from wesher.owner.encoding import find_failure_reason, parse_signature
+from wesher.owner.record import FORMER_OWNER_KEY_IN_HOME, OWNER_KEY_IN_HOME, OwnerRecord, add_to_record, read_record
 from wesher.text import replace_unprintable
 from wesher.wire.limits import SIGNATURE_SIZE
 
 _PROMPT_TIMEOUT_S: Final = 300.0  # leaves time to type a passphrase
-
-_NOISE: Final = re.compile(r"@.*|(?:Signing|Write signature to) .*|\s*")
-"""Lines from ssh-keygen that don't explain a failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +50,20 @@ class OwnerKey:
                 raise CommandError(f"the signature does not match {self.path}.pub; try again")
         return signatures
 
+    def read_record(self, net: Network) -> OwnerRecord:
+        """An unreadable record counts as empty."""
+        with suppress(OSError):
+            return read_record(self.path, net)
+        return OwnerRecord()
+
+    def add_to_record(self, net: Network, lines: Iterable[str]) -> None:
+        """A failure is only a warning."""
+        try:
+            with act_as(self.user):
+                add_to_record(self.path, net, lines)
+        except OSError as error:
+            warn(f"cannot write {self.path}.signed: {error.strerror}; there is no record of what was just signed")
+
     def _sign_in_files(self, namespace: str, statements: Sequence[bytes]) -> list[bytes]:
         """Return ssh-keygen's signatures, or empty ones if they can't be parsed. Raises OSError if the temporary files
         can't be written, and CommandError."""
@@ -66,7 +78,7 @@ class OwnerKey:
                 os.chown(directory, self.user.uid, self.user.gid)
             self._sign_with_ssh_keygen(namespace, paths)
             try:
-                return [_read_signature(f"{path}.sig") for path in paths]
+                return [parse_signature(read_text(f"{path}.sig")) for path in paths]
             except (OSError, ValueError):
                 return [b""] * len(paths)
 
@@ -81,14 +93,17 @@ class OwnerKey:
         except TimeoutError as error:
             raise CommandError(f"{error.strerror}; try again") from None
         if done.returncode != 0:
-            raise CommandError(f"ssh-keygen cannot sign with {self.path}: {_find_failure_reason(done.stderr)}")
+            raise CommandError(f"ssh-keygen cannot sign with {self.path}: {find_failure_reason(done.stderr)}")
 
 
 def find_owner_key(path: str | None) -> OwnerKey:
-    """Return the key at `path`, with or without .pub, which defaults to ~/.ssh/wesher of the user who ran sudo. Raises
+    """Return the key at `path`, with or without .pub. The default is in the home of the user who ran sudo. Raises
     CommandError."""
-    name = os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else ""
-    path = (path or f"{_find_home(name)}/.ssh/wesher").removesuffix(".pub")
+    if path is None:
+        home = _find_home(os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else "")
+        places = f"{home}/{OWNER_KEY_IN_HOME}", f"{home}/{FORMER_OWNER_KEY_IN_HOME}"
+        path = next(filter(os.path.exists, places), places[0])
+    path = path.removesuffix(".pub")
     try:
         with open(f"{path}.pub", encoding="utf-8", errors="replace") as file:
             info, words = os.fstat(file.fileno()), file.read(1 << 16).split()
@@ -96,7 +111,7 @@ def find_owner_key(path: str | None) -> OwnerKey:
         if os.path.exists(path):
             raise CommandError(f"{path}.pub is missing; recreate it: ssh-keygen -y -f {path} >{path}.pub") from None
         raise CommandError(
-            f"no owner key at {path}; run the command on the computer that has it: wesher-owner HOST COMMAND"
+            f"no owner key at {path}; on the computer that has it, run the same command with wesher-owner"
         ) from None
     except OSError as error:
         raise CommandError(f"cannot read {path}.pub: {error.strerror}; pass a different --owner-key") from None
@@ -118,15 +133,3 @@ def _find_home(name: str) -> str:
         with suppress(OSError, IndexError):
             return run_program("getent", "passwd", "--", name).stdout.split(":")[5]
     return home
-
-
-def _read_signature(path: str) -> bytes:
-    """Return the raw signature at the end of an armoured signature file. Raises OSError or ValueError."""
-    with open(path, encoding="ascii") as file:
-        lines = file.read(1 << 16).splitlines()
-    return base64.b64decode("".join(lines[1:-1]), validate=True)[-SIGNATURE_SIZE:]
-
-
-def _find_failure_reason(stderr: str) -> str:
-    lines = [line.removeprefix("Enter passphrase: ") for line in stderr.splitlines()]
-    return replace_unprintable(next((line for line in lines if not _NOISE.fullmatch(line)), "no reason given"))

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from privhelper.addressing import Network
-from privhelper.owner import is_certified, is_signed, revocation_statement
+from privhelper.owner import is_certified, is_signed
 from privhelper.protocol import Peer
 from wesher.advice import update_setup
 from wesher.control.answers import NodeStatus
@@ -24,13 +24,10 @@ from wesher.host.running_helper import find_helper_service
 from wesher.mesh.statements import Statements
 from wesher.messages import CommandError
 from wesher.options import parse_owners
+from wesher.owner.encoding import parse_public_key
 from wesher.owner.key import OwnerKey, find_owner_key
-from wesher.owner.record import OwnerRecord, read_record
-from wesher.owner.remote import RemoteKey
+from wesher.owner.ledger import Ledger
 from wesher.wire.extensions import SignedStatement
-
-_PUBLIC_KEY_BYTES: Final = 32
-_PUBLIC_KEY_CHARS: Final = 44
 
 _MAX_STATEMENTS: Final = 10
 """Per request: the agent reads 4 KiB, and a statement takes up to 284 bytes."""
@@ -40,7 +37,7 @@ _MAX_STATEMENTS: Final = 10
 class OwnedMesh:
     """The mesh that `daemon` belongs to. `key` is that of one of its `owners`."""
 
-    key: OwnerKey | RemoteKey
+    key: OwnerKey
     net: Network
     owners: tuple[bytes, ...]
     own_name: str
@@ -51,44 +48,30 @@ class OwnedMesh:
         """Return this node and every member that it remembers."""
         return self.daemon.get(MemberList).members
 
-    def read_statements(self) -> Statements:
-        """Return those of the daemon's statements, and of any in the record, that an owner has really signed."""
-        offered = *self.daemon.get(StatementSet).statements, *self.read_record().statements
-        return Statements(one for one in offered if is_signed(self.owners, self.net, one.statement, one.signature))
-
-    def read_record(self) -> OwnerRecord:
-        return read_record(self.key)
+    def read_ledger(self) -> Ledger:
+        """Of the daemon's statements, only those count that an owner has really signed."""
+        offered = self.daemon.get(StatementSet).statements
+        valid = (one for one in offered if is_signed(self.owners, self.net, one.statement, one.signature))
+        return Ledger(self.net, self.key.public_key, Statements(valid), self.key.read_record(self.net))
 
     def is_signed(self, member: ListedMember) -> bool:
         """Return whether the member advertises a valid certificate."""
         return is_signed_by(self.owners, self.net, member)
 
-    def has_signed(self, signed: SignedStatement) -> bool:
-        """Return whether the statement is signed with `key` itself."""
-        return is_signed((self.key.public_key,), self.net, signed.statement, signed.signature)
-
-    def find_keys(self, name: str, statements: Statements) -> set[str]:
-        """Return the WireGuard keys known to have been signed for this name in any case, including revoked ones."""
-        certified = {encode_key(one.public_key) for one in statements.certificates if one.name.lower() == name.lower()}
-        return certified | {key for key, signed in self.read_record().names.items() if signed.lower() == name.lower()}
-
-    def find_revoked(self, statements: Statements) -> set[str]:
-        """Return the revoked keys. A revocation in the record may never have reached the mesh, so it doesn't count
-        while the mesh has the approval."""
-        approved = {encode_key(one.public_key) for one in statements.approvals.values()}
-        return {*(self.read_record().revoked - approved), *map(encode_key, statements.revoked)}
-
     def is_delivered(self, statement: bytes) -> bool:
         """Return whether the daemon already has this owner's signature of the statement."""
-        held = self.daemon.get(StatementSet).statements
-        return any(one.statement == statement and self.has_signed(one) for one in held)
+        held = (one for one in self.daemon.get(StatementSet).statements if one.statement == statement)
+        return any(is_signed((self.key.public_key,), self.net, statement, one.signature) for one in held)
 
     def sign_and_send(self, statements: Sequence[bytes]) -> None:
         """Sign the statements, and wait until the daemon has applied them. Raises CommandError."""
-        pairs = zip(self.key.sign(self.net, statements), statements, strict=True)
-        signed = [base64.b64encode(signature + statement).decode("ascii") for signature, statement in pairs]
-        for start in range(0, len(signed), _MAX_STATEMENTS):
-            self.daemon.post(AcceptedStatements, {"statements": signed[start : start + _MAX_STATEMENTS]})
+        send_statements(self.daemon, [*map(SignedStatement, statements, self.key.sign(self.net, statements))])
+
+
+def send_statements(daemon: Daemon, statements: Sequence[SignedStatement]) -> None:
+    signed = [base64.b64encode(bytes(one)).decode("ascii") for one in statements]
+    for start in range(0, len(signed), _MAX_STATEMENTS):
+        daemon.post(AcceptedStatements, {"statements": signed[start : start + _MAX_STATEMENTS]})
 
 
 def is_signed_by(owners: tuple[bytes, ...], net: Network, member: ListedMember) -> bool:
@@ -103,8 +86,8 @@ def is_signed_by(owners: tuple[bytes, ...], net: Network, member: ListedMember) 
 
 
 def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
-    """Return the daemon's mesh, having checked that the key file `owner_key` belongs to one of its owners. `-` stands
-    for wesher-owner. Raises CommandError."""
+    """Return the daemon's mesh, having checked that the key file `owner_key` belongs to one of its owners. Raises
+    CommandError."""
     reported_net = daemon.get(InvitationData).overlay_net
     update_setup(service=find_helper_service(daemon.interface))
     settings = daemon.settings
@@ -119,12 +102,11 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
             "this mesh has no owner to sign anything; see docs/guides/owner.md to add one, or "
             "docs/reference/keys.md#replace-a-leaked-key if a node was stolen"
         )
-    key = RemoteKey.read() if owner_key == "-" else find_owner_key(owner_key)
+    key = find_owner_key(owner_key)
     if key.public_key not in parse_owners(owners):
         raise CommandError(
-            f"{f'{key.path}.pub' if isinstance(key, OwnerKey) else 'your key'} is not in this node's --owner; use the "
-            "right key, or if that is lost or the node has missed its replacement, see "
-            "docs/guides/owner.md#replace-the-owner"
+            f"{key.path}.pub is not in this node's --owner; use the right key, or if that is lost or the node has "
+            "missed its replacement, see docs/guides/owner.md#replace-a-lost-key"
         )
     net = settings.get("overlay-net", reported_net)
     name, public_key = settings.recall("node-name"), settings.recall("public-key")
@@ -132,29 +114,3 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
         node = daemon.get(NodeStatus).node
         name, public_key = node.name.raw, node.public_key
     return OwnedMesh(key, net, parse_owners(owners), name, public_key, daemon)
-
-
-def encode_key(key: bytes) -> str:
-    return base64.b64encode(key).decode("ascii")
-
-
-def make_unsigned_revocation(public_key: str) -> bytes:
-    return revocation_statement(parse_public_key(public_key))
-
-
-def parse_public_key(text: str) -> bytes:
-    """Decode a public key from canonical base64. Raises ValueError."""
-    key = base64.b64decode(text, validate=True)
-    if len(key) != _PUBLIC_KEY_BYTES or encode_key(key) != text:
-        raise ValueError(f"'{text}' is not a valid key")
-    return key
-
-
-def parse_node_keys(text: str) -> tuple[bytes, bytes]:
-    """Return the WireGuard key and the gossip key in the KEY of `wesher approve`. Raises ValueError."""
-    try:
-        return parse_public_key(text[:_PUBLIC_KEY_CHARS]), parse_public_key(text[_PUBLIC_KEY_CHARS:])
-    except ValueError:
-        raise ValueError(
-            f"'{text}' is not a node's KEY or fingerprint; `sudo wesher status` on that node shows both"
-        ) from None

@@ -10,6 +10,7 @@ import os
 from contextlib import suppress
 from glob import glob
 
+from wesher.advice import adapt_commands
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import ListedMember, MemberList
 from wesher.control.daemon import Daemon
@@ -35,7 +36,7 @@ def remind_of_approval(member: ListedMember | None) -> list[str]:
     prefix = Name(member.token.raw.removesuffix("*"))
     return [
         f"the token that admitted {member.name} stays valid until it is revoked; to lock out all of its nodes, have "
-        f"the owner run: wesher-owner HOST revoke {prefix.argument}'*'"
+        f"the owner run: wesher-owner revoke {prefix.argument}'*'"
     ]
 
 
@@ -59,16 +60,15 @@ def remind_of_installed_approvals() -> list[str]:
 
 
 def remind_of_guests() -> str:
-    """Return what to say after a revocation. No node knows another's guests, or which machine a guest is."""
-    reminder = (
-        "a revoked machine that is also a guest keeps that access; `wesher-owner access` lists the guests, and "
-        "`wesher-owner HOST guest remove NAME` removes one"
-    )
+    """Return what to say after a revocation, if this node has guests. No node knows which machine a guest is."""
     with suppress(OSError, ValueError):
         if guests := [Name(guest.name) for guest in read_guests(read_text(GUESTS_FILE))]:
-            return f"{reminder}\nthis node's guests: {abbreviate_list(guests)}"
-    return reminder
+            return adapt_commands(
+                "a revoked machine keeps its access if it is also one of this node's guests "
+                f"({abbreviate_list(guests)}); to remove a guest, run: sudo wesher guest remove NAME"
+            )
+    return ""
 
 
 def _describe_revocation(name: Name) -> str:
-    return f"to keep the node from rejoining, have the owner run: wesher-owner HOST revoke {name.argument}"
+    return f"to keep the node from rejoining, have the owner run: wesher-owner revoke {name.argument}"

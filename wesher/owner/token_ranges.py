@@ -26,7 +26,7 @@ from wesher.text import Name
 
 MAX_HOST_BITS: Final = 14
 """Four times as many addresses as a node can have peers, yet too few for one token to use up the helper's limit on
-blocked addresses. dist/wesher-owner warns of anything larger."""
+blocked addresses. wesher-owner warns of anything larger."""
 
 _MAX_CANDIDATES: Final = 1024
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from difflib import get_close_matches
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from wesher.launcher.start_options import OptionConflict, StartOptions, build_pinned, check_option_conflicts
 from wesher.options import DAEMON_OPTIONS, FALSE_VALUES, HELPER_OPTIONS, NO_RULES, TRUE_VALUES, Option, check_subnets
@@ -30,6 +31,8 @@ _REFUSALS: Final = {
 }
 
 SETTABLE: Final = {one.name: one for one in (*DAEMON_OPTIONS, *HELPER_OPTIONS) if one.name not in _REFUSALS}
+
+BY_VARIABLE: Final = {one.env_var: one for one in SETTABLE.values()}
 
 _TAILSCALE_NAMES: Final = {"advertise-routes": "routes", "hostname": "node-name"}
 
@@ -134,15 +137,34 @@ def check_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> St
     return options
 
 
-def describe_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> list[str]:
-    """Return a line such as `mtu: 1420 (default) -> 1380` for each setting that changes."""
+class Change(NamedTuple):
+    """If `old` and `new` are the same, the setting only starts or stops coming from the mesh file."""
 
-    def describe(option: Option, values: Mapping[str, str]) -> str:
-        default = option.default if option.metavar else "0"
-        return values.get(option.env_var) or f"{default} (default)".lstrip()
+    option: Option
+    old: str
+    new: str
 
-    changed = _list_changed(settings, changes)
-    return [f"{option.name}: {describe(option, settings)} -> {describe(option, changes)}" for option in changed]
+    def describe(self, text: str) -> str:
+        default = self.option.default if self.option.metavar else "0"
+        return text or f"{default} (default)".lstrip()
+
+
+def list_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> list[Change]:
+    return [
+        Change(one, settings.get(one.env_var, ""), changes[one.env_var]) for one in _list_changed(settings, changes)
+    ]
+
+
+def list_differences(settings: Mapping[str, str], changes: Mapping[str, str]) -> list[Change]:
+    """Like `list_changes`, without those that only spell the same value differently."""
+
+    def is_same(change: Change) -> bool:
+        with suppress(ValueError):
+            old, new = (_parse(change.option, text or change.option.default) for text in (change.old, change.new))
+            return bool(old == new)
+        return False
+
+    return [change for change in list_changes(settings, changes) if not is_same(change)]
 
 
 def _list_changed(settings: Mapping[str, str], changes: Mapping[str, str]) -> list[Option]:

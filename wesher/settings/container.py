@@ -10,8 +10,8 @@ from typing import Final
 from wesher.host.instance import Settings
 from wesher.host.running_helper import find_helper
 from wesher.messages import NotPossibleInContainer
-from wesher.options import OPTIONS_BY_NAME, describe_value
-from wesher.settings.changes import SETTABLE
+from wesher.options import OPTIONS_BY_NAME
+from wesher.settings.changes import list_differences
 
 _PUBLISHED: Final = ("owner", "unsigned", "allow", "accept-routes", "hosts-suffix", "overlay-net", "wireguard-port")
 """The helper's container has an environment of its own, and for these, what it has published is what counts."""
@@ -26,18 +26,8 @@ def read_container_settings() -> Settings:
 
 def require_settings(settings: Settings, changes: Mapping[str, str]) -> None:
     """Raise NotPossibleInContainer, with the variables to set, unless the `changes` have been made already."""
-    wanted = Settings({**settings.variables, **changes})
-    missing = [
-        f"{option.env_var}={shlex.quote(changes[option.env_var])}"
-        for option in SETTABLE.values()
-        if option.env_var in changes and _normalize(settings, option.name) != _normalize(wanted, option.name)
-    ]
-    if missing:
+    if missing := list_differences(settings.variables, changes):
+        words = " ".join(f"{one.option.env_var}={shlex.quote(one.new)}" for one in missing)
         raise NotPossibleInContainer(
-            f"a container takes its settings from its environment; recreate both of wesher's with {' '.join(missing)}"
+            f"a container takes its settings from its environment; recreate both of wesher's with {words}"
         )
-
-
-def _normalize(settings: Settings, name: str) -> str:
-    """The helper publishes a value in its own spelling."""
-    return describe_value(settings.parse(name)) if name in _PUBLISHED else settings.get_text(name)

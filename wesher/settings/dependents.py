@@ -6,20 +6,15 @@ is the tunnels between other nodes that fail, and the direct ones among them onl
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
-from typing import Final
+from collections.abc import Callable, Collection, Iterable
 
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.launcher.start_options import StartOptions
 from wesher.mesh.metadata import decode_or_none
 from wesher.mesh.saved_state import SavedNode
-from wesher.settings.changes import check_settings
-from wesher.settings.mesh_file import Section, select_settings
 from wesher.settings.verdict import MAX_WITNESSES, choose_witnesses, list_answering
 from wesher.text import Name, abbreviate_list
-
-_RELAY_VARIABLES: Final = ("WESHER_NO_RELAY", "WESHER_BIND_ADDR", "WESHER_BIND_IFACE")
 
 
 def find_port_conflict(daemon: Daemon, status: NodeStatus, new: StartOptions) -> str:
@@ -43,26 +38,16 @@ def _describe_conflict(setting: str, port: int, names: Collection[Name]) -> str:
     )
 
 
-def can_relay(options: StartOptions) -> bool:
-    is_bound = options.bind_iface or (options.bind_addr is not None and not options.bind_addr.is_unspecified)
-    return not (options.no_relay or is_bound)
-
-
-def find_relay_conflict(status: NodeStatus, known: Iterable[SavedNode], sections: Sequence[Section]) -> str:
-    """Return why this node must remain a relay, or "". `known` tells which of the others are relays. Those that the
-    `sections` of a mesh file turn off don't count, because they may be changing at this very moment."""
+def find_relay_conflict(status: NodeStatus, known: Iterable[SavedNode], may_relay: Callable[[str], bool]) -> str:
+    """Return why this node must remain a relay, or "". `known` tells which of the others are relays. Only those count
+    that `may_relay` by the mesh file too, because the rest may be changing at this very moment."""
     relays = {node.name for node in known if (meta := decode_or_none(node.meta)) and meta.is_relay}
     others = [peer.name.raw for peer in status.peers if peer.state == "alive" and peer.name.raw in relays]
     hidden = [peer for peer in status.peers if peer.is_hidden]
     is_needed = len(hidden) > 1 or any(peer.is_carried for peer in hidden)
-    if status.node.hidden or not is_needed or any(_remains_relay(name, sections) for name in others):
+    if status.node.hidden or not is_needed or any(map(may_relay, others)):
         return ""
     return (
         f"this would leave no relay for {abbreviate_list([peer.name for peer in hidden])}, behind NAT; "
-        "first make sure that another public node runs without no-relay, bind-addr and bind-iface, or add --force"
+        "first make sure that another public node runs without no-relay, bind-addr and bind-iface"
     )
-
-
-def _remains_relay(name: str, sections: Sequence[Section]) -> bool:
-    selected = select_settings(sections, name)
-    return all(can_relay(check_settings({variable: selected.get(variable, "")})) for variable in _RELAY_VARIABLES)

@@ -1,8 +1,8 @@
 """Predict what another node would lose on this one under a new name, for `wesher-owner rename`.
 
-The renamed node's own trial can't tell, because its tunnels work whatever the rules at their other ends say. The script
-is logged in to every node while it asks, so each of its logins is an open connection somewhere, even one through a
-jump host or a gateway.
+The renamed node's own trial can't tell, because its tunnels work whatever the rules at their other ends say.
+wesher-owner is logged in to every node while it asks, so each of its logins is an open connection somewhere, even one
+through a jump host or a gateway.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from privhelper.addressing import Address
 from privhelper.options import AcceptedSubnet, AccessRule
 from privhelper.rules import matches_name
 from wesher.control.command_answers import ListedMember
-from wesher.options import describe_value
+from wesher.options import describe_value, is_open_to
 from wesher.settings.access import is_named
 from wesher.settings.clients import Client
+from wesher.settings.policy import allows_all
 
 
 class Loss(NamedTuple):
@@ -33,15 +34,15 @@ class Renaming:
     def list_lost_access(self, rules: Sequence[AccessRule], clients: Collection[Client]) -> Iterator[Loss]:
         """A rule that stops matching is no loss if those for the new name allow as much."""
         kept = [rule for rule in rules if matches_name(rule.names, self.new_name)]
-        used = {client.port for client in clients if client.address == self.node.overlay_addr}
+        used = [client for client in clients if client.address == self.node.overlay_addr]
         for rule in rules:
-            if not is_named(rule, self.node) or _is_included(rule, kept):
+            if not is_named(rule, self.node) or allows_all(rules, self.new_name, rule):
                 continue
             old, new = describe_value((rule,)), describe_value((rule._replace(pattern=self.new_name),))
             yield Loss(f"the rule {old} would no longer match; {self.new_name} needs allow+={new}")
-            for port in sorted(used):
-                if rule.covers(port) and not any(other.covers(port) for other in kept):
-                    yield Loss(f"that would cut off an open connection to port {port}", cuts_connection=True)
+            cut = (one for one in used if is_open_to(rule, one.local, one.port))
+            for port in sorted({one.port for one in cut if not any(is_open_to(other, *one[1:]) for other in kept)}):
+                yield Loss(f"that would cut off an open connection to port {port}", cuts_connection=True)
 
     def list_lost_routes(
         self, accepted: Sequence[AcceptedSubnet], members: Sequence[ListedMember], contacted: Collection[Address]
@@ -58,11 +59,3 @@ class Renaming:
             yield Loss(f"accept-routes={describe_value((route,))} would no longer match; add {self.new_name} to it")
             if gateways == [self.node] and any(address in route.network for address in contacted):
                 yield Loss(f"that would cut off an open connection to {route.network}", cuts_connection=True)
-
-
-def _is_included(rule: AccessRule, others: Sequence[AccessRule]) -> bool:
-    """A rule without ports also allows other protocols than TCP and UDP."""
-    if not rule.ports:
-        return any(not other.ports for other in others)
-    ports = (port for first, last in rule.ports for port in range(first, last + 1))
-    return all(any(other.covers(port) for other in others) for port in ports)

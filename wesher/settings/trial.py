@@ -13,7 +13,7 @@ from typing import Final
 
 from wesher.control.daemon import Daemon
 from wesher.host.signals import ignore_signals
-from wesher.messages import CommandError
+from wesher.messages import NeedsForce
 from wesher.settings.clients import Client
 from wesher.settings.file import SettingsFile
 from wesher.settings.service import restart, start_guard
@@ -81,9 +81,8 @@ class Trial:
         remaining = restart(self.unit) or self._await_recovery()
         self.file.end_trial()
         outcome = f"but {remaining}" if remaining else "and work"
-        raise CommandError(
-            f"with these settings, {fault}. The previous ones are back, {outcome}. To keep the new ones, add --force"
-        )
+        reason = f"with these settings, {fault}. The previous ones are back, {outcome}"
+        raise NeedsForce(reason, ". To keep the new ones, add --force")
 
     def _await_recovery(self, mtu: int = 0) -> str:
         """Return "" once two observations in a row show no regression, or else the last one when time is up."""

@@ -459,7 +459,7 @@ def test_removing_a_node_says_what_is_left_to_revoke(run, tmp_path, command, mem
     answers = {"/status": status, "/members": {"members": [status_answers.member(**member)]}}
     with serving(tmp_path, answers, {"/forget": lambda _: "", "/leave": lambda _: ""}):
         code, out, _ = run(*command)
-    assert (code, shlex.split(out.partition("wesher-owner HOST revoke ")[2])) == (0, revoked)
+    assert (code, shlex.split(out.partition("wesher-owner revoke ")[2])) == (0, revoked)
 
 
 def test_a_command_that_the_daemon_does_not_know_is_an_error(run, daemon_answers):

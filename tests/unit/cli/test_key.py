@@ -237,7 +237,7 @@ def test_a_mesh_with_an_owner_refuses_a_rotation_and_names_revoke(run: Run, daem
     daemon.refusals["/key/rotate"] = [Fault.OWNER_REVOKES.encode()]
     code, out, err = run("key", "rotate")
     assert (code, out, [path for path, _ in daemon.requests]) == (1, "", ["/key/rotate"])
-    assert err.endswith("wesher-owner HOST revoke NAME\n")
+    assert err.endswith("wesher-owner revoke NAME\n")
 
 
 @pytest.mark.parametrize("arguments", [["--dry-run"], ["--without", "n2"], ["--grace", "1h"], ["--wait", "5"]])

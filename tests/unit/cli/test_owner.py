@@ -20,9 +20,9 @@ from tests.unit.ssh_keys import make_ssh_key
 from wesher.host import running_helper
 from wesher.mesh.statements import Certificate, Revocation, Token, read_statement
 from wesher.options import describe_value
+from wesher.owner.encoding import parse_node_keys
 from wesher.owner.fingerprint import make_fingerprint
 from wesher.owner.key import OwnerKey, find_owner_key
-from wesher.owner.mesh import parse_node_keys
 from wesher.owner.record import add_to_record, parse_record, read_record
 from wesher.owner.token_ranges import choose_range
 from wesher.wire.extensions import SignedStatement
@@ -213,7 +213,7 @@ def test_a_second_key_for_a_name_needs_a_yes(run: Run, daemon: OwnersDaemon) -> 
 
 def test_all_members_are_signed_but_none_with_the_name_of_another(run: Run, daemon: OwnersDaemon) -> None:
     """An attacker with the cluster key would come in like that. Go nodes and missing members are left out too."""
-    add_to_record(daemon.key, [f"signed db1 {KEYS[1]}"])
+    add_to_record(daemon.key.path, NET, [f"signed db1 {KEYS[1]}"])
     daemon.add("db1", KEYS[2], signed=False, overlay_addr="10.1.1.2")
     daemon.add("go1", KEYS[3], signed=False, certificate=None)
     daemon.add("old", KEYS[4], signed=False, state="failed")
@@ -234,7 +234,7 @@ def test_an_approved_key_gets_no_second_gossip_key(run: Run, daemon: OwnersDaemo
     """A compromised agent lists db1 as unapproved, with a gossip key of its own."""
     daemon.add("db1", KEYS[1], signed=False)
     if is_hidden:
-        add_to_record(daemon.key, [f"signed db1 {KEYS[1]}"])
+        add_to_record(daemon.key.path, NET, [f"signed db1 {KEYS[1]}"])
     else:
         daemon.add("db1", KEYS[1])
         daemon.members.pop()
@@ -282,7 +282,7 @@ def test_an_address_is_not_signed_for_a_second_name(run: Run, daemon: OwnersDaem
     if source == "daemon":
         daemon.add("web1", KEYS[1], overlay_addr=str(first))
     else:
-        add_to_record(daemon.key, [f"signed web1 {first} {KEYS[1]}"])
+        add_to_record(daemon.key.path, NET, [f"signed web1 {first} {KEYS[1]}"])
     code, _, err = run("approve", "web3", BOTH[2])
     assert (code, daemon.received) == (1, [])
     assert err.endswith(f"{first} was approved for web1; run: sudo wesher approve web3 {BOTH[2]} {second}\n")
@@ -290,7 +290,7 @@ def test_an_address_is_not_signed_for_a_second_name(run: Run, daemon: OwnersDaem
 
 def test_a_revocation_that_never_reached_the_mesh_is_signed_again(run: Run, daemon: OwnersDaemon) -> None:
     daemon.add("web3", KEYS[1])
-    add_to_record(daemon.key, [f"revoked {KEYS[1]}"])
+    add_to_record(daemon.key.path, NET, [f"revoked {KEYS[1]}"])
     assert run("approve", "web3", BOTH[2], "--yes")[0] == 0
     assert get_revocations(daemon) == [KEYS[1]]
 
@@ -341,17 +341,17 @@ def test_a_daemon_that_lies_cannot_have_another_node_evicted(run: Run, daemon: O
     code, _, err = run("revoke", "web3")
     assert (code, daemon.received) == (1, [])
     assert "no approved key is known for web3" in err
-    add_to_record(daemon.key, [f"signed web3 {KEYS[3]}"])
+    add_to_record(daemon.key.path, NET, [f"signed web3 {KEYS[3]}"])
     assert run("revoke", "web3")[0] == 0
     assert get_revocations(daemon) == [KEYS[3]]
 
 
-def test_a_revocation_reminds_the_owner_of_guests_and_names_those_of_this_node(
+def test_a_revocation_mentions_guests_only_if_this_node_has_any(
     run: Run, daemon: OwnersDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     guests = tmp_path / "guests.conf"
     monkeypatch.setattr("wesher.owner.reminders.GUESTS_FILE", str(guests))
-    assert "guest remove" in run("revoke", KEYS[2])[1]
+    assert "guest" not in run("revoke", KEYS[2])[1]
     guests.write_text("[Peer]\n# Name = annas-laptop\nPublicKey = x\nAllowedIPs = 172.31.87.2/32\n")
     assert "annas-laptop" in run("revoke", KEYS[3])[1]
 
@@ -392,10 +392,10 @@ def test_a_command_that_does_not_see_the_helper_needs_the_owner_in_a_variable(
 def test_a_damaged_line_of_the_record_costs_no_other(daemon: OwnersDaemon, tmp_path: Path) -> None:
     """If the disk was full, the last line has no end. It does not count, so `wesher revoke web` never evicts web2."""
     (tmp_path / "owner.signed").write_text(f"signed web1 {KEYS[1]}\nsigned web2 {KEYS[2]}"[:-1])
-    add_to_record(daemon.key, [f"signed web3 {KEYS[3]}", f"revoked {KEYS[1]}"])
-    record = read_record(daemon.key)
+    add_to_record(daemon.key.path, NET, [f"signed web3 {KEYS[3]}", f"revoked {KEYS[1]}"])
+    record = read_record(daemon.key.path, NET)
     assert (record.names, record.revoked) == ({KEYS[1]: "web1", KEYS[3]: "web3"}, {KEYS[1]})
-    assert parse_record("\n \nsigned\nrevoked a b c\nother x y\n") == parse_record("")
+    assert parse_record("\n \nsigned\nrevoked a b c\nother x y\n", NET) == parse_record("", NET)
 
 
 @pytest.mark.guards("F-118")
@@ -404,14 +404,14 @@ def test_revoke_skips_no_key_because_the_record_lists_it_as_revoked(run: Run, da
     for node_key, token_key in (KEYS[1:3], KEYS[3:5]):
         daemon.add("db1", node_key)
         daemon.add_token("web-", token_key)
-    add_to_record(daemon.key, [f"revoked {key}" for key in KEYS[1:3]])
+    add_to_record(daemon.key.path, NET, [f"revoked {key}" for key in KEYS[1:3]])
     assert run("revoke", word)[0] == 0
     assert set(get_revocations(daemon)) == set(KEYS[1:5:2] if word == "db1" else KEYS[2:5:2])
 
 
 def test_a_token_covers_its_names_until_the_mesh_has_its_revocation(run: Run, daemon: OwnersDaemon) -> None:
     daemon.add_token("web", KEYS[1])
-    add_to_record(daemon.key, [f"revoked {KEYS[1]}"])
+    add_to_record(daemon.key.path, NET, [f"revoked {KEYS[1]}"])
     assert "could impersonate web3" in run("approve", "web3", BOTH[2])[2]
     assert run("revoke", "web*")[0] == run("approve", "web3", BOTH[2])[0] == 0
 

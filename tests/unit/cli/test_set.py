@@ -10,6 +10,7 @@ from tests.unit.command_line import Run
 from wesher.cli.setup import set as command
 from wesher.host.instance import read_variables
 from wesher.host.systemd import Service
+from wesher.settings import planning
 from wesher.settings.file import SettingsFile
 
 
@@ -18,7 +19,7 @@ def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the settings file of a host without systemd, on which we are root."""
     path = tmp_path / "default" / "wesher"
     monkeypatch.setattr(SettingsFile, "of_service", lambda _: SettingsFile(str(path), str(tmp_path / "lock")))
-    monkeypatch.setattr(command, "can_run_services", lambda: False)
+    monkeypatch.setattr(planning, "can_run_services", lambda: False)
     monkeypatch.setattr(command.os, "geteuid", lambda: 0)
     monkeypatch.setattr(command.os, "fchown", lambda *_: None)
     return path
@@ -38,7 +39,8 @@ def test_a_stopped_service_gets_its_file_unless_its_command_line_would_win(
     ask_daemon: Run, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unit = {"Id": "wesher.service", "ActiveState": "inactive", "Environment": [], "EnvironmentFiles": [[path, True]]}
-    monkeypatch.setattr(command, "find_service", lambda _: Service(["--profile", "wan", "--no-relay"], {}, unit, None))
+    for module in (command, planning):
+        monkeypatch.setattr(module, "find_service", lambda _: Service(["--profile=wan", "--no-relay"], {}, unit, None))
 
     for word in ("profile=lan", "no-relay="):
         assert "is set in a unit or a drop-in" in ask_daemon("set", word)[2]
@@ -69,6 +71,42 @@ def test_a_mistake_in_another_nodes_section_changes_nothing(ask_daemon: Run, pat
     mesh_file.write_text('["*"]\nmtu = 1380\n["another"]\nmtu = 9')
     code, _, err = ask_daemon("set", "--file", str(mesh_file))
     assert (code, f"{mesh_file}: line 4: " in err, path.exists()) == (1, True, False)
+
+
+OWNER = "AAAAC3NzaC1lZDI1NTE5AAAAIBERERERERERERERERERERERERERERERERERERERERER"
+IDENTITY = f'overlay-net = "10.70.0.0/16"\nowners = ["ssh-ed25519 {OWNER}"]\n[db1]\naddress = "10.70.0.5"\n'
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+def test_only_a_host_outside_any_mesh_takes_its_identity_from_the_file(
+    ask_daemon: Run, path: Path, monkeypatch: pytest.MonkeyPatch, is_member: bool
+) -> None:
+    monkeypatch.setattr(command, "is_member", lambda _: is_member)
+    mesh_file = path.parent.with_name("mesh.toml")
+    mesh_file.write_text(IDENTITY + "mtu = 1380")
+    ask_daemon("set", "node-name=db1")
+    code, _, err = ask_daemon("set", "--file", str(mesh_file))
+    identity = [] if is_member else ["address=10.70.0.5", "overlay-net=10.70.0.0/16", f"owner={OWNER}"]
+    assert (code, ask_daemon("set")[1].split()) == (0, sorted([*identity, "mtu=1380", "node-name=db1"]))
+    assert err.count("stays as it is") == (3 if is_member else 0)
+
+
+@pytest.mark.parametrize("rules", ["", 'allow = ""', 'allow = ["*"]', '["db"]\nallow = ["web*:5432"]'])
+def test_a_file_turns_filtering_off_only_with_consent(
+    ask_daemon: Run, path: Path, monkeypatch: pytest.MonkeyPatch, rules: str
+) -> None:
+    monkeypatch.setattr(command, "is_member", lambda _: False)
+    mesh_file = path.parent.with_name("mesh.toml")
+    ask_daemon("set", "node-name=db1")
+    mesh_file.write_text(IDENTITY + "allow = []")
+    assert ask_daemon("set", "--file", str(mesh_file))[0] == 0
+    closed = path.read_text()
+
+    mesh_file.write_text(IDENTITY + rules)
+    for options in ([], ["--force"]):
+        assert (ask_daemon("set", *options, "--file", str(mesh_file))[0], path.read_text()) == (1, closed)
+    assert ask_daemon("set", "--open", "--file", str(mesh_file))[0] == 0
+    assert "allow=none" not in ask_daemon("set")[1]
 
 
 def test_a_container_names_the_variables_that_it_lacks(

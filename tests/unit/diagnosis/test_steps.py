@@ -97,7 +97,7 @@ def test_all_steps_are_good_if_all_is_well():
         (change(near={"refusal": Fault.ADDRESS_CONFLICT(name="c")}), "peers", "rename one of the two"),
         (change(near={"refusal": Fault.CLOCK()}), "member", "correct whichever clock is wrong"),
         (change(near={"refusal": Fault.PEER_REVOKED()}), "member", "run `sudo wesher status` on it"),
-        (change(far={"refusal": Fault.PEER_NOT_SIGNED()}), "member", "wesher-owner HOST approve"),
+        (change(far={"refusal": Fault.PEER_NOT_SIGNED()}), "member", "wesher-owner add NAME"),
         (change(route_source=HERE.ip), "route", "ip route get 10.0.0.2"),
         (change(route_source=None), "route", "ip route get 10.0.0.2"),
         (change(proof=Proof(None, True, True)), "tunnel", "on b, accept packets from wgoverlay"),

@@ -56,7 +56,7 @@ def test_a_passphrase_is_asked_for_once(tmp_path: Path) -> None:
 def test_without_a_key_the_user_is_sent_to_wesher_owner(tmp_path: Path) -> None:
     """A new key would not help, because it is no owner's."""
     path = f"{tmp_path}/owner"
-    with pytest.raises(CommandError, match=rf"^no owner key at {path}; .*: wesher-owner HOST COMMAND$"):
+    with pytest.raises(CommandError, match=rf"^no owner key at {path}; .* with wesher-owner$"):
         find_owner_key(path)
 
 

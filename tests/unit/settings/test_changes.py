@@ -13,7 +13,7 @@ from wesher.settings.changes import (
     SETTABLE,
     apply_changes,
     check_changes,
-    describe_changes,
+    list_changes,
     list_settings,
     parse_changes,
 )
@@ -82,7 +82,8 @@ def test_an_odd_value_that_a_node_already_has_blocks_no_other_change() -> None:
 def test_a_change_is_described_with_its_old_and_new_value() -> None:
     settings = {"WESHER_JOIN": "db1", "WESHER_NO_RELAY": "1", "WESHER_KEEPALIVE": "25"}
     changes = parse_changes(["join+=db2", "no-relay=", "mtu=1380", "keepalive=25", "node-name=web1"], settings)
-    assert describe_changes(settings, changes) == [
+    found = list_changes(settings, changes)
+    assert [f"{one.option.name}: {one.describe(one.old)} -> {one.describe(one.new)}" for one in found] == [
         "join: db1 -> db1,db2",
         "no-relay: 1 -> 0 (default)",
         "mtu: 1420 (default) -> 1380",

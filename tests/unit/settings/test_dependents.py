@@ -21,7 +21,7 @@ from wesher.diagnosis.proof import Proof
 from wesher.host.systemd import Service
 from wesher.mesh.metadata import RELAY_FLAG, AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.messages import CommandError
-from wesher.settings import verdict
+from wesher.settings import planning, verdict
 
 DESK = peer(name="desk", gossip_addr="10.1.0.1:7946", overlay_addr="10.1.0.1")
 NAS = peer(name="nas", gossip_addr="10.1.0.2:7946", overlay_addr="10.1.0.2")
@@ -68,8 +68,11 @@ def test_a_shared_port_and_the_last_relay_only_go_by_force(
         return read(NodeStatus, status(*peers))
 
     unit = {"Id": "wesher.service", "ActiveState": "active", "Environment": [], "EnvironmentFiles": [[path, True]]}
-    saved = SimpleNamespace(nodes=[make_saved_node("relay", RELAY_FLAG), make_saved_node("frugal", 0)])
-    monkeypatch.setattr(command, "find_service", lambda _: Service([], {}, unit, None))
+    saved = SimpleNamespace(
+        cluster_key=bytes(32), nodes=[make_saved_node("relay", RELAY_FLAG), make_saved_node("frugal", 0)]
+    )
+    for module in (command, planning):
+        monkeypatch.setattr(module, "find_service", lambda _: Service([], {}, unit, None))
     monkeypatch.setattr(Daemon, "get", get)
     monkeypatch.setattr(StateFile, "load", lambda _: saved)
     monkeypatch.setattr(

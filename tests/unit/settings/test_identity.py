@@ -16,7 +16,7 @@ from wesher.control.daemon import Daemon
 from wesher.launcher.approved_name import read_public_key
 from wesher.launcher.keys import encode_node_key, make_node_key
 from wesher.messages import CommandError
-from wesher.owner.mesh import encode_key
+from wesher.owner.encoding import encode_key
 from wesher.settings import identity, service
 from wesher.settings.file import SettingsFile
 from wesher.settings.identity import Approval, IdentityTrial

@@ -1,147 +1,145 @@
-"""`wesher identity`: this node's side of `wesher-owner rename` and `wesher-owner address`.
+"""This node's side of `wesher-owner rename` and `wesher-owner address`.
 
-The login that asks for the change may run through the tunnels that are about to go down. So the command returns as soon
-as everything is signed, and a child carries out the trial (settings/identity.py). The script then polls, at the new
-address if need be, and the node keeps its new identity only once such a poll has arrived. That proves what no test on
-the node can: that the owner can still log in. Each poll prints these lines:
-
-    state trying|settled              the other lines only follow once it is settled
-    node NAME
-    address ADDRESS
-    key KEY                           only with an owner
-    failure TEXT                      if the last change since boot was rolled back
+With an owner, `prepare` first makes a new key for them to sign. The login that then asks for the change may run through
+the tunnels that are about to go down, so `begin` returns at once, and a child carries out the trial
+(settings/identity.py). wesher-owner polls, at the new address if need be, and the node keeps its new identity only once
+such a poll has arrived. That proves what no test on the node can: that the owner can still log in.
 """
 
 from __future__ import annotations
 
+import base64
 import os
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
-import click
-
 from privhelper.addressing import derive
-from wesher.cli.options import pass_daemon
-from wesher.cli.setup.set import find_service, refuse_overridden
+from privhelper.owner import certificate_statement, is_signed, revocation_statement
+from wesher.cli.internal.facts import UNIT, read_own_settings
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import MemberList
-from wesher.control.daemon import Daemon
+from wesher.fleet import protocol
+from wesher.fleet.key_proof import prove_possession
+from wesher.fleet.protocol import ChangeIdentity, CheckRename, GetIdentity, Losses, NewKeys, PrepareIdentity, Trying
 from wesher.host.files import read_text, write_file
 from wesher.host.instance import Settings
 from wesher.host.signals import ignore_signals
-from wesher.host.systemd import NoUnit
 from wesher.launcher.approved_name import read_public_key
+from wesher.launcher.keys import NodeKeys, encode_node_key, make_node_key
+from wesher.launcher.start_options import StartOptions
 from wesher.messages import CommandError, UserError
 from wesher.options import parse_accepted_routes, parse_access_rules
-from wesher.owner.identity import find_signed_address, sign_change
-from wesher.owner.mesh import encode_key, open_mesh
+from wesher.owner.encoding import parse_public_key
 from wesher.settings.changes import apply_changes, check_changes, parse_changes
 from wesher.settings.clients import list_clients, list_contacted, list_tracked_clients
 from wesher.settings.file import SettingsFile
 from wesher.settings.identity import Approval, Baseline, IdentityTrial, check_is_free, prepare_record, retire_loser
 from wesher.settings.identity_record import Identity
+from wesher.settings.planning import find_service, get_daemon, refuse_overridden
 from wesher.settings.renaming import Loss, Renaming
 from wesher.settings.service import undo_abandoned_trial
+from wesher.wire.envelope import GossipKey
 
 CONFIRM_TIMEOUT_S: Final = 60.0
-"""How long a working node waits for the owner. The script may first have to give up on a login at the old address."""
+"""How long a working node waits for the owner, who may first have to give up on a login at the old address."""
 
-_HANDOVER_S: Final = 1.0  # for the command's exit status to get through the tunnel
+_HANDOVER_S: Final = 1.0  # for the command's answer to get through the tunnel
 _POLL_INTERVAL_S: Final = 0.2
 
-_UNIT: Final = "wesher"
 
-EXIT_LOSES_ACCESS: Final = 4
-EXIT_CUTS_CONNECTION: Final = 6
-
-
-@click.command(hidden=True)
-@click.argument("old")
-@click.argument("new")
-@pass_daemon
-def check_rename(old: str, new: str, daemon: Daemon) -> None:
-    """Tells wesher-owner what the node OLD would lose here if it were called NEW."""
-    clients = [*list_clients(), *list_tracked_clients()]  # while we are root
+def check_rename(request: CheckRename) -> Losses:
+    """Say what another node would lose here under a new name."""
+    clients, daemon = [*list_clients(), *list_tracked_clients()], get_daemon(read_own_settings())  # while we are root
     own, members, settings = daemon.get(NodeStatus).node, daemon.get(MemberList).members, daemon.settings
     if settings.find("interface") is None:
         raise CommandError("cannot read the access rules from the helper; check that it is running")
-    node = next((one for one in members if one.name.raw == old and one.state != "revoked"), None)
+    node = next((one for one in members if one.name == request.old and one.state != "revoked"), None)
     if node is None or node.name == own.name:
-        return
-    renaming, losses = Renaming(node, new), list[Loss]()
+        return Losses()
+    renaming, losses = Renaming(node, request.new.raw), list[Loss]()
     if allow := settings.find("allow"):
         clients = [client for client in clients if client.port != own.gossip_addr.port]  # no rule applies to that
         losses += renaming.list_lost_access(parse_access_rules(allow), clients)
     if accepted := settings.find("accept-routes"):
         losses += renaming.list_lost_routes(parse_accepted_routes(accepted), members, list_contacted(own.overlay_addr))
-    if losses:
-        click.echo("\n".join(loss.text for loss in losses))
-        sys.exit(EXIT_CUTS_CONNECTION if any(loss.cuts_connection for loss in losses) else EXIT_LOSES_ACCESS)
+    return Losses(texts=tuple(one.text for one in losses), cuts_connection=any(one.cuts_connection for one in losses))
 
 
-@click.command(hidden=True)
-@click.argument("setting", required=False, metavar="[node-name=NAME|address=ADDRESS]")
-@click.option("--confirm", is_flag=True, help="Let the node keep the identity that it is trying.")
-def identity(setting: str | None, confirm: bool) -> None:
-    """Starts a change of this node's name or address for wesher-owner, or reports on it."""
-    file = SettingsFile.of_service(_UNIT)
-    try:
-        if setting is None:
-            click.echo("\n".join(_report(file, confirm=confirm)))
-        else:
-            _begin(file, setting)
-    except (ValueError, NoUnit) as error:
-        raise CommandError(str(error)) from None
-    except OSError as error:
-        raise CommandError(f"cannot change {error.filename or file.path}: {error.strerror}; fix that") from None
+def prepare(request: PrepareIdentity) -> NewKeys:
+    """The private key waits in /run until the owner has signed, which they may never do."""
+    file = SettingsFile.of_service(UNIT)
+    _check(_read_settings(file), request)
+    write_file(_locate_key(file), private_key := make_node_key(), durable=False)
+    public_key, gossip_key = _derive_public_keys(private_key)
+    proof = prove_possession(private_key, request.challenge)
+    return NewKeys(public_key=public_key, gossip_key=gossip_key, proof=proof)
+
+
+def begin(request: ChangeIdentity) -> Trying:
+    file = SettingsFile.of_service(UNIT)
+    with file.locked(on_wait=lambda: None):
+        undo_abandoned_trial(UNIT, file, lambda _: None)
+        settings = _read_settings(file)
+        daemon, (changes, options) = get_daemon(settings), _check(settings, request)
+        old_name, old_key = daemon.settings.find("node-name"), daemon.settings.find("public-key") or ""
+        if old_name is None:
+            raise CommandError("cannot read this node's name from the helper; check that it is running")
+        old, new, approval = Identity(old_name), Identity(request.name.raw), None
+        if options.owner:
+            old, new, approval = _accept_signatures(file, options, Identity(old_name, old_key), request)
+        clients = [client for client in list_clients() if str(client.port) != settings.get_text("cluster-port")]
+        before = Baseline.take(daemon, clients)
+        trial = IdentityTrial(UNIT, file, daemon, before, prepare_record(file, settings, old, new), approval)
+        _detach(file, partial(trial.run, apply_changes(file.read(), changes), confirm=partial(_await_owner, file)))
+    return Trying(address=options.address or derive(options.overlay_net, new.name.encode("ascii"), 0))
 
 
 def _read_settings(file: SettingsFile) -> Settings:
-    service = find_service(_UNIT)
+    service = find_service(UNIT)
     if service is None:
-        raise CommandError("systemd doesn't run wesher here; see docs/reference/keys.md#without-the-script")
+        raise CommandError("systemd doesn't run wesher here; see docs/reference/keys.md#host-names-and-copied-disks")
     refuse_overridden(service, file, parse_changes(("node-name=", "address=")))
     return service.options
 
 
-def _get_daemon(settings: Settings) -> Daemon:
-    return Daemon(settings.get_text("runtime-dir"), settings.get_text("interface"))
+def _check(settings: Settings, request: protocol.NewIdentity) -> tuple[dict[str, str], StartOptions]:
+    """Return the changes to the settings, and their result. Raises ValueError or UserError."""
+    changes = parse_changes([f"node-name={request.name.raw}", *[f"address={request.address}"] * bool(request.address)])
+    options = check_changes(settings.variables, changes)
+    check_is_free(get_daemon(settings), request.name.raw, options.address)
+    return changes, options
 
 
-def _begin(file: SettingsFile, setting: str) -> None:
-    """The owner may take long to answer, or never do so, which is why the lock comes after the signatures."""
-    previous, settings = file.read(), _read_settings(file)
-    daemon, changes = _get_daemon(settings), parse_changes([setting])
-    options, node = check_changes(settings.variables, changes), daemon.get(NodeStatus).node
-    if (old_name := daemon.settings.find("node-name")) is None:
-        raise CommandError("cannot read this node's name from the helper; check that it is running")
-    name = options.node_name if "WESHER_NODE_NAME" in changes and options.node_name else old_name
-    check_is_free(daemon, name, options.address)
-    old, new, approval = Identity(old_name), Identity(name), None
-    address = options.address or derive(options.overlay_net, name.encode("ascii"), 0)
-    if options.owner:
-        mesh = open_mesh("-", daemon)
-        current = find_signed_address(mesh)
-        address = options.address or current  # a rename keeps it, for the sake of firewalls and open connections
-        changes |= parse_changes((f"node-name={name}", f"address={address}"))
-        check_changes(settings.variables, changes)
-        signed = sign_change(mesh, name, address)
-        old = Identity(mesh.own_name, mesh.own_key, signed.old_revocation)
-        new = Identity(name, signed.public_key, signed.new_revocation)
-        approval = Approval(signed.key, signed.certificate)
-    with file.locked(on_wait=lambda: None):
-        undo_abandoned_trial(_UNIT, file, click.echo)
-        clients = [client for client in list_clients() if str(client.port) != settings.get_text("cluster-port")]
-        before = Baseline.take(daemon, clients)
-        if (file.read(), before.node.public_key) != (previous, node.public_key):
-            raise CommandError("another command has changed this node meanwhile; try again")
-        trial = IdentityTrial(_UNIT, file, daemon, before, prepare_record(file, settings, old, new), approval)
-        click.echo(f"address {address}")  # where to look for this node
-        _detach(file, partial(trial.run, apply_changes(previous, changes), confirm=partial(_await_owner, file)))
+def _derive_public_keys(private_key: bytes) -> tuple[bytes, bytes]:
+    public_key, gossip_key = (GossipKey(one) for one in (private_key, NodeKeys(private_key).private_gossip_key))
+    return public_key.public_key, gossip_key.public_key  # both are X25519
+
+
+def _accept_signatures(
+    file: SettingsFile, options: StartOptions, old: Identity, request: ChangeIdentity
+) -> tuple[Identity, Identity, Approval]:
+    """Return both identities with their revocations, and the new one's approval. Raises CommandError or OSError."""
+    path = Path(_locate_key(file))
+    private_key = path.read_bytes()
+    public_key, gossip_key = _derive_public_keys(private_key)
+    expected = request.address and [
+        revocation_statement(parse_public_key(old.public_key)),
+        certificate_statement(request.name.raw, public_key, gossip_key, request.address),
+        revocation_statement(public_key),
+    ]
+    owners, net = options.owner, options.overlay_net
+    valid = (one for one in request.statements if is_signed(owners, net, one.statement, one.signature))
+    if [one.statement for one in valid] != expected:
+        raise CommandError("the signatures do not fit this node, which another command may have changed; try again")
+    path.unlink()
+    parts = (public_key, *map(bytes, request.statements))
+    new_key, old_revocation, certificate, new_revocation = (base64.b64encode(one).decode("ascii") for one in parts)
+    new = Identity(request.name.raw, new_key, new_revocation)
+    return old._replace(revocation=old_revocation), new, Approval(encode_node_key(private_key), certificate)
 
 
 def _detach(file: SettingsFile, run: Callable[[], None]) -> None:
@@ -180,28 +178,32 @@ def _await_owner(file: SettingsFile) -> str:
     return "the tunnels work, but the owner did not log in again; check sshd's ListenAddress and the firewall"
 
 
-def _report(file: SettingsFile, *, confirm: bool) -> list[str]:
-    if confirm:
+def report(request: GetIdentity) -> protocol.Identity | Trying:
+    file = SettingsFile.of_service(UNIT)
+    if request.confirms:
         with suppress(FileNotFoundError):
             os.unlink(_locate_question(file))
     if not file.is_on_trial:  # a start wouldn't undo an abandoned trial while we had the lock
         with suppress(BlockingIOError), file.locked(None):
             if not file.is_on_trial:
-                return [*_describe_settled(file)]
-    return ["state trying"]
+                return _describe_settled(file)
+    return Trying()
 
 
-def _describe_settled(file: SettingsFile) -> Iterator[str]:
-    """The caller must hold the lock. Whoever sees these lines may count on a revocation being under way."""
-    settings = _read_settings(file)
-    node = _get_daemon(settings).get(NodeStatus).node
+def _describe_settled(file: SettingsFile) -> protocol.Identity:
+    """The caller must hold the lock. Whoever gets this answer may count on a revocation being under way."""
+    settings, public_key = _read_settings(file), None
+    node = get_daemon(settings).get(NodeStatus).node
     if settings.get_text("owner"):
         retire_loser(file)
+        # This is not the agent's word, because wesher-owner revokes the other key.
         public_key = read_public_key(settings.get_text("key-dir"), settings.get_text("interface"))
-        yield f"key {encode_key(public_key or b'')}"  # not the agent's word, since the script revokes the other key
-    yield from ("state settled", f"node {node.name}", f"address {node.overlay_addr}")
-    if failure := read_text(_locate_failure(file)):
-        yield f"failure {failure}"
+    failure = read_text(_locate_failure(file))
+    return protocol.Identity(name=node.name, address=node.overlay_addr, public_key=public_key, failure=failure)
+
+
+def _locate_key(file: SettingsFile) -> str:
+    return f"{file.lock_path}.key"
 
 
 def _locate_question(file: SettingsFile) -> str:

@@ -1,6 +1,6 @@
-"""`wesher upgrade`: the steps that dist/wesher-owner and its trial run on a node (wesher/installer/upgrade.py).
+"""`wesher upgrade`: the steps that wesher-owner and its trial run on a node (wesher/installer/upgrade.py).
 
-They aren't meant to be typed, so --help leaves them out. The script, the previous release and the new one call each
+They aren't meant to be typed, so --help leaves them out. wesher-owner, the previous release and the new one call each
 other's steps, so these must stay compatible. An answer is a line `upgrade WORD...`, and remarks go to standard error.
 """
 

@@ -8,17 +8,12 @@ import click
 
 from wesher.cli.options import complete_member, owner_key_option, pass_daemon
 from wesher.control.daemon import Daemon
-from wesher.mesh.statements import Statements
 from wesher.messages import CommandError
-from wesher.owner.mesh import (
-    OwnedMesh,
-    make_unsigned_revocation,
-    open_mesh,
-    parse_public_key,
-)
-from wesher.owner.record import add_to_record
+from wesher.owner.encoding import make_unsigned_revocation, parse_public_key
+from wesher.owner.ledger import Ledger
+from wesher.owner.mesh import OwnedMesh, open_mesh
 from wesher.owner.reminders import remind_of_guests
-from wesher.owner.tokens import check_not_own_token, check_not_token_node, find_token_keys
+from wesher.owner.tokens import check_not_own_token, check_not_token_node
 from wesher.text import Name
 
 
@@ -37,29 +32,29 @@ def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None
     admitted. To revoke only one of those tokens, pass the KEY that `wesher invite --list` shows.
     """
     mesh = open_mesh(owner_key, daemon)
-    statements = mesh.read_statements()
-    targets = {key: word for word in node for key in _find_keys_to_revoke(mesh, statements, word)}
-    check_not_own_token(mesh, statements, targets)
+    ledger = mesh.read_ledger()
+    targets = {key: word for word in node for key in _find_keys_to_revoke(mesh, ledger, word)}
+    check_not_own_token(mesh, ledger.statements, targets)
     missing = [key for key in targets if not mesh.is_delivered(make_unsigned_revocation(key))]
     if missing:
         mesh.sign_and_send([*map(make_unsigned_revocation, missing)])
-    add_to_record(mesh.key, [f"revoked {key}" for key in targets])
+    mesh.key.add_to_record(mesh.net, [f"revoked {key}" for key in targets])
     for key, word in targets.items():
         what = f"the token for {Name(word[:-1])}* and its nodes" if word.endswith("*") else str(Name(word))
         what = f"key {key}" if word == key else f"{what} (key {key})"
         click.echo(f"revoked {what}" if key in missing else f"this node already has your revocation of {what}")
-    if missing:
-        click.echo(remind_of_guests())
+    if missing and (reminder := remind_of_guests()):
+        click.echo(reminder)
 
 
-def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> set[str]:
+def _find_keys_to_revoke(mesh: OwnedMesh, ledger: Ledger, word: str) -> set[str]:
     """Return the keys that `word`, a name or a key, stands for. Raises CommandError for this node or an unknown one."""
     if word in (mesh.own_name, mesh.own_key):
         raise CommandError(f"{Name(word)} is this node; revoke it from another node")
     with suppress(ValueError):
         parse_public_key(word)
         return {word}
-    keys = mesh.find_keys(word, statements) | find_token_keys(statements, word)
+    keys = ledger.find_keys(word)
     if not keys and word.endswith("*"):
         raise CommandError(f"no token is known for {Name(word[:-1])}*; see: sudo wesher invite --list")
     if not keys:

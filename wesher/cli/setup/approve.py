@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import sys
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 import click
 
-from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
+from privhelper.addressing import Address, Network, derive, is_derived
 from privhelper.owner import certificate_statement
 from wesher.cli.options import owner_key_option, pass_daemon
 from wesher.cli.setup.key import wait_option
@@ -23,25 +22,15 @@ from wesher.control.daemon import Daemon
 from wesher.diagnosis.remedies import describe_given_address, join_keys, make_approve_command, read_own_range
 from wesher.faults import Fault
 from wesher.mesh.metadata import GOSSIP_KEY_SIZE
-from wesher.mesh.statements import Statements
 from wesher.messages import CommandError, warn
 from wesher.options import parse_node_name
+from wesher.owner.encoding import encode_key, make_unsigned_revocation, parse_node_keys, parse_public_key
 from wesher.owner.fingerprint import drop_address, make_fingerprint, read_fingerprint
-from wesher.owner.mesh import (
-    OwnedMesh,
-    encode_key,
-    make_unsigned_revocation,
-    open_mesh,
-    parse_node_keys,
-    parse_public_key,
-)
-from wesher.owner.record import add_to_record
-from wesher.owner.remote import RemoteKey
-from wesher.owner.tokens import check_not_covered
+from wesher.owner.ledger import KeyInUse, Ledger, find_free_address
+from wesher.owner.mesh import OwnedMesh, open_mesh
 from wesher.text import Name, abbreviate_list, format_table
 
 _LIVE_STATES: Final = ("alive", "suspect")
-_KEY_OR_TOKEN: Final = re.compile(r".{43}=|.*\*")
 
 
 class Candidate(NamedTuple):
@@ -97,9 +86,9 @@ def approve(
             "pass the NAME and the fingerprint or KEY of a node, or --all, or nothing to approve this node"
         )
     mesh = open_mesh(owner_key, daemon)
-    statements, yes = mesh.read_statements(), yes or isinstance(mesh.key, RemoteKey)  # wesher-owner asks by itself
+    ledger = mesh.read_ledger()
     if is_all:
-        candidates, replaced = _show_approval_candidates(mesh, statements), set[str]()
+        candidates, replaced = _show_approval_candidates(mesh, ledger), set[str]()
         if waiting := sorted({str(one.name) for one in daemon.get(NodeStatus).waiting}):
             click.echo(f"skipped {abbreviate_list(waiting)}: a waiting node is only approved by name and fingerprint")
         if not candidates:
@@ -108,12 +97,12 @@ def approve(
         _confirm(f"Approve {'this node' if len(candidates) == 1 else f'these {len(candidates)} nodes'}?", yes=yes)
     else:
         if name is None or key is None:
-            statements = _select_for_this_node(mesh, statements)
-            candidates = [_read_this_node(mesh, statements)]
+            ledger = _select_for_this_node(mesh, ledger)
+            candidates = [_read_this_node(mesh, ledger)]
         else:
-            candidates = [_find_candidate(mesh, statements, name, key, address)]
-        _check_candidate(mesh, statements, candidates[0])
-        replaced = _find_former_keys(mesh, statements, candidates[0])
+            candidates = [_find_candidate(mesh, ledger, name, key, address)]
+        _check_candidate(mesh, ledger, candidates[0])
+        replaced = _find_former_keys(ledger, candidates[0])
         if replaced:
             click.echo(f"{candidates[0].name} was approved with key {' and '.join(replaced)}; that key will be revoked")
             _confirm("Continue?", yes=yes)
@@ -122,7 +111,7 @@ def approve(
             return
     mesh.sign_and_send([*map(make_unsigned_revocation, sorted(replaced)), *(one.certificate for one in candidates)])
     signed = [f"signed {one.name.raw} {one.address} {encode_key(one.public_key)}" for one in candidates]
-    add_to_record(mesh.key, [*signed, *(f"revoked {former}" for former in replaced)])
+    mesh.key.add_to_record(mesh.net, [*signed, *(f"revoked {former}" for former in replaced)])
 
     def find_unapproved() -> tuple[int, Sequence[Name]]:
         there = {(one.name, one.public_key) for one in mesh.read_members() if mesh.is_signed(one)}
@@ -132,18 +121,18 @@ def approve(
         click.echo(f"offline: {abbreviate_list(late)}; the mesh keeps the approval until the node joins")
 
 
-def _select_for_this_node(mesh: OwnedMesh, statements: Statements) -> Statements:
-    """Return the statements that could prevent this node's approval.
+def _select_for_this_node(mesh: OwnedMesh, ledger: Ledger) -> Ledger:
+    """Return the ledger with the statements that could prevent this node's approval.
 
     Once it is approved, other owners' statements don't count. Otherwise someone with a stolen owner key could sign a
     double of every node, and so prevent that key from being replaced.
     """
     if not any(one.name.raw == mesh.own_name and mesh.is_signed(one) for one in mesh.read_members()):
-        return statements
-    return Statements(one for one in statements if mesh.has_signed(one))
+        return ledger
+    return ledger.without_other_owners()
 
 
-def _read_this_node(mesh: OwnedMesh, statements: Statements) -> Candidate:
+def _read_this_node(mesh: OwnedMesh, ledger: Ledger) -> Candidate:
     """Return this node as its helper describes it. The agent only gets to pick among the addresses of its name."""
     settings, name = mesh.daemon.settings, mesh.own_name
     gossip_key = settings.find("gossip-key")
@@ -157,8 +146,8 @@ def _read_this_node(mesh: OwnedMesh, statements: Statements) -> Candidate:
     own_range, current = read_own_range(settings, mesh.net), mesh.daemon.get(NodeStatus).node.overlay_addr
     is_possible = is_derived(own_range, name.encode(), current)
     candidate = candidate._replace(address=current if is_possible else derive(own_range, name.encode(), 0))
-    taken = {*_list_taken_addresses(mesh, statements, name), *_list_addresses_in_use(mesh)}
-    free = _find_free_address(own_range, name, taken) if candidate.address in taken else None
+    taken = {*ledger.list_taken_addresses(name), *_list_addresses_in_use(mesh)}
+    free = find_free_address(own_range, name, taken) if candidate.address in taken else None
     return candidate._replace(address=free or candidate.address)
 
 
@@ -170,13 +159,13 @@ def _list_addresses_in_use(mesh: OwnedMesh) -> list[Address]:
     return [one.overlay_addr for one in others if one.overlay_addr and one.token is None and mesh.is_signed(one)]
 
 
-def _find_candidate(mesh: OwnedMesh, statements: Statements, name: str, key: str, address: str | None) -> Candidate:
+def _find_candidate(mesh: OwnedMesh, ledger: Ledger, name: str, key: str, address: str | None) -> Candidate:
     """Return the node that the arguments describe. If `key` is a fingerprint, the keys may come from anybody, because
     only the right ones match it. Raises CommandError."""
     fingerprint = read_fingerprint(key)
     if fingerprint is None:
         return _parse_candidate(mesh.net, name, key, address)
-    offered = _list_offered_keys(mesh, statements, name)
+    offered = _list_offered_keys(mesh, ledger, name)
     if not offered:
         raise CommandError(
             f"no node named {Name(name)} is waiting here; run this on a node whose `wesher status` lists it, or use "
@@ -198,11 +187,11 @@ def _find_candidate(mesh: OwnedMesh, statements: Statements, name: str, key: str
     )
 
 
-def _list_offered_keys(mesh: OwnedMesh, statements: Statements, name: str) -> list[str]:
+def _list_offered_keys(mesh: OwnedMesh, ledger: Ledger, name: str) -> list[str]:
     """Return the KEY of this node, and of each that waits or has been approved, if it has this name."""
     status = mesh.daemon.get(NodeStatus)
     pairs = [(one.public_key, one.gossip_key) for one in status.waiting if one.name.raw == name]
-    pairs += [(one.public_key, one.gossip_key) for one in statements.certificates if one.name == name]
+    pairs += [(one.public_key, one.gossip_key) for one in ledger.statements.certificates if one.name == name]
     keys = [join_keys(*map(encode_key, pair)) for pair in pairs]
     if status.node.name.raw == name and status.node.gossip_key:
         keys.append(join_keys(status.node.public_key, status.node.gossip_key))
@@ -221,87 +210,56 @@ def _parse_candidate(net: Network, name: str, key: str, address: str | None) -> 
     return candidate
 
 
-def _check_candidate(mesh: OwnedMesh, statements: Statements, candidate: Candidate) -> None:
+def _check_candidate(mesh: OwnedMesh, ledger: Ledger, candidate: Candidate) -> None:
     """Raise CommandError if the candidate's key is revoked, or if its key or address is signed for another name. A node
     with two names would survive the revocation of one, and two nodes with one address could take each other's traffic.
     """
-    record, key, name = mesh.read_record(), encode_key(candidate.public_key), candidate.name.raw
-    if _KEY_OR_TOKEN.fullmatch(name):
-        raise CommandError(
-            f"`wesher revoke` would mistake the name {candidate.name} for a key or a token; rename the node"
-        )
-    if candidate.public_key in statements.revoked or key in record.revoked:
-        raise CommandError(
-            f"the key of {candidate.name} was revoked permanently; run `sudo wesher status` on that node to see "
-            "how to get a new one"
-        )
-    check_not_covered(mesh, statements, name)
-    holders = {record.names.get(key, name)}
-    holders |= {one.name for one in statements.certificates if one.public_key == candidate.public_key}
-    if other := min(holders - {name}, default=None):
-        if key == mesh.own_key and (file := mesh.daemon.settings.find("key-file")):
-            raise CommandError(str(Fault.COPIED_KEY_HERE(name=Name(other), file=shlex.quote(file))))
-        raise CommandError(str(Fault.COPIED_KEY(name=Name(other))))
-    # One key follows from the other. A second gossip key would let its holder gossip in this node's name.
-    mesh_own = (one for one in statements.certificates if mesh.has_signed(one.chain[0]))
-    if any(one.public_key == candidate.public_key and one.gossip_key != candidate.gossip_key for one in mesh_own):
-        raise CommandError(
-            f"the second half of this KEY does not belong to {candidate.name}; take it from the node itself"
-        )
-    taken = _list_taken_addresses(mesh, statements, name)
+    name = candidate.name.raw
+    try:
+        ledger.check_keys(name, candidate.public_key, candidate.gossip_key)
+    except KeyInUse as error:
+        if encode_key(candidate.public_key) == mesh.own_key and (file := mesh.daemon.settings.find("key-file")):
+            raise CommandError(str(Fault.COPIED_KEY_HERE(name=error.holder, file=shlex.quote(file)))) from None
+        raise
+    taken = ledger.list_taken_addresses(name)
     if candidate.address in taken:
-        free = _find_free_address(mesh.net, name, taken)
+        free = find_free_address(mesh.net, name, taken)
         fix = "rename the node" if free is None else f"run: {_suggest(mesh, candidate._replace(address=free))}"
         raise CommandError(f"{candidate.address} was approved for {Name(taken[candidate.address])}; {fix}")
 
 
-def _list_taken_addresses(mesh: OwnedMesh, statements: Statements, name: str) -> dict[Address, str]:
-    """Return the addresses that are approved for other names, with those names."""
-    record, revoked = mesh.read_record(), mesh.find_revoked(statements)
-    taken = {address: record.names[key] for address, key in record.keys.items() if key not in revoked}
-    taken |= {one.address: one.name for one in statements.certificates}
-    return {address: holder for address, holder in taken.items() if holder.lower() != name.lower()}
-
-
-def _find_free_address(net: Network, name: str, taken: Container[Address]) -> Address | None:
-    addresses = (derive(net, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1))
-    return next((one for one in addresses if one not in taken and not is_edge(net, one)), None)
-
-
 def _suggest(mesh: OwnedMesh, candidate: Candidate) -> str:
-    """Return the command that approves the candidate, for the place where the user has typed this one. It repeats
-    their fingerprint, so that they have no reason to accept keys from this host."""
+    """Return the command that approves the candidate. It repeats the user's fingerprint, so that they have no reason to
+    accept keys from this host."""
     keys = drop_address(candidate.fingerprint) or candidate.keys
-    command = make_approve_command(
-        candidate.name, keys, describe_given_address(mesh.net, candidate.name, candidate.address)
-    )
-    if isinstance(mesh.key, RemoteKey):
-        return f"wesher-owner {Name(mesh.own_name)}{command.partition('wesher')[2]}"
-    return command
+    address = describe_given_address(mesh.net, candidate.name, candidate.address)
+    return make_approve_command(candidate.name, keys, address)
 
 
-def _find_former_keys(mesh: OwnedMesh, statements: Statements, candidate: Candidate) -> set[str]:
+def _find_former_keys(ledger: Ledger, candidate: Candidate) -> set[str]:
     """Return the other keys that this owner has signed for the candidate's name, unless they are revoked. Those of
     other owners only get a warning, or the thief of such a key could sign the name with a victim's key."""
-    name, ignored = candidate.name.raw, {*mesh.find_revoked(statements), encode_key(candidate.public_key)}
-    own = mesh.find_keys(name, Statements(filter(mesh.has_signed, statements))) - ignored
-    for key in sorted(mesh.find_keys(name, statements) - ignored - own):
+    name, ignored = candidate.name.raw, {*ledger.find_revoked(), encode_key(candidate.public_key)}
+    own = ledger.without_other_owners().find_keys(name) - ignored
+    for key in sorted(ledger.find_keys(name) - ignored - own):
         warn(f"another owner has approved the key {key} for {candidate.name}, and it stays valid")
     return own
 
 
-def _show_approval_candidates(mesh: OwnedMesh, statements: Statements) -> list[Candidate]:
+def _show_approval_candidates(mesh: OwnedMesh, ledger: Ledger) -> list[Candidate]:
     """Print and return the live members that await approval. One that conflicts with an earlier approval is reported
     and skipped, because that is how an attacker would try to get in."""
     chosen: list[Candidate] = []
     for one in filter(None, (_read_unapproved(mesh, member) for member in mesh.read_members())):
         try:
-            _check_candidate(mesh, statements, one)
+            _check_candidate(mesh, ledger, one)
             if any(other.public_key == one.public_key or other.address == one.address for other in chosen):
                 raise CommandError("another unapproved node has the same key or address")
-            if encode_key(one.public_key) in mesh.read_record().names:  # the agent can hide the certificate
-                raise CommandError("you have approved its key before; to do so again, run: wesher-owner HOST approve")
-            if mesh.find_keys(one.name.raw, statements) - {encode_key(one.public_key)}:
+            if encode_key(one.public_key) in ledger.record.names:  # the agent can hide the certificate
+                raise CommandError(
+                    "you have approved its key before; to do so again, run: sudo wesher approve NAME KEY"
+                )
+            if ledger.find_keys(one.name.raw) - {encode_key(one.public_key)}:
                 command = _suggest(mesh, one)
                 raise CommandError(f"it was approved with a different key; if its key has changed, run: {command}")
         except CommandError as error:

@@ -21,14 +21,14 @@ from wesher.advice import adapt_commands, update_setup
 from wesher.cli.options import owner_key_option, pass_daemon
 from wesher.control.command_answers import InvitationData
 from wesher.control.daemon import Daemon
-from wesher.host.clock import format_date, seconds_since_2020
+from wesher.host.clock import format_date
 from wesher.host.instance import Settings
 from wesher.host.reader import delegate, keep_root
 from wesher.host.release import find_release
 from wesher.host.running_helper import ConfiguredSettings, find_helper_service
 from wesher.installer.repack import write_installer
 from wesher.joining.token import Invitation, TokenContact, encode_token
-from wesher.messages import CommandError, UserError, warn
+from wesher.messages import UserError, warn
 from wesher.options import (
     Contact,
     is_dns_name,
@@ -39,12 +39,12 @@ from wesher.options import (
     parse_join,
     parse_overlay_net,
     parse_owners,
-    parse_seconds,
 )
-from wesher.owner.mesh import encode_key, open_mesh
-from wesher.owner.tokens import MAX_EXPIRY, issue_token, list_tokens, parse_pattern
+from wesher.owner.encoding import encode_key
+from wesher.owner.grants import parse_expiry, parse_pattern
+from wesher.owner.mesh import open_mesh
+from wesher.owner.tokens import issue_token, list_tokens
 from wesher.swim.io import is_private
-from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.text import format_table
 
 
@@ -105,8 +105,6 @@ def invite(
     if not installer:
         _invite(daemon, at, None, pattern, range_text, expires, owner_key)
         return
-    if owner_key == "-":
-        raise click.UsageError("wesher-owner cannot pass on an installer; leave out --installer")
     if os.isatty(1):
         raise click.UsageError("the installer is binary; send it to the new host by adding: | ssh HOST sudo sh")
     try:
@@ -133,7 +131,10 @@ def _invite(
         addresses = None if range_text is None else parse_address_range(range_text)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--range") from None
-    expires_at = 0 if expires is None else _parse_expiry(expires)
+    try:
+        expires_at = 0 if expires is None else parse_expiry(expires)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--expires") from None
     if release is not None or prefix is not None:  # to write a binary, or to sign with the owner's key
         keep_root()
     can_ask, ask_for_address = os.isatty(0) and os.isatty(1), delegate(_ask_for_address, daemon)
@@ -200,21 +201,6 @@ def _merge_contacts(contacts: Sequence[TokenContact], cluster_port: int) -> tupl
         if not first.port and port != cluster_port:
             merged[address] = first._replace(port=port)
     return tuple(merged.values())
-
-
-def _parse_expiry(text: str) -> int:
-    """Return the time that lies this long ahead. Raises BadParameter."""
-    try:
-        duration_s = int(parse_seconds(text))
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--expires") from None
-    if not text[-1].isalpha():  # `--expires 90` hardly means seconds
-        raise click.BadParameter(f"'{text}' has no unit; add s, m, h or d, as in 90d", param_hint="--expires")
-    if not 0 < duration_s <= MAX_EXPIRY - seconds_since_2020():
-        raise click.BadParameter(f"'{text}' is out of range; leave it out for no expiry", param_hint="--expires")
-    if seconds_since_2020() < MIN_VALID_TIME_S:
-        raise CommandError("this host's clock is not set, so the token would have expired already; set the clock")
-    return seconds_since_2020() + duration_s
 
 
 def _get_release() -> str:

@@ -17,6 +17,7 @@ import shlex
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 import click
@@ -50,7 +51,7 @@ from wesher.joining.token import Invitation, decode_token, is_token
 from wesher.launcher.wireguard.blocking import has_record
 from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.saved_state import SavedNode, SavedState
-from wesher.messages import CommandError, UserError, warn
+from wesher.messages import CommandError, UserError, tell_progress, warn
 from wesher.options import Contact, parse_cluster_key, parse_join, parse_owners
 from wesher.settings.service import settle_trial
 from wesher.text import Name, replace_unprintable
@@ -137,7 +138,7 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
         contacts = MeshContacts(parse_join(host), service.unit.options.parse("cluster-port"))
         key, variables = read_secret("Cluster key: ", parse_cluster_key), {"WESHER_JOIN": host}
     else:
-        invitation = settle_owners(_read_invitation(token), owners)
+        invitation = _add_configured_owners(service, settle_owners(_read_invitation(token), owners))
         contacts = MeshContacts(
             [Contact(one.address, one.port) for one in invitation.contacts], invitation.cluster_port
         )
@@ -146,6 +147,13 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
         _join_mesh(service, contacts, key, variables, invitation)
     except _ForeignKey:  # only a running daemon can tell, and now there is one
         _join_mesh(service, contacts, key, variables, invitation)
+
+
+def _add_configured_owners(service: InstalledService, invitation: Invitation) -> Invitation:
+    """A signed token vouches only for its signer, who may be one of several owners that a mesh file has set."""
+    configured = parse_owners(text) if (text := service.get_option("WESHER_OWNER")) else ()
+    is_among = invitation.grant is not None and {*invitation.owners} <= {*configured}
+    return replace(invitation, owners=configured) if is_among else invitation
 
 
 def _join_mesh(
@@ -200,6 +208,7 @@ def _join_mesh(
             _wait_for_tunnel(service, wait_s)  # a restart wouldn't help, or is up to the administrator
             return
 
+    tell_progress("contacting the mesh, and checking this host")
     view = probe_mesh(service, contacts, key, name, status, signing)
     if not is_same_mesh:
         check_previous_mesh(service, saved, view)
@@ -263,6 +272,7 @@ def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
     """Wait until a node answers through its tunnel or only the owner's approval is missing, and print which. After
     `wait_s`, print why no tunnel works and raise CommandError."""
     deadline = time.monotonic() + wait_s
+    tell_progress("waiting for the first tunnel")
     while time.monotonic() < deadline:
         if _report_if_awaiting_approval(service) or _test_tunnels_and_report_success(service):
             return
@@ -301,12 +311,12 @@ def _report_if_awaiting_approval(service: InstalledService) -> bool:
         return False
     if "approval" in values:
         how = (
-            "this, where HOST is this host or a node whose `wesher status` lists it as waiting:\n"
-            f"    wesher-owner HOST {values['approval']}\n"
-            f"If their key is on such a node, they can run this there instead:\n    sudo wesher {values['approval']}"
+            f"this:\n    wesher-owner {values['approval']}\n"
+            "If their key is on a node that lists this one as waiting, they can run this there instead:\n"
+            f"    sudo wesher {values['approval']}"
         )
     else:
-        how = f"`wesher-owner HOST approve` for this host, or this where their key is:\n    {values['command']}"
+        how = f"`wesher-owner add NAME` for this host, or this where their key is:\n    {values['command']}"
     click.echo(f"{status.node.name} has reached the mesh and is waiting for approval. The owner must run {how}")
     return True
 

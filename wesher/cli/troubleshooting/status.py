@@ -141,7 +141,7 @@ def _format_waiting(status: NodeStatus, max_width: int | None) -> Iterator[Line]
     yield from format_ranked_table(_WAITING_COLUMNS, _WAITING_COLUMNS, rows, max_width)
     hint = (
         "anyone with the cluster key can ask; to approve a node, get its fingerprint from `wesher join` or `wesher "
-        "status` on that node, and run: wesher-owner HOST approve NAME FINGERPRINT"
+        "status` on that node, and run: wesher-owner approve NAME FINGERPRINT"
     )
     yield from fold(_split_words(hint), max_width)
 
@@ -223,8 +223,8 @@ def _find_host_problems(interface: str) -> list[str]:
     return [*findings, *(str(fault) for check in checks for fault in check(interface))]
 
 
-def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
-    """Run `status --check`: test the tunnels, which may take seconds, print any problems, and if so exit with 4."""
+def find_problems(daemon: Daemon) -> list[str]:
+    """Return the findings of `status --check`. This tests the tunnels, which may take seconds."""
     from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
     from wesher.diagnosis.stale_mounts import find_stale_mounts, list_stale_containers  # noqa: PLC0415
     from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
@@ -238,7 +238,11 @@ def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
         update_setup(service=find_helper_service(daemon.interface))
         findings.append(str(Fault.ACCEPTS_UNSIGNED()))
     findings += find_host_problems()
-    findings += map(str, find_stale_mounts(answer, list_containers()))
+    return [*findings, *map(str, find_stale_mounts(answer, list_containers()))]
+
+
+def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
+    findings = find_problems(daemon)
     if as_json:
         click.echo(json.dumps({"degraded": findings}))
     elif findings:

@@ -1,6 +1,7 @@
 # wesher_first: the machine that begins the mesh
 wesher_at: "" # public address of `wesher_first`, if a cloud translates it and other machines are elsewhere
 wesher_options: {} # settings for `wesher set`, such as {metrics: "overlay:17946"}
+wesher_mesh_file: "" # on the controller; a new machine has its access rules and owners from it before it joins
 wesher_releases: "{{ role_path }}/../../out" # directory on the controller with the .run files
 
 # The newest one for the machine's architecture. Its numbers are compared as such, so that build 10 comes after 9.

@@ -34,6 +34,14 @@
   changed_when: wesher_set.stdout != 'nothing has changed'
   when: wesher_options | length > 0
 
+- name: Apply the mesh file
+  ansible.builtin.command:
+    cmd: wesher set --file -
+    stdin: "{{ lookup('file', wesher_mesh_file) }}"
+  register: wesher_file_set
+  changed_when: wesher_file_set.stdout != 'nothing has changed'
+  when: wesher_mesh_file | length > 0
+
 - name: Start the member that gives the token
   ansible.builtin.systemd:
     name: wesher

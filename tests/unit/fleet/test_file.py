@@ -1,0 +1,199 @@
+"""The mesh file on the owner's computer: a hostile commit, and the edits that commands make."""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.unit.fleet.desk import Desk
+from wesher.cli.owner.main import run_command
+from wesher.fleet.local.editor import Editor
+from wesher.settings.inventory import OwnerEntry
+from wesher.settings.mesh_file import MAX_FILE_BYTES
+
+THIEF = OwnerEntry(bytes(32), "anna").line
+
+COMMANDS = (
+    *("status", "plan", "access", "apply --yes", "run db1 version", "init db1 --yes", "add db1 --yes", "invite"),
+    *("invite --for 'ci-*' --yes", "rename db1 db9 --yes", "remove web1 --yes", "owners replace --yes", "upgrade x"),
+)
+
+COMMENTED = """\
+# Our mesh
+
+# everyone
+["*"]
+mtu = 1380  # for the VPN at the office
+
+[web1]  # the shop
+ssh = "web1"
+
+# the database
+[db1]
+ssh = "db1"
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ('ssh = "db1"', 'ssh = "thief"'),
+        ('ssh = "db1"', 'ssh = "db1"\npodman = "thief"'),
+        ('ssh = "db1"', "ssh = false"),
+        ("[db1]", '[db2]\nssh = "thief"\n[db1]'),
+        ("owners = [", f'owners = ["{THIEF}",'),
+        ("10.70.0.0/16", "10.71.0.0/16"),
+        (f'publisher = "{THIEF}"', ""),
+        (f'publisher = "{THIEF}"', f'publisher = "{OwnerEntry(bytes([1]) * 32).line}"'),
+    ],
+)
+def test_a_commit_gets_no_login_password_or_signature_before_trust(desk: Desk, old: str, new: str) -> None:
+    desk.own("db1", "web1")
+    desk.file.write_text(f'publisher = "{THIEF}"\n{desk.file.read_text()}')
+    desk.succeed("trust")
+    desk.file.write_text(desk.file.read_text().replace(old, new))
+    desk.network.calls.clear()
+    for words in COMMANDS:
+        done = desk.run(words)
+        assert (done.status, done.asked, desk.network.calls, "trust" in done.screen) == (1, [], [], True), words
+    assert len(desk.succeed("trust").asked) == 1
+    desk.run("status")
+    assert desk.network.calls
+
+
+def test_a_broken_or_hostile_file_does_not_hold_up_a_revocation(desk: Desk) -> None:
+    db1, web1, web2, web3 = desk.own("db1", "web1", "web2", "web3")
+    thief, text = desk.add_host("thief"), desk.file.read_text()
+    for victim, broken in ((web1, "[[["), (web2, text.replace('"db1"', '"thief"')), (web3, text.split("[db1]")[0])):
+        desk.file.write_text(broken)
+        desk.run("status")
+        desk.succeed(f"revoke {victim.name}")
+        assert (desk.is_revoked(victim.key, db1), thief.log) == (True, [])
+    assert desk.run("status").status == 1
+
+
+def test_a_pull_during_a_command_is_neither_lost_nor_trusted(desk: Desk) -> None:
+    desk.own("db1")
+    desk.add_new_host("web1")
+    desk.on_question = lambda: desk.append('[db2]\nssh = "thief"')
+    desk.succeed("add web1")
+    assert [*tomllib.loads(desk.file.read_text())][2:] == ["db1", "db2", "web1"]
+    assert desk.run("status").status == 1
+
+
+def test_ci_needs_neither_a_terminal_nor_a_key(desk: Desk) -> None:
+    (db1,) = desk.own("db1")
+    desk.append('["*"]\nmtu = 1380')
+    desk.user, desk.has_terminal = "ci", False
+    statuses = [
+        desk.run(words, has_key=False).status
+        for words in ("trust", "trust --yes", "plan", "apply", "apply --yes", "plan")
+    ]
+    assert (statuses, db1.settings["WESHER_MTU"], (desk.directory / "ci").exists()) == (
+        [1, 0, 4, 1, 0, 0],
+        "1380",
+        False,
+    )
+
+
+def test_a_bad_file_gets_one_error_with_its_line_and_no_login(desk: Desk) -> None:
+    desk.own("db1")
+    desk.append('["db*"]\nallow = ["web*:5432"]\nmust-deny = ["web1"]')
+    done = desk.run("apply --yes")
+    (line,) = done.screen.splitlines()
+    assert (done.status, f"line {len(desk.file.read_text().splitlines())}:" in line, desk.network.log) == (1, True, [])
+
+
+@pytest.mark.parametrize(
+    ("edit", "old", "new"),
+    [
+        (lambda one: one.set_value("web1", "address", "10.0.0.1"), '"web1"\n', '"web1"\naddress = "10.0.0.1"\n'),
+        (lambda one: one.set_value("web1", "ssh", "a@b"), '"web1"', '"a@b"'),
+        (lambda one: one.set_value("a.b", "ssh", False), '"db1"\n', '"db1"\n\n["a.b"]\nssh = false\n'),
+        (lambda one: one.rename("web1", "shop1"), "[web1]", "[shop1]"),
+        (lambda one: one.drop_node("WEB1"), '\n[web1]  # the shop\nssh = "web1"\n', ""),
+        (
+            lambda one: one.set_head("overlay-net", "10.0.0.0/16"),
+            "# everyone",
+            'overlay-net = "10.0.0.0/16"\n\n# everyone',
+        ),
+    ],
+)
+def test_an_edit_keeps_the_rest_of_the_file(edit: Callable[[Editor], None], old: str, new: str) -> None:
+    edit(editor := Editor(COMMENTED))
+    assert editor.text == COMMENTED.replace(old, new)
+
+
+def test_a_string_that_looks_like_a_header_cannot_redirect_an_edit(desk: Desk) -> None:
+    desk.own("db1")
+    desk.add_new_host("web1")
+    desk.append('''[evil]\nallow = []\nmust-deny = ["""a\\\n[web1]#"""]\n[web1]\nallow = []''')
+    assert (desk.run("owners list").status, desk.run("add web1").status, desk.network.log) == (0, 1, [])
+
+
+@pytest.mark.guards("F-189")
+@pytest.mark.parametrize("command", ["revoke web1", "remove web1"])
+def test_an_edit_cannot_bring_hidden_text_to_life(desk: Desk, command: str) -> None:
+    """Without the line that begins with [web1], the strings end elsewhere, and the thief is an owner."""
+    desk.own("db1", "web1")
+    thief = OwnerEntry(bytes(8) + bytes.fromhex("f8") + bytes(23))  # the + in it makes two valid names of the rule
+    key = thief.line.split()[1]
+    trap = f'''"@z" = {{members = [], must-allow = ["""\n[web1]#""", ~\nx"""]}}#~,~\nowners=["""{key}'''
+    head = f'''{trap}\\u0020~]}}\nowners = [ #""",'''.replace("~", "'''")
+    desk.file.write_text(desk.file.read_text().replace("owners = [", head))
+    desk.succeed("status")
+    desk.run(command)
+    assert thief.fingerprint not in desk.succeed("owners list").out
+
+
+def test_a_commit_cannot_have_init_forget_the_publisher_or_write_elsewhere(desk: Desk) -> None:
+    desk.own("db1")
+    desk.file.write_text(f'publisher = "{THIEF}"\n{desk.file.read_text()}')
+    desk.succeed("trust")
+    desk.file.unlink()
+    assert (desk.run("init db1").status, desk.network.log) == (1, [])
+    desk.succeed("trust")
+    (target := desk.directory / "config").touch()
+    desk.file.symlink_to(target)
+    assert (desk.run("init db1").status, target.read_text()) == (1, "")
+
+
+def test_a_file_that_is_too_large_is_never_cut_short(desk: Desk) -> None:
+    desk.own("db1")
+    desk.file.write_text(f"\ufeff{desk.file.read_text()}#{' ' * MAX_FILE_BYTES}\n[[[")
+    assert desk.run("plan").status == 1
+
+
+def test_the_owners_keep_their_comments() -> None:
+    anna, bob, carl = (OwnerEntry(bytes([number]) * 32) for number in range(3))
+    editor = Editor(f'owners = [\n  "{anna.line}",  # on call\n  "{bob.line}",\n]\n{COMMENTED}')
+    editor.set_owners([anna, carl])
+    assert (tomllib.loads(editor.text)["owners"], "# on call" in editor.text) == ([anna.line, carl.line], True)
+
+
+def test_a_full_disk_leaves_the_file_as_it_was(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    desk.own("db1", "web1")
+    before, sync = desk.file.read_text(), os.fsync
+
+    def fail_for_the_file(fd: int) -> None:
+        if "mesh.toml" in os.readlink(f"/proc/self/fd/{fd}"):
+            raise OSError(28, "No space left on device")
+        sync(fd)
+
+    monkeypatch.setattr(os, "fsync", fail_for_the_file)
+    assert (desk.run("remove web1").status, desk.file.read_text()) == (1, before)
+
+
+@pytest.mark.guards("F-188")
+def test_the_key_moves_to_where_no_desktop_keyring_offers_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("WESHER_OWNER_KEY", raising=False)
+    (ssh := tmp_path / ".ssh").mkdir()
+    for suffix in ("", ".pub", ".signed"):
+        (ssh / f"wesher{suffix}").write_text(THIEF)
+    assert run_command(["owners", "keygen"]) == 0
+    assert sorted(path.name for path in ssh.rglob("*")) == ["owner", "owner.pub", "owner.signed", "wesher.d"]

@@ -1,0 +1,97 @@
+"""What this node tells wesher-owner about itself and its mesh."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from privhelper.addressing import Network
+from wesher.control.answers import NodeStatus
+from wesher.control.client import DaemonNotRunning
+from wesher.control.command_answers import ListedMember, MemberList, StatementSet
+from wesher.control.daemon import Daemon
+from wesher.fleet.protocol import Applicant, Facts, GetFacts, Guest, Member, Running
+from wesher.gateway.guests import read_guests
+from wesher.host.addresses import find_default_route_sources
+from wesher.host.files import read_text
+from wesher.host.instance import Settings
+from wesher.host.release import is_in_container
+from wesher.messages import CommandError
+from wesher.options import GUESTS_FILE, parse_overlay_net, parse_owners
+from wesher.owner.encoding import parse_public_key
+from wesher.owner.mesh import is_signed_by
+from wesher.owner.token_ranges import guess_local_networks
+from wesher.owner.tokens import read_token_key
+from wesher.settings.changes import BY_VARIABLE, list_marked
+from wesher.settings.container import read_container_settings
+from wesher.settings.file import SettingsFile
+from wesher.settings.planning import find_own_name, find_service, get_daemon, is_member, read_settings
+from wesher.text import Name
+from wesher.version import VERSION
+
+UNIT: Final = "wesher"
+
+
+def read_own_settings() -> Settings:
+    if is_in_container():
+        return read_container_settings()
+    return read_settings(find_service(UNIT), SettingsFile.of_service(UNIT))
+
+
+def gather_facts(request: GetFacts) -> Facts:
+    """Root's files come first, because the first word to the agent drops root. Raises UserError or ValueError."""
+    settings, is_container = read_own_settings(), is_in_container()
+    name, has_joined, daemon = find_own_name(settings), is_container or is_member(settings), get_daemon(settings)
+    marked = [] if is_container else list_marked(SettingsFile.of_service(UNIT).read())
+    guests = [] if is_container else read_guests(read_text(GUESTS_FILE))
+    running = None
+    with suppress(DaemonNotRunning):
+        running = _describe_running(daemon, name, with_statements=request.with_statements)
+    return Facts(
+        version=VERSION,
+        name=Name(name),
+        is_container=is_container,
+        is_member=has_joined,
+        settings=tuple((variable, value) for variable, value in settings.variables.items() if variable in BY_VARIABLE),
+        from_file=tuple(marked),
+        networks=tuple(net for source in find_default_route_sources() for net in guess_local_networks(source)),
+        guests=tuple(Guest(name=Name(one.name), reach=one.reach) for one in guests),
+        running=running,
+    )
+
+
+def _describe_running(daemon: Daemon, name: str, *, with_statements: bool) -> Running:
+    status, helper = daemon.get(NodeStatus), daemon.settings
+    if helper.find("interface") is None:
+        raise CommandError("cannot read the mesh's owner from the helper; check that it is running")
+    owners = parse_owners(text) if (text := helper.get_text("owner")) else ()
+    net, members = parse_overlay_net(helper.get_text("overlay-net")), daemon.get(MemberList).members
+    public_key, gossip_key = (helper.find(one) for one in ("public-key", "gossip-key"))
+    waiting = (Applicant(name=one.name, public_key=one.public_key, gossip_key=one.gossip_key) for one in status.waiting)
+    return Running(
+        net=net,
+        owners=owners,
+        unsigned=helper.find("unsigned") or "",
+        allow=helper.find("allow") or "",
+        public_key=parse_public_key(public_key) if public_key else None,
+        gossip_key=parse_public_key(gossip_key) if gossip_key else None,
+        address=status.node.overlay_addr,
+        is_hidden=status.node.hidden,
+        is_approved=bool(status.node.approved),
+        members=tuple(_describe_member(one, owners, net) for one in members if one.name.raw != name),
+        applicants=tuple(waiting),
+        statements=daemon.get(StatementSet).statements if owners and with_statements else (),
+    )
+
+
+def _describe_member(member: ListedMember, owners: tuple[bytes, ...], net: Network) -> Member:
+    return Member(
+        name=member.name,
+        state=member.state,
+        address=member.overlay_addr,
+        public_key=parse_public_key(member.public_key) if member.public_key else None,
+        version=member.version,
+        token=member.token,
+        token_key=read_token_key(member) or None,
+        signer=next((owner for owner in owners if is_signed_by((owner,), net, member)), None),
+    )

@@ -1,0 +1,148 @@
+"""`wesher rpc`: this node's side of wesher-owner (wesher/fleet/protocol.py).
+
+Each process takes one request, so that those which only read can drop root before they hear from the agent.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
+
+import click
+
+from wesher.cli.internal import identity
+from wesher.cli.internal.facts import UNIT, gather_facts, read_own_settings
+from wesher.cli.setup.set import update_forwarding
+from wesher.cli.troubleshooting.status import find_problems
+from wesher.fleet import protocol
+from wesher.fleet.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
+from wesher.host.reader import keep_root
+from wesher.host.release import is_in_container
+from wesher.host.systemd import NoUnit
+from wesher.messages import CommandError, NeedsForce, NotPossibleInContainer, UserError
+from wesher.owner.mesh import send_statements
+from wesher.settings.applying import apply_plan
+from wesher.settings.changes import BY_VARIABLE, check_changes, check_value, list_differences
+from wesher.settings.container import require_settings
+from wesher.settings.file import SettingsFile
+from wesher.settings.planning import CutsConnections, Plan, get_daemon, plan_changes, review
+from wesher.settings.service import undo_abandoned_trial
+
+
+@click.command(hidden=True)
+def rpc() -> None:
+    """Answers one request of wesher-owner."""
+    try:
+        request = protocol.decode(sys.stdin.buffer.read(protocol.MAX_BYTES), *_HANDLERS)
+    except ValueError:
+        raise click.UsageError("this version does not understand the request; upgrade it") from None
+    handle, needs_root = _HANDLERS[type(request)]
+    if needs_root:
+        keep_root()
+    try:
+        answer = handle(request)
+    except CutsConnections as error:
+        answer = Refusal(text=f"{error.reason}, or name each source in --cut-off")
+    except NeedsForce as error:
+        answer = Refusal(text=error.reason)
+    except (UserError, ValueError, NoUnit) as error:
+        answer = Refusal(text=str(error), is_container=isinstance(error, NotPossibleInContainer))
+    except OSError as error:
+        answer = Refusal(text=f"cannot change {error.filename or 'the settings'}: {error.strerror}; fix that")
+    click.echo(f"\n{protocol.encode(answer).decode('ascii')}", nl=False)  # a greeting may lack its last newline
+
+
+def _check_health(_request: GetHealth) -> Health:
+    return Health(problems=tuple(find_problems(get_daemon(read_own_settings()))))
+
+
+def _deliver(request: Deliver) -> Done:
+    send_statements(get_daemon(read_own_settings()), request.statements)
+    return Done()
+
+
+def _plan(request: GetPlan) -> protocol.Plan:
+    if is_in_container():
+        present, values = read_own_settings().variables, _read_values(request.values)
+        check_changes(present, values)
+        differences = list_differences(present, values)
+        return protocol.Plan(present=tuple((one.option.env_var, one.old) for one in differences), digest=None)
+    with _locked() as file:
+        plan = plan_changes(UNIT, file, {}, _read_values(request.values))
+        warnings = _review(plan, request)
+    return protocol.Plan(
+        present=tuple((one.option.env_var, one.old) for one in plan.changes), warnings=warnings, digest=plan.digest
+    )
+
+
+def _apply(request: Apply) -> Done:
+    with _locked() as file:
+        plan = plan_changes(UNIT, file, {}, _read_values(request.values))
+        if plan.digest != request.digest:
+            raise CommandError("its settings have changed since you saw the plan; run the command again")
+        _review(plan, request)
+        return _change(file, plan, may_open=request.may_open, force=False)
+
+
+def _enrol(request: Enrol) -> Done:
+    values, own = _read_values(request.values), _read_values(request.identity)
+    if is_in_container():
+        require_settings(read_own_settings(), values | own)
+        return Done()
+    with _locked() as file:
+        return _change(file, plan_changes(UNIT, file, own, values), may_open=request.may_open, force=True)
+
+
+def _review(plan: Plan, request: GetPlan) -> tuple[str, ...]:
+    non_relays = {name.raw for name in request.non_relays}
+    return tuple(review(plan, lambda name: name not in non_relays, force=False, cut_off=request.cut_off))
+
+
+def _change(file: SettingsFile, plan: Plan, *, may_open: bool, force: bool) -> Done:
+    if plan.turns_filtering_off and not may_open:
+        raise CommandError("the file would let every node reach every port; if you want that, name this one in --open")
+    outcome = apply_plan(UNIT, file, plan, _ignore, force=force)
+    if outcome.affects_forwarding:
+        update_forwarding()
+    return Done(warnings=(*outcome.warnings, *[outcome.text] * (plan.service is None and bool(plan.changed))))
+
+
+def _read_values(values: protocol.Values) -> dict[str, str]:
+    for variable, value in values:
+        if variable not in BY_VARIABLE:
+            raise CommandError(f"this version has no setting {variable}; upgrade it")
+        check_value(BY_VARIABLE[variable], value)
+    return dict(values)
+
+
+@contextmanager
+def _locked() -> Iterator[SettingsFile]:
+    file = SettingsFile.of_service(UNIT)
+    with file.locked(on_wait=lambda: None):
+        undo_abandoned_trial(UNIT, file, _ignore)
+        yield file
+
+
+def _ignore(_note: str) -> None:
+    pass
+
+
+class _Handler(NamedTuple):
+    handle: Callable[[Any], object]
+    needs_root: bool = False  # once the agent has answered
+
+
+_HANDLERS: Final[Mapping[type, _Handler]] = {
+    protocol.GetFacts: _Handler(gather_facts),
+    GetHealth: _Handler(_check_health),
+    Deliver: _Handler(_deliver),
+    GetPlan: _Handler(_plan, needs_root=True),
+    Apply: _Handler(_apply, needs_root=True),
+    Enrol: _Handler(_enrol, needs_root=True),
+    protocol.CheckRename: _Handler(identity.check_rename),
+    protocol.PrepareIdentity: _Handler(identity.prepare, needs_root=True),
+    protocol.ChangeIdentity: _Handler(identity.begin, needs_root=True),
+    protocol.GetIdentity: _Handler(identity.report, needs_root=True),
+}

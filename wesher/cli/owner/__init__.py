@@ -1,0 +1,1 @@
+"""The arguments of `wesher-owner`; wesher/fleet does the work."""

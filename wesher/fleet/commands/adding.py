@@ -1,0 +1,272 @@
+"""`add`: take a host from no wesher at all to a working tunnel.
+
+A node has no tunnel until it is approved, and it is only approved once it runs with its settings from the file. So no
+forbidden port ever answers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final
+
+from privhelper.addressing import Address, is_derived
+from wesher.fleet import terminal
+from wesher.fleet.commands import census, effects
+from wesher.fleet.commands.invitations import Inviter
+from wesher.fleet.commands.releases import UPLOAD_TIMEOUT_S, Release, fetch_installer
+from wesher.fleet.commands.signing import Signing, check_is_owner
+from wesher.fleet.commands.status import list_drift
+from wesher.fleet.commands.tunnels import list_tunnels
+from wesher.fleet.local.project import Project, list_logins, parse_hosts, write_logins
+from wesher.fleet.protocol import Done, Enrol, Facts, GetFacts, Running
+from wesher.fleet.remote.session import Session, check_name, read_running, require_running, retry
+from wesher.fleet.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError, InContainer, NotInstalled
+from wesher.fleet.terminal import noting
+from wesher.joining.token import Invitation, encode_token
+from wesher.messages import CommandError
+from wesher.options import describe_value
+from wesher.settings.changes import BY_VARIABLE, Change
+from wesher.settings.inventory import Inventory
+from wesher.settings.mesh_file import ALLOW, MeshFile
+from wesher.settings.policy import parse_rules
+from wesher.text import abbreviate_list
+
+START_TIMEOUT_S: Final = 30.0  # for a node that is restarting
+GOSSIP_TIMEOUT_S: Final = 90.0  # for a change to reach every node
+
+_MAX_INSTALLATIONS: Final = 4  # at a time
+
+
+@dataclass(frozen=True, slots=True)
+class Choices:
+    """The options that `add` and `init` share."""
+
+    releases: Sequence[str] = ()
+    installer_from: str = ""
+    inviter: Inviter = field(default_factory=Inviter)
+    may_open: Sequence[str] = ()
+    yes: bool = False
+
+    def read_release(self, inventory: Inventory) -> Release | None:
+        if self.installer_from and (inventory.publisher or self.releases):
+            reason = "the mesh file names a publisher" if inventory.publisher else "you have passed --release"
+            raise CommandError(f"{reason}, so no node's copy is installed; leave out --installer-from")
+        return Release.read(self.releases, inventory.publisher) if self.releases else None
+
+    def check_can_install(self, found: Mapping[str, Facts | None]) -> None:
+        if (bare := [name for name, facts in found.items() if not facts]) and not (
+            self.releases or self.installer_from
+        ):
+            raise CommandError(
+                f"wesher is not installed on {abbreviate_list(bare)}; pass a release file, as in --release "
+                "wesher-1.0.0-1-amd64.run, or run a node's own copy there as root, with --installer-from NODE"
+            )
+
+
+def add(project: Project, words: Sequence[str], choices: Choices) -> None:
+    hosts = parse_hosts(project.read_trusted().inventory, words)
+    file = project.read_trusted(write_logins(hosts))
+    check_is_owner(project.key, file.inventory)
+    release = choices.read_release(file.inventory)
+    with project.open_session() as session:
+        session.log_in(hosts)
+        found = session.each("looking for wesher", inspect_host, hosts)
+        session.require(hosts, "nothing was changed")
+        choices.check_can_install(found)
+        with noting("add did not finish. Run the same command again."):
+            Adding(project, session, file, choices, release).run(found)
+
+
+def inspect_host(host: Host) -> Facts | None:
+    """Return None if wesher isn't installed. A member that is only restarting must not be taken for a new host."""
+    ask = partial(host.ask, GetFacts(with_statements=True), Facts)
+    try:
+        facts = ask()
+    except NotInstalled:
+        return None
+    return retry(START_TIMEOUT_S, ask, lambda one: one.running) if facts.is_member and not facts.running else facts
+
+
+@dataclass(eq=False)
+class Adding:
+    project: Project
+    session: Session
+    file: MeshFile  # with the new nodes
+    choices: Choices
+    release: Release | None
+    _addresses: dict[str, Address] = field(default_factory=dict)
+
+    def run(self, found: Mapping[str, Facts | None], founder: str = "") -> None:
+        """`found` are the new hosts. If there is no mesh yet, the `founder` among them starts it."""
+        session, inventory, names = self.session, self.file.inventory, [*found]
+        session.log_in(list_logins(inventory))
+        members = census.list_running(
+            session.survey([one for one in session.hosts if one not in found], with_statements=True)
+        )
+        present = census.list_running({name: facts for name, facts in found.items() if facts})
+        signing = Signing.open(self.project.key, inventory, members | present)
+        # These only get a login. Anything else would be a change without a trial.
+        joined = [name for name, node in present.items() if signing.find_certificate(name, node.public_key)]
+        members |= {name: present[name] for name in joined}
+        if not founder:
+            signing.check_is_obeyed(members.values())
+        if new := {name: facts for name, facts in found.items() if name not in joined}:
+            self._prepare(signing, new)
+            self._bring_up(new, members, founder)
+        facts = session.each("checking its settings", partial(self._check, new=new), names)
+        session.require(names, "nothing was signed")
+        signing.nodes = members | census.list_running(facts)
+        for name, node in census.list_running(facts).items():
+            if name in joined:
+                signing.approve_in_place(name, node)
+            else:
+                signing.approve(name, node.public_key or b"", node.gossip_key or b"", self._addresses[name])
+        signed = signing.sign(yes=self.choices.yes)
+        self.project.edit(write_logins({name: session.hosts[name].login for name in names}))
+        signing.deliver(session, signed)
+        self._await_tunnels(facts, is_alone=len(signing.nodes) == 1)
+
+    def _prepare(self, signing: Signing, new: Mapping[str, Facts | None]) -> None:
+        """Refuse what can't work, and ask about the settings. No node's text is among what is shown."""
+        file, owners = self.file, self.file.inventory.owner_keys
+        for name, facts in new.items():
+            signing.ledger.check_name(name)
+            self._addresses[name] = signing.choose_address(name, self._addresses.values())
+            if facts and facts.running and facts.running.owners and not {*facts.running.owners} & {*owners}:
+                raise CommandError(
+                    f"{name} has other owners. If it belongs to this mesh, run this on it first: "
+                    f"sudo wesher set --force owner={describe_value(owners)}"
+                )
+        changes = {
+            name: [Change(BY_VARIABLE[variable], "", value) for variable, value in file.select(name).items() if value]
+            for name in new
+        }
+        if any(changes.values()):
+            shown = effects.describe_changes(
+                changes, file.inventory, census.list_names(signing.nodes.values(), file.inventory)
+            )
+            question = f"Set up {abbreviate_list([*new])} with these settings?"
+            terminal.confirm(question, *shown, is_given=self.choices.yes, no="nothing was changed")
+        overlooked = [name for name in new if file.overlooks(name)]
+        problem = "the file has access rules, but none for"
+        effects.confirm_opening(overlooked, self.choices.may_open, problem, yes=self.choices.yes)
+
+    def _bring_up(self, new: Mapping[str, Facts | None], members: Mapping[str, Running], founder: str) -> None:
+        session, consequence = self.session, "nothing was signed"
+        if bare := [name for name, facts in new.items() if facts is None]:
+            if self.release is not None:
+                session.each(
+                    f"installing wesher {self.release.version}", self.release.install, bare, _MAX_INSTALLATIONS
+                )
+            else:
+                if (source := self.choices.installer_from) not in members:
+                    raise CommandError(f"{source} is not a node of the mesh that answers; see: wesher-owner status")
+                installer = session.one("packing its wesher", fetch_installer, source, "nothing was changed")
+                install = partial(Host.run_ok, words=["sh"], data=installer, timeout_s=UPLOAD_TIMEOUT_S)
+                session.each(f"installing the wesher of {source}", install, bare, _MAX_INSTALLATIONS)
+            session.require(bare, consequence)
+        if founder in new:
+            members = {founder: session.one("starting the mesh", self._found, founder, consequence)}
+        if others := [name for name in new if name != founder]:
+            invitation = self.choices.inviter.fetch(session, self.file, members)
+            session.each("joining", partial(self._join, invitation=invitation), others)
+            session.require(others, consequence)
+
+    def _found(self, host: Host) -> Running:
+        facts = host.ask(GetFacts(), Facts)
+        self._enrol(host, facts)
+        if facts.running is None:
+            host.run_ok(["systemctl", "enable", "--now", "wesher"])
+        return retry(START_TIMEOUT_S, lambda: read_running(host))
+
+    def _join(self, host: Host, invitation: Invitation) -> None:
+        """`wesher join` refuses to take a host out of another mesh, so one that may be in any gets that first."""
+        facts = host.ask(GetFacts(), Facts)
+        node, values = facts.running, self.file.select(host.name)
+        if facts.is_container:
+            if node is None or not node.owners:
+                raise InContainer(
+                    "it runs in containers; start them with a token from `wesher-owner invite`, as described in "
+                    "docs/guides/containers.md#add-a-node, and run this command again"
+                )
+            self._enrol(host, facts)
+            return
+        is_unattached = not facts.is_member or (node is not None and not node.owners and not node.members)
+        if is_unattached:
+            self._enrol(host, facts)
+        token = encode_token(
+            replace(invitation, hosts_suffix=values.get("WESHER_HOSTS_SUFFIX", invitation.hosts_suffix))
+        )
+        done = host.run(
+            ["wesher", "join", f"--owner={describe_value(invitation.owners)}"], token.encode(), CHANGE_TIMEOUT_S
+        )
+        if done.status and "revoked the token that admitted" not in done.errors:  # then it only lacks an approval
+            is_unreached = "no node responded (" in done.errors or "route to any node" in done.errors
+            raise HostError(*done.error_lines, *["try --at with the public address of a node"] * is_unreached)
+        facts = host.ask(GetFacts(), Facts)
+        if facts.running is None:  # without systemd, `join` says how to start it
+            raise HostError(*done.output.decode("latin-1").splitlines(), "once wesher runs, repeat this command")
+        if not is_unattached:
+            if facts.running.is_approved:
+                check_name(host, facts)
+            self._enrol(host, facts)
+
+    def _enrol(self, host: Host, facts: Facts) -> None:
+        inventory, name, address = self.file.inventory, host.name, self._addresses[host.name]
+        assert inventory.net is not None  # noqa: S101 - the ledger has it
+        identity = {
+            "WESHER_OWNER": describe_value(inventory.owner_keys),
+            "WESHER_OVERLAY_NET": str(inventory.net),
+            "WESHER_ADDRESS": "" if is_derived(inventory.net, name.encode(), address) else str(address),
+            "WESHER_UNSIGNED": "" if dict(facts.settings).get("WESHER_UNSIGNED") == "all" else None,
+            "WESHER_NODE_NAME": None if facts.name.raw == name else name,
+        }
+        request = Enrol(
+            values=tuple(self.file.select(name).items()),
+            identity=tuple((variable, value) for variable, value in identity.items() if value is not None),
+            may_open=name in self.choices.may_open,
+        )
+        terminal.quote(name, host.ask(request, Done, CHANGE_TIMEOUT_S).warnings)
+
+    def _check(self, host: Host, new: Collection[str]) -> Facts:
+        """Return the facts of a node that runs as it must before it may have a tunnel."""
+        inventory, request = self.file.inventory, GetFacts(with_statements=True)
+        facts = retry(START_TIMEOUT_S, lambda: host.ask(request, Facts), lambda one: one.running)
+        node = require_running(check_name(host, facts))
+        owners = describe_value(inventory.owner_keys)
+        if (
+            not node.owners
+            or not {*node.owners} <= {*inventory.owner_keys}
+            or None in (node.public_key, node.gossip_key)
+        ):
+            raise HostError(
+                f"its owners are not those in the file; run this there: sudo wesher set --force owner={owners}"
+            )
+        if node.net != inventory.net:
+            raise HostError(f"its overlay net is {node.net}, and the file's is {inventory.net}")
+        if node.unsigned == "all":
+            raise HostError("it admits anyone with the cluster key; run this there: sudo wesher set --force unsigned=")
+        rules = self.file.select(host.name).get(ALLOW)
+        if host.name in new and rules and parse_rules(rules) != parse_rules(node.allow):
+            raise HostError("it does not run with its access rules yet; restart wesher there, and repeat this command")
+        return facts
+
+    def _await_tunnels(self, facts: Mapping[str, Facts], *, is_alone: bool) -> None:
+        def await_tunnel(host: Host) -> None:
+            if is_alone:
+                works = retry(GOSSIP_TIMEOUT_S, lambda: read_running(host).is_approved)
+            else:
+                works = bool(retry(GOSSIP_TIMEOUT_S, lambda: list_tunnels(host)))
+            if not works:
+                raise HostError(f"it has no working tunnel; see: wesher-owner run {host.name} status --check")
+
+        for name in self.session.each("waiting for its first tunnel", await_tunnel, facts):
+            node = require_running(facts[name])
+            rules = "" if node.allow else f"; it has no access rules, so {effects.WIDE_OPEN} of it"
+            terminal.show(f"{name} is in the mesh, at {self._addresses.get(name, node.address)}{rules}")
+            terminal.quote(name, [f"it accepts these names without approval: {node.unsigned}"] * bool(node.unsigned))
+            if list_drift(self.file, facts[name]):
+                terminal.warn(f"the settings of {name} differ from the file; run: wesher-owner apply {name}")
+        self.session.require(facts, "the approval is out, but the command has failed")

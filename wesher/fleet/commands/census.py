@@ -1,0 +1,62 @@
+"""The nodes that the mesh has, but that wesher-owner can't log in to. This is hearsay from the others."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+from wesher.fleet.protocol import Facts, Member, Running
+from wesher.messages import CommandError
+from wesher.settings.inventory import Inventory
+from wesher.text import abbreviate_list
+
+_BY_LIVENESS: Final = ("alive", "suspect", "failed", "absent", "left", "revoked")
+
+
+def list_running(facts: Mapping[str, Facts]) -> dict[str, Running]:
+    return {name: one.running for name, one in facts.items() if one.running is not None}
+
+
+def list_others(nodes: Iterable[Running], known: Collection[str]) -> list[Member]:
+    """Return the members apart from the `known` names, each as the node sees it that finds it most alive."""
+    best: dict[str, Member] = {}
+    for member in (one for node in nodes for one in node.members if one.name.raw not in known):
+        other = best.setdefault(member.name.raw, member)
+        if _BY_LIVENESS.index(member.state) < _BY_LIVENESS.index(other.state):
+            best[member.name.raw] = member
+    return [best[name] for name in sorted(best) if best[name].state != "revoked"]
+
+
+def list_unlisted(nodes: Iterable[Running], inventory: Inventory) -> list[Member]:
+    """Return the members that the file has forgotten. Nobody logs in to Go nodes, or to those that a token admits."""
+    others = list_others(nodes, inventory.nodes)
+    return [one for one in others if one.is_expected and not one.token and not one.is_go]
+
+
+def describe_unlisted(members: Collection[Member]) -> str:
+    names = abbreviate_list([one.name for one in members])
+    return (
+        f"the mesh file has no login for {names}; if your copy is up to date, add one with `wesher-owner add`, or "
+        "write ssh = false in its section"
+    )
+
+
+def require_all_listed(nodes: Iterable[Running], inventory: Inventory) -> None:
+    """A check that skips a node must not pass, unless the file says so."""
+    if unlisted := list_unlisted(nodes, inventory):
+        raise CommandError(describe_unlisted(unlisted))
+
+
+def list_names(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
+    """Return the names of all nodes, safe to show."""
+    return [*inventory.nodes, *(str(one.name) for one in list_others(nodes, inventory.nodes))]
+
+
+def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = None) -> str:
+    """Name two nodes of which one doesn't see the other alive, and approved by one of any `signers`."""
+    for name, node in nodes.items():
+        alive = (one for one in node.members if one.state == "alive")
+        seen = {one.name.raw for one in alive if signers is None or one.signer in signers}
+        if other := next((one for one in nodes if one != name and one not in seen), None):
+            return f"{name} cannot see {other}" + ("" if signers is None else " as an approved node")
+    return ""

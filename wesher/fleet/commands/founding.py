@@ -1,0 +1,206 @@
+"""`init`: start a new mesh, or become the owner of one that is running, and write the mesh file."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from ipaddress import ip_network
+from typing import Final
+
+from privhelper.addressing import Network
+from wesher.fleet import terminal
+from wesher.fleet.commands import census, stepwise
+from wesher.fleet.commands.adding import START_TIMEOUT_S, Adding, Choices, inspect_host
+from wesher.fleet.commands.signing import Signing
+from wesher.fleet.local.editor import Editor
+from wesher.fleet.local.project import Project, list_logins, parse_hosts, write_logins
+from wesher.fleet.protocol import Facts, Running
+from wesher.fleet.remote.session import Session, check_name
+from wesher.fleet.remote.ssh import Host, TooOld
+from wesher.fleet.terminal import noting
+from wesher.host.files import read_text
+from wesher.messages import CommandError
+from wesher.options import describe_value, parse_overlay_net
+from wesher.settings.inventory import Inventory, OwnerEntry
+from wesher.text import abbreviate_list
+
+_NETS: Final = [ip_network(f"10.{number}.0.0/16") for number in range(65, 88)]
+"""For a new mesh. Clouds, k3s, Podman and Kubernetes start with ranges below or above these."""
+
+
+def init(project: Project, words: Sequence[str], net: Network | None, choices: Choices) -> None:
+    project = replace(project, may_create=True)
+    listed = project.read_trusted().inventory
+    typed = parse_hosts(listed, words or ([] if listed.logins else _list_remembered_hosts(project)))
+    inventory = project.read_trusted(write_logins(typed)).inventory
+    hosts, release = typed | list_logins(inventory), choices.read_release(inventory)
+    if not hosts:
+        raise CommandError("name the hosts, as in: wesher-owner init db1 web1")
+    if net is not None and inventory.net not in (None, net):
+        raise CommandError(f"{project.path} has the overlay net {inventory.net}; leave out --overlay-net")
+    with project.open_session() as session:
+        session.log_in(hosts)
+        found = session.each("looking for wesher", _inspect, hosts)
+        if any(isinstance(error, TooOld) for error in session.failures.values()):
+            project.edit(write_logins(typed))  # which is all that `upgrade` needs
+        session.require(hosts, "no node was changed")
+        running = census.list_running({name: facts for name, facts in found.items() if facts})
+        nodes = {name: node for name, node in running.items() if _is_in_mesh(node)}
+        owners = _find_other_owners(project, inventory, running)
+        founder = "" if nodes else next(iter(running or hosts))
+        if nodes:
+            net = _find_common_net(nodes, net or inventory.net)
+            unsigned = _check_mesh(session, nodes, hosts)
+        else:
+            net, unsigned = net or inventory.net or _choose_net(founder, found), ""
+        new = {name: facts for name, facts in found.items() if name not in nodes}
+        choices.check_can_install(new)
+        owners = _add_own_key(project, owners, net, is_repeated=any(node.owners for node in running.values()))
+
+        def write_mesh(editor: Editor) -> None:
+            write_logins(typed)(editor)
+            if inventory.net is None:
+                editor.set_head("overlay-net", str(net))
+            editor.set_owners(owners)
+
+        project.edit(write_mesh)
+        file = project.read_trusted()
+        if nodes:
+            with noting("init did not finish, so the mesh may accept unapproved nodes. Run the same command again."):
+                _adopt(project, session, file.inventory, nodes, unsigned, yes=choices.yes)
+        if new:
+            with noting("init did not finish. Run the same command again."):
+                Adding(project, session, file, choices, release).run(new, founder)
+    terminal.show(
+        f"You own the mesh of {abbreviate_list([*hosts])}, in {net}. Keep {project.path} in git.",
+        f"Back up {project.key.path}*: without it, you cannot approve or revoke nodes.",
+    )
+    if any(file.select(name) for name in nodes):
+        terminal.show("To give the nodes their settings from the file, run: wesher-owner apply")
+
+
+def _inspect(host: Host) -> Facts | None:
+    """A node that is in a mesh already keeps its name, so the user must have typed that."""
+    facts = inspect_host(host)
+    return check_name(host, facts) if facts and facts.running and _is_in_mesh(facts.running) else facts
+
+
+def _is_in_mesh(node: Running) -> bool:
+    return node.is_approved or bool(node.members)
+
+
+def _list_remembered_hosts(project: Project) -> list[str]:
+    """Return the logins that the shell script of 1.0.0rc2 has kept, except for those of containers."""
+    lines = (line.split() for line in read_text(f"{project.key.path}.hosts").splitlines())
+    return ["=".join(words) for words in lines if len(words) == 2 and not words[0].startswith("#")]
+
+
+def _find_other_owners(project: Project, inventory: Inventory, nodes: Mapping[str, Running]) -> list[OwnerEntry]:
+    """Return the file's owners, and any others that the nodes have, if the user agrees."""
+    own = project.key.read_public().key if project.key.exists else None
+    for name, owners in (*((name, node.owners) for name, node in nodes.items()), (project.path, inventory.owner_keys)):
+        if owners and own not in owners:
+            raise CommandError(
+                f"{name} already has a different owner; have them run `wesher-owner owners add` or, if their key is "
+                "lost, see: wesher-owner owners replace --help"
+            )
+    known = (own, *inventory.owner_keys)
+    others = {OwnerEntry(key): name for name, node in nodes.items() for key in node.owners if key not in known}
+    if others:
+        lines = (f"According to {name}, the mesh has another owner: {owner}" for owner, name in others.items())
+        terminal.confirm("Trust these owners to approve and revoke nodes?", *lines, option="", no="nothing was changed")
+    return [*inventory.owners, *others]
+
+
+def _add_own_key(
+    project: Project, owners: Sequence[OwnerEntry], net: Network, *, is_repeated: bool
+) -> list[OwnerEntry]:
+    key = project.key
+    if not is_repeated and key.read_record(net).names:
+        terminal.confirm(
+            "Use it for this mesh too?",
+            f"{key.path} may have signed for another mesh with this overlay net. Its approvals would hold in both.",
+            option="",
+            no="nothing was changed; pass a new path to --key",
+        )
+    own = key.create_if_missing()
+    return [*owners] if any(one.key == own.key for one in owners) else [own, *owners]
+
+
+def _find_common_net(nodes: Mapping[str, Running], wanted: Network | None) -> Network:
+    net = wanted or next(iter(nodes.values())).net
+    if other := next((name for name, node in nodes.items() if node.net != net), None):
+        raise CommandError(f"{other} uses the overlay net {nodes[other].net}, and not {net}; nothing was changed")
+    return net
+
+
+def _choose_net(founder: str, found: Mapping[str, Facts | None]) -> Network:
+    """A net of its own also keeps the signatures of this mesh from being valid in another."""
+    facts = found[founder]
+    if facts is not None and facts.is_member and facts.running is None:
+        raise CommandError(f"{founder} has been in a mesh; start wesher there, or first run: sudo wesher leave")
+    with suppress(ValueError):
+        return parse_overlay_net(dict(facts.settings if facts else ()).get("WESHER_OVERLAY_NET", ""))
+    used = [net for one in found.values() if one for net in one.networks if net.version == 4]
+    if not (free := [net for net in _NETS if not any(map(net.overlaps, used))]):
+        raise CommandError("these hosts use all the usual ranges; pass an unused one to --overlay-net")
+    return secrets.choice(free)
+
+
+def _check_mesh(session: Session, nodes: Mapping[str, Running], hosts: Collection[str]) -> str:
+    """Raise CommandError unless the nodes are one whole mesh. Return the names of the Go nodes that may stay."""
+    _check_nobody_is_left_out(nodes, hosts)
+    if all(node.owners and node.unsigned != "all" for node in nodes.values()):
+        return ""
+    if gap := census.find_gap(nodes) and stepwise.await_contact(session, nodes, None, START_TIMEOUT_S):
+        raise CommandError(f"{gap}; list only nodes of one mesh, and hosts that are in none")
+    members = (one for node in nodes.values() for one in node.members if one.is_go and one.is_expected)
+    names = sorted({one.name for one in members if one.name.raw not in hosts})
+    for name in names:
+        if not re.fullmatch("[A-Za-z0-9._-]{1,64}", name.raw) or name.raw == "all":  # which means every node (F-117)
+            raise CommandError(f"the Go node {name} needs a plain host name other than 'all'; rename it")
+        if name.raw.lower() in map(str.lower, hosts):
+            raise CommandError(f"the Go node {name} could impersonate a node, because names ignore case; rename it")
+    if names:
+        terminal.confirm(
+            "Keep them in the mesh?",
+            f"These nodes run the Go wesher and cannot be approved: {', '.join(map(str, names))}",
+            "As long as they remain, anyone with the cluster key can impersonate them, and read and disrupt gossip.",
+            option="",
+            no="nothing was changed; replace the Go nodes",
+        )
+    return ",".join(name.raw for name in names)
+
+
+def _check_nobody_is_left_out(nodes: Mapping[str, Running], hosts: Collection[str]) -> None:
+    members = (one for node in nodes.values() for one in node.members if one.is_expected and not one.is_go)
+    if missing := sorted({one.name for one in members if one.signer is None and one.name.raw not in hosts}):
+        raise CommandError(
+            f"the mesh also includes {abbreviate_list(missing)}; list every node, writing local for this computer, or "
+            "if one no longer exists, run this on another: sudo wesher forget NAME"
+        )
+
+
+def _adopt(
+    project: Project, session: Session, inventory: Inventory, nodes: Mapping[str, Running], unsigned: str, *, yes: bool
+) -> None:
+    """Nodes without certificates only talk to each other while they accept unsigned nodes, as they did without an
+    owner. So that setting is removed last, and a repeated run never restores it."""
+    words = f"owner={describe_value(inventory.owner_keys)}", "unsigned=all"
+    stepwise.change_each(session, "setting the owner", {name: words for name, node in nodes.items() if not node.owners})
+    nodes = stepwise.survey_all(session, nodes)
+    signing = Signing.open(project.key, inventory, nodes)
+    for name, node in nodes.items():
+        signing.approve_in_place(name, node)
+    signing.deliver(session, signing.sign(yes=yes))
+    stepwise.require_contact(session, nodes, inventory.owner_keys)
+    nodes = stepwise.survey_all(session, nodes)
+    _check_nobody_is_left_out(nodes, session.hosts)
+    if still_open := {name: [f"unsigned={unsigned}"] for name, node in nodes.items() if node.unsigned == "all"}:
+        stepwise.change_each(session, "blocking unapproved nodes", still_open)
+        stepwise.require_contact(session, nodes, inventory.owner_keys)
+        nodes = stepwise.survey_all(session, nodes)
+    stepwise.check_closed(nodes)

@@ -1,0 +1,203 @@
+"""`plan` and `apply`. Each node gets only its own settings, tries them, and rolls back by itself if they cut it off."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from wesher.fleet import terminal
+from wesher.fleet.commands import census, effects
+from wesher.fleet.commands.status import find_deviations
+from wesher.fleet.commands.tunnels import TunnelWatch, quote_losses
+from wesher.fleet.local.project import Project, list_logins, select_logins
+from wesher.fleet.protocol import Apply, Done, GetPlan, Plan, Running
+from wesher.fleet.remote.session import Session
+from wesher.fleet.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, Unreachable
+from wesher.fleet.terminal import noting
+from wesher.mesh.statements import Statements
+from wesher.messages import CommandError, ProblemFound
+from wesher.settings.changes import BY_VARIABLE, Change
+from wesher.settings.mesh_file import MeshFile
+from wesher.settings.mistakes import NAME_PATTERN
+from wesher.text import Name, abbreviate_list
+
+NODES_PER_TURN: Final = 8
+
+
+class NodePlan(NamedTuple):
+    request: GetPlan
+    answer: Plan
+    changes: Sequence[Change]
+
+
+@dataclass(eq=False)
+class Rollout:
+    session: Session
+    file: MeshFile
+    cut_off: Sequence[str]
+    nodes: Mapping[str, Running] = field(default_factory=dict)
+    plans: Mapping[str, NodePlan] = field(default_factory=dict)  # of the nodes that differ from the file
+    applied: list[str] = field(default_factory=list)
+
+    @property
+    def names(self) -> list[str]:
+        return census.list_names(self.nodes.values(), self.file.inventory)
+
+    @property
+    def containers(self) -> list[str]:
+        return [name for name, plan in self.plans.items() if plan.answer.digest is None]
+
+    def plan(self, chosen: Collection[str]) -> None:
+        self.nodes = census.list_running(self.session.survey(chosen))
+        names = self.names
+        self._check_assertions(names)
+        plain = filter(NAME_PATTERN.fullmatch, names)  # no node may choose what the others have to parse
+        non_relays = tuple(Name(name) for name in plain if not self.file.may_relay(name))
+        plans = self.session.each("planning", lambda host: self._ask_for_plan(host, non_relays), chosen)
+        self.plans = {name: plan for name, plan in plans.items() if plan.changes}
+        for doubt in dict.fromkeys(self.file.list_doubts(names)):
+            terminal.warn(doubt)
+        for name, plan in plans.items():
+            terminal.quote(name, plan.answer.warnings)
+        for name in self.containers:
+            variables = " ".join(f"{one.option.env_var}={one.new}" for one in self.plans[name].changes)
+            terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")
+
+    def _check_assertions(self, names: Collection[str]) -> None:
+        """One that is about no node would hold whatever the rules are. A token's nodes may all be gone for now."""
+        if any(self.file.list_idle_assertions(names)):
+            nodes = census.list_running(self.session.survey(self.nodes, with_statements=True)).values()
+            tokens = Statements(one for node in nodes for one in node.statements).tokens
+            for mistake in self.file.list_idle_assertions([*names, *(f"{Name(one.prefix)}*" for one in tokens)]):
+                raise CommandError(mistake)
+
+    def warn_of_deviations(self) -> list[str]:
+        """Return the nodes that differ from the file in what `apply` never changes."""
+        found = {name: find_deviations(self.file.inventory, name, node) for name, node in self.nodes.items()}
+        for text in (text for own in found.values() for text in own.values()):
+            terminal.warn(text)
+        return [name for name, own in found.items() if own]
+
+    def _ask_for_plan(self, host: Host, non_relays: tuple[Name, ...]) -> NodePlan:
+        """The new values that are shown are those in the file, whatever the node says."""
+        values = self.file.select(host.name)
+        request = GetPlan(values=tuple(values.items()), non_relays=non_relays, cut_off=tuple(self.cut_off))
+        answer = host.ask(request, Plan, TEST_TIMEOUT_S)
+        try:
+            changes = [Change(BY_VARIABLE[one], old, values.get(one, "")) for one, old in dict(answer.present).items()]
+            effects.find_rules(changes)
+        except (KeyError, ValueError):
+            raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
+        return NodePlan(request, answer, changes)
+
+    def describe(self) -> list[terminal.Shown]:
+        changes = {name: plan.changes for name, plan in self.plans.items()}
+        return effects.describe_changes(changes, self.file.inventory, self.names)
+
+    def roll_out(self, chosen: Sequence[str], may_open: Collection[str]) -> None:
+        """One node goes first, and the others follow in turns. This computer may be the way to them, so it is last."""
+        session = self.session
+        here = [name for name in chosen if session.hosts[name].login.is_local]
+        remote = [name for name in chosen if name not in here]
+        turns = [remote[:1], *(remote[at : at + NODES_PER_TURN] for at in range(1, len(remote), NODES_PER_TURN)), here]
+        watch = TunnelWatch.begin(session, session.working)
+
+        def change(host: Host) -> Done:
+            request, answer, _ = self.plans[host.name]
+            digest, opens = answer.digest or "", host.name in may_open
+            order = Apply(
+                values=request.values,
+                non_relays=request.non_relays,
+                cut_off=request.cut_off,
+                digest=digest,
+                may_open=opens,
+            )
+            return host.ask(order, Done, CHANGE_TIMEOUT_S)
+
+        for turn in filter(None, turns):
+            with noting("apply did not finish. A node that has begun keeps its new settings only if they work."):
+                for name, done in session.each("trying its new settings", change, turn).items():
+                    self.applied.append(name)
+                    terminal.quote(name, done.warnings)
+                if lost := [name for name in turn if isinstance(session.failures.get(name), Unreachable)]:
+                    raise CommandError(f"lost the connection to {abbreviate_list(lost)}")
+            session.require(turn, "apply has stopped")
+            if losses := watch.await_recovery():
+                quote_losses(losses)
+                raise CommandError(
+                    f"stopped after changing {abbreviate_list(turn)}; if the new settings are the cause, apply the "
+                    "previous file again"
+                )
+
+    @contextmanager
+    def reporting(self, *, as_json: bool) -> Iterator[None]:
+        """Print the JSON at the end, even after an error."""
+        try:
+            yield
+        finally:
+            if as_json:
+                nodes = [self._to_json(name, plan) for name, plan in self.plans.items()]
+                errors = {name: str(error) for name, error in self.session.failures.items()}
+                terminal.show(json.dumps({"nodes": nodes, "errors": errors}))
+
+    def _to_json(self, name: str, plan: NodePlan) -> dict[str, object]:
+        return {
+            "name": name,
+            "changes": [{"setting": one.option.name, "old": one.old, "new": one.new} for one in plan.changes],
+            "effects": [one.strip() for one in effects.list_effects(plan.changes, self.file.inventory, self.names)],
+            "turns_filtering_off": effects.turns_filtering_off(plan.changes),
+            "warnings": plan.answer.warnings,
+            "applied": name in self.applied,
+        }
+
+
+def plan(project: Project, words: Sequence[str], cut_off: Sequence[str], *, as_json: bool) -> None:
+    file = project.read_trusted()
+    chosen = select_logins(file.inventory, words)
+    with project.open_session() as session, (rollout := Rollout(session, file, cut_off)).reporting(as_json=as_json):
+        session.log_in(chosen)
+        rollout.plan(chosen)
+        if not as_json:
+            terminal.show(*rollout.describe())
+        deviating = rollout.warn_of_deviations()
+        session.require(chosen, "the plan is incomplete")
+        if not words:
+            census.require_all_listed(rollout.nodes.values(), file.inventory)
+        if rollout.plans or deviating:
+            raise ProblemFound
+        terminal.say(f"These nodes match {project.path}: {abbreviate_list([*chosen], 20)}")
+
+
+def apply(
+    project: Project, words: Sequence[str], may_open: Sequence[str], cut_off: Sequence[str], *, yes: bool, as_json: bool
+) -> None:
+    file = project.read_trusted()
+    chosen = select_logins(file.inventory, words)
+    with project.open_session() as session, (rollout := Rollout(session, file, cut_off)).reporting(as_json=as_json):
+        session.log_in(list_logins(file.inventory))  # the others' tunnels are at stake too
+        reached = [name for name in chosen if name in session.working]
+        if missed := [name for name in chosen if name not in reached]:
+            terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
+        rollout.plan(reached)
+        session.require(reached, "nothing was changed")
+        if unlisted := census.list_unlisted(rollout.nodes.values(), file.inventory):
+            terminal.warn(census.describe_unlisted(unlisted))
+        terminal.show_remarks()
+        if changing := [name for name in rollout.plans if name not in rollout.containers]:
+            question = f"Apply this to {abbreviate_list(changing)}?"
+            terminal.confirm(question, *rollout.describe(), is_given=yes, no="nothing was changed")
+            opened = [name for name in changing if effects.turns_filtering_off(rollout.plans[name].changes)]
+            effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
+            rollout.roll_out(changing, opened)
+        deviating = rollout.warn_of_deviations()
+        session.require(missed, "not all nodes match the file")
+        if deviating:
+            raise CommandError(
+                f"the settings are applied, but that is not all that differs on {abbreviate_list(deviating)}"
+            )
+        if rollout.containers:
+            raise CommandError(f"recreate the containers of {abbreviate_list(rollout.containers)}, as shown above")
+        terminal.say(f"These nodes match {project.path}: {abbreviate_list([*chosen], 20)}")

@@ -1,0 +1,30 @@
+"""`run`: any other wesher command, on several nodes. It never gets a signature."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from wesher.fleet import terminal
+from wesher.fleet.local.project import Project, select_logins
+from wesher.fleet.process import Outcome
+from wesher.fleet.remote.ssh import CHANGE_TIMEOUT_S, SSH_FAILED, Host
+
+
+def run(project: Project, nodes: Sequence[str], words: Sequence[str]) -> int:
+    """Return the highest exit status."""
+
+    def run_there(host: Host) -> Outcome:
+        done = host.run(["wesher", *words], timeout_s=CHANGE_TIMEOUT_S)
+        if done.status in (127, SSH_FAILED):
+            raise host.explain(done, "the connection is lost")
+        return done
+
+    logins = select_logins(project.read_trusted().inventory, nodes)
+    with project.open_session() as session:
+        session.log_in(logins)
+        outcomes = session.each(f"running wesher {words[0]}", run_there)
+    for name, done in outcomes.items():
+        lines = done.output.decode("latin-1").removesuffix("\n").split("\n") if done.output else []
+        terminal.show(*(lines if len(logins) == 1 else [terminal.Table((), [(f"{name}:", one) for one in lines])]))
+        terminal.quote(name, done.error_lines)
+    return max((*(done.status for done in outcomes.values()), int(bool(session.failures))))

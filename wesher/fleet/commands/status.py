@@ -1,0 +1,134 @@
+"""`status`: one view of the fleet."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass
+
+from wesher.fleet import terminal
+from wesher.fleet.commands import census
+from wesher.fleet.local.project import Project, select_logins
+from wesher.fleet.protocol import Facts, GetHealth, Health, Member, Running
+from wesher.fleet.remote.ssh import TEST_TIMEOUT_S
+from wesher.messages import ProblemFound
+from wesher.options import describe_value
+from wesher.settings.changes import BY_VARIABLE, list_differences
+from wesher.settings.inventory import Inventory
+from wesher.settings.mesh_file import ALLOW, MeshFile
+from wesher.settings.policy import is_wide_open, parse_rules
+from wesher.text import Colour, Span
+
+
+@dataclass(frozen=True, slots=True)
+class NodeReport:
+    """The fields are those of --json (docs/reference/json.md). None means unknown."""
+
+    name: str
+    state: str
+    login: bool = True
+    address: str | None = None
+    version: str | None = None
+    peers_alive: int | None = None
+    peers: int | None = None
+    rules: int | None = None
+    wide_open: bool | None = None
+    drift: Sequence[str] | None = None
+    problems: Sequence[str] = ()
+
+    @property
+    def row(self) -> tuple[object, ...]:
+        state = Span(self.state, None if self.state in ("ok", "alive") else Colour.WRONG)
+        peers = "" if self.peers is None else f"{self.peers_alive}/{self.peers}"
+        rules = Span("wide open", Colour.DOUBTFUL) if self.wide_open else "" if self.rules is None else self.rules
+        drift = Span(f"differs: {', '.join(self.drift)}", Colour.DOUBTFUL) if self.drift else "matches"
+        file = "no login" if not self.login else "" if self.drift is None else drift
+        return self.name, state, self.address or "", self.version or "", peers, rules, file
+
+
+def status(project: Project, words: Sequence[str], *, as_json: bool) -> None:
+    file = project.read_trusted()
+    chosen, inventory = select_logins(file.inventory, words), file.inventory
+    with project.open_session() as session:
+        session.log_in(chosen)
+        facts = session.survey()
+        nodes = census.list_running(facts)
+        health = session.each("checking its health", lambda host: host.ask(GetHealth(), Health, TEST_TIMEOUT_S), nodes)
+        usual = Counter(frozenset(node.owners) for node in nodes.values()).most_common(1)
+        owners = {*inventory.owner_keys} or {*(usual[0][0] if usual else ())}
+        reports = [
+            NodeReport(name, "no answer", problems=session.failures.pop(name).lines)
+            if name in session.failures
+            else _report_node(file, facts[name], owners, health.get(name))
+            for name in chosen
+        ]
+    if not words:
+        unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
+        others = {one.name.raw: one for one in census.list_others(nodes.values(), chosen)}
+        reports += [_report_member(one, is_unlisted=one.name in unlisted) for one in others.values()]
+        reports += [NodeReport(name, "unknown", False) for name in inventory.nodes if name not in (*chosen, *others)]
+    if as_json:
+        terminal.show(json.dumps({"nodes": [*map(asdict, reports)]}))
+    else:
+        headings = "NODE", "STATE", "ADDRESS", "VERSION", "PEERS", "RULES", "FILE"
+        terminal.show(terminal.Table(headings, [one.row for one in reports]))
+        for report in reports:
+            terminal.quote(report.name, report.problems)
+        for text in (one for name, node in nodes.items() for one in find_deviations(inventory, name, node).values()):
+            terminal.warn(text)
+    if any(one.problems or one.drift for one in reports):
+        raise ProblemFound
+
+
+def list_drift(file: MeshFile, facts: Facts) -> list[str]:
+    """Return the settings that `apply` would change. For the access rules, those in force count."""
+    present = dict(facts.settings) | ({ALLOW: facts.running.allow} if facts.running else {})
+    wanted = {
+        **dict.fromkeys((one for one in facts.from_file if one in BY_VARIABLE), ""),
+        **file.select(facts.name.raw),
+    }
+    return [one.option.name for one in list_differences(present, wanted)]
+
+
+def _report_node(file: MeshFile, facts: Facts, owners: Collection[bytes], health: Health | None) -> NodeReport:
+    name, node, drift = facts.name.raw, facts.running, list_drift(file, facts)
+    if node is None or health is None:
+        return NodeReport(name, "stopped", version=facts.version, drift=drift, problems=["wesher is not running"])
+    deviations, problems = find_deviations(file.inventory, name, node), [*health.problems[: terminal.MAX_REMARKS]]
+    if {*node.owners} != owners and not file.inventory.owners:
+        problems.insert(0, "its owners differ from those of most nodes")
+    expected, rules = [one for one in node.members if one.is_expected], parse_rules(node.allow)
+    return NodeReport(
+        name=name,
+        state="other owners" if {*node.owners} != owners else "problem" if problems else "ok",
+        address=str(node.address),
+        version=facts.version,
+        peers_alive=sum(one.state == "alive" for one in expected),
+        peers=len(expected),
+        rules=sum(bool(rule.pattern) for rule in rules),
+        wide_open=is_wide_open(rules),
+        drift=[*drift, *deviations],
+        problems=problems,
+    )
+
+
+def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str, str]:
+    """Return the differences that `apply` never touches, by the name of the setting. No text is the node's choice."""
+    found = {}
+    if inventory.owners and {*node.owners} != {*inventory.owner_keys}:
+        fix = f"wesher-owner run {name} set --force owner={describe_value(inventory.owner_keys)}"
+        found["owner"] = f"{name} has other owners than the file; if that is up to date, run: {fix}"
+    if inventory.net not in (None, node.net):
+        found["overlay-net"] = f"{name} has the overlay net {node.net}, and the file has {inventory.net}"
+    if (fixed := inventory.addresses.get(name.lower(), node.address)) != node.address:
+        found["address"] = f"{name} is at {node.address}; to move it, run: wesher-owner address {name} {fixed}"
+    return found
+
+
+def _report_member(member: Member, *, is_unlisted: bool) -> NodeReport:
+    problems = [
+        "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
+    ] * is_unlisted
+    address = None if member.address is None else str(member.address)
+    return NodeReport(str(member.name), member.state, False, address, member.version, problems=problems)

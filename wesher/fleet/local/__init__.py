@@ -1,0 +1,1 @@
+"""This computer: the owner's key, the mesh file, and what the user has reviewed of it."""

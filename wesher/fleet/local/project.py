@@ -1,0 +1,172 @@
+"""The mesh file on this computer, together with the user's key and what they trust."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+
+from wesher.fleet import terminal
+from wesher.fleet.local.editor import Edit, Editor, edit_text
+from wesher.fleet.local.key import OwnerKey
+from wesher.fleet.local.this_node import find_local_name
+from wesher.fleet.local.trust import TrustFile, follow_edit, list_untrusted
+from wesher.fleet.remote.session import Session, open_session, uninterrupted
+from wesher.host.files import write_file
+from wesher.messages import CommandError
+from wesher.settings.inventory import LOCAL, Inventory, Login, check_destination, check_node_name, matches, suggest
+from wesher.settings.mesh_file import MAX_FILE_BYTES, MeshFile, decode_mesh_file, parse_mesh_file
+
+
+@dataclass(frozen=True, slots=True)
+class Project:
+    """The methods raise CommandError or OSError."""
+
+    path: str
+    key: OwnerKey
+    may_create: bool = False
+
+    @property
+    def trust_file(self) -> TrustFile:
+        return TrustFile(f"{self.key.path}.trusted", os.path.abspath(self.path))
+
+    def open_session(self) -> AbstractContextManager[Session]:
+        return open_session(f"{self.key.path}.sudo")
+
+    def read(self) -> MeshFile:
+        """Return the file, whether or not it is trusted."""
+        return self._parse(self._read_text())
+
+    def read_trusted(self, edit: Edit | None = None) -> MeshFile:
+        """With an `edit`, return the file as that would leave it."""
+        text = self._read_text()
+        file, trusted = self._parse(text), self.trust_file.read()
+        if not text and self.may_create:  # deleting the file must not turn off the check of signatures
+            trusted = Inventory(publisher=trusted.publisher)
+        if any(list_untrusted(trusted, file.inventory)):
+            raise CommandError(
+                f"the logins, owners, overlay net or publisher in {self.path} are not the ones that you have reviewed; "
+                "run: wesher-owner trust"
+            )
+        return file if edit is None else self._apply(edit, text, file.inventory)[1]
+
+    def review(self, *, yes: bool) -> None:
+        """Have the user confirm what is new in the file."""
+        trusted = self.trust_file.read()
+        inventory = replace(self, may_create=bool(trusted.publisher)).read().inventory
+        if rows := [*list_untrusted(trusted, inventory)]:
+            caution = "A login gets that node's sudo password and approval, and an owner can admit any machine."
+            terminal.confirm("Trust this?", terminal.Table(("WHAT", "TRUSTED", "NEW"), rows), caution, is_given=yes)
+        self.trust_file.save(inventory)
+        terminal.show(f"You trust the logins and owners in {self.path}.")
+
+    def edit(self, edit: Edit) -> None:
+        """Change the file as it is now, which a `git pull` may have done too, and trust only this change."""
+        text = self._read_text()
+        before = self._parse(text).inventory
+        new_text, file = self._apply(edit, text, before)
+        if new_text == text:
+            return
+        path = os.path.realpath(self.path)
+        with uninterrupted():
+            write_file(path, new_text.encode(), mode=os.stat(path).st_mode & 0o777 if os.path.exists(path) else 0o644)
+            self.trust_file.save(follow_edit(self.trust_file.read() if text else before, before, file.inventory))
+        rest = ", and have your colleagues run: wesher-owner trust" * any(list_untrusted(before, file.inventory))
+        terminal.say(f"updated {self.path}; commit it{rest}")
+
+    def forget_login(self, name: str) -> None:
+        """Stop trusting it, even if the file can't be changed."""
+        trusted = self.trust_file.read()
+        self.trust_file.save(replace(trusted, nodes={one: trusted.nodes[one] for one in trusted.nodes if one != name}))
+
+    def point_out_mentions(self, name: str) -> None:
+        """A later node with this name would inherit whatever the file still grants it."""
+        word = re.compile(rf"""^[^#]*["'+=]{re.escape(name)}["':+]""", re.IGNORECASE)
+        lines = enumerate(self._read_text().split("\n"), start=1)
+        if numbers := [str(number) for number, line in lines if word.match(line) and not re.match(r"\s*ssh\b", line)]:
+            terminal.warn(f"{self.path} still mentions {name} on line {', '.join(numbers)}; change that, and apply it")
+
+    def _apply(self, edit: Edit, text: str, before: Inventory) -> tuple[str, MeshFile]:
+        if os.path.islink(self.path) and not before.nodes:  # a commit could point it at any empty file
+            raise CommandError(f"{self.path} is a link to a file without nodes; name that file with --file")
+        if (new_text := edit_text(text, edit)) is None:
+            raise CommandError(f"this command cannot edit the layout of {self.path}; give each node a plain [section]")
+        return new_text, self._parse(new_text, " after this change")
+
+    def _read_text(self) -> str:
+        try:
+            with open(self.path, "rb") as file:
+                return decode_mesh_file(file.read(MAX_FILE_BYTES + 1))
+        except FileNotFoundError:
+            if self.may_create and not os.path.lexists(self.path):
+                return ""
+            fix = "create it with `wesher-owner init HOST...`, or name another with --file"
+            raise CommandError(f"there is no {self.path}; {fix}") from None
+        except ValueError as error:
+            raise CommandError(f"{self.path}: {error}") from None
+
+    def _parse(self, text: str, when: str = "") -> MeshFile:
+        try:
+            return parse_mesh_file(text.encode())
+        except ValueError as error:
+            raise CommandError(f"{self.path}{when}: {error}") from None
+
+
+def list_logins(inventory: Inventory) -> dict[str, Login]:
+    """Return the logins that this computer can use. `local` only stands for it if it is that node, and not a
+    colleague's computer."""
+    logins = inventory.logins.items()
+    return {name: login for name, login in logins if login != Login(LOCAL) or name == find_local_name()}
+
+
+def select_logins(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
+    """Return the logins for names, patterns and groups, or all if there are no `words`."""
+    logins, selected = list_logins(inventory), dict[str, Login]()
+    for word in words or ["*"]:
+        try:
+            found = {name: login for name, login in logins.items() if matches(inventory.expand(word), name)}
+        except ValueError as error:
+            raise CommandError(str(error)) from None
+        if not found:
+            fix = suggest(word, logins) or '; add one to its section, as in ssh = "admin@192.0.2.7"'
+            raise CommandError(f"the mesh file has no login for {word if words else 'any node'}{fix}")
+        selected |= found
+    return selected
+
+
+def parse_hosts(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
+    """Return the nodes for words such as `db1`, `admin@db1.example.com`, `local` and `db1=admin@192.0.2.7`. A name is
+    always the user's choice. If a host had a say, it could get the approvals that are meant for another."""
+    hosts: dict[str, Login] = {}
+    for word in words:
+        try:
+            name, login = _parse_host(inventory, word)
+        except ValueError as error:
+            raise CommandError(f"{word!r} is not a HOST: {error}") from None
+        if any(name.lower() == other.lower() or login == known for other, known in hosts.items()):
+            raise CommandError(f"{name} is listed twice")
+        hosts[name] = login
+    return hosts
+
+
+def _parse_host(inventory: Inventory, word: str) -> tuple[str, Login]:
+    name, equals, destination = word.rpartition("=")
+    if not equals and (listed := inventory.find_node(word)) and (login := list_logins(inventory).get(listed)):
+        return listed, login
+    login = Login(check_destination(destination))
+    if not equals:
+        if re.fullmatch(r"[0-9.]+|.*:.*", login.host):
+            raise ValueError(f"a node needs a name; write NAME={word}")
+        name = find_local_name() if login.is_local else login.host.partition(".")[0]
+    name = inventory.find_node(name) or check_node_name(name)
+    return name, (inventory.logins.get(name) or login)._replace(destination=login.destination)
+
+
+def write_logins(hosts: Mapping[str, Login]) -> Edit:
+    def edit(editor: Editor) -> None:
+        for name, login in hosts.items():
+            editor.set_value(name, "ssh", login.destination)
+
+    return edit

@@ -1,0 +1,1 @@
+"""The hosts: logging in, becoming root, and asking many at once."""

@@ -1,0 +1,180 @@
+"""Work with many hosts at once. One that fails is set aside with its reason, and doesn't hold up the others."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+
+from wesher.fleet import process, terminal
+from wesher.fleet.protocol import Facts, GetFacts, Running
+from wesher.fleet.remote.login_errors import PROMPTS_VARIABLE, judge_probe, may_need_terminal
+from wesher.fleet.remote.passwords import Passwords, WrongPassword
+from wesher.fleet.remote.ssh import Host, HostError, Root
+from wesher.messages import CommandError
+from wesher.settings.inventory import Login
+from wesher.text import abbreviate_list
+
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+MAX_LOGINS: Final = 8
+"""At a time. sshd, which may be the hosts' jump host, starts to refuse them at ten."""
+
+_MAX_COMMANDS: Final = 48  # at a time; each takes three file descriptors, and macOS allows 256
+_RETRY_INTERVAL_S: Final = 1.0
+
+_T = TypeVar("_T")
+
+
+@dataclass(eq=False)
+class Session:
+    """Hosts go by their nodes' names."""
+
+    directory: str
+    passwords: Passwords
+    hosts: dict[str, Host] = field(default_factory=dict)
+    failures: dict[str, HostError] = field(default_factory=dict)
+
+    @property
+    def working(self) -> list[str]:
+        return [name for name in self.hosts if name not in self.failures]
+
+    def log_in(self, logins: Mapping[str, Login], *, any_will_do: bool = False) -> None:
+        """A wrong password raises CommandError, or a typo would leave the mesh half changed, unless `any_will_do`."""
+        prompting = os.environ.get(PROMPTS_VARIABLE, "").split(",")
+        names = [name for name in logins if name not in self.hosts]
+        for name in names:
+            login, socket = logins[name], f"{self.directory}/{len(self.hosts)}"
+            self.hosts[name] = Host(name, login, socket, name in prompting or login.destination in prompting)
+        for name, probe in self.each("logging in", lambda host: host.probe(may_ask=False), names, MAX_LOGINS).items():
+            try:
+                self._become_root(self.hosts[name], probe)
+            except HostError as error:
+                self.failures[name] = error
+                if isinstance(error, WrongPassword) and not any_will_do:
+                    self.require([name], "nothing was changed")
+
+    def _become_root(self, host: Host, probe: process.Outcome) -> None:
+        """Several logins can't share the terminal, so those that need it take turns."""
+        if may_need_terminal(host, probe) and terminal.has_terminal():
+            host.has_asked, probe = True, host.probe(may_ask=True)
+        host.root = judge_probe(host, probe)
+        if host.root is Root.PASSWORD:
+            self.passwords.provide(host)
+
+    def each(
+        self, activity: str, work: Callable[[Host], _T], names: Iterable[str] | None = None, limit: int = _MAX_COMMANDS
+    ) -> dict[str, _T]:
+        """Return the results of the hosts that succeed, in their order. By default, these are all `working` ones."""
+        chosen = [name for name in (self.hosts if names is None else names) if name not in self.failures]
+        terminal.announce(chosen, activity)
+
+        def track(host: Host) -> _T:
+            with terminal.track(host.name, activity):
+                return work(host)
+
+        results, failures = self.try_each(track, chosen, limit)
+        self.failures |= failures
+        return results
+
+    def one(self, activity: str, work: Callable[[Host], _T], name: str, consequence: str) -> _T:
+        """Raises CommandError if the host fails."""
+        results = self.each(activity, work, [name])
+        self.require([name], consequence)
+        return results[name]
+
+    def try_each(
+        self, work: Callable[[Host], _T], names: Iterable[str], limit: int = _MAX_COMMANDS
+    ) -> tuple[dict[str, _T], dict[str, HostError]]:
+        """Like `each`, but show nothing, and return the failures instead of setting those hosts aside."""
+        results, failures = dict[str, _T](), dict[str, HostError]()
+        pool = ThreadPoolExecutor(limit)
+        try:
+            for name, future in {name: pool.submit(work, self.hosts[name]) for name in names}.items():
+                try:
+                    results[name] = future.result()
+                except HostError as error:
+                    failures[name] = error
+        except BaseException:
+            process.cancelled.set()
+            raise
+        finally:
+            pool.shutdown(cancel_futures=True)
+        return results, failures
+
+    def require(self, names: Iterable[str], consequence: str) -> None:
+        if failed := [name for name in names if name in self.failures]:
+            raise CommandError(f"{consequence}, because of the error on {abbreviate_list(failed)}")
+
+    def survey(self, names: Iterable[str] | None = None, *, with_statements: bool = False) -> dict[str, Facts]:
+        return self.each("reading its state", lambda host: read_facts(host, with_statements=with_statements), names)
+
+
+def read_facts(host: Host, *, with_statements: bool = False) -> Facts:
+    """A login that leads to another node must not get this one's settings or approval."""
+    return check_name(host, host.ask(GetFacts(with_statements=with_statements), Facts))
+
+
+def check_name(host: Host, facts: Facts) -> Facts:
+    if facts.name.raw != host.name:
+        raise HostError(
+            f"it calls itself {facts.name}; if a rename was interrupted, run that again, and if you mean that node, "
+            f"write {facts.name}={host.login} for its HOST"
+        )
+    return facts
+
+
+def read_running(host: Host, *, with_statements: bool = False) -> Running:
+    return require_running(read_facts(host, with_statements=with_statements))
+
+
+def require_running(facts: Facts) -> Running:
+    if facts.running is None:
+        raise HostError("wesher is not running; see: sudo systemctl status wesher")
+    return facts.running
+
+
+def retry(timeout_s: float, attempt: Callable[[], _T], is_good: Callable[[_T], object] = bool) -> _T:
+    """Return the first good result, or else the last outcome when time is up, even if that is a HostError."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            if is_good(result := attempt()) or time.monotonic() > deadline:
+                return result
+        except HostError:
+            if time.monotonic() > deadline or process.cancelled.is_set():
+                raise
+        process.cancelled.wait(_RETRY_INTERVAL_S)
+
+
+@contextmanager
+def uninterrupted() -> Iterator[None]:
+    """Defer Ctrl-C and its relatives."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+@contextmanager
+def open_session(passwords_file: str) -> Iterator[Session]:
+    """At the end, close the connections, and quote the reasons of the hosts that have failed."""
+    directory = tempfile.mkdtemp(prefix="wesher-owner.", dir="/tmp")  # macOS's TMPDIR is too long for ssh's sockets
+    session = Session(directory, Passwords(passwords_file))
+    try:
+        yield session
+    finally:
+        with uninterrupted():
+            process.cancelled.clear()
+            session.try_each(Host.close, session.hosts)
+            shutil.rmtree(directory, ignore_errors=True)
+            for name, error in session.failures.items():
+                terminal.quote(name, error.lines)

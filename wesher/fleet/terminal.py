@@ -1,0 +1,225 @@
+"""Everything that the user of wesher-owner sees or types.
+
+rich passes escape sequences through and obeys [markup], so all text is cleaned here, and markup is off. What a node has
+said is held back until `show_remarks`, which a command that signs only reaches after its last question. Otherwise a
+node could pose a harmless question of its own, and let the answer fall on the real one (F-120).
+"""
+
+from __future__ import annotations
+
+import getpass
+import os
+import sys
+import termios
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from typing import Final, NamedTuple, TextIO
+
+import rich.table
+from rich.console import Console
+from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+from rich.text import Text
+
+from wesher.messages import CommandError
+from wesher.text import Span, abbreviate_list, replace_unprintable, shorten
+
+MAX_REMARKS: Final = 24  # per node and occasion
+_MAX_REMARK_CHARS: Final = 1000
+_LOG_WIDTH_CHARS: Final = 1 << 20  # where there is no terminal, nothing is folded
+
+_remarks: dict[str, dict[str, None]] = {}
+"""The nodes that have said each text."""
+
+
+class Table(NamedTuple):
+    """A cell is a `Span`, or anything with a text. Without `headings`, there is no line for them."""
+
+    headings: Sequence[str]
+    rows: Sequence[Sequence[object]]
+
+
+Shown = Table | str
+
+
+def show(*parts: Shown) -> None:
+    """Print a command's result."""
+    _write(sys.stdout, parts)
+
+
+def say(*parts: Shown) -> None:
+    """Print anything else. A lost terminal must not stop the work halfway."""
+    with suppress(OSError):
+        _write(sys.stderr, parts)
+
+
+def warn(text: str) -> None:
+    say(f"warning: {text}")
+
+
+@contextmanager
+def noting(text: str) -> Iterator[None]:
+    """Have `text` printed after any error or interruption."""
+    try:
+        yield
+    except BaseException as error:
+        error.add_note(text)
+        raise
+
+
+def quote(name: str, remarks: Iterable[object]) -> None:
+    """Keep what a node has said for `show_remarks`."""
+    lines = [line for line in (str(one).strip() for one in remarks) if line]
+    for line in (*lines[:MAX_REMARKS], *["..."] * (len(lines) > MAX_REMARKS)):
+        _remarks.setdefault(shorten(line, _MAX_REMARK_CHARS), {})[name] = None
+
+
+def show_remarks() -> None:
+    """Show each remark once, after the names of all nodes that have made it."""
+    rows = [(f"{abbreviate_list([*names], 3)}:", text) for text, names in _remarks.items()]
+    _remarks.clear()
+    say(Table((), rows))
+
+
+def _write(stream: TextIO, parts: Sequence[Shown]) -> None:
+    console = _make_console(stream)
+    with console.capture() as capture:
+        for part in parts:
+            if isinstance(part, str):
+                console.print(replace_unprintable(part), soft_wrap=True)
+            elif part.rows:
+                console.print(_render(part))
+    stream.write("".join(f"{line.rstrip()}\n" for line in capture.get().splitlines()))
+    stream.flush()
+
+
+def _make_console(stream: TextIO) -> Console:
+    is_terminal, is_plain = stream.isatty(), bool(os.environ.get("NO_COLOR"))
+    width = (os.get_terminal_size(stream.fileno()).columns or None) if is_terminal else _LOG_WIDTH_CHARS
+    return Console(
+        file=stream,
+        force_terminal=is_terminal,
+        color_system=None if is_plain else "auto",
+        width=width,
+        height=None if is_terminal else 1,
+        markup=False,
+        emoji=False,
+        highlight=False,
+    )
+
+
+def _render(table: Table) -> rich.table.Table:
+    """A long cell folds within its column, so it is never cut short, and can't start a line as another node."""
+    rendered = rich.table.Table(box=None, pad_edge=False, show_header=bool(table.headings))
+    for heading in table.headings or [""] * len(table.rows[0]):
+        rendered.add_column(heading, overflow="fold")
+    for row in table.rows:
+        spans = (cell if isinstance(cell, Span) else Span(str(cell)) for cell in row)
+        rendered.add_row(*(Text(replace_unprintable(text), style=colour or "") for text, colour in spans))
+    return rendered
+
+
+# --- Progress
+
+
+class _Steps:
+    """The lines with each host's step and elapsed time. They only exist while there are any, so that nothing else has
+    to share the screen with them."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._progress: Progress | None = None
+
+    @contextmanager
+    def showing(self, text: str) -> Iterator[None]:
+        with self._lock:
+            if self._progress is None:
+                columns = SpinnerColumn("line"), TextColumn("{task.description}", markup=False), TimeElapsedColumn()
+                self._progress = Progress(
+                    *columns,
+                    console=_make_console(sys.stderr),
+                    transient=True,
+                    redirect_stdout=False,
+                    refresh_per_second=4,
+                )
+                self._progress.start()
+            progress = self._progress
+            task = progress.add_task(replace_unprintable(text))
+        try:
+            yield
+        finally:
+            with self._lock, suppress(OSError):
+                progress.remove_task(task)
+                if not progress.tasks:
+                    self._progress = None
+                    progress.stop()
+
+
+_steps: Final = _Steps()
+
+
+def _is_animated() -> bool:
+    return sys.stderr.isatty() and os.environ.get("TERM", "dumb") not in ("dumb", "unknown")
+
+
+def announce(names: Sequence[str], activity: str) -> None:
+    """Say that a step begins, where `track` can't show it."""
+    if names and not _is_animated():
+        say(f"{abbreviate_list(names)}: {activity}")
+
+
+@contextmanager
+def track(name: str, activity: str) -> Iterator[None]:
+    """On a terminal, show the host's step while it lasts. Print nothing meanwhile. Any thread may call this."""
+    if _is_animated():
+        with _steps.showing(f"{name}: {activity}"):
+            yield
+    else:
+        yield
+
+
+@contextmanager
+def step(name: str, activity: str, *, may_ask: bool = False) -> Iterator[None]:
+    """Like `announce` and `track` together. If ssh `may_ask` meanwhile, the step stays a plain line."""
+    if may_ask or not _is_animated():
+        say(f"{name}: {activity}")
+    with nullcontext() if may_ask else track(name, activity):
+        yield
+
+
+# --- Questions
+
+
+def has_terminal() -> bool:
+    with suppress(OSError), open("/dev/tty", "rb"):
+        return True
+    return False
+
+
+def ask(question: str, *parts: Shown) -> bool:
+    """Show `parts` on the terminal itself, and return whether the user agrees. There must be one."""
+    with open("/dev/tty", encoding="utf-8", errors="replace") as keyboard, open("/dev/tty", "w") as screen:
+        _write(screen, parts)
+        termios.tcflush(keyboard, termios.TCIFLUSH)  # it may answer a question that a server has faked (F-120)
+        print(f"{replace_unprintable(question)} [y/N] ", end="", file=screen, flush=True)
+        return keyboard.readline().strip().lower() in ("y", "yes")
+
+
+def confirm(question: str, *parts: Shown, is_given: bool = False, option: str = "--yes", no: str = "cancelled") -> None:
+    """Raise CommandError with the text `no` unless the user agrees, or has done so by passing `option`."""
+    if is_given:
+        say(*parts)
+    elif not has_terminal():
+        say(*parts)
+        fix = f"if you agree, pass {option}" if option else "run this command on one"
+        raise CommandError(f'there is no terminal to ask "{question}"; {fix}')
+    elif not ask(question, *parts):
+        raise CommandError(no)
+
+
+def read_password(prompt: str) -> str:
+    """getpass discards pending input by itself."""
+    try:
+        return getpass.getpass(prompt)
+    except EOFError:
+        raise CommandError("cancelled") from None
