@@ -10,6 +10,7 @@ from subprocess import SubprocessError
 from typing import Any, Final, NamedTuple
 
 from tests.lab import Kind
+from tests.tools.bench.fleet import measure_fleet
 from tests.tools.bench.helper import measure_helper, measure_helper_start
 from tests.tools.bench.idle_traffic import measure_idle_traffic
 from tests.tools.bench.large_mesh import measure_large_join, measure_large_mesh
@@ -83,6 +84,9 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             is_this_wesher,
             [partial(measure_large_join, size=size) for size in joins for _ in range(3)],
             [partial(measure_large_join, size=QUICK_MEMBERS)],
+        ),
+        "fleet": Measurement(
+            is_this_wesher, [partial(measure_fleet, size=200, silent=5)], [partial(measure_fleet, size=8, silent=1)]
         ),
         "nat-traversal": Measurement(
             is_not_go,

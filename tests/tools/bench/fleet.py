@@ -1,0 +1,88 @@
+"""Time `wesher-owner status` and `plan` over many simulated hosts, which stand behind a script in place of ssh."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import time
+from collections.abc import Iterator
+from ipaddress import ip_network
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from tests.tools.bench.node import Program
+from tests.tools.bench.table import Result
+from wesher.fleet.protocol import Facts, Health, Member, Plan, Running, encode
+from wesher.settings.inventory import OwnerEntry
+from wesher.text import Name
+
+MAX_TIME_S: Final = 60
+MAX_MEMORY_MB: Final = 200
+
+NET: Final = ip_network("10.70.0.0/16")
+OWNER: Final = OwnerEntry(bytes(32))
+
+SSH: Final = """#!/bin/sh
+cd "${0%/*}"
+case $* in -G*) exit ;; esac
+while [ "$1" != -- ]; do shift; done
+[ -e "$2.GetFacts" ] || exec sleep 3600
+sleep 1
+case $3 in *'id -u'*) exit 10 ;; esac
+read -r _ kind _
+cat "$2.$kind"
+"""
+"""The login and every request take a second. A silent host doesn't even let ssh's own timeout expire."""
+
+
+def measure_fleet(program: Program, *, size: int, silent: int) -> Iterator[Result]:
+    """The silent hosts come last, where waiting for them overlaps with the least."""
+    with TemporaryDirectory() as directory:
+        names = [f"node{number}" for number in range(size)]
+        _write_hosts(Path(directory), names, names[: size - silent])
+        command = [Path(program.path).with_name("wesher-owner"), "--file=mesh.toml", "--key=owner"]
+        environment = os.environ | {"PATH": f"{directory}:{os.environ['PATH']}"}
+        subprocess.run([*command, "trust", "--yes"], cwd=directory, capture_output=True, check=True)
+        for verb, status in (("status", 4), ("plan", 1)):
+            with open(Path(directory, "output"), "w+") as output:
+                began = time.monotonic()
+                child = subprocess.Popen([*command, verb], cwd=directory, env=environment, stdout=output)
+                _, code, usage = os.wait4(child.pid, 0)
+                child.returncode, elapsed_s = os.waitstatus_to_exitcode(code), time.monotonic() - began
+                output.seek(0)
+                shown = {*output.read().replace(",", " ").split()}
+            assert (child.returncode, shown >= {*names[: size - silent]}) == (status, True)
+            yield Result(f"wesher-owner {verb}, s", elapsed_s, size, limit=MAX_TIME_S)
+            yield Result(f"wesher-owner {verb}, MB", usage.ru_maxrss / 1000, size, limit=MAX_MEMORY_MB)
+
+
+def _write_hosts(directory: Path, names: list[str], answering: list[str]) -> None:
+    (directory / "ssh").write_text(SSH)
+    (directory / "ssh").chmod(0o755)
+    head = f'overlay-net = "{NET}"\nowners = ["{OWNER.line}"]\n["*"]\nallow = ["node1*:22"]\n'
+    (directory / "mesh.toml").write_text(head + "".join(f'[{name}]\nssh = "{name}"\n' for name in names))
+    members = [
+        Member(name=Name(name), state="alive", address=NET[number], version="1.0.0-1", signer=OWNER.key)
+        for number, name in enumerate(names, start=1)
+    ]
+    for own in members[: len(answering)]:
+        running = Running(
+            net=NET,
+            owners=(OWNER.key,),
+            unsigned="",
+            allow="",
+            public_key=OWNER.key,
+            gossip_key=OWNER.key,
+            address=own.address,
+            is_hidden=False,
+            is_approved=True,
+            members=tuple(one for one in members if one is not own),
+        )
+        answers = {
+            "GetFacts": Facts(version="1.0.0-1", name=own.name, is_member=True, settings=(), running=running),
+            "GetHealth": Health(problems=()),
+            "GetPlan": Plan(present=(("WESHER_ALLOW", ""),), digest="0" * 64),
+        }
+        for kind, answer in answers.items():
+            (directory / f"{own.name}.{kind}").write_bytes(encode(answer))
