@@ -103,6 +103,7 @@ def _build_mesh(config: Configuration) -> Mesh:
         record=Record(fds.get("blocked"), BLOCKED_LINE_BYTES, config.log.warning),
         blocked=dict.fromkeys(config.blocked, now),
         unconfirmed=config.inherited,
+        inherited_ips=config.inherited_ips,
         confirm_by=now + config.linger + CHECK_INTERVAL_S,
     )
 

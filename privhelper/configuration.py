@@ -2,10 +2,10 @@
 
 import json
 from dataclasses import dataclass, field
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Final, Self
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from privhelper.log import Log
 from privhelper.options import Pinned, parse_pinned
 from privhelper.sandbox import Sandbox
@@ -27,6 +27,7 @@ class Configuration:
     link_address: Address | None  # the overlay address that the previous helper has left on the link
     blocked: tuple[Address, ...]  # the addresses that have a blocking route
     inherited: dict[bytes, Address | None]  # the peers that the previous helper has left, with their overlay addresses
+    inherited_ips: dict[bytes, tuple[Network, ...]]  # and with their allowed IPs
     descriptors: dict[str, int]
     """The inherited file descriptors by name:
 
@@ -63,6 +64,7 @@ class Configuration:
             values[name] = tuple(map(ip_address, values[name]))
         values["link_address"] = values["link_address"] and ip_address(values["link_address"])
         values["inherited"] = {bytes.fromhex(key): ip and ip_address(ip) for key, ip in values["inherited"]}
+        values["inherited_ips"] = {bytes.fromhex(k): tuple(map(ip_network, ips)) for k, ips in values["inherited_ips"]}
         values["log"] = Log(**values["log"])
         values["sandbox"] = Sandbox(**values["sandbox"])
         return cls(**values)

@@ -64,6 +64,7 @@ class Mesh:
     unconfirmed: dict[bytes, Address | None]
     """The peers that WireGuard may have although we haven't accepted them, with their addresses, by public key. They
     were inherited from the previous helper, or their SET_PEER has failed halfway."""
+    inherited_ips: dict[bytes, tuple[Network, ...]]  # the allowed IPs of the inherited peers, until these are touched
     confirm_by: float  # when `check` stops waiting for an agent to set the inherited peers again
 
     address: Address | None = None
@@ -309,11 +310,14 @@ class Mesh:
         may_keep = self._is_on_device(key) and (given == peer.endpoint or given not in self.pinned.overlay_net)
         has_endpoint = peer.keeps_endpoint and may_keep and not peer.is_reset
         sets_endpoint = peer.endpoint != LEARNED and not has_endpoint
+        before = self.peers.by_key.get(key)
+        had = self.inherited_ips.get(key) if before is None else rules.list_allowed_ips(self.pinned, before)
+        replaces_ips = had is None or not set(had) <= set(allowed_ips)  # which loses packets, so only if it must be
         former_address = self._forget(key)
         self.unconfirmed[key] = peer.overlay_addr  # if WireGuard fails, we can't tell whether it has the peer
         if peer.is_reset:
             self.device.remove_peer(key)  # the only way to drop a session
-        self.device.set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint)
+        self.device.set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint, replaces_ips=replaces_ips)
         del self.unconfirmed[key]
         self.peers.add(peer)
         if sets_endpoint:
@@ -347,6 +351,7 @@ class Mesh:
         peer = self.peers.by_key.get(key)
         if peer is not None:
             self.peers.remove(peer)
+        self.inherited_ips.pop(key, None)
         address = self.unconfirmed.pop(key, None) if peer is None else peer.overlay_addr
         if address is not None and address in self.blocked:
             self.blocked[address] = self.clock()

@@ -78,11 +78,15 @@ class KernelDevice:
     def batch(self) -> AbstractContextManager[None]:
         return nullcontext()  # the kernel makes each change without a context switch
 
-    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None:
-        """Add or update `peer`. Any of `allowed_ips` that another peer has is taken from it."""
+    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool, replaces_ips: bool) -> None:
+        """Add or update `peer`. Any of `allowed_ips` that another peer has is taken from it.
+
+        With `replaces_ips`, it loses the others that it had. WireGuard removes them all before it adds the new ones,
+        and drops the peer's packets in between.
+        """
         fields = [
             attribute(PEER_KEY, peer.public_key),
-            attribute(_PEER_FLAGS, u32(_F_REPLACE_ALLOWED_IPS)),
+            attribute(_PEER_FLAGS, u32(_F_REPLACE_ALLOWED_IPS if replaces_ips else 0)),
             attribute(KEEPALIVE, _U16.pack(self._pinned.keepalive)),
             nested(ALLOWED_IPS, *map(_encode_allowed_ip, allowed_ips)),
         ]
@@ -160,12 +164,14 @@ class UserspaceDevice:
                 self._shut_down()
                 raise
 
-    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None:
+    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool, replaces_ips: bool) -> None:
         lines = [f"public_key={peer.public_key.hex()}"]
         if sets_endpoint:
             host = f"[{peer.endpoint}]" if peer.endpoint.version == 6 else peer.endpoint
             lines.append(f"endpoint={host}:{peer.port or self._pinned.wireguard_port}")
-        lines += [f"persistent_keepalive_interval={self._pinned.keepalive}", "replace_allowed_ips=true"]
+        lines.append(f"persistent_keepalive_interval={self._pinned.keepalive}")
+        if replaces_ips:
+            lines.append("replace_allowed_ips=true")
         self._change_peers(*lines, *(f"allowed_ip={network}" for network in allowed_ips))
 
     def remove_peer(self, key: bytes) -> None:

@@ -61,7 +61,9 @@ class Tampering:
 class Device(Protocol):
     """What the helper uses of both classes in privhelper/wireguard.py."""
 
-    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None: ...
+    def set_peer(
+        self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool, replaces_ips: bool
+    ) -> None: ...
 
     def remove_peer(self, key: bytes) -> None: ...
 
@@ -118,11 +120,11 @@ def own_ips(peer: Peer) -> frozenset[Network]:
     return frozenset((ip_network(peer.overlay_addr), *led))
 
 
-def set_peers(device: Device, *peers: Peer, keeps_endpoint: bool = False) -> None:
+def set_peers(device: Device, *peers: Peer, keeps_endpoint: bool = False, replaces_ips: bool = True) -> None:
     """Set each of `peers` as the helper does."""
     for peer in peers:
         sets_endpoint = peer.endpoint != LEARNED and not keeps_endpoint
-        device.set_peer(peer, list_allowed_ips(PINNED, peer), sets_endpoint=sets_endpoint)
+        device.set_peer(peer, list_allowed_ips(PINNED, peer), sets_endpoint=sets_endpoint, replaces_ips=replaces_ips)
 
 
 def read_statuses(subject: Subject) -> dict[bytes, PeerStatus]:
@@ -201,6 +203,13 @@ def a_peers_new_address_replaces_its_old_one(subject: Subject) -> None:
     moved = replace(A, overlay_addr=ip_address("10.9.9.9"))
     set_peers(subject.device, A, B, moved)
     assert_has(subject, moved, B)
+
+
+@claim
+def allowed_ips_can_be_added_to_those_that_a_peer_has(subject: Subject) -> None:
+    set_peers(subject.device, replace(A, subnets=0b0011), replace(B, subnets=0b0100))
+    set_peers(subject.device, replace(A, subnets=0b0110), replaces_ips=False)
+    assert_has(subject, replace(A, subnets=0b0111), B)
 
 
 @claim

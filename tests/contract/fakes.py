@@ -83,6 +83,8 @@ class FakeDevice:
     """The time of each peer's last handshake, by public key. There are no packets, so a test sets it."""
     received: dict[bytes, int] = field(default_factory=dict)
     """The bytes that each peer has sent, by public key. A test sets them, too."""
+    interruptions: int = 0
+    """How often a peer's allowed IPs were replaced, which leaves it without any for a moment."""
     _given: bytes | None = None
 
     def reset(self, private_key: bytes) -> None:
@@ -125,14 +127,16 @@ class FakeDevice:
         peers = "".join(map(_describe, self.list_statuses())).encode("ascii")
         return Reading(self.key == self._given, self.port, peers)
 
-    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None:
+    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool, replaces_ips: bool) -> None:
         self.kernel.step("set", peer)
         key = peer.public_key
         self.peers.setdefault(key, None)
         if sets_endpoint:
             self.peers[key], self.ports[key] = peer.endpoint, peer.port
         self.keepalives[key] = self.keepalive
-        self.take_addresses(key)
+        if replaces_ips:
+            self.interruptions += key in self.allowed.values()
+            self.take_addresses(key)
         own, *subnets = allowed_ips
         self.allowed |= dict.fromkeys((own.network_address, *subnets), key)
 
@@ -410,6 +414,7 @@ class FakeMachine:
         inherited = dict.fromkeys(device.peers) | {
             key: at for at, key in device.allowed.items() if isinstance(at, Address)
         }
+        inherited_ips = {one.public_key: tuple(map(ip_network, one.allowed_ips)) for one in device.list_statuses()}
         link.blocked |= link.routes | self.list_recorded_addresses()
         kept = self.access.sets if self.access is not None and inherited else {}
         sets = {rule.pattern: kept.get(rule.pattern, set()) for rule in pinned.allow}
@@ -432,5 +437,6 @@ class FakeMachine:
             record=FakeRecord(self.blocked_record),
             blocked=dict.fromkeys(sorted(ip for ip in link.blocked if ip in pinned.overlay_net), clock()),
             unconfirmed=inherited,
+            inherited_ips=inherited_ips,
             confirm_by=clock() + linger_s + CHECK_INTERVAL_S,
         )

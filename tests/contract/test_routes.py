@@ -935,7 +935,9 @@ def test_every_inherited_peer_is_listed_and_its_address_blocked(
     with links.connect_uapi(NAME) as uapi:
         for key, address in peers.items():
             allowed = [ip_network(address), next(net.subnets(8))]
-            UserspaceDevice(uapi, link.pinned).set_peer(Peer(key, LEARNED, address, "n"), allowed, sets_endpoint=False)
+            UserspaceDevice(uapi, link.pinned).set_peer(
+                Peer(key, LEARNED, address, "n"), allowed, sets_endpoint=False, replaces_ips=True
+            )
 
     left = inherit(netlink, link.pinned, index)
 

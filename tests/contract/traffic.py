@@ -6,6 +6,7 @@ There is a test for each pair of address families, because the overlay and the u
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -46,7 +47,9 @@ def check_traffic(
     families: str, near: Machine, far: Machine, make: Callable[[Machine, bytes], Device], backend: Backend
 ) -> None:
     """Check that a ping passes, and that both devices have counted it. The second one does not know the first one's
-    endpoint, and learns it. `make` adds a link called INTERFACE to a machine, and sets its key and port."""
+    endpoint, and learns it. No packet is lost while a peer is set again.
+
+    `make` adds a link called INTERFACE to a machine, and sets its key and port."""
     overlay, underlay = FAMILIES[families]
     private = [os.urandom(32) for _ in range(2)]
     devices = [make(near, private[0])]
@@ -73,6 +76,17 @@ def check_traffic(
         (status,) = parse_peers(devices[here].read().peers, backend).values()
         assert (keys[there], theirs[there]) == (status.public_key, status.endpoint)
         assert min(status.last_handshake, status.rx_bytes, status.tx_bytes) > 0
+    assert not _list_losses_while_setting(devices[0], Peer(keys[1], theirs[1], ours[1], "node"))
+
+
+def _list_losses_while_setting(device: Device, peer: Peer) -> set[int]:
+    """Set `peer` over and over, and return the numbers of the pings to it that are lost meanwhile."""
+    command = ["ping", "-n", "-i", "0.002", "-c", "200", "-w", str(WITHIN), str(peer.overlay_addr)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as ping:
+        while ping.poll() is None:
+            set_peers(device, peer, replaces_ips=False)
+        answered = {int(number) for number in re.findall(r"icmp_seq=(\d+) ttl", ping.communicate()[0])}
+    return set(range(1, max(answered))) - answered
 
 
 def _address(pattern: str, number: int) -> Address:

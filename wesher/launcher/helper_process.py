@@ -161,6 +161,7 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
         link_address=inheritance.address,
         blocked=inheritance.blocked,
         inherited=inheritance.peers,
+        inherited_ips=inheritance.allowed_ips,
         descriptors={name: first + i for i, name in enumerate(given_fds)},
         revoked=config.node_keys.revoked,
         greeting=encode_greeting(
@@ -239,7 +240,8 @@ def encode_greeting(
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    return _encode_json(asdict(configuration) | {"inherited": list(configuration.inherited.items())})
+    values = asdict(configuration)
+    return _encode_json(values | {name: list(values[name].items()) for name in ("inherited", "inherited_ips")})
 
 
 def _encode_json(values: Mapping[str, object]) -> bytes:

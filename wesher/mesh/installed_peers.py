@@ -44,7 +44,7 @@ class InstalledPeers:
         self._unconfirmed = set(on_device) - self.active.keys()  # later also new peers whose SET_PEER has failed
         self._in_doubt: set[bytes] = set(self.active)  # to be set again even if they haven't changed
         self._without_endpoint: set[bytes] = set()  # to be given their endpoint even if it hasn't changed
-        self._looping: set[bytes] = set()  # to be reset
+        self._to_reset: set[bytes] = set()
         self._former_endpoints: dict[bytes, Address] = {}  # a late packet from there makes WireGuard roam back
         self._lost_addresses: set[Address] = set()  # of the peers that have gone since the last audit, such as relays
 
@@ -87,7 +87,7 @@ class InstalledPeers:
         """Return `peer` with its one-off commands decided. If it has moved, and WireGuard uses the new address already,
         the endpoint stays: only WireGuard knows which port the peer's router has chosen."""
         key, before = peer.public_key, self.active.get(peer.public_key)
-        if key in self._looping:
+        if key in self._to_reset:
             return replace(peer, is_reset=True)
         if self._has_moved(peer):
             keeps = key in statuses and statuses[key].endpoint == peer.endpoint
@@ -142,15 +142,18 @@ class InstalledPeers:
         lost, self._lost_addresses = self._lost_addresses - key_at.keys(), set()
         for key, peer in self.active.items():
             status = statuses.get(key)
-            if status is None or (status.allowed_ips, status.keepalive_s) != self._describe(peer):
+            allowed_ips = self._list_allowed_ips(peer)
+            if status is None or (status.allowed_ips, status.keepalive_s) != (allowed_ips, self._pinned.keepalive):
                 found.damaged.add(key)
+            if status is not None and status.allowed_ips - allowed_ips:
+                self._to_reset.add(key)  # otherwise the helper only removes the allowed IPs that it knows of
             former = self._former_endpoints.get(key)
             if _is_stranded(peer, status, lost if former is None else {former, *lost}):
                 found.astray.add(key)
         found.damaged -= self._in_doubt
         self._in_doubt |= found.damaged | found.astray | found.looping
         self._without_endpoint |= found.astray
-        self._looping |= found.looping
+        self._to_reset |= found.looping
         return found
 
     def _has_moved(self, peer: Peer) -> bool:
@@ -159,14 +162,13 @@ class InstalledPeers:
         return before is not None and not peer.port and peer.endpoint not in (before.endpoint, LEARNED)
 
     def _clear_doubts(self, key: bytes) -> None:
-        for keys in (self._unconfirmed, self._in_doubt, self._without_endpoint, self._looping):
+        for keys in (self._unconfirmed, self._in_doubt, self._without_endpoint, self._to_reset):
             keys.discard(key)
 
-    def _describe(self, peer: Peer) -> tuple[AllowedIps, int]:
-        """Return the allowed IPs and the keepalive that WireGuard should report for `peer`."""
+    def _list_allowed_ips(self, peer: Peer) -> AllowedIps:
         subnets = [subnet for bit, subnet in enumerate(self._pinned.accepted_subnets) if peer.subnets & (1 << bit)]
         own = peer.overlay_addr, peer.overlay_addr.max_prefixlen
-        return frozenset([own, *((net.network_address, net.prefixlen) for net in subnets)]), self._pinned.keepalive
+        return frozenset([own, *((net.network_address, net.prefixlen) for net in subnets)])
 
 
 def _differs(before: Peer | None, peer: Peer) -> bool:

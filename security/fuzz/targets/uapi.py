@@ -61,7 +61,7 @@ def check(data: bytes) -> None:
     device = UserspaceDevice(Connection(tape), _PINNED)  # type: ignore[arg-type]
     asked: tuple[Callable[[], object], ...] = (
         lambda: _check_reading(device),
-        lambda: device.set_peer(_PEER, [IPv4Network(_PEER.overlay_addr)], sets_endpoint=True),
+        lambda: device.set_peer(_PEER, [IPv4Network(_PEER.overlay_addr)], sets_endpoint=True, replaces_ips=True),
         lambda: device.remove_peer(_PEER.public_key),
         device.listen,
         device.clear,

@@ -81,8 +81,8 @@ class WireGuard(FakeDevice):
         super().reset(private_key)
         self._tunnels.clear()
 
-    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None:
-        super().set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint)
+    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool, replaces_ips: bool) -> None:
+        super().set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint, replaces_ips=replaces_ips)
         tunnel = self._tunnels.setdefault(peer.public_key, _Tunnel(peer.public_key))
         if sets_endpoint:
             tunnel.endpoint = Endpoint(peer.endpoint, peer.port or PORT)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ipaddress import ip_network
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -26,6 +28,7 @@ starts = st.builds(
     link_address=st.none() | addresses,
     blocked=st.lists(addresses, max_size=3).map(tuple),
     inherited=st.dictionaries(keys, st.none() | addresses, max_size=3),
+    inherited_ips=st.dictionaries(keys, st.lists(addresses.map(ip_network), max_size=3).map(tuple), max_size=3),
     revoked=st.frozensets(keys, max_size=3),
     greeting=st.binary(),
     access_sets=st.dictionaries(printable(64), printable(64), max_size=3),

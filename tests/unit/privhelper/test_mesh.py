@@ -12,6 +12,7 @@ import pytest
 
 from privhelper import protocol
 from privhelper.addressing import derive
+from privhelper.options import AcceptedSubnet
 from privhelper.protocol import Op, Peer, Topic, Violation, encode_peer
 from privhelper.rules import PeerVerdict, Surroundings
 from tests.lab.owner import Owner
@@ -164,6 +165,27 @@ def test_setting_the_same_peer_again_interrupts_nothing() -> None:
     helper.send(Op.WRITE_HOSTS)
     assert {verb for verb, _ in helper.pop_steps()} == {"route", "set"}
     assert not helper.mesh.has_news
+
+
+SUBNETS = ip_network("192.168.7.0/24"), ip_network("192.168.8.0/24")
+ROUTED = replace(PINNED, accept_routes=tuple(map(AcceptedSubnet, SUBNETS)))
+
+
+@pytest.mark.parametrize("is_inherited", [False, True])
+@pytest.mark.parametrize("after", range(4))
+@pytest.mark.parametrize("before", range(4))
+def test_only_a_peer_that_loses_an_allowed_ip_is_interrupted(before: int, after: int, is_inherited: bool) -> None:
+    helper = Helper(ROUTED).configured(replace(A, subnets=before))
+    if is_inherited:
+        helper.restarted().addressed()
+    helper.set(replace(A, subnets=after, endpoint=B.endpoint))
+    assert set(helper.device.allowed) == {A.overlay_addr, *(net for n, net in enumerate(SUBNETS) if after >> n & 1)}
+    assert helper.device.interruptions == bool(before & ~after)
+
+
+def test_an_inherited_peer_loses_a_subnet_that_is_no_longer_accepted() -> None:
+    helper = Helper(ROUTED).configured(replace(A, subnets=1)).restarted(PINNED).configured(A)
+    assert helper.has(A)
 
 
 RIVALS = {

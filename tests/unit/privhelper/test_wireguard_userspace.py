@@ -72,7 +72,7 @@ def wg() -> Iterator[WireGuardGo]:
 
 
 def set_peer(device: UserspaceDevice, peer: Peer = PEER, *, sets_endpoint: bool = True) -> None:
-    device.set_peer(peer, [ip_network(peer.overlay_addr)], sets_endpoint=sets_endpoint)
+    device.set_peer(peer, [ip_network(peer.overlay_addr)], sets_endpoint=sets_endpoint, replaces_ips=True)
 
 
 PEER_LINES = "persistent_keepalive_interval=25 replace_allowed_ips=true"

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 from dataclasses import dataclass
+from ipaddress import ip_network
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from privhelper.host_networks import find_own_routes, read_networks
 from privhelper.netlink import Netlink
 from privhelper.options import Pinned
@@ -19,6 +20,7 @@ from wesher.launcher.wireguard.link import WireGuardLink
 class Inheritance:
     address: Address | None  # the link's
     peers: dict[bytes, Address | None]  # the overlay address of each by its public key, if it is in the overlay net
+    allowed_ips: dict[bytes, tuple[Network, ...]]  # by public key
     blocked: tuple[Address, ...]
 
 
@@ -29,6 +31,10 @@ def take_inheritance(routing: Netlink, generic: Netlink | None, pinned: Pinned, 
     found = find_own_routes(read_networks(routing, net, link.index), pinned, link.index)
     try:
         statuses = parse_peers(_open_device(generic, pinned, link).read().peers, link.backend)
+        allowed_ips = {
+            key: tuple(ip_network(pair, strict=False) for pair in status.allowed_ips)
+            for key, status in statuses.items()
+        }
     except ValueError:
         raise OSError(errno.EPROTO, "wireguard-go reports invalid peers") from None
     peers = {
@@ -42,7 +48,8 @@ def take_inheritance(routing: Netlink, generic: Netlink | None, pinned: Pinned, 
     for address in in_use - found.blocked:
         routes.block(address, is_tunnelled=True)
     own_address = min(found.addresses, key=lambda address: (address not in net, address.packed), default=None)
-    return Inheritance(own_address, peers, tuple(address for address in found.blocked | in_use if address in net))
+    blocked = tuple(address for address in found.blocked | in_use if address in net)
+    return Inheritance(own_address, peers, allowed_ips, blocked)
 
 
 def _open_device(generic: Netlink | None, pinned: Pinned, link: WireGuardLink) -> Device:

@@ -348,7 +348,7 @@ async def test_a_damaged_peer_is_repaired_and_the_others_are_left_alone(damage: 
     await host.audit()
     assert host.helper.has((A, B))
     assert set(host.device.keepalives.values()) == {25}
-    assert host.get_path()[0] == (A.endpoint if damage == "removed" else ROAMED)
+    assert host.get_path()[0] == (A.endpoint if damage in ("removed", "network added") else ROAMED)
     assert B.public_key not in {key for _, key in host.helper.pop_changes()}
     assert await host.is_at_rest()
     assert (caplog.messages, host.repair_count) == (["repaired: peers"], 1)
