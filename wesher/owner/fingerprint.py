@@ -17,6 +17,7 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.owner import certificate_statement
+from wesher.messages import CommandError
 
 _KEY_DIGITS: Final = 20
 _ADDRESS_DIGITS: Final = 4
@@ -34,6 +35,20 @@ def read_fingerprint(text: str) -> str | None:
     digits = text.replace("-", "").lower()
     is_complete = len(digits) in (_KEY_DIGITS, _KEY_DIGITS + _ADDRESS_DIGITS)
     return _group(digits) if is_complete and re.fullmatch("[0-9a-f]+", digits) else None
+
+
+def matches_fingerprint(fingerprint: str, name: str, public_key: bytes, gossip_key: bytes, address: Address) -> bool:
+    """Return whether `fingerprint`, as `read_fingerprint` returns it, is this node's. Raises CommandError if only the
+    address is wrong."""
+    actual = make_fingerprint(name, public_key, gossip_key, address)
+    if drop_address(actual) != drop_address(fingerprint):
+        return False
+    if not actual.startswith(fingerprint):
+        raise CommandError(
+            f"the last group of this fingerprint does not match the address {address}; check it, and pass the ADDRESS "
+            f"if {name} has printed one"
+        )
+    return True
 
 
 def drop_address(fingerprint: str) -> str:

@@ -25,7 +25,7 @@ from wesher.mesh.metadata import GOSSIP_KEY_SIZE
 from wesher.messages import CommandError, warn
 from wesher.options import parse_node_name
 from wesher.owner.encoding import encode_key, make_unsigned_revocation, parse_node_keys, parse_public_key
-from wesher.owner.fingerprint import drop_address, make_fingerprint, read_fingerprint
+from wesher.owner.fingerprint import drop_address, matches_fingerprint, read_fingerprint
 from wesher.owner.ledger import KeyInUse, Ledger, find_free_address
 from wesher.owner.mesh import OwnedMesh, open_mesh
 from wesher.text import Name, abbreviate_list, format_table
@@ -173,14 +173,8 @@ def _find_candidate(mesh: OwnedMesh, ledger: Ledger, name: str, key: str, addres
         )
     for keys in offered:
         one = _parse_candidate(mesh.net, name, keys, address)
-        actual = make_fingerprint(name, one.public_key, one.gossip_key, one.address)
-        if actual.startswith(fingerprint):
+        if matches_fingerprint(fingerprint, name, one.public_key, one.gossip_key, one.address):
             return one._replace(fingerprint=fingerprint)
-        if drop_address(actual) == drop_address(fingerprint):
-            raise CommandError(
-                f"the last group of this fingerprint does not match the address {one.address}; check it, and pass the "
-                f"ADDRESS if {one.name} has printed one"
-            )
     raise CommandError(
         f"no node named {Name(name)} with this fingerprint is waiting here; compare it with `sudo wesher status` on "
         "that node, and if it is right, use the longer command shown there"

@@ -26,7 +26,7 @@ from wesher.mesh.statements import Statements
 from wesher.messages import CommandError
 from wesher.options import describe_value
 from wesher.owner.encoding import encode_key, parse_node_keys
-from wesher.owner.fingerprint import drop_address, make_fingerprint, read_fingerprint
+from wesher.owner.fingerprint import matches_fingerprint, read_fingerprint
 from wesher.owner.grants import Grant
 from wesher.owner.token_ranges import MAX_HOST_BITS
 from wesher.settings.changes import BY_VARIABLE, SETTABLE
@@ -190,14 +190,8 @@ def _find_keys(signing: Signing, name: str, fingerprint: str, address: Address) 
         *((one.public_key, one.gossip_key) for one in signing.ledger.statements.certificates if one.name == name),
     }
     for keys in offered:
-        actual = make_fingerprint(name, *keys, address)
-        if actual.startswith(fingerprint):
+        if matches_fingerprint(fingerprint, name, *keys, address):
             return keys
-        if drop_address(actual) == drop_address(fingerprint):
-            raise CommandError(
-                f"the last group of this fingerprint does not match the address {address}; check it, and pass the "
-                f"ADDRESS if {name} has printed one"
-            )
     raise CommandError(
         f"no node named {name} with this fingerprint is waiting; compare it with `sudo wesher status` on that node, "
         "and if it is right, pass the long KEY that is shown there instead"
