@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from tests.contract import test_access_table
 from tests.e2e import labs, test_access_rules
 from tests.e2e.owned_mesh import OWNER, publish, start_approved
 from tests.lab import Lab, until
@@ -17,7 +18,10 @@ from tests.vm.services import AGENT, HELPER, SOCKET, main_pid, run
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
 make_lab = labs.make_lab
+bench = test_access_table.bench
 
+test_a_group_of_250_names_is_one_set = test_access_table.test_a_group_of_250_names_is_one_set
+test_a_rule_with_a_destination_opens_nothing_else = test_access_table.test_a_rule_with_a_destination_opens_nothing_else
 test_a_start_by_hand_is_refused_unless_the_rules_would_survive_a_crash = (
     test_access_rules.test_a_start_by_hand_is_refused_unless_the_rules_would_survive_a_crash
 )
@@ -33,7 +37,8 @@ def test_systemd_keeps_the_rules_through_restarts_crashes_and_flushes() -> None:
         services.connect_to_lab(lab)
         (web,) = lab.nodes
         start_approved(web)
-        services.configure(join=web.address, bind_addr=services.ADDRESS, owner=OWNER.option, allow=f"{web.name}:5432")
+        rule = f"admin*+{web.name}:5432"
+        services.configure(join=web.address, bind_addr=services.ADDRESS, owner=OWNER.option, allow=rule)
         try:
             run("systemctl", "start", SOCKET, AGENT)
             own = services.status()["node"]
