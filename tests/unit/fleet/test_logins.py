@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import threading
 import time
 from dataclasses import replace
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.fleet.desk import Desk
-from tests.unit.fleet.fake_hosts import OK, FakeHost
+from tests.unit.fleet.fake_hosts import OK, TIMED_OUT, FakeHost
 from wesher.fleet.local import this_node
 from wesher.fleet.process import Outcome
 from wesher.fleet.protocol import Facts
@@ -164,3 +165,17 @@ def test_a_node_that_is_revoked_by_its_key_gets_no_password(desk: Desk) -> None:
     desk.passwords = ["pw1", ""]
     desk.succeed(f"revoke {encode_key(web1.key)}")
     assert (desk.is_revoked(web1.key, db1), list_passwords(web1)) == (True, set())
+
+
+@pytest.mark.guards("F-193")
+def test_ssh_never_has_both_the_terminal_and_a_jump_host(desk: Desk) -> None:
+    """A node reports an address for which the user's configuration has a jump host."""
+    (db1,) = desk.own("db1")
+    refusals = [Outcome(255, b"", "")]
+    db1.faults["probe"] = lambda: refusals.pop() if refusals else None
+    db1.faults["sh -c echo"] = lambda: Outcome(0, f"10.70.0.1 4000 {db1.address} 22\n".encode(), "")
+    desk.succeed("rename db1 gate1")
+    words = next(words for words, how in desk.network.calls if how.get("may_ask") and "-oHostName" in words[1])
+    (config := desk.directory / "config").write_text("ProxyJump db1\n")
+    listed = subprocess.run(["ssh", "-GF", config, *words[1:]], capture_output=True, text=True, check=True).stdout
+    assert "proxyjump" not in listed

@@ -153,7 +153,11 @@ class Host:
         max_bytes: int = protocol.MAX_BYTES,
     ) -> Outcome:
         if not self.login.is_local:
-            options = *self.overrides, *self._options, *(() if may_ask else ("-oBatchMode=yes",))  # the first counts
+            options = [*self.overrides, *self._options]  # the first counts
+            if not may_ask:
+                options.append("-oBatchMode=yes")
+            elif not self.allows_prompts:  # the overrides may select a jump host, which could fake a prompt (F-193)
+                options.append("-oProxyCommand=none")
             words = ["ssh", *options, "--", self.login.destination, shlex.join(words)]
         try:
             variables = {} if may_ask else _NO_QUESTIONS
