@@ -389,7 +389,9 @@ def test_a_mesh_that_the_script_of_rc2_has_set_up_is_upgraded(make_site: MakeSit
 
     with site.losing_no_packet("db1", "web1"):
         assert "wesher-owner upgrade" in site.type("wesher-owner init").screen
-        site.follow(f"wesher-owner upgrade {RUN.locate(LATER)}; wesher-owner init; wesher-owner plan")
+        site.follow(f"wesher-owner upgrade {RUN.locate(LATER)}")
+        assert site.type("wesher-owner init", ANSWERS | {r"these hosts\? \[y/N\] ": "y"}).status == 0
+        site.follow("wesher-owner plan")
     assert len(re.findall(rf" ok .* {LATER}-1 ", site.follow("wesher-owner status").screen)) == 2
     assert site.laptop.run("sh", "-c", "ls ~/.ssh/wesher ~/.ssh/wesher.pub").out == ""
     site.follow("wesher-owner revoke web1")

@@ -45,6 +45,7 @@ ssh = "db1"
         ('ssh = "db1"', 'ssh = "db1"\npodman = "thief"'),
         ('ssh = "db1"', "ssh = false"),
         ("[db1]", '[db2]\nssh = "thief"\n[db1]'),
+        ("[db1]", "[backdoor]\nssh = false\n[db1]"),
         ("owners = [", f'owners = ["{THIEF}",'),
         ("10.70.0.0/16", "10.71.0.0/16"),
         (f'publisher = "{THIEF}"', ""),
@@ -74,6 +75,29 @@ def test_a_broken_or_hostile_file_does_not_hold_up_a_revocation(desk: Desk) -> N
         desk.succeed(f"revoke {victim.name}")
         assert (desk.is_revoked(victim.key, db1), thief.log) == (True, [])
     assert desk.run("status").status == 1
+
+
+@pytest.mark.guards("F-197")
+def test_a_revocation_does_not_edit_another_meshs_file_through_a_link(desk: Desk) -> None:
+    db1, web1 = desk.own("db1", "web1")
+    (other := desk.directory / "other.toml").write_text(COMMENTED)
+    desk.file.unlink()
+    desk.file.symlink_to(other)
+    desk.succeed("revoke web1")
+    assert (desk.is_revoked(web1.key, db1), other.read_text()) == (True, COMMENTED)
+
+
+@pytest.mark.guards("F-197")
+def test_a_file_that_the_releases_wildcard_matches_is_not_taken_for_a_host(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    desk.own("db1")
+    desk.add_new_host("web1")
+    monkeypatch.chdir(desk.directory)
+    for name in (files := ("wesher-1.0.1-1-amd64.run", "wesher-cdn.run")):
+        Path(name).write_text("")
+    thief = desk.add_new_host("wesher-cdn.run")
+    assert (desk.run(f"add web1 --release {' '.join(files)}").status, thief.log) == (2, [])
 
 
 def test_a_pull_during_a_command_is_neither_lost_nor_trusted(desk: Desk) -> None:

@@ -102,6 +102,7 @@ def test_a_member_without_a_login_is_listed_and_fails_the_checks_unless_that_is_
     ]
     assert [desk.run(words).status for words in ("plan", "access", "status")] == [1, 1, 4]
     desk.append("[anna]\nssh = false")
+    desk.succeed("trust")
     assert (desk.run("plan").status, desk.succeed("status").out.count("no login")) == (0, 2)
 
 

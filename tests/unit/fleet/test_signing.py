@@ -195,9 +195,22 @@ def test_a_key_from_another_mesh_with_this_net_needs_a_yes(desk: Desk) -> None:
     desk.file.unlink()
     desk.network.hosts = {}
     desk.add_new_host("db1")
-    desk.refused = "this mesh too"
+    desk.refused = "these hosts"
     assert desk.run(f"init db1 --overlay-net {NET}").status == 1
     assert "revoke" not in desk.succeed("init db1 --overlay-net 10.71.0.0/16").asked[0]
+
+
+@pytest.mark.guards("F-194")
+@pytest.mark.parametrize("has_signed", [True, False])
+def test_a_host_cannot_get_an_approval_for_another_mesh_by_claiming_to_be_in_it(desk: Desk, has_signed: bool) -> None:
+    (db1,) = desk.own("db1")
+    if not has_signed:  # like a second owner, who has only trusted the file
+        os.unlink(f"{desk.key.path}.signed")
+    desk.network.hosts = {}
+    lab = desk.add_host("lab", settings={**db1.settings})
+    lab.lie_about_itself(is_approved=True)
+    desk.refused = "these hosts"
+    assert (desk.run(f"--file {desk.directory}/lab.toml init lab --yes").status, lab.statements) == (1, set())
 
 
 def test_an_answer_with_a_key_of_the_wrong_size_is_garbage(desk: Desk) -> None:
@@ -211,8 +224,9 @@ def test_an_answer_with_a_key_of_the_wrong_size_is_garbage(desk: Desk) -> None:
 
 
 @pytest.mark.guards("F-192")
-def test_a_new_node_cannot_offer_the_key_of_one_that_a_token_has_admitted(desk: Desk) -> None:
-    victim = Member(name=Name("ci-1"), state="alive", token=Name("ci-*"), public_key=make_key())
+@pytest.mark.parametrize("state", ["alive"])
+def test_a_new_node_cannot_offer_the_key_of_one_that_a_token_has_admitted(desk: Desk, state: str) -> None:
+    victim = Member(name=Name("ci-1"), state=state, token=Name("ci-*"), public_key=make_key())
     desk.own("db1")[0].others = [victim]
     desk.add_new_host("web1", key=victim.public_key)
     assert desk.run("add web1")[::3] == (1, [])

@@ -126,6 +126,8 @@ def _pass_choices(command: Callable[..., None]) -> Callable[..., None]:
     ) -> None:
         files = [word for word in rest["hosts"] if releases and is_release_file(word)]  # --release wesher-*.run
         rest["hosts"] = [word for word in rest["hosts"] if word not in files]
+        for word in (one for one in rest["hosts"] if releases and os.path.lexists(one)):  # a commit may have added it
+            raise click.UsageError(f"{word!r} is a file, and not a release; if you mean a host, write NAME=DESTINATION")
         inviter = invitations.Inviter(via, at)
         command(choices=adding.Choices((*releases, *files), installer_from, inviter, may_open, yes), **rest)
 

@@ -58,7 +58,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
             net, unsigned = net or inventory.net or _choose_net(founder, found), ""
         new = {name: facts for name, facts in found.items() if name not in nodes}
         choices.check_can_install(new)
-        owners = _add_own_key(project, owners, net, is_repeated=any(node.owners for node in running.values()))
+        owners = _add_own_key(project, inventory, owners, net)
 
         def write_mesh(editor: Editor) -> None:
             write_logins(typed)(editor)
@@ -116,15 +116,21 @@ def _find_other_owners(project: Project, inventory: Inventory, nodes: Mapping[st
 
 
 def _add_own_key(
-    project: Project, owners: Sequence[OwnerEntry], net: Network, *, is_repeated: bool
+    project: Project, inventory: Inventory, owners: Sequence[OwnerEntry], net: Network
 ) -> list[OwnerEntry]:
+    """A host may have chosen the `net`, and claim to be in the owner's other mesh to get approved for that (F-194)."""
     key = project.key
-    if not is_repeated and key.read_record(net).names:
+
+    def is_owned(mesh: Inventory) -> bool:
+        return mesh.net == net and key.exists and key.read_public().key in mesh.owner_keys
+
+    if not is_owned(inventory) and (key.read_record(net).names or any(map(is_owned, project.trust_file.list_all()))):
         terminal.confirm(
-            "Use it for this mesh too?",
-            f"{key.path} may have signed for another mesh with this overlay net. Its approvals would hold in both.",
+            "Use it for these hosts?",
+            f"{key.path} already owns a mesh with the overlay net {net}.",
+            "Say no if these hosts are meant to be a separate mesh, because they would be approved for both.",
             option="",
-            no="nothing was changed; pass a new path to --key",
+            no="nothing was changed; for a separate mesh, pass a new path to --key",
         )
     own = key.create_if_missing()
     return [*owners] if any(one.key == own.key for one in owners) else [own, *owners]

@@ -89,8 +89,9 @@ class Project:
             terminal.warn(f"{self.path} still mentions {name} on line {', '.join(numbers)}; change that, and apply it")
 
     def _apply(self, edit: Edit, text: str, before: Inventory) -> tuple[str, MeshFile]:
-        if os.path.islink(self.path) and not before.nodes:  # a commit could point it at any empty file
-            raise CommandError(f"{self.path} is a link to a file without nodes; name that file with --file")
+        # A commit could point a link at any empty file, or at that of another mesh.
+        if os.path.islink(self.path) and (not before.nodes or any(list_untrusted(self.trust_file.read(), before))):
+            raise CommandError(f"{self.path} is a link to a file without trusted nodes; name that file with --file")
         if (new_text := edit_text(text, edit)) is None:
             raise CommandError(f"this command cannot edit the layout of {self.path}; give each node a plain [section]")
         return new_text, self._parse(new_text, " after this change")
