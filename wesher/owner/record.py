@@ -47,6 +47,13 @@ class OwnerRecord:
     ranges: dict[str, Network] = field(default_factory=dict)  # by the key of a token, including the revoked ones
     replacements: list[tuple[str, str]] = field(default_factory=list)  # an old key and a new one
 
+    def find_related_keys(self, key: str) -> set[str]:
+        """Return all keys that one node has been given for new names or addresses, including this one."""
+        found = {key}
+        while more := {one for pair in self.replacements if found.intersection(pair) for one in pair} - found:
+            found |= more
+        return found
+
     def add(self, line: str) -> None:
         if (found := _LINE.fullmatch(line)) is None:
             return

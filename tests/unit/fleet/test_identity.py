@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from base64 import b64decode
 from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
 
+from privhelper.owner import revocation_statement
 from tests.unit.fleet.desk import Desk
 from tests.unit.fleet.fake_hosts import TIMED_OUT, FakeHost, make_key
 from wesher.fleet import protocol
@@ -119,6 +121,7 @@ def test_a_later_run_completes_an_interrupted_one_and_points_out_the_revocation(
     web1.faults["GetIdentity"] = lambda: TIMED_OUT if web1.name == "shop1" else None
     assert desk.run("rename web1 shop1").status == 1
     web1.faults.clear()
+    web1.statements = {one for one in web1.statements if one.statement != revocation_statement(b64decode(old))}
     done = desk.succeed("rename web1 shop1")
     assert (done.asked, f"revoke {old}" in done.screen, f"revoked {old}" in desk.read_record()) == ([], True, True)
     assert "[shop1]" in desk.file.read_text()
@@ -138,3 +141,40 @@ def test_a_node_that_stalls_a_rename_loses_both_keys_when_it_is_revoked(desk: De
     assert desk.run("rename web1 shop1").status == 1
     desk.succeed("revoke web1")
     assert all(desk.is_revoked(key, db1) for key in (web1.key, bytes(web1.next_key.public_key)))
+
+
+@pytest.mark.guards("F-196")
+@pytest.mark.parametrize("claimed_name", ["shop1", "web1"])
+def test_a_node_that_only_claims_to_have_given_up_a_key_loses_both(desk: Desk, claimed_name: str) -> None:
+    db1, web1 = desk.own("db1", "web1")
+    keys = web1.key, bytes(web1.next_key.public_key)
+    web1.faults["GetIdentity"] = lambda: TIMED_OUT if web1.name == "shop1" else None
+    assert desk.run("rename web1 shop1").status == 1
+    web1.faults.clear()
+    web1.statements = {one for one in web1.statements if one.statement != revocation_statement(keys[0])}
+    web1.settings["WESHER_NODE_NAME"] = claimed_name
+    desk.run("rename web1 shop1")
+    desk.succeed(f"revoke {claimed_name}")
+    assert [desk.is_revoked(key, db1) for key in keys] == [True, True]
+
+
+@pytest.mark.guards("F-196")
+def test_a_repeated_rename_passes_on_the_revocation_that_only_some_nodes_have(desk: Desk) -> None:
+    db1, db2, web1 = desk.own("db1", "db2", "web1")
+    old = web1.key
+    web1.faults["GetIdentity"] = lambda: TIMED_OUT if web1.name == "shop1" else None
+    assert desk.run("rename web1 shop1").status == 1
+    web1.faults.clear()
+    db2.statements |= web1.statements
+    desk.succeed("rename web1 shop1")
+    assert desk.is_revoked(old, db1)
+
+
+def test_revoking_a_reused_name_spares_the_node_that_had_it_before(desk: Desk) -> None:
+    db1, shop1 = desk.own("db1", "web1")
+    desk.succeed("rename web1 shop1")
+    web1 = desk.add_new_host("spare")
+    desk.succeed("add web1=spare")
+    desk.succeed("revoke web1")
+    assert [desk.is_revoked(one.key, db1) for one in (web1, shop1)] == [True, False]
+    assert desk.succeed("revoke shop1").asked[0].count("revoke ") == 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import threading
 import time
@@ -179,3 +180,31 @@ def test_ssh_never_has_both_the_terminal_and_a_jump_host(desk: Desk) -> None:
     (config := desk.directory / "config").write_text("ProxyJump db1\n")
     listed = subprocess.run(["ssh", "-GF", config, *words[1:]], capture_output=True, text=True, check=True).stdout
     assert "proxyjump" not in listed
+
+
+@pytest.mark.guards("F-195")
+@pytest.mark.parametrize("word", ["shop1", "'web-*'"])
+def test_a_node_that_is_revoked_by_another_name_gets_no_password(desk: Desk, word: str) -> None:
+    db1, web1 = own_with_passwords(desk, db1="pw1", web1="pw1")
+    desk.passwords = ["pw1", ""]
+    if word == "shop1":
+        web1.faults["ChangeIdentity"] = lambda: TIMED_OUT
+        assert desk.run("rename web1 shop1").status == 1
+    else:
+        desk.succeed("invite --for 'web-*'")
+        desk.file.write_text(desk.file.read_text().replace("[web1]", "[web-1]"))
+        desk.succeed("trust")
+    desk.passwords, web1.received = ["pw1"], []
+    done = desk.succeed(f"revoke {word}")
+    assert (web1.received, "web1" in done.asked[0], "web1" in desk.file.read_text()) == ([], False, False)
+    assert db1.verify(db1.owners).revoked
+
+
+@pytest.mark.guards("F-195")
+def test_revoking_a_name_that_may_stand_for_any_login_gets_a_warning(desk: Desk) -> None:
+    desk.own("db1", "web1", "web2")
+    desk.succeed("rename web1 shop1")
+    desk.file.write_text(desk.file.read_text().replace("[shop1]", "[web1]"))
+    desk.succeed("trust")
+    os.unlink(f"{desk.key.path}.signed")  # as if a colleague had renamed it
+    assert ["sudo password" in desk.succeed(f"revoke {name}").screen for name in ("shop1", "web2")] == [True, False]

@@ -224,7 +224,7 @@ def test_an_answer_with_a_key_of_the_wrong_size_is_garbage(desk: Desk) -> None:
 
 
 @pytest.mark.guards("F-192")
-@pytest.mark.parametrize("state", ["alive"])
+@pytest.mark.parametrize("state", ["alive", "left"])
 def test_a_new_node_cannot_offer_the_key_of_one_that_a_token_has_admitted(desk: Desk, state: str) -> None:
     victim = Member(name=Name("ci-1"), state=state, token=Name("ci-*"), public_key=make_key())
     desk.own("db1")[0].others = [victim]

@@ -8,7 +8,7 @@ nodes then get the revocation of the key that it says it has given up.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -208,9 +208,13 @@ class IdentityChange:
         losers = [key for pair in pairs for key in pair if key != kept and kept not in ledger.record.revoked]
         if missing := [key for key in losers if key not in ledger.record.revoked]:
             self.project.key.add_to_record(ledger.net, [f"revoked {key}" for key in missing])
-        heard = {*map(encode_key, Signing.open(self.project.key, self.inventory, others).ledger.statements.revoked)}
-        for key in (one for one in losers if one not in heard and others):
-            self._warn_of_revocation(key)
+        for key in losers:
+            if not (unaware := [name for name in signing.list_unaware_nodes(key) if name in others]):
+                continue
+            if key in map(encode_key, ledger.statements.revoked):
+                self._deliver(signing, unaware, key, ())  # with the revocations that other nodes have
+            else:
+                self._warn_of_revocation(key)
 
     def _check_rules(self, others: Mapping[str, Running]) -> Iterator[str]:
         """Yield what the new name means for its settings and the others' rules. Raises CommandError if it would cut off
@@ -298,8 +302,11 @@ class IdentityChange:
         self.project.key.add_to_record(signing.ledger.net, [f"revoked {loser}"])
         for name in others:
             self.session.hosts[name].reopen()
+        self._deliver(signing, others, loser, signed)
+
+    def _deliver(self, signing: Signing, names: Iterable[str], loser: str, signed: Sequence[SignedStatement]) -> None:
         try:
-            signing.deliver(self.session, signed, others)
+            signing.deliver(self.session, signed, names)
         except CommandError:
             self._warn_of_revocation(loser)
 

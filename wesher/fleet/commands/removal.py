@@ -17,7 +17,8 @@ from wesher.fleet.remote.session import Session
 from wesher.fleet.remote.ssh import Host
 from wesher.messages import CommandError
 from wesher.owner.encoding import parse_public_key
-from wesher.settings.inventory import Inventory, suggest
+from wesher.owner.record import OwnerRecord
+from wesher.settings.inventory import Inventory, matches, suggest
 from wesher.text import Name, abbreviate_list
 
 
@@ -29,9 +30,9 @@ def revoke(project: Project, words: Sequence[str], *, yes: bool) -> None:
     with project.open_session() as session:
         names = _revoke(project, session, inventory, words, yes=yes)
     for name in names:
-        project.forget_login(name)
         with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
             project.edit(partial(Editor.drop_login, name=name))
+        project.forget_login(name)
 
 
 def remove(project: Project, word: str, *, yes: bool) -> None:
@@ -71,26 +72,53 @@ def _revoke(project: Project, session: Session, inventory: Inventory, words: Seq
     if project.key.successor.exists:
         terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
     record = project.key.read_record(require_net(inventory))
-    former = {new: old for old, new in record.replacements if old not in record.revoked}
-    targets = {record.names.get(one, one).lower() for word in words for one in (word, former.get(word, word))}
-    if any(_is_key(word) and word not in record.names for word in words):
-        terminal.warn("your record lacks that key, so its node may ask for a sudo password; if you can, use its name")
-    others = {name: login for name, login in list_logins(inventory).items() if name.lower() not in targets}
+    others = list_logins(inventory)
+    for name in _find_targets(record, inventory, words).intersection(others):
+        session.passwords.stop_sharing(others.pop(name).destination)
     session.log_in(others, any_will_do=True)
     facts = session.survey(others, with_statements=True)
     signing = Signing.open(project.key, inventory, census.list_running(facts))
     if not signing.nodes:
         raise CommandError("no other node answers, so nothing was signed")
     keys = [key for word in words for key in sorted(_find_keys(signing, word))]
-    unsettled = (pair for pair in record.replacements if not record.revoked.intersection(pair))
-    keys += [key for pair in unsettled if {*pair} & {*keys} for key in pair]  # after a rename, it may have both
+    related = {one for key in keys for one in _list_other_keys(signing.ledger.record, inventory, key)}
+    keys += sorted(filter(signing.list_unaware_nodes, related))
     for key in keys:
         signing.revoke(key)
     told = signing.deliver(session, signing.sign(yes=yes))
     terminal.show(f"The revocation has reached {abbreviate_list(told)}. Other nodes learn of it from them.")
     terminal.show(*_remind_of_guests(facts))
     revoked = {*keys, *signing.ledger.find_revoked()}
-    return [name for name in inventory.nodes if (own := signing.ledger.find_keys(name)) & {*keys} and own <= revoked]
+    ledger = signing.ledger
+    ended = [name for key, name in ledger.list_names() if key in keys and ledger.find_keys(name) <= revoked]
+    return [name for name in inventory.nodes if matches(ended, name) and ledger.find_keys(name) <= revoked]
+
+
+def _find_targets(record: OwnerRecord, inventory: Inventory, words: Sequence[str]) -> set[str]:
+    """Return the nodes of the file that the `words` stand for, as far as that can be told without asking any node."""
+    targets = set[str]()
+    for word in words:
+        keys = {key for key, name in record.names.items() if word == key or word.lower() == name.lower()}
+        keys.update(*[_list_other_keys(record, inventory, key) for key in keys])
+        patterns = {word, *(record.names[key] for key in keys if key in record.names)}
+        found = {name for name in inventory.nodes if matches(patterns, name)}
+        is_placed = found or any(one.endswith("*") for one in patterns) or (keys and keys <= record.revoked)
+        if not is_placed:
+            terminal.warn(
+                f"{Name(word)} is not a node in the file that you have trusted, so it may have one of the logins, and "
+                "ask for a sudo password; if the file is out of date, first update it and run: wesher-owner trust"
+            )
+        targets |= found
+    return targets
+
+
+def _list_other_keys(record: OwnerRecord, inventory: Inventory, key: str) -> set[str]:
+    """A hostile node keeps both keys of a rename, whichever it claims to have given up (F-196). But a revoked key
+    doesn't lead to a node that the file lists, because its former name may be another's by now."""
+    related = record.find_related_keys(key) - {key}
+    if key not in record.revoked:
+        return related
+    return {one for one in related if one in record.revoked or not inventory.find_node(record.names.get(one, ""))}
 
 
 def _is_key(word: str) -> bool:

@@ -86,6 +86,11 @@ class Signing:
         certificates = self.ledger.statements.certificates
         return next((one for one in certificates if (one.name, one.public_key) == (name, public_key)), None)
 
+    def list_unaware_nodes(self, key: str) -> list[str]:
+        """Return those that lack the revocation of a key. A node that lies about this only harms itself."""
+        wanted = make_unsigned_revocation(key)
+        return [name for name, node in self.nodes.items() if all(one.statement != wanted for one in node.statements)]
+
     def choose_address(self, name: str, reserved: Iterable[Address] = ()) -> Address:
         """Return the address for a new node: the one in the file, or else the one that it had before a rebuild."""
         ledger, fixed = self.ledger, self.inventory.addresses
@@ -123,8 +128,8 @@ class Signing:
         ledger, key = self.ledger, encode_key(public_key)
         try:
             ledger.check_keys(name, public_key, gossip_key)
-            members = (one for node in self.nodes.values() for one in node.members if one.token and one.is_expected)
-            for other in (one for one in members if one.public_key == public_key and one.name.raw != name):
+            holders = (one for node in self.nodes.values() for one in node.members if one.public_key == public_key)
+            for other in (one for one in holders if one.token and one.state != "revoked" and one.name.raw != name):
                 raise KeyInUse(other.name)  # the ledger doesn't know the nodes that a token has admitted
         except KeyInUse as error:
             raise CommandError(

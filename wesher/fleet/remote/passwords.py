@@ -47,6 +47,11 @@ class Passwords:
         else:
             self._previous = own
 
+    def stop_sharing(self, destination: str) -> None:
+        """From now on, the host only gets a password that is typed for it."""
+        if any(destination in group for group in self._read_groups()):
+            self._share(destination, None)
+
     def follow(self, old: str, new: str) -> None:
         """A host has got another destination."""
         if any(old in group for group in self._read_groups()):
