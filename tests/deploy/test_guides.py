@@ -106,7 +106,7 @@ def test_access_rules_are_set_extended_and_removed(machines: dict[str, Machine])
         why = pages.ACCESS_RULES.find("sudo wesher why").replace("5432", str(port))
         return "allow+=" in machine.run("sh", "-c", why).out
 
-    db1.run_ok("sh", "-ec", "mkdir -p ~/.ssh; ssh-keygen -qt ed25519 -N '' -f ~/.ssh/wesher")
+    db1.run_ok("sh", "-ec", pages.KEYS.find("mkdir -p ~/.ssh").replace("ssh-keygen", "ssh-keygen -N ''"))
     type_as_owner(pages.KEYS.find("sudo wesher set owner="))
     for approval in join_all(machines):
         type_as_owner(approval)
