@@ -191,6 +191,7 @@ def test_a_hosts_suffix_limits_the_names_in_the_hosts_file(make_lab: Callable[[i
     until(lambda: len(peer_keys(first)) == 3, 15, "all are peers")
 
     until(lambda: set(managed_names(first)) == {"node2.mesh.example", "db.Mesh.example"}, 10, "the file has two names")
+    until(lambda: refusals(first), 10, "the third name is judged")  # which waits for that node's first handshake
     assert refusals(first) == {"db.elsewhere.example": ("", expect_cause(Fault.HOSTS_OTHER_DOMAIN))}
     assert first.resolve("node2.mesh.example") == derive(ip_network("10.0.0.0/8"), b"node2", 0).compressed
     until(lambda: {"node1"} == set(managed_names(plain)), 10, "without the option, only names without a domain count")
@@ -321,6 +322,7 @@ def test_ip_as_name_makes_the_bind_address_the_name(pair: list[Node]) -> None:
     own = derive(ip_network("10.0.0.0/8"), first.address.encode(), 0)
     assert (status(first)["node"]["name"], overlay_addresses(first)) == (first.address, {str(own)})
     until(lambda: second.ping(str(own)), 5, "and is reached")
+    until(lambda: refusals(second), 10, "its name is judged")
     assert managed_names(second) == {}
     assert refusals(second) == {first.address: ("", expect_cause(Fault.HOSTS_ADDRESS_LITERAL))}
     until(lambda: set(managed_names(first)) == {second.name}, 5, "the other has a name")
