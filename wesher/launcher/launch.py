@@ -21,6 +21,7 @@ from __future__ import annotations
 import os
 import socket
 import sys
+import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -32,6 +33,7 @@ from privhelper.service_manager import ServiceManager
 from wesher import messages
 from wesher.agent.config import HELPER_FD, AgentConfig
 from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.host.release import is_in_container
 from wesher.host.syscalls import make_memfd
 from wesher.host.users import SETUID, BadUsers, Credentials, act_as, has_capability, resolve_users, set_resource_limits
 from wesher.launcher import helper_process
@@ -71,6 +73,12 @@ AGENT_MODULE: Final = "wesher.agent"
 
 MAX_AGENT_OPEN_FDS: Final = 1024
 """Far more than the agent needs: 128 accepted streams, as many outgoing ones, and 64 requests."""
+
+HELPER_START_TIMEOUT_S: Final = 30.0
+"""How long the agent's container waits for the helper's. A pod starts the agent first, and if that exited instead, the
+kubelet would double its pause before each restart."""
+
+_POLL_INTERVAL_S: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,11 +160,9 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
     """Set up sockets and directories, and exec the agent for the helper at `helper_socket`. Raises LaunchError."""
     _reset_process_and_check_host(plan, (plan.agent_user,))
     sockets = _open_and_store_sockets(plan)
-    try:
-        # Catch a wrong path before anything is created. Connecting has to wait until we have the agent's uid.
-        os.stat(helper_socket)
-    except OSError as error:
-        raise _make_no_helper_error(helper_socket, error) from None
+    deadline = time.monotonic() + (HELPER_START_TIMEOUT_S if is_in_container() else 0)
+    # Catch a wrong path before anything is created. Connecting has to wait until we have the agent's uid.
+    _await_helper(os.stat, helper_socket, deadline)
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
     _hand_over_directories(plan)
     out, err = _open_agent_output(plan)
@@ -166,10 +172,7 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
     _limit_agent_resources(plan)
     # The helper checks the uid of the process that connects, so this can't happen any earlier.
     connection = socket.socket(fileno=HELPER_FD)
-    try:
-        connection.connect(helper_socket)
-    except OSError as error:
-        raise _make_no_helper_error(helper_socket, error) from None
+    _await_helper(connection.connect, helper_socket, deadline)
     connection.detach()
     block_signals()
     exec_python_module(AGENT_MODULE, environment)
@@ -197,8 +200,19 @@ def _open_agent_output(plan: LaunchPlan) -> tuple[int, int]:
     return reopen_for_append(output, os.O_NONBLOCK), reopen_for_append(output, os.O_NONBLOCK)
 
 
-def _make_no_helper_error(path: str, error: OSError) -> LaunchError:
-    return LaunchError(f"no helper answers on {path}: {error.strerror}; start wesher-privhelper, or correct the path")
+def _await_helper(attempt: Callable[[str], object], path: str, deadline: float) -> None:
+    """Repeat `attempt` on the helper's socket for as long as the helper may just be starting. Raises LaunchError."""
+    while True:
+        try:
+            attempt(path)
+        except OSError as error:
+            if not isinstance(error, FileNotFoundError | ConnectionRefusedError) or time.monotonic() >= deadline:
+                raise LaunchError(
+                    f"no helper answers on {path}: {error.strerror}; start wesher-privhelper, or correct the path"
+                ) from None
+            time.sleep(_POLL_INTERVAL_S)
+        else:
+            return
 
 
 def _reset_process_state() -> None:
