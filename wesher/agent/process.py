@@ -40,7 +40,7 @@ from wesher.agent.signals import Signals
 from wesher.agent.state import StartError, StateFile, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession, SessionError, open_session
-from wesher.host.addresses import InterfaceReader
+from wesher.host.addresses import InterfaceReader, read_interface_index
 from wesher.host.release import is_in_container
 from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState
 from wesher.wire.keyring import Keyring
@@ -116,6 +116,7 @@ async def _run(config: AgentConfig) -> None:
         session = await _open_session_unless_stopped(config, saved, helper, signals)
         if session is None:
             return
+        _check_same_network(session.pinned.interface)
         state = prepare_state(config, file, saved)
         agent = Agent(config, file, state, helper, session, signals, service_manager, (udp, tcp), interfaces)
         agent.core.gossip.relay_udp = relay_udp
@@ -133,6 +134,15 @@ async def _run(config: AgentConfig) -> None:
         await control.finish_commands()
         control.stop()
         public_file.remove()
+
+
+def _check_same_network(interface: str) -> None:
+    try:
+        read_interface_index(interface)
+    except OSError:
+        raise StartError(
+            f"the helper's interface {interface} is not in the agent's network namespace; restart both in the same one"
+        ) from None
 
 
 async def _open_session_unless_stopped(
