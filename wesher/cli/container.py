@@ -31,7 +31,7 @@ def refuse_host_command(command: str, arguments: Sequence[str]) -> None:
     names = [argument.partition("=")[0] for argument in arguments]
     if command not in _REFUSALS or "--help" in names or "-h" in names:
         return
-    if (command == "join" and "--files" in names) or (command == "gateway" and find_program("nft")):
+    if (command == "join" and {"--files", "--pod"} & {*names}) or (command == "gateway" and find_program("nft")):
         return
     raise NotPossibleInContainer(_REFUSALS[command])
 

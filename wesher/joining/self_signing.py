@@ -60,6 +60,14 @@ def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitati
     return replace(invitation, owners=pinned or signers[:1])
 
 
+def check_expiry(grant: Grant) -> None:
+    if 0 < grant.expires_at <= seconds_since_2020():
+        raise CommandError(
+            f"this token expired at {format_date(grant.expires_at)}, so nothing was changed; get a new one, or if that "
+            "time has yet to come, set this host's clock"
+        )
+
+
 @dataclass(frozen=True, slots=True)
 class SelfSigning:
     """The `grant` of a token for the mesh with these `owners` and this `net`, and the `service` that it is to admit."""
@@ -70,20 +78,22 @@ class SelfSigning:
     net: Network
 
     @classmethod
-    def prepare(cls, service: InstalledService, invitation: Invitation, name: str) -> SelfSigning | None:
-        """Return None for a plain token. Raises CommandError or ValueError if it can't admit this host as `name`."""
+    def of(cls, service: InstalledService, invitation: Invitation) -> SelfSigning | None:
+        """Return None for a plain token."""
         if invitation.grant is None:
             return None
-        signing = cls(service, invitation.grant, invitation.owners, ip_network(invitation.overlay_net))
-        signing._check_host(name)
+        return cls(service, invitation.grant, invitation.owners, ip_network(invitation.overlay_net))
+
+    @classmethod
+    def prepare(cls, service: InstalledService, invitation: Invitation, name: str) -> SelfSigning | None:
+        """Like `of`, but raise CommandError or ValueError if the token can't admit this host as `name`."""
+        signing = cls.of(service, invitation)
+        if signing is not None:
+            signing._check_host(name)
         return signing
 
     def _check_host(self, name: str) -> None:
-        if 0 < self.grant.expires_at <= seconds_since_2020():
-            raise CommandError(
-                f"this token expired at {format_date(self.grant.expires_at)}, so nothing was changed; get a new one, "
-                "or if that time has yet to come, set this host's clock"
-            )
+        check_expiry(self.grant)
         if not name.startswith(self.grant.prefix):
             raise CommandError(
                 f"the token only admits nodes named {self.grant.prefix}*, but this one is {Name(name)}; choose a "

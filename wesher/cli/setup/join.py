@@ -25,6 +25,7 @@ import click
 from wesher.advice import adapt_commands, update_setup
 from wesher.cli.options import complete_service
 from wesher.cli.setup.secret import read_secret
+from wesher.control.answers import NodeStatus
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.diagnosis.examiner import TunnelExaminer
 from wesher.diagnosis.proof import prove_tunnels
@@ -36,6 +37,7 @@ from wesher.host.instance import read_variables
 from wesher.host.programs import make_start_command
 from wesher.joining.containers import write_container_files
 from wesher.joining.identity import FOREIGN_KEY_FAULTS, choose_node, delete_node_key, list_faults, read_settled_status
+from wesher.joining.pod import admit_pod, write_pod_files
 from wesher.joining.preflight import (
     MeshContacts,
     check_configured_key,
@@ -81,8 +83,9 @@ class _ForeignKey(CommandError):
     shell_complete=complete_service,
 )
 @click.option("--files", metavar="DIR", help="Only write the settings for containers to this directory.")
+@click.option("--pod", is_flag=True, help="Run as an init container of a Kubernetes pod.")
 @click.option("--owner", metavar="KEY,...", default="", help="Refuse a token unless it comes from these owners.")
-def join(target: str | None, unit: str, files: str | None, owner: str) -> None:
+def join(target: str | None, unit: str, files: str | None, pod: bool, owner: str) -> None:
     """Prompts for the token that `wesher invite` prints on an existing node. If you pass HOST, the name or address of
     such a node, it prompts for the cluster key instead. The input is hidden, and can also be piped in. A token works as
     the argument too, but then other users and your shell's history can see it.
@@ -102,15 +105,22 @@ def join(target: str | None, unit: str, files: str | None, owner: str) -> None:
 
     With --files, nothing is checked or started. The token's contents are written to helper.env, agent.env and
     cluster-key, the last of which is only for the agent's container.
+
+    A pod runs the command twice with --pod: with --files to write `settings` and `cluster-key` before wesher starts,
+    and then without, to sign the node and wait for its tunnels.
     """
-    if os.geteuid() != 0:
+    if os.geteuid() != 0 and not pod:
         raise CommandError("only root can start the service; use sudo")
     host, token = (None, target) if target and is_token(target) else (target, None)
     try:
         owners = parse_owners(owner) if owner else ()  # first, because half of a pasted key looks like a HOST
         if owners and (host or files):
             raise click.UsageError("--owner cannot be used with HOST or --files; leave it out")
-        if files is None:
+        if pod and (host or owners):
+            raise click.UsageError("--pod cannot be used with HOST or --owner; set WESHER_JOIN or WESHER_OWNER instead")
+        if pod:
+            _join_pod(files, _read_invitation(token))
+        elif files is None:
             settle_trial(unit, warn)
             _join(find_service(unit), host, token, owners)
         elif host is None:
@@ -128,6 +138,14 @@ def _read_invitation(token: str | None) -> Invitation:
         return read_secret("Token: ", decode_token)
     warn("other users and your shell's history can see a token on the command line; next time, paste it at the prompt")
     return decode_token(token)
+
+
+def _join_pod(directory: str | None, invitation: Invitation) -> None:
+    if directory is None:
+        _report_success(admit_pod(invitation, os.environ))
+    else:
+        write_pod_files(directory, invitation, os.environ, os.uname().nodename)
+        click.echo(f"wrote settings and cluster-key to {directory}")
 
 
 def _join(service: InstalledService, host: str | None, token: str | None, owners: tuple[bytes, ...]) -> None:
@@ -333,10 +351,14 @@ def _test_tunnels_and_report_success(service: InstalledService) -> bool:
     # The new status only comes once the names of the working tunnels resolve, which the next command may rely on.
     if not answering or (status := service.read_status()) is None:
         return False
-    click.echo(f"{status.node.name} is in the mesh: {status.node.overlay_addr}, {status.mesh.size} nodes")
+    _report_success(status)
     if status.node.hidden:
         _warn_of_own_firewall(service, answering[0])
     return True
+
+
+def _report_success(status: NodeStatus) -> None:
+    click.echo(f"{status.node.name} is in the mesh: {status.node.overlay_addr}, {status.mesh.size} nodes")
 
 
 def _warn_of_own_firewall(service: InstalledService, member: Name) -> None:
