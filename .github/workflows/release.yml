@@ -1,11 +1,16 @@
 # Pushing a tag such as v1.0.0 builds the release files and attaches them to a draft, which you then publish by hand.
 # To pick up Debian's fixes later, run this workflow on the same tag with a higher build number. The files are then only
 # kept as the run's artifact, for you to put in place of the published ones.
+#
+# Publishing the draft pushes the images, as ghcr.io/OWNER/REPOSITORY-agent:1.0.0 and so on. Running the workflow by hand
+# on that tag replaces them.
 name: Release
 
 on:
   push:
     tags: ["v*"]
+  release:
+    types: [published]
   workflow_dispatch:
     inputs:
       number:
@@ -17,6 +22,7 @@ permissions:
 
 jobs:
   build:
+    if: github.event_name != 'release'
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
@@ -56,6 +62,53 @@ jobs:
         run: |
           sha256sum --check --strict SHA256SUMS
           options=(--draft --verify-tag --title "wesher ${GITHUB_REF_NAME#v}")
-          options+=(--notes "See the [changelog]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md).")
+          notes="See the [changelog]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md)."
+          notes+=" The images are ghcr.io/${GH_REPO,,}-{agent,helper,wireguard-go}:${GITHUB_REF_NAME#v}."
+          options+=(--notes "$notes")
           if [[ $GITHUB_REF_NAME == *rc* ]]; then options+=(--prerelease); fi
           gh release create "$GITHUB_REF_NAME" "${options[@]}" ./*
+
+  images:
+    if: github.event_name != 'push' && github.ref_type == 'tag'
+    strategy:
+      matrix:
+        include:
+          - { architecture: amd64, runner: ubuntu-24.04 }
+          - { architecture: arm64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 30
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Build and push the images for ${{ matrix.architecture }}
+        env:
+          TOKEN: ${{ github.token }}
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          for target in agent helper wireguard-go; do
+            image=ghcr.io/${GITHUB_REPOSITORY,,}-$target:${GITHUB_REF_NAME#v}-${{ matrix.architecture }}
+            docker build --file dist/container/Containerfile --target "$target" --tag "$image" \
+              --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" .
+            docker push "$image"
+          done
+
+  tags:
+    needs: images
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      packages: write
+    steps:
+      - name: Give each image one tag for both architectures
+        env:
+          TOKEN: ${{ github.token }}
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          for target in agent helper wireguard-go; do
+            image=ghcr.io/${GITHUB_REPOSITORY,,}-$target:${GITHUB_REF_NAME#v}
+            docker buildx imagetools create --tag "$image" "$image"-{amd64,arm64}
+          done
