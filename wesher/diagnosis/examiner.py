@@ -228,6 +228,7 @@ class TunnelExaminer:
 
     def _test_tunnel(self, peer: ListedPeer) -> LocalTests:
         """Test the tunnel to a peer, its route and its name. This takes some seconds if the peer does not answer."""
+        hosts_name = find_hosts_name(self._daemon, peer.name)
         overlay, mtu = peer.overlay_addr, self._read_mtu()
         narrow = [problem for problem in self._status.problems if problem.fault is Fault.NO_WIDE_PATH]
         with ThreadPoolExecutor(2) as pool:
@@ -242,7 +243,8 @@ class TunnelExaminer:
                 full_size_ms=full_size_ms,
                 mtu=mtu,
                 fitting_mtu=next((int(str(problem.values["number"])) for problem in narrow), None),
-                named_addr=resolve(peer.name.raw),
+                hosts_name=hosts_name,
+                named_addr=resolve(hosts_name.raw),
                 has_other_hosts_file=self._has_other_hosts_file(),
             )
 
@@ -375,6 +377,12 @@ def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Step], *, has_brok
 def _is_remote_private(address: Address) -> bool:
     """Return whether this is a private address to which only a default route leads."""
     return address.is_private and not any(read_exits([ip_network(address)], ()).values())
+
+
+def find_hosts_name(daemon: Daemon, node: Name) -> Name:
+    """Return the name that the helper gives `node` in the hosts file, with any suffix."""
+    suffix = daemon.settings.get_text("hosts-suffix")
+    return Name(f"{node.raw}.{suffix}") if suffix and "." not in node.raw else node
 
 
 def resolve(name: str) -> str | None:

@@ -57,7 +57,8 @@ class LocalTests:
     tunnel_ms        round-trip time of a ping through the tunnel; None without an answer
     full_size_ms     the same for a packet of `mtu` bytes
     fitting_mtu      the MTU that the agent recommends, if it has found narrow paths
-    named_addr       what the far end's name resolves to on this host
+    hosts_name       the far end's name in the hosts file
+    named_addr       what that resolves to on this host
     has_other_hosts_file    whether that answer came from a container's own hosts file, and so means nothing
     """
 
@@ -70,6 +71,7 @@ class LocalTests:
     full_size_ms: float | None
     mtu: int
     fitting_mtu: int | None = None
+    hosts_name: Name
     named_addr: str | None
     has_other_hosts_file: bool = False
 
@@ -358,8 +360,8 @@ def _check_name(facts: TunnelFacts) -> Step:
     if local.has_other_hosts_file:
         return unknown("not tested because this container doesn't have the helper's hosts file mounted at /etc/hosts")
     if local.named_addr == str(facts.far_addr):
-        return good(f"{far.name} resolves to {facts.far_addr}")
-    return unknown(f"{far.name} resolves to {local.named_addr or 'nothing'} here, not to its overlay address")
+        return good(f"{local.hosts_name} resolves to {facts.far_addr}")
+    return unknown(f"{local.hosts_name} resolves to {local.named_addr or 'nothing'} here, not to its overlay address")
 
 
 RULES: Final[Mapping[str, Callable[[TunnelFacts], Step]]] = {

@@ -28,6 +28,7 @@ TESTS = LocalTests(
     tunnel_ms=1.0,
     full_size_ms=1.0,
     mtu=1420,
+    hosts_name=Name("b"),
     named_addr="10.0.0.2",
 )
 FACTS = TunnelFacts(

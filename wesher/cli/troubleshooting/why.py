@@ -13,7 +13,7 @@ from wesher.cli.troubleshooting.status import is_guest
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
-from wesher.diagnosis.examiner import TunnelExaminer
+from wesher.diagnosis.examiner import TunnelExaminer, find_hosts_name
 from wesher.diagnosis.paths import describe_path
 from wesher.diagnosis.proof import Proof, prove_tunnels
 from wesher.diagnosis.steps import StepState, find_cause, format_steps
@@ -66,11 +66,11 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
 
 def _describe_held_name(daemon: Daemon, status: NodeStatus, node: Name) -> list[str]:
     """Return a line that says how to log in to a node whose name leads into a broken tunnel, or to none."""
-    suffix = daemon.settings.get_text("hosts-suffix")
-    address = find_own_line(f"{node.raw}.{suffix}" if suffix and "." not in node.raw else node.raw, daemon.interface)
+    hosts_name = find_hosts_name(daemon, node)
+    address = find_own_line(hosts_name.raw, daemon.interface)
     if address is None:
         return []
-    advice = f"The name {node} points into the mesh, so to log in from outside it, use the host's own address"
+    advice = f"The name {hosts_name} points into the mesh, so to log in from outside it, use the host's own address"
     is_held = find_source_address(address) != status.node.overlay_addr
     return [f"{advice}, or run: sudo wesher release-name {node.argument}" if is_held else f"{advice}."]
 
