@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import subprocess
 from collections.abc import Callable, Sequence
 from ipaddress import ip_network
 from itertools import count
@@ -20,7 +19,7 @@ from tests.e2e.test_join_by_hand import SETTINGS, USERS, join
 from tests.lab import Daemon, Lab, Node, Router, make_public, until
 from tests.lab.faults import expect, expect_cause
 from tests.lab.lab import wesher_command
-from tests.lab.owners_computer import OWNER_COMMAND, make_environment
+from tests.lab.owners_computer import prepare_owner
 from tests.lab.terminal import SIGN, run_on_terminal
 from wesher.faults import Fault
 
@@ -164,19 +163,6 @@ def test_a_key_under_another_name_is_replaced_as_approve_says(make_lab: Callable
     until(lambda: first.ping("renamed") and set(managed_names(first)) == {"renamed"}, 20, "only the new name is left")
     for node in nodes:
         until(lambda n=node: n.wesher("status", "--check", check=False).returncode == 0, 20, f"{node.name} is well")
-
-
-def prepare_owner(tmp_path: Path, *nodes: Node) -> list[str]:
-    """Return the command that runs wesher-owner with the first node's key, and with logins on all."""
-    path = f"PATH={Path(wesher_command()).parent}:/usr/sbin:/usr/bin"
-    command = [*make_environment(tmp_path, {one.name: one.inside.enter("env", path) for one in nodes}), *OWNER_COMMAND]
-    for suffix in ("", ".pub"):
-        (tmp_path / f"key{suffix}").write_bytes(nodes[0].read(f"/run/owner{suffix}"))
-    (tmp_path / "key").chmod(0o600)
-    head = f'overlay-net = "10.0.0.0/8"\nowners = ["{(tmp_path / "key.pub").read_text().strip()}"]\n'
-    (tmp_path / "mesh.toml").write_text(head + "".join(f'[{one.name}]\nssh = "{one.name}"\n' for one in nodes))
-    subprocess.run([*command, "trust", "--yes"], check=True)
-    return command
 
 
 @pytest.mark.hosts("plain", because="it makes its own networks")

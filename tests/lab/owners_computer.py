@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import shlex
+import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from tests.lab.lab import Node, wesher_command
 from tests.lab.pages import ROOT
 
 OWNER_COMMAND: Final = (sys.executable, "-c", "from wesher.cli.owner.main import main; main()")
@@ -35,3 +37,16 @@ def make_environment(directory: Path, entrances: Mapping[str, Sequence[str]]) ->
         *("env", "TERM=dumb", "COLUMNS=500", f"PYTHONPATH={ROOT}", f"PATH={directory}:{os.environ['PATH']}"),
         *(f"WESHER_OWNER_KEY={directory}/key", f"WESHER_MESH_FILE={directory}/mesh.toml"),
     ]
+
+
+def prepare_owner(tmp_path: Path, *nodes: Node, net: str = "10.0.0.0/8") -> list[str]:
+    """Return the command that runs wesher-owner with the first node's key, and with logins on all."""
+    path = f"PATH={Path(wesher_command()).parent}:/usr/sbin:/usr/bin"
+    command = [*make_environment(tmp_path, {one.name: one.inside.enter("env", path) for one in nodes}), *OWNER_COMMAND]
+    for suffix in ("", ".pub"):
+        (tmp_path / f"key{suffix}").write_bytes(nodes[0].read(f"/run/owner{suffix}"))
+    (tmp_path / "key").chmod(0o600)
+    head = f'overlay-net = "{net}"\nowners = ["{(tmp_path / "key.pub").read_text().strip()}"]\n'
+    (tmp_path / "mesh.toml").write_text(head + "".join(f'[{one.name}]\nssh = "{one.name}"\n' for one in nodes))
+    subprocess.run([*command, "trust", "--yes"], check=True)
+    return command
