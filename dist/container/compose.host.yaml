@@ -1,5 +1,5 @@
 # Makes the host itself a node: the containers share its network and its /etc/hosts, so there is no name or address to
-# set. Prepare the cluster key as described in compose.yaml, then run:
+# set. Prepare the cluster key and dist/container/.env as described in compose.yaml, then run:
 #
 #   docker compose -f dist/container/compose.host.yaml up -d --build
 name: wesher-host
@@ -12,6 +12,13 @@ x-confined: &confined
   stop_grace_period: 60s
   network_mode: host
 
+x-settings: &settings
+  WESHER_JOIN: ${WESHER_JOIN?set it in dist/container/.env, to an existing node or to nothing for a new mesh}
+  WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8}
+  WESHER_OWNER: ${WESHER_OWNER:-}
+  # The names are missing while the helper restarts, so they need a domain that the DNS doesn't answer.
+  WESHER_HOSTS_SUFFIX: ${WESHER_HOSTS_SUFFIX:-mesh}
+
 services:
   helper:
     <<: *confined
@@ -20,10 +27,10 @@ services:
     container_name: wesher-helper
     user: "0:0"
     cap_add: [NET_ADMIN]
-    environment:
-      WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8}
-      WESHER_OWNER: ${WESHER_OWNER:-}
-      WESHER_JOIN: ${WESHER_JOIN:-} # for the agent's firewall, which also needs any WESHER_CLUSTER_PORT or WESHER_ROUTES
+    depends_on:
+      agent: { condition: service_started } # so that the helper stops first, which makes the node leave the mesh
+      wireguard-go: { condition: service_started, required: false }
+    environment: *settings
     volumes:
       - line:/run/wesher-priv
       - wireguard:/run/wireguard
@@ -37,10 +44,8 @@ services:
     container_name: wesher-agent
     user: "61001:61001"
     environment:
+      <<: *settings
       WESHER_CLUSTER_KEY_FILE: /run/secrets/cluster-key
-      WESHER_JOIN: ${WESHER_JOIN:-}
-      WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8} # for `wesher invite`
-      WESHER_OWNER: ${WESHER_OWNER:-}
     # The same as the image's, which is lost if podman-compose builds it.
     healthcheck: { test: [CMD, wesher, status], interval: 60s, timeout: 20s, start_period: 30s }
     secrets: [cluster-key]
@@ -50,16 +55,17 @@ services:
       - state:/var/lib/wesher
       - { type: bind, source: /etc/hosts, target: /etc/hosts, read_only: true, bind: { create_host_path: false } }
 
-  # Only needed if the kernel has no WireGuard. It drops NET_ADMIN once it has created the interface.
-  # wireguard-go:
-  #   <<: *confined
-  #   build: { context: ../.., dockerfile: dist/container/Containerfile, target: wireguard-go }
-  #   image: localhost/wesher-wireguard-go
-  #   container_name: wesher-wireguard-go
-  #   user: "0:0"
-  #   cap_add: [NET_ADMIN]
-  #   devices: [/dev/net/tun]
-  #   volumes: [wireguard:/run/wireguard]
+  # If the kernel has no WireGuard, set COMPOSE_PROFILES=wireguard-go. It drops NET_ADMIN once it has its interface.
+  wireguard-go:
+    <<: *confined
+    profiles: [wireguard-go]
+    build: { context: ../.., dockerfile: dist/container/Containerfile, target: wireguard-go }
+    image: localhost/wesher-wireguard-go
+    container_name: wesher-wireguard-go
+    user: "0:0"
+    cap_add: [NET_ADMIN]
+    devices: [/dev/net/tun]
+    volumes: [wireguard:/run/wireguard]
 
 volumes:
   state:

@@ -1,5 +1,4 @@
-# wesher as a sidecar for an application with a network of its own. Run `docker compose` or `podman-compose` from the
-# root of the checkout:
+# wesher as a sidecar for an application with a network of its own. Run this from the root of the checkout:
 #
 #   docker compose -f dist/container/compose.yaml up -d --build
 #
@@ -7,14 +6,17 @@
 #   install -d -m 755 /etc/wesher
 #   printf '127.0.0.1 localhost\n::1 localhost\n' >/etc/wesher/hosts        # for the nodes' names
 #   install -m 400 -o 61001 -g 61001 /dev/stdin /etc/wesher/cluster-key     # paste the key, Enter, Ctrl-D
-# Then set these variables, in the environment or in a .env file: WESHER_NODE_NAME, WESHER_ADVERTISE_ADDR (where other
-# nodes reach this one), WESHER_JOIN (an existing node), WESHER_OVERLAY_NET and, if the mesh has an owner, WESHER_OWNER.
-# The overlay net must be the same on every node, and must not overlap Podman's networks, which lie in 10.0.0.0/8.
+# Then set these variables in dist/container/.env: WESHER_NODE_NAME, WESHER_JOIN (an existing node), WESHER_OVERLAY_NET
+# and, if the mesh has an owner, WESHER_OWNER. Set WESHER_ADVERTISE_ADDR only if every other node can reach this machine
+# at that address. The overlay net must be the same on every node, and must not overlap the engine's networks.
 #
-# The `node` container only holds the shared network, so that it survives restarts of the others. The agent and the
-# helper deliberately don't depend on each other, so they stop together and the node leaves the mesh, which it doesn't
-# if only the agent stops. An agent that finds no helper at startup exits and is restarted. After a rebuild,
-# `up -d agent` replaces just the agent, and the tunnels stay up.
+# The `node` container only holds the shared network, so that it survives restarts of the others. If `node` itself has
+# restarted, the others have no network until you run `restart`. At boot, Docker may start them before `node` and then
+# give up (moby/moby#50326), so have your init system run `up -d` once Docker has started.
+#
+# After a rebuild, this replaces just the agent, and the tunnels stay up:
+#
+#   docker compose -f dist/container/compose.yaml up -d agent
 name: wesher
 
 x-confined: &confined
@@ -24,30 +26,38 @@ x-confined: &confined
   security_opt: ["no-new-privileges:true"]
   stop_grace_period: 60s
 
+x-settings: &settings
+  WESHER_JOIN: ${WESHER_JOIN?set it in dist/container/.env, to an existing node or to nothing for a new mesh}
+  WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8}
+  WESHER_OWNER: ${WESHER_OWNER:-}
+  # The names are missing while the helper restarts, so they need a domain that the DNS doesn't answer.
+  WESHER_HOSTS_SUFFIX: ${WESHER_HOSTS_SUFFIX:-mesh}
+
 services:
   node:
     <<: *confined
-    build: &build { context: ../.., dockerfile: dist/container/Containerfile, target: agent }
-    image: localhost/wesher-agent
-    hostname: ${WESHER_NODE_NAME:?the name of this node in the mesh}
-    user: "65534:65534"
-    entrypoint: [sleep, infinity]
+    image: docker.io/library/debian:13-slim # not one of ours, or a rebuild would replace the network
+    hostname: ${WESHER_NODE_NAME:?set it in dist/container/.env, to the name of this node}
+    # A power cut leaves the names behind, and nothing blocks their addresses in a new network.
+    entrypoint: [sh, -ec, 'kept=$$(sed "/by wesher/d" /names); echo "$$kept" >/names; exec sleep infinity']
+    volumes:
+      - { type: bind, source: /etc/wesher/hosts, target: /names, bind: { create_host_path: false } }
     init: true
-    healthcheck: { disable: true }
     ports: ["7946:7946/tcp", "7946:7946/udp", "51820:51820/udp"]
 
   helper:
     <<: *confined
-    build: { <<: *build, target: helper }
+    build: &build { context: ../.., dockerfile: dist/container/Containerfile, target: helper }
     image: localhost/wesher-helper
     network_mode: service:node
     user: "0:0"
     cap_add: [NET_ADMIN]
+    depends_on:
+      agent: { condition: service_started } # so that the helper stops first, which makes the node leave the mesh
+      wireguard-go: { condition: service_started, required: false }
     environment:
+      <<: *settings
       WESHER_NODE_NAME:
-      WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8}
-      WESHER_OWNER: ${WESHER_OWNER:-}
-      WESHER_JOIN: ${WESHER_JOIN:-} # for the agent's firewall, which also needs any WESHER_CLUSTER_PORT or WESHER_ROUTES
     volumes:
       - line:/run/wesher-priv
       - { type: bind, source: /etc/wesher/hosts, target: /etc/hosts, bind: { create_host_path: false } }
@@ -56,16 +66,14 @@ services:
 
   agent:
     <<: *confined
-    build: *build
+    build: { <<: *build, target: agent }
     image: localhost/wesher-agent
     network_mode: service:node
     user: "61001:61001"
     environment:
+      <<: *settings
       WESHER_CLUSTER_KEY_FILE: /run/secrets/cluster-key
-      WESHER_JOIN: ${WESHER_JOIN:-}
-      WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8} # for `wesher invite`
-      WESHER_OWNER: ${WESHER_OWNER:-}
-      WESHER_ADVERTISE_ADDR: ${WESHER_ADVERTISE_ADDR:?the address at which other nodes reach this machine}
+      WESHER_ADVERTISE_ADDR: ${WESHER_ADVERTISE_ADDR:-}
     # The same as the image's, which is lost if podman-compose builds it.
     healthcheck: { test: [CMD, wesher, status], interval: 60s, timeout: 20s, start_period: 30s }
     secrets: [cluster-key]
@@ -75,22 +83,25 @@ services:
       - state:/var/lib/wesher
       - { type: bind, source: /etc/wesher/hosts, target: /etc/hosts, read_only: true, bind: { create_host_path: false } }
 
-  # Your application, which can reach the other nodes by name.
+  # Your application, which reaches the other nodes by names such as db1.mesh.
   # application:
   #   image: …
+  #   restart: unless-stopped
   #   network_mode: service:node
+  #   depends_on: [helper] # so that it stops before the mesh does
   #   volumes: ["/etc/wesher/hosts:/etc/hosts:ro"]
 
-  # Only needed if the kernel has no WireGuard. It drops NET_ADMIN once it has created the interface.
-  # wireguard-go:
-  #   <<: *confined
-  #   build: { <<: *build, target: wireguard-go }
-  #   image: localhost/wesher-wireguard-go
-  #   network_mode: service:node
-  #   user: "0:0"
-  #   cap_add: [NET_ADMIN]
-  #   devices: [/dev/net/tun]
-  #   volumes: [wireguard:/run/wireguard]
+  # If the kernel has no WireGuard, set COMPOSE_PROFILES=wireguard-go. It drops NET_ADMIN once it has its interface.
+  wireguard-go:
+    <<: *confined
+    profiles: [wireguard-go]
+    build: { <<: *build, target: wireguard-go }
+    image: localhost/wesher-wireguard-go
+    network_mode: service:node
+    user: "0:0"
+    cap_add: [NET_ADMIN]
+    devices: [/dev/net/tun]
+    volumes: [wireguard:/run/wireguard]
 
 volumes:
   state:

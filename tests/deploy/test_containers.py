@@ -31,7 +31,6 @@ from tests.e2e.mesh import (
     managed_names,
     overlay_routes,
     peer_keys,
-    pings_by_name,
     public_key,
 )
 from tests.lab import Lab, Node, Pinging, pages, until
@@ -39,6 +38,7 @@ from tests.lab.owner import Owner
 from tests.lab.owners_computer import OWNER_COMMAND, make_environment
 from tests.lab.terminal import Session, run_on_terminal
 from tests.lab.until import bound
+from wesher.launcher.launch import HELPER_START_TIMEOUT_S
 
 pytestmark = pytest.mark.timeout(1800)  # the first test may have to build the images
 
@@ -176,13 +176,16 @@ def await_mesh(*machines: Machine) -> None:
     for machine in machines:
         others = [other for other in machines if other is not machine]
         until(partial(has_names, machine, others), 30, f"{machine.node.name} knows the others")
-        for other in others:
-            until(partial(pings_by_name, machine.node, other.node), 10, f"it pings {other.node.name}")
+        for name, address in managed_names(machine.node).items():
+            assert machine.node.resolve(name) == address
+            until(partial(machine.node.ping, name), 10, f"it pings {name}")
 
 
 def has_names(machine: Machine, others: list[Machine]) -> bool:
-    """Return whether the hosts file of the machine has exactly these names."""
-    return set(managed_names(machine.node)) == {other.node.name for other in others}
+    """Return whether the hosts file of the machine has exactly these names. With the guide's suffix, it has its own
+    too."""
+    names = managed_names(machine.node).keys() - {f"{machine.node.name}.mesh"}
+    return {name.removesuffix(".mesh") for name in names} == {other.node.name for other in others}
 
 
 @pytest.fixture
@@ -402,9 +405,9 @@ def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[in
 
     stop, remove = split_commands(pages.CONTAINERS.find("sudo podman stop"))
     run(first, stop)
-    until(lambda: held_names(second.node) == {first.node.name}, 5, "the other node holds its name")
+    until(lambda: f"{first.node.name}.mesh" in held_names(second.node), 5, "the other node holds its name")
     run(second, pages.CONTAINERS.find("sudo podman exec wesher-agent wesher forget").replace("web1", first.node.name))
-    until(lambda: not managed_names(second.node), 5, "the other node has released its name")
+    until(lambda: has_names(second, []), 5, "the other node has released its name")
     assert {} == managed_names(first.node)
     assert first.get_output("wesher-helper") == ""
     run(first, remove)
@@ -484,10 +487,10 @@ def test_a_command_for_hosts_changes_nothing_and_says_what_to_do(machines: Calla
 
 def test_a_restart_of_the_containers_takes_up_a_replaced_hosts_file(documented: tuple[Machine, Node]) -> None:
     machine, other = documented
-    machine.node.run("sed", "-i", f"/\t{other.name}\t/d", "/etc/hosts")
+    machine.node.run("sed", "-i", f"/\t{other.name}.mesh\t/d", "/etc/hosts")
     until(lambda: "restart wesher's containers" in wesher(machine, "status", "--check").stdout, 40, "it is reported")
     machine.podman("restart", "wesher-helper", "wesher-agent")
-    until(lambda: other.name in managed_names(machine.node), 30, "the new file has the name")
+    until(lambda: f"{other.name}.mesh" in managed_names(machine.node), 30, "the new file has the name")
     until(lambda: wesher(machine, "status", "--check").returncode == 0, 30, "nothing is reported any more")
 
 
@@ -673,7 +676,7 @@ def test_the_error_of_a_container_names_its_missing_option(machines: Callable[[i
     (machine,) = machines(1)
 
     def refusal(name: str) -> str:
-        code, output = machine.wait_for_end(name)
+        code, output = machine.wait_for_end(name, HELPER_START_TIMEOUT_S + 30)
         machine.podman("rm", name)
         assert code == 1
         (line,) = output.splitlines()
