@@ -1,12 +1,26 @@
 # Makes every machine of a Kubernetes cluster a node: the pods of this DaemonSet share their host's network and
-# /etc/hosts. See kubernetes.yaml for the cluster key, the start and stop order, and comments on the fields.
+# /etc/hosts. See kubernetes.yaml for the cluster key, and docs/guides/kubernetes.md for the images, wireguard-go and the
+# privileged namespace.
 #
 #   kubectl apply -f dist/container/kubernetes-host.yaml
 #
 # wesher uses the host's ports 7946 (TCP and UDP) and 51820 (UDP). If something else has 7946, as MetalLB's speaker
-# does, set WESHER_CLUSTER_PORT in both containers. Nodes find each other through the headless Service wesher-host. The
-# state is kept in the host's /var/lib/wesher, so a new pod keeps its overlay address, and with WESHER_OWNER the node key
-# is kept in /var/lib/wesher-priv.
+# does, set WESHER_CLUSTER_PORT. The state is kept in the host's /var/lib/wesher and /var/lib/wesher-priv.
+#
+# A stopping pod can't tell a deletion from an update, so it leaves the state in place and the other nodes' addresses
+# blocked. To remove those too, see kubernetes-host-cleanup.yaml.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: wesher-host
+  labels: { app.kubernetes.io/name: wesher-host }
+data:
+  WESHER_JOIN: wesher-host
+  WESHER_OVERLAY_NET: 100.64.0.0/16 # must not overlap the pod or service networks
+  # Without a suffix, the API server's name would lead into the mesh, which only the kubelet can start after a power cut.
+  # It is only added to host names without a dot, and the other machines get no name.
+  WESHER_HOSTS_SUFFIX: mesh
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -25,7 +39,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: wesher-host
-  labels: { app.kubernetes.io/name: wesher-host }
+  labels: { app.kubernetes.io/name: wesher-host, wesher: node }
 spec:
   selector:
     matchLabels: { app.kubernetes.io/name: wesher-host }
@@ -51,7 +65,7 @@ spec:
       initContainers:
         # The host's directory belongs to root, and fsGroup doesn't change that, so hand it to the agent's user.
         - name: state
-          image: wesher-agent
+          image: localhost/wesher-agent
           imagePullPolicy: IfNotPresent
           command: [sh, -c, "[ ! -O /var/lib/wesher ] || { chmod 0700 /var/lib/wesher; chown 61001:61001 /var/lib/wesher; }"]
           securityContext:
@@ -66,54 +80,26 @@ spec:
             seccompProfile: { type: RuntimeDefault }
           volumeMounts:
             - { name: state, mountPath: /var/lib/wesher }
-      containers:
-        - name: helper
-          image: wesher-helper
-          imagePullPolicy: IfNotPresent
-          env:
-            - { name: WESHER_OVERLAY_NET, value: 100.64.0.0/16 }
-          lifecycle:
-            postStart:
-              exec: { command: [sh, -c, 'until [ -S "$WESHER_LISTEN" ]; do sleep 0.1; done'] }
-          readinessProbe:
-            exec: { command: [sh, -c, '[ -S "$WESHER_LISTEN" ]'] }
-            periodSeconds: 30
-          resources:
-            requests: { cpu: 10m, memory: 64Mi }
-            limits: { memory: 256Mi }
-          securityContext:
-            runAsUser: 0
-            runAsGroup: 0
-            runAsNonRoot: false
-            privileged: false
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            procMount: Default
-            capabilities: { drop: [ALL], add: [NET_ADMIN] }
-            seccompProfile: { type: RuntimeDefault }
-          volumeMounts:
-            - { name: line, mountPath: /run/wesher-priv }
-            - { name: keys, mountPath: /var/lib/wesher-priv }
-            - { name: hosts, mountPath: /etc/hosts }
+        # As a sidecar, the agent stops after the helper, which makes the node leave the mesh.
         - name: agent
-          image: wesher-agent
+          image: localhost/wesher-agent
           imagePullPolicy: IfNotPresent
+          restartPolicy: Always
+          envFrom: [configMapRef: { name: wesher-host }]
           env:
             - { name: WESHER_CLUSTER_KEY_FILE, value: /run/secrets/wesher/cluster-key }
             - { name: WESHER_RUNTIME_DIR, value: /run/wesher/agent }
-            - { name: WESHER_JOIN, value: wesher-host }
-            - { name: WESHER_OVERLAY_NET, value: 100.64.0.0/16 } # for `wesher invite`
           livenessProbe:
             exec: { command: [wesher, status] }
             initialDelaySeconds: 30
             periodSeconds: 60
             timeoutSeconds: 20
-          readinessProbe:
+          readinessProbe: # so that an update stops at the first machine on which wesher can't start
             exec: { command: [wesher, status] }
             periodSeconds: 30
             timeoutSeconds: 20
           resources:
-            requests: { cpu: 10m, memory: 64Mi }
+            requests: { cpu: 100m, memory: 64Mi }
             limits: { memory: 512Mi }
           securityContext:
             runAsUser: 61001
@@ -131,9 +117,35 @@ spec:
             - { name: state, mountPath: /var/lib/wesher }
             - { name: hosts, mountPath: /etc/hosts, readOnly: true }
             - { name: cluster-key, mountPath: /run/secrets/wesher, readOnly: true }
+      containers:
+        - name: helper
+          image: localhost/wesher-helper
+          imagePullPolicy: IfNotPresent
+          envFrom:
+            - configMapRef: { name: wesher-host }
+            - configMapRef: { name: wesher-wireguard-go, optional: true }
+          resources:
+            requests: { cpu: 100m, memory: 64Mi }
+            limits: { memory: 256Mi }
+          securityContext:
+            runAsUser: 0
+            runAsGroup: 0
+            runAsNonRoot: false
+            privileged: false
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            procMount: Default
+            capabilities: { drop: [ALL], add: [NET_ADMIN] }
+            seccompProfile: { type: RuntimeDefault }
+          volumeMounts:
+            - { name: line, mountPath: /run/wesher-priv }
+            - { name: keys, mountPath: /var/lib/wesher-priv }
+            - { name: wesher-wireguard, mountPath: /run/wireguard }
+            - { name: hosts, mountPath: /etc/hosts }
       volumes:
         - { name: line, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
         - { name: run, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
+        - { name: wesher-wireguard, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
         - { name: state, hostPath: { path: /var/lib/wesher, type: DirectoryOrCreate } }
         - { name: keys, hostPath: { path: /var/lib/wesher-priv, type: DirectoryOrCreate } }
         - { name: hosts, hostPath: { path: /etc/hosts, type: File } }

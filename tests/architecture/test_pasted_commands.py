@@ -73,6 +73,14 @@ def test_each_container_command_chooses_a_network() -> None:
     assert [command for command in commands if " --network " not in command] == []
 
 
+def test_no_manifest_names_an_image_that_a_stranger_could_publish() -> None:
+    """A bare name is looked up on Docker Hub."""
+    text = "\n".join(path.read_text() for path in (ROOT / "dist/container").rglob("*.*"))
+    images = re.findall(r"(?:image: |newName: |Image=)(\w\S+)", text)
+    assert len(images) > 20
+    assert [image for image in images if not image.startswith(("localhost/", "docker.io/library/debian:"))] == []
+
+
 def test_a_command_that_reads_the_terminal_is_the_last_of_its_block() -> None:
     """Such blocks are in the documents, and in the first lines of files for containers."""
     files = [*DOCUMENTS, *(ROOT / "dist" / "container").rglob("*.*")]

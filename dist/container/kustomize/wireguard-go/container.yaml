@@ -1,0 +1,33 @@
+apiVersion: apps/v1
+kind: Deployment # kustomize goes by the patch's target instead
+metadata:
+  name: any
+spec:
+  template:
+    spec:
+      initContainers:
+        - name: wesher-wireguard-go
+          image: localhost/wesher-wireguard-go
+          imagePullPolicy: IfNotPresent
+          restartPolicy: Always
+          startupProbe:
+            exec: { command: [test, -S, /run/wireguard/wgoverlay.sock] }
+            periodSeconds: 1
+            timeoutSeconds: 20
+            failureThreshold: 120
+          resources:
+            requests: { cpu: 100m, memory: 64Mi }
+            limits: { memory: 512Mi }
+          securityContext:
+            runAsUser: 0
+            runAsGroup: 0
+            runAsNonRoot: false
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL], add: [NET_ADMIN] } # until it has created the interface
+            seccompProfile: { type: RuntimeDefault }
+          volumeMounts:
+            - { name: wesher-wireguard, mountPath: /run/wireguard }
+            - { name: wesher-tun, mountPath: /dev/net/tun }
+      volumes:
+        - { name: wesher-tun, hostPath: { path: /dev/net/tun, type: CharDevice } }
