@@ -22,12 +22,6 @@ if [[ ! -x $cache/ansible/bin/ansible-playbook ]]; then # for tests/deploy/test_
   "$python" -I -m venv "$cache/ansible"
   "$cache/ansible/bin/python" -I -m pip -qq --disable-pip-version-check install ansible-core
 fi
-kubernetes=$cache/kubernetes # for tests/deploy/test_kubernetes.py
-if [[ ! -x $kubernetes/bin/kube-apiserver ]] && command -v micromamba >/dev/null; then
-  say "installing Kubernetes"
-  micromamba create --quiet --yes --prefix "$kubernetes" --override-channels --channel conda-forge \
-    kubernetes-server kubernetes-node kubernetes-client etcd
-fi
-export PATH=$PATH:$kubernetes/bin
+if command -v micromamba >/dev/null; then install_kubernetes; fi # for tests/deploy/test_kubernetes.py
 (($#)) || set -- tests/deploy --level deploy --numprocesses $(($(nproc) * 2))
 exec "$checkout/dist/test.sh" "$@"

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # sudo dist/test-nightly.sh [--seeds N [--first-seed S]]: run the tests marked `nightly`, which are too slow for CI,
-# a few tests with the oldest dependencies, and dist/test-release.sh. The sample of mutants changes daily. With
-# --seeds, also run N seeds of each simulator scenario, starting at S. If one step fails, the others still run.
+# a few tests with the oldest dependencies, dist/test-release.sh and dist/test-kubernetes.sh. The sample of mutants
+# changes daily. With --seeds, also run N seeds of each simulator scenario, starting at S. If one step fails, the others
+# still run.
 #
 # It also fails if a release in dist/out is outdated, so keep the latest published .run files there.
 set -euo pipefail
@@ -26,6 +27,7 @@ MUTANTS_SEED=${MUTANTS_SEED:-$(date +%F)} "$checkout/dist/test.sh" tests --level
 WESHER_TEST_ENVIRONMENT=lowest "$checkout/dist/test.sh" tests/unit/cli/test_main.py tests/e2e/test_metrics.py \
   -m "not nightly" || status=$?
 "$checkout/dist/test-release.sh" || status=$?
+"$checkout/dist/test-kubernetes.sh" || status=$?
 for file in "$checkout"/dist/out/*.run; do
   [[ ! -e $file ]] || "$checkout/dist/dev/outdated.sh" "$file" || status=$?
 done

@@ -74,7 +74,7 @@ check_types() {
   run mypy &&
     run mypy tests/lab tests/vm/guest.py tests/vm/marker.py &&
     run mypy --follow-imports silent -p security.fuzz -p security.privileges -p tests.deploy -p tests.matrix \
-      -p tests.tools.mutants -p tests.tools.soak
+      -p tests.kubernetes -p tests.tools.mutants -p tests.tools.soak
 }
 
 # A shell's background processes ignore SIGINT, and without --default-signal so would the programs that tests interrupt.

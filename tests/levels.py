@@ -5,6 +5,7 @@
     full       .ci/run, after dist/test.sh
     nightly    sudo dist/test-nightly.sh
     deploy     sudo dist/test-deploy.sh
+    kubernetes sudo dist/test-kubernetes.sh
 
 A test has the level of its directory, unless a marker such as `pytest.mark.smoke` says otherwise. Levels only matter
 when you pass `--level`. Without it, pytest runs every test in the files that you name.
@@ -17,7 +18,7 @@ from typing import Final
 
 import pytest
 
-LEVELS: Final = ("quick", "smoke", "full", "nightly", "deploy")
+LEVELS: Final = ("quick", "smoke", "full", "nightly", "deploy", "kubernetes")
 
 DIRECTORIES: Final = {
     "vm":           "full",
@@ -32,6 +33,7 @@ DIRECTORIES: Final = {
     "golden":       "quick",
     "unit":         "quick",
     "deploy":       "deploy",
+    "kubernetes":   "kubernetes",
 }  # fmt: skip
 """The default level of each directory. They run in this order, slowest first, so that all workers finish together."""
 

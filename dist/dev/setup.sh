@@ -53,6 +53,20 @@ install_packages() {
   apt_get install -y --no-install-recommends "${missing[@]}"
 }
 
+# Install Kubernetes and Compose into the cache, and add them to PATH. That takes micromamba. Kubernetes 1.35 no longer
+# starts with cgroups v1, and Compose 5 refuses Debian 13's buildx.
+install_kubernetes() {
+  local prefix=$cache/cluster
+  if [[ ! -e $prefix/complete ]]; then
+    say "installing Kubernetes"
+    rm -rf "$prefix"
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge \
+      kubernetes-{server,node,client}=1.34 etcd coredns docker-compose=2.39
+    touch "$prefix/complete"
+  fi
+  export PATH=$PATH:$prefix/bin
+}
+
 # Print those of the given packages whose program is missing, on one line.
 list_missing_programs() {
   local package

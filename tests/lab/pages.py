@@ -46,6 +46,7 @@ MANAGE: Final = Page("docs/guides/manage.md")
 BLOCKED_UDP: Final = Page("docs/guides/blocked-udp.md")
 FLEETS: Final = Page("docs/guides/fleets.md")
 CONTAINERS: Final = Page("docs/guides/containers.md")
+KUBERNETES: Final = Page("docs/guides/kubernetes.md")
 FROM_GO: Final = Page("docs/guides/from-go-wesher.md")
 
 FORWARDING: Final = Page("docs/reference/forwarding.md")
