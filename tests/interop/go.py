@@ -34,7 +34,7 @@ JOINED = "0"
 
 IN_SECONDS = frozenset(
     "probe_interval probe_timeout gossip_interval gossip_to_the_dead push_pull_interval "
-    "tcp_timeout dead_reclaim".split()
+    "tcp_timeout dead_reclaim slow_start".split()
 )
 """Settings that the program reads as a duration."""
 

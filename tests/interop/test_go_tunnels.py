@@ -51,6 +51,25 @@ def test_a_member_that_has_lost_its_sessions_begins_new_ones_at_the_next_change(
     assert ours.ping(meta.overlay)
 
 
+@pytest.mark.parametrize("is_contact", [False, True], ids=["remembered", "contact"])
+def test_a_go_node_that_is_dialled_while_it_restarts_notices_our_node(
+    make_lab: Callable[[int], Lab], peers: GoPeers, is_contact: bool
+) -> None:
+    """A Go wesher only sets up its tunnels after an event. Its start is drawn out here, so that a call falls in it."""
+    ours, theirs = make_lab(2).nodes
+    peers.allow("Refuting a|Failed to send indirect ping")  # it has restarted, and has no tunnels
+    go = peers.start(theirs.name, theirs.address, node=theirs)
+    start(ours, *("--join", theirs.address) * is_contact)
+    until(lambda: status(ours), 10, "our node is up")
+    go.join(ours.address)
+    go.await_event("join", name=ours.name)
+    go.leave()
+
+    go = peers.start(theirs.name, theirs.address, node=theirs, slow_start=3)
+
+    go.await_event("join", name=ours.name)
+
+
 def count_filtered(node: Node) -> int:
     """Return the number of packets that the node's loop filter has dropped."""
     qdiscs = json.loads(node.run("tc", "-json", "-statistics", "qdisc", "show", "dev", INTERFACE).stdout)

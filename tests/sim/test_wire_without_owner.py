@@ -1,7 +1,8 @@
 """The gossip of a mesh without an owner never changes by accident: it sends the same bytes, at the same times.
 
 Record new fingerprints only for a change that is meant to alter the gossip of every mesh, and run tests/interop against
-it first. The members count as Go nodes here, so the hidden one gets no watcher and no brief push/pull.
+it first. The members count as Go nodes here, so the hidden one gets no watcher and no brief push/pull, and the one
+that leaves gets no more gossip.
 """
 
 from __future__ import annotations
@@ -51,8 +52,8 @@ def rotate_key(network: VirtualNetwork) -> None:
 @pytest.mark.parametrize(
     ("make_config", "packets", "fingerprint"),
     [
-        (SwimConfig.lan, 9_674, "fd52285820d6e59110c76f2022da7ffe"),
-        (SwimConfig.mesh, 13_887, "accf9ff88f4841b5e061be674f7f2cef"),
+        (SwimConfig.lan, 9_163, "d9013d02508743849e4b8f0e0d3bff9c"),
+        (SwimConfig.mesh, 11_391, "6339953031e72d013a72801633b05b41"),
     ],
     ids=["lan", "mesh"],
 )

@@ -15,7 +15,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import redirect_stdout, suppress
+from contextlib import redirect_stdout
 from functools import partial
 from itertools import permutations
 from pathlib import Path
@@ -31,8 +31,6 @@ STEP_TIMEOUT_S: Final = 90.0
 STOP_TIMEOUT_S: Final = 20.0
 """Both programs may spend ten seconds on announcing that they leave."""
 
-MAX_GO_STARTS: Final = 3
-
 
 class Step(NamedTuple):
     name: str
@@ -44,19 +42,21 @@ def main() -> int:
     """Return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m tests.tools.mixed_mesh")
     parser.add_argument("binary", type=Path, help="the Go wesher; the lab's nodes can't see /tmp or /run")
-    go = Program(str(parser.parse_args().binary.resolve()), is_ours=False)
+    parser.add_argument("--restarts", type=int, default=1, metavar="N", help="how often to restart a Go node")
+    arguments = parser.parse_args()
+    go = Program(str(arguments.binary.resolve()), is_ours=False)
     if not Path(go.path).is_file() or not go.is_go:
         parser.error(f"{go.path} is not a Go wesher")
     stdout, begin = sys.stdout, time.monotonic()
     with redirect_stdout(sys.stderr), Lab(4) as lab:
-        for step in take_steps(lab.nodes, go, Program(wesher_command(), is_ours=True)):
+        for step in take_steps(lab.nodes, go, Program(wesher_command(), is_ours=True), arguments.restarts):
             seconds = until(partial(is_mesh, step.nodes, step.held), STEP_TIMEOUT_S, step.name)
             print(f"{seconds:5.1f} s  {step.name}", file=stdout, flush=True)
     print(f"passed in {time.monotonic() - begin:.0f} s")
     return 0
 
 
-def take_steps(nodes: Sequence[Node], go: Program, ours: Program) -> Iterator[Step]:
+def take_steps(nodes: Sequence[Node], go: Program, ours: Program, restarts: int) -> Iterator[Step]:
     """Take one step at a time, and yield it."""
     go1, ours1, go2, ours2 = nodes
     start(go, go1)
@@ -71,8 +71,10 @@ def take_steps(nodes: Sequence[Node], go: Program, ours: Program) -> Iterator[St
     stop(ours2)
     start(ours, ours2)
     yield Step("our node restarts", nodes)
-    stop(go2)
-    yield Step("a Go node restarts" + rejoin(go, go2), nodes)
+    for _ in range(restarts):
+        stop(go2)
+        start(go, go2)
+        yield Step("a Go node restarts", nodes)
 
     address = ours1.resolve(go1.name)
     stop(go1)
@@ -82,7 +84,8 @@ def take_steps(nodes: Sequence[Node], go: Program, ours: Program) -> Iterator[St
     go1.wesher("leave")
     stop(go1)
     go1.run("cp", f"{go1.state_dir}/{INTERFACE}.json", f"{go1.state_dir}/state.json")  # where 0.2.6 looks for it
-    yield Step("the Go wesher takes that node back" + rejoin(go, go1), nodes)
+    start(go, go1)
+    yield Step("the Go wesher takes that node back", nodes)
     assert ours1.resolve(go1.name) == address, "the overlay address has changed"
 
     for node in (ours1, ours2):
@@ -97,21 +100,6 @@ def take_steps(nodes: Sequence[Node], go: Program, ours: Program) -> Iterator[St
 def start(program: Program, node: Node, *arguments: str) -> None:
     program.prepare(node)
     program.start(node, *arguments)
-
-
-def rejoin(go: Program, node: Node) -> str:
-    """Start the Go wesher on a node that the mesh remembers, and return a remark if that took several attempts.
-
-    Go commit 8887b51 listens for gossip a moment before it subscribes to membership changes. If one of our nodes, which
-    keep calling missing members, gets through in between, the Go node has no tunnels until the next change.
-    """
-    for lost in range(MAX_GO_STARTS):
-        start(go, node)
-        with suppress(AssertionError):
-            until(lambda: peer_keys(node), 10, f"{node.name} has peers")
-            return f" (NOTE: {lost} of its starts got no tunnels, and had to be repeated)" if lost else ""
-        stop(node)
-    raise AssertionError(f"the Go wesher on {node.name} got no tunnels in {MAX_GO_STARTS} starts")
 
 
 def stop(node: Node) -> None:

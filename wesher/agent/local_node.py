@@ -41,8 +41,8 @@ from wesher.mesh.metadata_format_selection import MetaFormatSelector, read_go_fo
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.mesh.revocation_sources import RevocationSources
-from wesher.mesh.saved_state import SavedLocalNode, SavedState
-from wesher.swim.event import PushPullFinished
+from wesher.mesh.saved_state import LastState, SavedLocalNode, SavedState
+from wesher.swim.event import PushPullFinished, ViewQueryFinished
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Member
 from wesher.swim.node import Node
@@ -60,6 +60,9 @@ RETRY_INTERVAL_S: Final = 10.0
 
 MAX_SAVE_INTERVAL_S: Final = 3600.0
 """The file is written even if nothing happens, because it records when each member was last seen."""
+
+GO_START_DELAYS_S: Final = (0.25, 0.5, 1.0, 2.0, 4.0)
+"""The pauses between looks at a Go node that is starting. They end, because a plain memberlist node looks the same."""
 
 log = logging.getLogger("agent")
 
@@ -271,23 +274,48 @@ class LocalNode:
             await asyncio.sleep(MIN_SAVE_INTERVAL_S)
 
     async def join(self, endpoint: Endpoint) -> PushPullFinished:
-        """Do a push/pull with the node at `endpoint`. If the metadata format is unknown, ask for its members first.
+        """Do a push/pull with the node at `endpoint`. Ask for its members first if the metadata format is unknown, or
+        if it may be a Go node.
 
         If that node can't decrypt the request, it may have missed a key rotation, so the request is repeated with each
         of this node's other keys.
         """
-        if not self._meta_format.is_known:
-            view = await self._gossip.query_view(endpoint, request=None)
+        needs_format = not self._meta_format.is_known
+        if needs_format or self._may_be_go_node(endpoint):
+            view = await self._query_view_once_started(endpoint)
             if view.failure and not view.is_unreadable:
                 return PushPullFinished(endpoint, join=True, failure=view.failure)
-            self._adopt_format_for([self._node.me, *map(Member.from_push_pull_entry, view.nodes)])
-            self.advertise()
+            if needs_format:
+                self._adopt_format_for([self._node.me, *map(Member.from_push_pull_entry, view.nodes)])
+                self.advertise()
         result = await self._gossip.push_pull(endpoint)
         for key in self._node.keyring.keys()[1:]:
             if not result.is_unreadable:
                 break
             result = await self._gossip.push_pull(endpoint, key)
         return result
+
+    def _may_be_go_node(self, endpoint: Endpoint) -> bool:
+        """Even one of our own nodes may return as a Go node once it has left, because uninstalling restores that."""
+        if self.ownership.has_owner and not self.ownership.admits_unsigned:
+            return False
+        address = str(endpoint.ip)
+        there = [node for node in self._known_nodes.nodes if address in (node.gossip_addr, node.proven_addr)]
+        return not there or any(node.last_state is LastState.LEFT or not has_claim(node.meta or b"") for node in there)
+
+    async def _query_view_once_started(self, endpoint: Endpoint) -> ViewQueryFinished:
+        """Ask for the members at `endpoint`, and repeat that for as long as a Go node there is still starting.
+
+        The Go wesher listens before it subscribes to membership events. If it learns of all members in between, it has
+        no tunnels until the mesh next changes. It only publishes its metadata after it has subscribed.
+        """
+        view = await self._gossip.query_view(endpoint, request=None)
+        for delay_s in GO_START_DELAYS_S:
+            if view.failure or any(entry.meta for entry in view.nodes):
+                break
+            await asyncio.sleep(delay_s)
+            view = await self._gossip.query_view(endpoint, request=None)
+        return view
 
     def on_members_changed(self) -> None:
         """Schedule a save, and update the metadata format. A burst of changes causes only one update."""

@@ -711,14 +711,15 @@ class Node:
         """Send queued messages to a few random members, including recently dead ones, which may in fact be alive.
 
         One member that left recently gets them too, without counting towards the retransmit limit. Otherwise, if every
-        member believed forged leaves of all the others, nobody would ever receive a refutation."""
+        member believed forged leaves of all the others, nobody would ever receive a refutation. Go nodes are left
+        to the agent's redialling, because one that is just restarting would overlook the members in these messages."""
         if not self._outbox.broadcasts:
             return
         recently = now - self.config.gossip_to_the_dead
         own = self.identity.name
         left = [m for m in self._members.gone if m.state is NodeState.LEFT and m.state_changed_at >= recently]
         for member in self._rng.sample(left, min(1, len(left))):
-            if member.name != own:
+            if member.name != own and not self._is_go_node(member.meta):
                 self._outbox.gossip(member, is_counted=False)
 
         def may_listen(member: Member) -> bool:

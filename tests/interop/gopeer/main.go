@@ -18,6 +18,7 @@ import (
 	"net/netip"
 	"os"
 	"strings"
+	"time"
 
 	"github.com/hashicorp/memberlist"
 )
@@ -73,6 +74,7 @@ func main() {
 	mapped := flag.Bool("mapped", false, "announce an IPv4 address in 16 bytes, like a node that listens on 0.0.0.0")
 	loss := flag.Float64("loss", -1, "drop this part of the sent packets; cut and mend need 0 or more")
 	lossSeed := flag.Int64("loss-seed", 1, "")
+	slowStart := flag.Duration("slow-start", 0, "time between listening and reporting events; a Go wesher has such a gap")
 	decode := flag.String("decode", "", "metadata in hex: print what Go reads in it, and end")
 	flag.Parse()
 	if flag.NArg() > 0 {
@@ -104,12 +106,19 @@ func main() {
 		told[kind] = true
 	}
 	own := &delegate{out: out, told: told, userState: unhex(*userState)}
-	config.Delegate, config.Events, config.Conflict = own, own, own
+	config.Delegate, config.Conflict = own, own
+	if *slowStart == 0 {
+		config.Events = own
+	}
 	config.Merge, config.Ping, config.Alive = own, own, own
 	// The first announcement of a Go wesher has no metadata, and the second has. So it joins with incarnation 2.
 	list, err := memberlist.Create(config)
 	if err != nil {
 		log.Fatalf("cannot start: %v", err)
+	}
+	if *slowStart > 0 {
+		time.Sleep(*slowStart)
+		config.Events = own
 	}
 	if *rawMeta != "" {
 		own.announce(unhex(*rawMeta))

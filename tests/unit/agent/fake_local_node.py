@@ -18,7 +18,7 @@ from wesher.mesh.metadata import AddressClaim, MetaFormat
 from wesher.mesh.metadata_format_selection import MetaFormatSelector
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.revocation_sources import RevocationSources
-from wesher.mesh.saved_state import SavedState
+from wesher.mesh.saved_state import SavedNode, SavedState
 from wesher.swim.io import Connect, Endpoint
 from wesher.swim.node import Node
 
@@ -82,9 +82,10 @@ def make_local_node(
     keys: ClusterKeys,
     setting: MetaFormat | None = MetaFormat.V03,
     owner: Owner | None = None,
+    remembered: tuple[SavedNode, ...] = (),
 ) -> LocalNode:
-    """Return a local node that knows no other node. `setting` None lets the Go members decide the format."""
-    known = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=TODAY)
+    """`setting` None lets the Go members decide the format."""
+    known = KnownNodes(remembered, own_name="me", forget_after=60, max_nodes=10, now=TODAY)
     file: Any = disk
     session = make_session(owner=owner)
     ownership = Ownership(session.pinned, session.pinned.public_key, GOSSIP_KEY if owner else b"", session.address, ())

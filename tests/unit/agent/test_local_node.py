@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -17,14 +18,18 @@ from tests.unit.mesh.members import metadata
 from tests.unit.swim.single_node import make_node_with
 from tests.unit.swim.virtual_network import endpoint, make_node
 from tests.unit.virtual_time import in_virtual_time
-from wesher.agent.local_node import LocalNode
+from wesher.agent.local_node import GO_START_DELAYS_S, LocalNode
 from wesher.host.clock import monotonic
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint, install_key
-from wesher.mesh.metadata import MetaFormat, decode
+from wesher.mesh.metadata import AddressClaim, MetaFormat, decode, encode
+from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.swim.event import PushPullFinished, ViewQueryFinished
 from wesher.swim.io import Endpoint
 
 FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in range(1, 4))
+
+GO_NODE = SavedNode("b", str(endpoint(2).ip), metadata("b"), last_state=LastState.FAILED)
+OUR_NODE = replace(GO_NODE, meta=encode(replace(decode(metadata("b")), claim=AddressClaim(0, 0))))
 
 
 @dataclass
@@ -54,19 +59,22 @@ def answer(failure: str = "", *, is_unreadable: bool = False) -> PushPullFinishe
     return PushPullFinished(endpoint(2), join=True, failure=failure, is_unreadable=is_unreadable)
 
 
-def join(*answers: Any, setting: MetaFormat | None = MetaFormat.V03) -> tuple[PushPullFinished, list[Any], MetaFormat]:
+def join(
+    *answers: Any, setting: MetaFormat | None = MetaFormat.V03, remembered: SavedNode = OUR_NODE
+) -> tuple[PushPullFinished, list[Any], MetaFormat]:
     """Return the result of a join, the questions that it needed, and the format that the node then announces."""
 
     async def run() -> tuple[PushPullFinished, list[Any], MetaFormat]:
         node = make_node("me", endpoint(1))
         transport = Scripted(list(answers))
-        local_node = make_local_node(node, transport, Disk(), ClusterKeys.from_key(FIRST), setting)
+        local_node = make_local_node(node, transport, Disk(), ClusterKeys.from_key(FIRST), setting, None, (remembered,))
         node.set_keys([FIRST, SECOND, THIRD], [])
         result = await local_node.join(endpoint(2))
         await local_node.change(session=make_session("10.0.0.8"))
         return result, transport.asked, decode(node.me.meta).meta_format
 
-    return asyncio.run(run())
+    with patch("asyncio.sleep"):
+        return asyncio.run(run())
 
 
 def test_a_member_that_cannot_read_the_question_is_asked_with_every_key():
@@ -90,6 +98,27 @@ def test_a_node_looks_at_the_members_before_it_announces_itself():
     result, asked, meta_format = join(view, answer(), setting=None)
     assert (result, asked) == (answer(), [("view", endpoint(2), None), ("join", endpoint(2), None)])
     assert meta_format is MetaFormat.V02
+
+
+def view_with(*metas: bytes) -> ViewQueryFinished:
+    entries = (make_node("b", endpoint(2), meta=meta).me.as_push_pull_entry() for meta in metas)
+    return ViewQueryFinished(endpoint(2), nodes=tuple(entries))
+
+
+@pytest.mark.parametrize(
+    "remembered",
+    [GO_NODE, replace(OUR_NODE, last_state=LastState.LEFT), replace(OUR_NODE, gossip_addr="198.51.100.9")],
+    ids=["restarted", "restored by an uninstall", "unknown"],
+)
+def test_a_go_node_hears_of_no_member_until_it_has_published_its_metadata(remembered):
+    views = view_with(), view_with(b""), view_with(metadata("b"))
+    result, asked, _ = join(*views, answer(), remembered=remembered)
+    assert (result, [kind for kind, *_ in asked]) == (answer(), ["view", "view", "view", "join"])
+
+
+def test_a_member_that_never_publishes_metadata_is_joined_in_the_end():
+    views = [view_with(b"")] * (1 + len(GO_START_DELAYS_S))
+    assert join(*views, answer(), remembered=GO_NODE)[0] == answer()
 
 
 def test_a_contact_that_is_not_there_is_dialled_once():

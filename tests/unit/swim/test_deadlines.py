@@ -156,6 +156,7 @@ def test_each_of_two_joins_ends_on_time():
 def test_dead_and_left_members_get_messages_up_to_the_exact_limit(later, is_informed, accuser):
     """A member that is exactly as old as the limit still counts, as in memberlist."""
     node = make_node_with("b", config=replace(QUIET, gossip_interval=1.0))
+    node._is_go_node = lambda _: False
     node.receive_datagram(sealed(Dead(1, "b", accuser)), STRANGER, START)
     node.handle_timer(START + LAN.gossip_to_the_dead + later)
     assert [to for to, _ in take_messages(node, Dead)] == ([endpoint(2)] if is_informed else [])
