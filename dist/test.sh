@@ -51,7 +51,7 @@ if ((EUID == 0)); then
   packages+=(nftables iptables strace)
   if has_chosen tests/vm; then packages+=(qemu-system-x86 mmdebstrap e2fsprogs kmod cpio); fi
   if has_chosen tests/interop; then packages+=(golang-go golang-github-hashicorp-memberlist-dev serf); fi
-  if has_chosen tests/e2e/test_state_file.py; then packages+=(golang-go); fi
+  if has_chosen tests/e2e/test_state_file.py || has_chosen tests/deploy; then packages+=(golang-go); fi
   if has_chosen tests/e2e/test_other_pythons.py; then packages+=(gcc libc6-dev libcap-dev); fi
   if has_chosen tests/e2e/test_metrics.py; then packages+=(curl); fi
   install_packages

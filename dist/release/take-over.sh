@@ -146,12 +146,23 @@ move_aside() {
   done
 }
 
+# Ask a Go wesher to leave if `systemctl stop` won't. After a reload, systemd applies our unit to it, whose SIGUSR1 it
+# ignores. Under its own unit it must not get this signal as well, because a second SIGTERM kills it.
+signal_go_wesher() {
+  local main
+  main=$(systemctl show --property MainPID --value wesher.service)
+  [[ $main != 0 && $(cat "/proc/$main/comm" 2>/dev/null) != python ]] || return 0
+  [[ $(systemctl show --property KillSignal --value wesher.service) == "$(kill -l USR1)" ]] || return 0
+  systemctl --quiet kill --kill-who=main --signal=TERM wesher.service || true # it may just have exited
+}
+
 # Stop the Go wesher and start our unit in its place.
 take_over() {
   local was
   move_aside
   [[ -e $note ]] || return 0
   was=$(<"$note")
+  signal_go_wesher
   systemctl --quiet stop wesher.service # still the Go wesher, although its unit file has been renamed
   remove_stale_link "$was"
   systemctl daemon-reload
@@ -230,6 +241,7 @@ end_ours() {
   local state
   take_note "$(turned wesher.service)"
   systemctl --quiet disable wesher.service 2>/dev/null || true
+  signal_go_wesher # an interrupted takeover may have left it running
   systemctl stop wesher.service wesher-{privhelper,wireguard-go}.service wesher-privhelper.socket
   # a killed helper leaves `unreachable` routes behind, which the Go wesher would not replace
   "$(dirname "$0")/bin/wesher" leave --interface "$(interface_name)" >/dev/null 2>&1 || true

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import os
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -11,6 +14,7 @@ from tests.deploy.machine import Machine, differences
 from tests.deploy.mesh import AGENT, connect, main_pid, start_pair, status
 from tests.deploy.releases import DEB, LATER, NOW, ROOT, RPM, RUN, Way, on_each_debian
 from tests.lab import pages, until
+from tests.lab.ci import skip_but_in_ci
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -23,24 +27,34 @@ Description=wesher - wireguard mesh builder
 [Service]
 EnvironmentFile=-/etc/default/wesher
 ExecStart=/usr/local/sbin/wesher
+Restart=on-failure
 [Install]
 WantedBy=multi-user.target
 """
-GO_PROGRAM = "#!/bin/sh\nip link show wgoverlay >/run/found 2>&1\nexec sleep infinity\n"
 USERSPACE = "[Unit]\nWants=wesher-wireguard-go.service\nAfter=wesher-wireguard-go.service\n"
 GO_KEY = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
 GO_STATE = '{\n  "ClusterKey": "' + GO_KEY + '",\n  "Nodes": []\n}\n'
 
 
+@pytest.fixture(scope="session")
+def go_program(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if shutil.which("go") is None:
+        skip_but_in_ci("not installed: go (golang-go)")
+    directory, source = tmp_path_factory.mktemp("go"), Path(__file__).parent / "gowesher/main.go"
+    environment = {"PATH": os.environ["PATH"], "HOME": str(directory), "CGO_ENABLED": "0"}
+    subprocess.run(["go", "build", "-o", "wesher", source], cwd=directory, env=environment, check=True)
+    return directory / "wesher"
+
+
 @pytest.fixture
-def go_machine(fresh: Machine) -> Machine:
-    """Return a machine with a Go wesher that was installed as its README describes. Its program only waits.
+def go_machine(fresh: Machine, go_program: Path) -> Machine:
+    """Return a machine with a Go wesher that was installed as its README describes. It only handles signals.
 
     The kernel may have no WireGuard. Therefore the helper's service has a drop-in for wireguard-go.
     """
     connect(fresh)
     fresh.write("/etc/systemd/system/wesher-privhelper.service.d/userspace.conf", USERSPACE)
-    fresh.write("/usr/local/sbin/wesher", GO_PROGRAM, "755")
+    shutil.copy(go_program, f"/proc/{fresh.pid}/root/usr/local/sbin/wesher")
     fresh.write("/etc/systemd/system/wesher.service", GO_UNIT)
     fresh.write("/etc/default/wesher", f"WESHER_CLUSTER_KEY={GO_KEY}\nWESHER_LOG_LEVEL=info\n")
     fresh.write("/var/lib/wesher/wgoverlay.json", GO_STATE, "600")
@@ -95,6 +109,7 @@ def test_wesher_can_take_over_from_a_go_wesher_and_give_back(go_machine: Machine
     else:
         done = go_machine.run(way.install(go_machine).err.split("to replace it, run: ")[1].strip())
     assert done.status == 0, done
+    go_machine.run_ok("rm", "/run/left", "/run/found")  # fails unless it has left cleanly
     assert "is world-readable; run: chmod 600 /etc/default/wesher" in done.err
     assert "enabled" == go_machine.run("systemctl", "is-enabled", AGENT).out.strip()
     until(lambda: status(go_machine), 20, "wesher runs")
@@ -102,12 +117,22 @@ def test_wesher_can_take_over_from_a_go_wesher_and_give_back(go_machine: Machine
     go_machine.run_ok("ln", "-sfT", "/etc", "/var/lib/wesher/state.json")  # as the agent's user could
     assert (go_machine.run("sh", "-ec", MOVE_BACK) if way is RUN else way.uninstall(go_machine)).status == 0
     assert "active" == go_machine.run("systemctl", "is-active", AGENT).out.strip()
-    assert "sleep" == go_machine.run_ok("cat", f"/proc/{main_pid(go_machine, AGENT)}/comm").strip()
+    assert "wesher" == go_machine.run_ok("cat", f"/proc/{main_pid(go_machine, AGENT)}/comm").strip()
+    until(lambda: go_machine.run("cat", "/run/found").out, 10, "the Go wesher has started")
     assert "does not exist" in go_machine.run_ok("cat", "/run/found")  # else it would use the interface of wireguard-go
     for name in ("wgoverlay", "state"):  # 0.2.6 reads state.json
         assert GO_KEY in go_machine.run_ok("cat", f"/var/lib/wesher/{name}.json")
     kept = {f"/etc/{name}" for name in ("passwd", "group", "shadow", "gshadow")}
     assert differences(before, go_machine.snapshot("/var/lib/wesher")).keys() <= kept
+
+
+@pytest.mark.parametrize("there", ["", "--back"], ids=["there", "back"])
+def test_a_go_wesher_that_is_left_running_under_our_unit_exits_cleanly(go_machine: Machine, there: str) -> None:
+    """That is the state after an interruption and a reload."""
+    assert DEB.install(go_machine).status == 0
+    script = f"{ROOT}/current/take-over.sh"
+    go_machine.run_ok("sh", "-ec", f"{script} --aside; systemctl daemon-reload; {script} {there}")
+    go_machine.run_ok("test", "-e", "/run/left")
 
 
 def test_a_take_over_finishes_although_nothing_can_be_printed(go_machine: Machine) -> None:
@@ -160,7 +185,7 @@ def assert_go_wesher_returns(go_machine: Machine) -> None:
     assert done.status == 0, done
     until(lambda: status(go_machine), 20, "wesher runs")
     assert RUN.uninstall(go_machine).status == 0
-    assert "sleep" == go_machine.run_ok("cat", f"/proc/{main_pid(go_machine, AGENT)}/comm").strip()
+    assert "wesher" == go_machine.run_ok("cat", f"/proc/{main_pid(go_machine, AGENT)}/comm").strip()
     users = {f"/etc/{name}" for name in ("passwd", "group", "shadow", "gshadow")}
     assert differences(before, go_machine.snapshot("/var/lib/wesher")).keys() <= users
 
@@ -207,7 +232,7 @@ def test_an_interrupted_take_over_can_continue_or_go_back(go_machine: Machine, t
         interrupted = go_machine.run(script, *there.split(), environment={"BASH_ENV": "/run/kill", "STEP": str(step)})
         if interrupted.status == 0:
             break
-        for words, program in (((), "python"), (("--back",), "sleep")):
+        for words, program in (((), "python"), (("--back",), "wesher")):
             done = go_machine.run(script, *words)
             assert done.status == 0, (step, words, done)
             assert "enabled" == go_machine.run("systemctl", "is-enabled", AGENT).out.strip(), (step, words)
