@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import signal
 from collections.abc import Callable
 from dataclasses import replace
 from subprocess import CompletedProcess
@@ -21,6 +22,7 @@ from wesher.joining.token import decode_token, encode_token
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
 
 SETTINGS = "/etc/default/wesher"
+STATE = "/var/lib/wesher/wgoverlay.json"
 
 
 def join(node: Node, token: str) -> CompletedProcess[str]:
@@ -48,6 +50,57 @@ def test_the_printed_command_joins_the_mesh_now_and_after_a_restart(make_lab: Ca
         await_mesh(nodes)
         assert "node2 is in the mesh: 10.88." in join(second, token).stdout
         daemon.kill()
+
+
+def start_with_saved_key(node: Node) -> None:
+    node.start_program(wesher_command(), "--user", USERS)
+    until(lambda: status(node), 10, f"{node.name} is up")
+
+
+def stop(node: Node) -> None:
+    node.daemons[-1].signal(signal.SIGTERM)
+    assert node.daemons[-1].wait(20) == 0
+
+
+def make_token(node: Node) -> str:
+    return node.wesher("invite").stdout.splitlines()[-1]
+
+
+@pytest.fixture
+def stopped_pair(make_lab: Callable[[int], Lab]) -> tuple[Node, Node]:
+    """Two nodes that have formed a mesh, and have then been stopped."""
+    first, second = nodes = make_lab(2).nodes
+    second.write(SETTINGS, f"WESHER_USER={USERS}\n".encode())
+    start(first)
+    start(second, "--join", first.address)
+    await_mesh(nodes)
+    stop(second)
+    stop(first)
+    return first, second
+
+
+def test_a_node_does_not_follow_a_rebuilt_server_into_a_new_mesh(stopped_pair: tuple[Node, Node]) -> None:
+    """The server has its old name and address. It makes no difference if the new mesh rotates its key."""
+    server, node = stopped_pair
+    server.run("rm", STATE)
+    start_with_saved_key(server)
+    before = node.read(STATE), node.read(SETTINGS)
+    for _ in range(2):
+        refused = join(node, make_token(server))
+        assert (refused.returncode, expect(Fault.IN_OTHER_MESH).is_in(refused.stderr)) == (1, True), refused
+        assert (node.read(STATE), node.read(SETTINGS)) == before
+        server.wesher("key", "rotate")
+
+
+def test_a_node_that_has_missed_a_key_rotation_rejoins_with_a_new_token(stopped_pair: tuple[Node, Node]) -> None:
+    server, node = stopped_pair
+    start_with_saved_key(server)
+    server.wesher("forget", node.name)
+    server.wesher("key", "rotate")
+    done = join(node, make_token(server))
+    assert done.returncode == 0, done
+    start_with_saved_key(node)
+    await_mesh(stopped_pair)
 
 
 def test_a_closed_port_is_named_on_the_way_into_a_mesh_with_an_owner(make_lab: Callable[[int], Lab]) -> None:

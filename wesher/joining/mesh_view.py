@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import reduce
+from hashlib import sha256
 from ipaddress import ip_address
 from itertools import islice
 from typing import Final, TypeVar
@@ -33,7 +34,7 @@ from wesher.diagnosis.unprivileged import call_unprivileged
 from wesher.host.clock import seconds_since_2020
 from wesher.host.users import Credentials
 from wesher.mesh.cluster_keys import ClusterKeys, merge_record
-from wesher.mesh.metadata import is_hidden, read_public_key
+from wesher.mesh.metadata import decode_or_none, is_hidden, read_public_key
 from wesher.mesh.statements import read_chain
 from wesher.options import Contact
 from wesher.swim.io import Endpoint, is_private, make_endpoint
@@ -70,7 +71,7 @@ class MeshView:
     answered       where the other contacts did
     cluster_key    the key now in use, with its epoch and grace; None if no contact answered
     contacts       the other members that answered, each with the first address at which it did
-    members        some of the live members, with their advertised addresses
+    claims         the result of `hash_claim` for some of the live members
     namesake       another host that answers to our name, ignoring case
     unreached      set if the mesh is in another private network, where we reach a contact but no member at its
                    advertised address: one of those members
@@ -83,10 +84,17 @@ class MeshView:
     epoch: int = 0
     grace: int = 0
     contacts: tuple[ContactAnswer, ...] = ()
-    members: tuple[ContactAnswer, ...] = ()
+    claims: tuple[Base64, ...] = ()
     namesake: ContactAnswer | None = None
     unreached: ContactAnswer | None = None
     revocations: tuple[Base64, ...] = ()
+
+
+def hash_claim(name: str, metadata: bytes | None) -> bytes | None:
+    """Return a digest of a node's name and of when it claimed its overlay address, or None if it has no claim. That
+    time is in its state file, so it survives restarts and moves, but not a rebuild or a change of mesh."""
+    meta = decode_or_none(metadata)
+    return None if meta is None or meta.claim is None else sha256(f"{name!a} {meta.claim.claim_time}".encode()).digest()
 
 
 def view_mesh(
@@ -130,7 +138,6 @@ def _query_mesh(
             answered=answered,
             cluster_key=key if answers else None,
             contacts=doors,
-            members=doors,
             revocations=tuple(islice(signatures, _MAX_MEMBERS)),
         )
     first, view = views[0]
@@ -177,7 +184,7 @@ def _query_mesh(
         epoch=keys.primary.epoch,
         grace=keys.primary.grace,
         contacts=tuple(ContactAnswer(name=Name(name), addr=ip) for name, ip in reached.items() if name not in own),
-        members=tuple(ContactAnswer(name=Name(name), addr=advertised[name]) for name in others[:_MAX_MEMBERS]),
+        claims=tuple(filter(None, (hash_claim(name, live[name].meta) for name in others[:_MAX_MEMBERS]))),
         namesake=next(
             (ContactAnswer(name=Name(name), addr=reached.get(name, advertised[name])) for name in namesakes), None
         ),

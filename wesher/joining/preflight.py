@@ -16,7 +16,7 @@ from typing import NoReturn
 
 from wesher.control.answers import NodeStatus
 from wesher.faults import Diagnosis, Fault
-from wesher.joining.mesh_view import NOT_WESHER, OTHER_KEY, UNRESOLVED, MeshView, view_mesh
+from wesher.joining.mesh_view import NOT_WESHER, OTHER_KEY, UNRESOLVED, MeshView, hash_claim, view_mesh
 from wesher.joining.self_signing import SelfSigning
 from wesher.joining.service import InstalledService
 from wesher.launcher.keys import read_key_file
@@ -150,14 +150,16 @@ def _is_private_address(host: str) -> bool:
 
 
 def check_previous_mesh(service: InstalledService, saved: SavedState, view: MeshView) -> None:
-    """Raise CommandError if the saved state belongs to another mesh, because it is the only way back there. A node that
-    merely missed a key rotation still knows some of the members, and one that has always been alone has nothing to
-    go back to: its service was just started too early."""
-    members = {(member.name.raw, str(member.addr)) for member in view.members}
+    """Raise CommandError if the saved state, which lacks the key of `view`, may belong to another mesh.
+
+    A node that has always been alone has nothing to lose: its service was just started too early. One that merely
+    missed a key rotation finds a rotated key, and a member that it knows. Names and addresses don't show that, because
+    a rebuilt server has the same ones.
+    """
     has_had_company = saved.nodes or saved.ended_incarnations or saved.statements
     if saved.cluster_key is None or not has_had_company:
         return
-    if any((node.name, node.gossip_addr) in members for node in saved.nodes):
+    if view.epoch > 0 and any(hash_claim(node.name, node.meta) in view.claims for node in saved.nodes):
         return
     _refuse_to_join(Fault.IN_OTHER_MESH(interface=service.interface, path=service.state_file.path))
 
