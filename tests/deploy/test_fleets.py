@@ -19,6 +19,8 @@ from tests.deploy.quick_start import NETWORKS, has_members, pings
 from tests.deploy.releases import LATER, NOW, RUN
 from tests.lab import Lab, pages, until
 from tests.lab.ci import skip_but_in_ci
+from tests.lab.faults import expect
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -31,6 +33,7 @@ SSH: Final = """#!/bin/bash
 # A ssh that needs no network: ssh [-o OPTION] HOST COMMAND...
 while [[ $1 == -* ]]; do [[ $1 != -o ]] || shift; shift; done
 host=$1; shift
+[[ ! -e ${0%/*}/$host.down ]] || exit 255
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
 exec nsenter --target="$(cat "${0%/*}/$host")" --mount --uts --ipc --net --pid --root --wd=/ -- sh -c "$*"
 """
@@ -63,7 +66,7 @@ def fleet(factory: MachineFactory, releases: Path, tmp_path: Path) -> Iterator[M
         yield machines
 
 
-def run(directory: Path, *command: str | Path) -> str:
+def run(directory: Path, *command: str | Path, succeeds: bool = True) -> str:
     """Run a command on the controller, and return its output."""
     environment = {
         "PATH": f"{directory}:{os.environ['PATH']}",
@@ -77,7 +80,7 @@ def run(directory: Path, *command: str | Path) -> str:
     done = subprocess.run(
         command, cwd=directory, env=environment, capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL
     )
-    assert done.returncode == 0, done.stdout[-8000:] + done.stderr[-2000:]
+    assert (done.returncode == 0) is succeeds, done.stdout[-8000:] + done.stderr[-2000:]
     return done.stdout + done.stderr
 
 
@@ -138,4 +141,51 @@ def test_the_role_makes_a_mesh_and_a_second_run_changes_nothing(
     assert all(":17947" in machine.run_ok("ss", "--listening", "--tcp", "--numeric") for machine in fleet.values())
     assert play(LATER)[1] == [2, 2, 2]  # the copy and the installation
     assert {machine.run_ok("wesher", "--version").strip() for machine in fleet.values()} == {f"v{LATER}-1"}
+    assert_mesh(fleet)
+
+
+def test_a_rebuilt_first_machine_returns_to_its_mesh_and_takes_no_node_out_of_it(
+    fleet: Mapping[str, Machine], releases: Path, tmp_path: Path
+) -> None:
+    if not ANSIBLE.exists():
+        skip_but_in_ci("Ansible is not there; run: sudo dist/test-deploy.sh")
+    playbook = pages.FLEETS.find("- hosts:")
+    (tmp_path / "site.yml").write_text(playbook)
+    (tmp_path / "serial.yml").write_text(playbook.replace("  roles:", "  serial: 1\n  roles:"))
+    (tmp_path / "inventory").write_text("[servers]\n" + "\n".join(NAMES))
+    variables = f"wesher_releases={releases / NOW} ansible_become=false"
+    play = partial(run, tmp_path, ANSIBLE, "-i", "inventory", "-e", variables)
+
+    def read_keys() -> set[str]:
+        return {machine.run_ok("wesher", "key", "show") for machine in fleet.values()}
+
+    def rebuild() -> None:
+        """The others must remember the machine, so it has no chance to say that it leaves for good."""
+        fleet["db1"].run_ok("sh", "-ec", "ip link set host0 down; wesher uninstall --purge; ip link set host0 up")
+
+    refusal = play("site.yml", "--limit=db1,web1", succeeds=False)
+    play("site.yml", "--limit=db1,web1", *re.findall(r"(-e) (\w+=true)", refusal)[-1])
+    play("site.yml", "--limit=web2")
+    assert_mesh(fleet)
+    keys = read_keys()
+
+    rebuild()
+    play("site.yml", "--limit=db1", succeeds=False)
+    run(tmp_path, "touch", "web1.down", "web2.down")
+    play("site.yml", succeeds=False)
+    play("serial.yml", succeeds=False)
+    assert fleet["db1"].run("test", "-e", "/var/lib/wesher").status != 0
+    run(tmp_path, "rm", "web1.down", "web2.down")
+    play("serial.yml")
+    assert read_keys() == keys
+    assert_mesh(fleet)
+
+    rebuild()  # and this time, somebody starts the service by hand
+    assert RUN.install(fleet["db1"]).status == 0
+    fleet["db1"].run_ok("sh", "-ec", "wesher set overlay-net=10.70.0.0/16; systemctl enable --now wesher")
+    refusal = run(tmp_path, "sh", "-c", "ssh db1 wesher invite --installer | ssh web1 sh", succeeds=False)
+    assert expect(Fault.IN_OTHER_MESH).is_in(refusal), refusal
+    play("site.yml", "--limit=db1", succeeds=False)
+    play("site.yml", "--limit=db1,web1")
+    assert read_keys() == keys
     assert_mesh(fleet)

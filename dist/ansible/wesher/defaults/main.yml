@@ -1,4 +1,5 @@
 # wesher_first: the machine that begins the mesh
+wesher_new_mesh: false # pass this with -e to start a mesh in a run that doesn't reach every machine
 wesher_at: "" # public address of `wesher_first`, if a cloud translates it and other machines are elsewhere
 wesher_options: {} # settings for `wesher set`, such as {metrics: "overlay:17946"}
 wesher_mesh_file: "" # on the controller; a new machine has its access rules and owners from it before it joins
@@ -12,8 +13,3 @@ wesher_installer: >-
   {% set ranked = files | map('replace', 'rc', ' 0 ') | map('replace', '-', ' 1 ') -%}
   {% set numbers = ranked | map('regex_findall', '[0-9]+') | map('map', 'int') | map('list') -%}
   {{ (numbers | zip(files) | max | last) if files else '' }}
-
-# Any member gives the token. If this run reaches none, it is `wesher_first`, also outside of --limit.
-wesher_inviter: >-
-  {{ ansible_play_hosts | map('extract', hostvars) | selectattr('wesher_state.stat.exists')
-     | map(attribute='inventory_hostname') | first | default(wesher_first) }}

@@ -1,8 +1,38 @@
 # Install or upgrade wesher, and make each machine a member of one mesh. See docs/guides/fleets.md.
-- name: Look for a member
-  ansible.builtin.stat:
-    path: /var/lib/wesher/wgoverlay.json
-  register: wesher_state
+- name: Find the mesh
+  check_mode: false
+  block:
+    - name: Look for a member
+      ansible.builtin.command: "{{ wesher_probe }}"
+      loop: ["{{ inventory_hostname }}"] # so that the result has the same form as the next task's
+      register: wesher_here
+      changed_when: false
+      failed_when: false
+
+    - name: Look for a member outside this batch or --limit
+      ansible.builtin.command: "{{ wesher_probe }}"
+      loop: "{{ (ansible_play_hosts + [wesher_first]) | unique | reject('in', ansible_play_batch) | list }}"
+      delegate_to: "{{ item }}"
+      run_once: true
+      register: wesher_elsewhere
+      changed_when: false
+      failed_when: false
+      ignore_unreachable: true
+      when: 0 not in ansible_play_batch | map('extract', hostvars) | map(attribute='wesher_here.results.0.rc')
+
+    - name: Collect the answers # only a result with `cmd` comes from the probe itself
+      ansible.builtin.set_fact:
+        wesher_answers: >-
+          {{ ((ansible_play_batch | map('extract', hostvars, 'wesher_here') | list) + [wesher_elsewhere])
+             | map(attribute='results', default=[]) | flatten | selectattr('cmd', 'defined') | list }}
+      run_once: true
+
+- name: Refuse to start what may be a second mesh
+  ansible.builtin.fail:
+    msg: >-
+      Nothing was changed, because this run found no mesh, and has not looked at {{ wesher_unseen | sort | join(', ') }}.
+      Repeat it with a member of the mesh included and reachable or, if there is none, add: -e wesher_new_mesh=true
+  when: wesher_members | length == 0 and wesher_unseen | length > 0 and not wesher_new_mesh | bool
 
 - name: Look for an installed release
   ansible.builtin.stat:
