@@ -250,6 +250,7 @@ add_wesher() {
   done
   install -Dm 644 -t "$usr/lib/systemd/system" "$checkout"/dist/systemd/*.{path,service,socket}
   install -Dm 644 "$checkout/dist/systemd/preset" "$usr/lib/systemd/system-preset/90-wesher.preset"
+  install -Dm 644 "$checkout/dist/systemd/needrestart.conf" "$tree/system/etc/needrestart/conf.d/wesher.conf"
   install -Dm 644 -t "$usr/lib/wesher" "$checkout"/dist/systemd/{await-mounts,guard-rules}
   install -Dm 644 -t "$usr/share/doc/wesher/examples" "$checkout"/dist/systemd/drop-ins/*
   install -m 644 "$checkout/dist/release/copyright" "$usr/share/doc/wesher"
@@ -364,8 +365,8 @@ $home/bin/wesher service install --package
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 %files
 /opt/wesher
-$(find usr/lib/* usr/share/{doc/wesher,bash-completion,fish,zsh} -type d -printf '%%dir /%p\n' | sort)
-$(find usr ! -type d -printf '/%p\n' | sort)
+$(find etc/* usr/lib/* usr/share/{doc/wesher,bash-completion,fish,zsh} -type d -printf '%%dir /%p\n' | sort)
+$(find etc usr ! -type d -printf '/%p\n' | sort)
 TEXT
   rpmbuild --quiet -bb --target "${machines[$1]}-linux" -D "_topdir $work/rpm" -D "_dbpath $work/rpm" \
     -D "_rpmdir ${2%/*}" -D "_rpmfilename ${2##*/}" -D '__os_install_post %{nil}' -D '_build_id_links none' \
