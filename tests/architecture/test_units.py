@@ -135,3 +135,10 @@ def test_the_key_file_is_optional_in_a_way_that_systemd_247_understands(name: st
 def test_a_filtered_system_call_looks_like_one_that_the_kernel_lacks(name: str) -> None:
     """An old systemd filters calls that are newer than itself, such as clone3. Only ENOSYS makes glibc fall back."""
     assert "\nSystemCallErrorNumber=ENOSYS\n" in (SHIPPED / name).read_text()
+
+
+def test_the_oom_killer_prefers_other_processes_to_any_unit_that_keeps_running() -> None:
+    """None is exempt, as it would be with -1000, because a compromised process could then exhaust the host."""
+    for name in UNITS:
+        unit = (SHIPPED / name).read_text()
+        assert "\nRestart=" not in unit or re.search(r"(?m)^OOMScoreAdjust=-\d{3}$", unit), name

@@ -236,6 +236,14 @@ def test_the_running_units_have_only_the_documented_privileges(peer: Node) -> No
     )
 
 
+@pytest.mark.nightly
+def test_the_oom_killer_would_choose_an_ordinary_process_first(peer: Node) -> None:
+    """The units' sandboxes must not keep systemd from lowering the score. `cat` is far smaller than either process."""
+    ordinary = int(run("choom", "-n", "0", "cat", "/proc/self/oom_score"))
+    for unit in (AGENT, HELPER):
+        assert int(Path(f"/proc/{main_pid(unit)}/oom_score").read_text()) < ordinary
+
+
 def test_systemd_rates_the_exposure_of_the_units_as_low(peer: Node) -> None:
     """`systemd-analyze security` rates how much a unit is exposed. Lower is better."""
     for unit, most in ((AGENT, 1.1), (HELPER, 1.3)):
