@@ -269,6 +269,22 @@ def test_stopping_the_helper_removes_the_tunnels_while_both_machines_hold_the_na
     await_mesh(peer)
 
 
+@pytest.mark.nightly
+def test_a_vxlan_device_survives_restarts_and_also_a_stop_unless_it_is_bound_to_the_interface(peer: Node) -> None:
+    """As docs/reference/neighbours.md says."""
+    vxlan = "type", "vxlan", "dstport", "8472", "local", services.status()["node"]["overlay_addr"]
+    run("ip", "link", "add", "bound", *vxlan, "id", "1", "dev", "wgoverlay")
+    run("ip", "link", "add", "unbound", *vxlan, "id", "2")
+    for unit in (AGENT, HELPER):
+        run("systemctl", "restart", unit)
+        run("systemctl", "start", AGENT)  # waits for it
+        assert {"bound", "unbound"} <= {*os.listdir("/sys/class/net")}
+    services.stop(AGENT)
+    assert {"bound", "unbound"} & {*os.listdir("/sys/class/net")} == {"unbound"}
+    run("ip", "link", "delete", "unbound")
+    run("systemctl", "stop", HELPER)
+
+
 @pytest.mark.guards("F-86")
 def test_only_a_leave_unblocks_addresses(peer: Node) -> None:
     """They stay blocked through a restart, even for the moment without a helper, and after a stop."""
