@@ -444,6 +444,10 @@ class Fault(Enum):
         "on {name}, allow the port in the firewall")
     NOT_ALLOWED = ("the access rules of {name} do not allow {other_name} to reach {target}",
         "add a rule on {name}: `sudo wesher set allow+={rule}`")
+    BRIDGE_NOT_TRUSTED = (
+        "the access rules close this node's overlay address to the bridge {bridge}, whose name they do not recognize",
+        "if its containers need that address, give the bridge a name that starts with `docker`, or each time it is "
+        "created, run: sudo ip link set dev {bridge} group {group}")
     LARGE_PACKETS_LOST = "small packets get through the tunnel, but large ones do not", "on both nodes, [--mtu {mtu}]"
     PATH_TOO_NARROW = ("the path MTU to {name} is too small for tunnels with --mtu {old_mtu}",
         "on both nodes, [--mtu {mtu}]")

@@ -4,15 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
 
 import pytest
 
-from tests.deploy.machine import MachineFactory
-from tests.deploy.mesh import main_pid, start_pair
+from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.mesh import main_pid, start_pair, status
 from tests.deploy.packages import boot_with_packages
 from tests.deploy.releases import LATER, Layers, Way
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+
+BRIDGE_WITH_CONTAINER: Final = """
+ip link add {name} up type bridge
+ip address add 172.22.{number}.1/24 dev {name}
+ip netns add {name}
+ip link add vethc{number} up master {name} type veth peer name eth0 netns {name}
+ip -n {name} address add 172.22.{number}.2/24 dev eth0
+ip -n {name} link set eth0 up
+ip -n {name} route add default via 172.22.{number}.1
+"""
 
 
 def test_needrestart_leaves_wireguard_go_running_after_an_upgrade(
@@ -28,3 +39,29 @@ def test_needrestart_leaves_wireguard_go_running_after_an_upgrade(
         machine.run_ok("rm", "/etc/needrestart/conf.d/wesher.conf")
         machine.run_ok("needrestart", "-l", "-r", "a")
         assert main_pid(machine, "wesher-wireguard-go") != before, "it was the file that held needrestart back"
+
+
+@pytest.mark.cures("BRIDGE_NOT_TRUSTED")
+def test_the_commands_name_exactly_the_bridges_that_access_rules_cut_off(machine: Machine) -> None:
+    bridges = "br-0123456789ab", "docker-mailcow", "br-mailcow", "br-backend"
+    for number, name in enumerate(bridges):
+        machine.run_ok("sh", "-ec", BRIDGE_WITH_CONTAINER.format(name=name, number=number))
+    machine.run_ok("sh", "-ec", "mkdir -p ~/.ssh; ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/wesher")
+    machine.run_ok("wesher", "set", f"owner={machine.run_ok('cat', '/root/.ssh/wesher.pub').split()[1]}")
+    start_pair(machine)
+    machine.run_ok("script", "-qec", "wesher approve", "/dev/null", stdin="y\n")
+    ping = "ping", "-c1", "-W2", status(machine)["node"]["overlay_addr"]
+
+    def list_cut_off() -> list[str]:
+        return [name for name in bridges if machine.run("nsenter", f"--net=/run/netns/{name}", *ping).status != 0]
+
+    def list_named(*command: str) -> list[str]:
+        done = machine.run("wesher", *command)
+        return [name for name in bridges if name in done.out + done.err]
+
+    assert list_cut_off() == list_named("check", "--unit", "wesher") == list_named("why", "172.22.2.2") == []
+    assert list_named("set", "allow=web*:5432") == list_cut_off() == ["br-mailcow", "br-backend"]
+    assert list_named("check", "--unit", "wesher") == ["br-mailcow", "br-backend"]
+    fix = machine.run("wesher", "why", "172.22.2.2").out.rpartition("run: sudo ")[2]
+    machine.run_ok("sh", "-ec", fix)
+    assert list_named("check", "--unit", "wesher") == list_cut_off() == ["br-backend"]

@@ -33,6 +33,7 @@ from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard import wireguard_go
 from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error, predict_kernel_wireguard
+from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
 from wesher.options import NOBODY, Route, describe_value
 from wesher.text import abbreviate_list, escape_name
 
@@ -301,6 +302,8 @@ def check_access_rules(start: PlannedStart) -> CheckOutput:
         return
     if has_capability(NET_ADMIN):
         choose_table_flags(has_store=start.options.has_separate_helper and can_run_services())
+    for fault in find_untrusted_bridges(start.pinned.overlay_net.version).values():
+        yield warning(str(fault))
     names = [node.name for node in start.known_state.nodes]
     for rule in (one for one in start.pinned.allow if one != NOBODY):
         text = describe_value((rule,))

@@ -51,7 +51,8 @@ from wesher.host.addresses import find_source_address
 from wesher.host.files import identify_file
 from wesher.host.release import is_in_container
 from wesher.host.users import Credentials
-from wesher.launcher.wireguard.link import find_rules_in_front
+from wesher.launcher.wireguard.link import find_route_interface, find_rules_in_front
+from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
 from wesher.messages import CommandError, UserError
 from wesher.options import Contact, describe_value, parse_join
 from wesher.swim.io import Endpoint
@@ -331,6 +332,8 @@ class TunnelExaminer:
         gossip_port, wireguard_port = self._read_ports()
         name = Name(contact.host)
         is_node = any(one.has_cluster_key is not None or one.is_udp_answered for one in result.endpoint_results)
+        if not is_node and (fault := self._find_bridge_fault(found.endpoint.ip)):
+            return fault
         if contact.port not in (0, gossip_port) and not is_node:
             if contact not in self.list_port_contacts():  # probably the port of some other service
                 return Fault.NO_NODE_AT_PORT(name=name, port=contact.port)
@@ -343,6 +346,12 @@ class TunnelExaminer:
         if fault is None or (fault.fault is Fault.UDP_CLOSED and result.cluster_port_results):
             return Fault.NO_MEMBER_HERE(name=name)  # such a port exists for networks without UDP
         return fault
+
+    def _find_bridge_fault(self, address: Address) -> Diagnosis | None:
+        """Return the fault if `address` is one of this host's containers, and the access rules keep it out."""
+        if not self._daemon.settings.find("allow"):
+            return None
+        return find_untrusted_bridges(address.version).get(find_route_interface(address))
 
     def _find_diverting_rules(self) -> Iterator[StatusFault]:
         """Yield a fault for each routing rule that diverts mesh traffic from the tunnels."""

@@ -24,6 +24,7 @@ from wesher.host.systemd import Service, can_run_services, is_installed, read_se
 from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.start_options import StartOptions
 from wesher.launcher.wireguard.blocking import has_record
+from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
 from wesher.mesh.metadata import check_room_for_token
 from wesher.mesh.ownership import has_token_certificate
 from wesher.mesh.saved_state import SavedState, StateError
@@ -119,8 +120,10 @@ def review(
     connection whose source isn't in `cut_off`, by name or address. `may_relay` is as in `find_relay_conflict`."""
     if plan.changed and plan.is_running and not force:
         _protect_dependents(plan, may_relay)
-    if ALLOW in plan.changed and plan.is_running and plan.options.allow:
-        yield from _review_access_rules(plan.options.allow, plan.settings, cut_off, force=force)
+    if ALLOW in plan.changed and plan.options.allow:
+        yield from map(str, find_untrusted_bridges(plan.options.overlay_net.version).values())
+        if plan.is_running:
+            yield from _review_access_rules(plan.options.allow, plan.settings, cut_off, force=force)
 
 
 def get_daemon(settings: Settings) -> Daemon:

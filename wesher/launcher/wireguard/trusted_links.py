@@ -7,9 +7,14 @@ including one that appears later, such as another VPN's.
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
+from contextlib import closing
 from typing import Final
 
+from wesher.faults import Diagnosis, Fault
+from wesher.host.addresses import InterfaceKind, InterfaceReader, find_guest_interfaces
 from wesher.host.files import read_text
 
 TRUSTED_GROUP: Final = 7946
@@ -37,3 +42,16 @@ def is_trusted(interface: str) -> bool:
     if read_text(f"/sys/class/net/{interface}/netdev_group").strip() == str(TRUSTED_GROUP):
         return True
     return interface == "lo" or (interface.startswith(TRUSTED_PREFIXES) and not is_lookalike(interface))
+
+
+def find_untrusted_bridges(ip_version: int) -> dict[str, Diagnosis]:
+    """Return a fault for each bridge, by name, that seems to have only containers or virtual machines but isn't
+    trusted. That is too weak a guess to let it in, and keeping it out may be intended. Raises OSError."""
+    with closing(InterfaceReader(find_guest_interfaces(), overlay="")) as interfaces:
+        local = [one for one in interfaces.read() if one.kind is InterfaceKind.GUESTS]
+    names = (one.interface for one in local if one.address.version == ip_version and not one.address.is_link_local)
+    return {
+        name: Fault.BRIDGE_NOT_TRUSTED(bridge=shlex.quote(name), group=TRUSTED_GROUP)
+        for name in names
+        if os.path.isdir(f"/sys/class/net/{name}/bridge") and not is_trusted(name)
+    }
