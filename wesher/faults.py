@@ -472,6 +472,9 @@ class Fault(Enum):
         "have stopped that program instead, run: sudo truncate -s 0 {path}")
     HOSTS_MOUNT_STALE = ("names are out of date in containers that mounted the hosts file before it was replaced",
         "restart these containers: {containers}")
+    SWARM_PORT_TAKEN = ("Docker Swarm needs port {port} for its overlay networks, but wesher is using it",
+        "choose another PORT and open it for TCP and UDP; on every node, log in from outside the mesh and "
+        "[--cluster-port PORT]; then restart Docker (docs/reference/neighbours.md)")
     ACCEPTS_UNSIGNED = ("unsigned=all admits anyone who has the cluster key, even without the owner's approval",
         "rerun the interrupted `wesher-owner init` or, if all nodes are approved, [without --unsigned]")
     FEW_ANSWERS = ("this node is receiving too few replies (health score {number})",

@@ -341,6 +341,7 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.fleet.local.this_node": "the user's own `wesher members`",
         "wesher.fleet.local.trust": "the user's own record of what they have reviewed",
         "wesher.gateway.state": "root's own `wesher gateway`",
+        "wesher.diagnosis.swarm": "Docker's daemon.json, which is root's",
         "wesher.mesh.saved_state": "the state file, which has a reader of its own",
     }
     readers = {

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
+from tests.deploy.lan import Port
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import main_pid, start_pair, status
 from tests.deploy.packages import boot_with_packages
-from tests.deploy.releases import LATER, Layers, Way
+from tests.deploy.quick_start import join, pings
+from tests.deploy.releases import LATER, RUN, Layers, Way
+from tests.lab import Lab, Router, make_public, pages, until
+from tests.lab.faults import expect_cause
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -65,3 +70,41 @@ def test_the_commands_name_exactly_the_bridges_that_access_rules_cut_off(machine
     fix = machine.run("wesher", "why", "172.22.2.2").out.rpartition("run: sudo ")[2]
     machine.run_ok("sh", "-ec", fix)
     assert list_named("check", "--unit", "wesher") == list_cut_off() == ["br-backend"]
+
+
+@pytest.mark.cures("SWARM_PORT_TAKEN")
+def test_a_swarm_without_its_port_is_reported_and_gets_it_once_the_mesh_has_moved(
+    factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers], machine: Machine
+) -> None:
+    """The other node is behind NAT, so it has to find the manager at the new port."""
+    with Lab(0) as lab, boot_with_packages(factory, releases, layers(RUN), ["docker.io"]) as manager:
+        ports: list[Any] = [Port(lab, manager, "manager", 11), Port(lab, machine, "laptop", 12)]
+        make_public(ports[0])
+        lab.lan.ip("link set port11 master lan")
+        Router(lab, ports[1:])
+        manager.write("/etc/docker/daemon.json", '{"storage-driver": "vfs", "data-root": "/var/lib/elsewhere"}')
+        manager.run_ok("wesher", "set", "overlay-net=10.70.0.0/16")
+        manager.run_ok("sh", "-ec", "systemctl reset-failed; systemctl restart docker wesher")
+        assert join(machine, manager.run_ok("wesher", "invite").splitlines()[-1]).status == 0
+
+        def is_reported() -> bool:
+            return expect_cause(Fault.SWARM_PORT_TAKEN).is_in(manager.run("wesher", "status", "--check").out)
+
+        def has_swarm_the_port() -> bool:
+            return "dockerd" in manager.run_ok("ss", "-Hlntp", "sport = 7946")
+
+        assert not is_reported()
+        manager.run_ok("docker", "swarm", "init", "--advertise-addr", status(manager)["node"]["overlay_addr"])
+        assert (is_reported(), has_swarm_the_port()) == (True, False)
+
+        for node in (manager, machine):
+            node.run_ok("sh", "-ec", pages.NEIGHBOURS.find("sudo wesher set").removeprefix("sudo "))
+        manager.run_ok("sh", "-ec", pages.NEIGHBOURS.find("sudo systemctl restart docker").removeprefix("sudo "))
+        until(has_swarm_the_port, 30, "Swarm gossips")
+        until(lambda: [peer["state"] for peer in status(manager)["peers"]] == ["alive"], 30, "the laptop is back")
+        until(
+            lambda: all(node.run("wesher", "status", "--check").status == 0 for node in (manager, machine)),
+            30,
+            "all is well",
+        )
+        assert pings(machine, "manager")

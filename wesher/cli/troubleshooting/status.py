@@ -227,10 +227,12 @@ def find_problems(daemon: Daemon) -> list[str]:
     """Return the findings of `status --check`. This tests the tunnels, which may take seconds."""
     from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
     from wesher.diagnosis.stale_mounts import find_stale_mounts, list_stale_containers  # noqa: PLC0415
+    from wesher.diagnosis.swarm import find_swarm_conflict, is_in_swarm  # noqa: PLC0415
     from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
 
     find_host_problems = delegate(_find_host_problems, daemon.interface)
     list_containers = delegate(list_stale_containers, daemon.interface)
+    has_swarm = delegate(is_in_swarm)
     answer = _complete_status(daemon.get(NodeStatus), daemon)
     findings = TunnelExaminer(daemon, answer).explain_status()
     # This is not among the node's problems, or `wesher set` would undo it while a mesh is getting its owner.
@@ -238,6 +240,8 @@ def find_problems(daemon: Daemon) -> list[str]:
         update_setup(service=find_helper_service(daemon.interface))
         findings.append(str(Fault.ACCEPTS_UNSIGNED()))
     findings += find_host_problems()
+    if has_swarm():
+        findings += map(str, find_swarm_conflict(answer.node.gossip_addr.port))
     return [*findings, *map(str, find_stale_mounts(answer, list_containers()))]
 
 
