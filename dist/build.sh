@@ -251,7 +251,7 @@ add_wesher() {
   install -Dm 644 -t "$usr/lib/systemd/system" "$checkout"/dist/systemd/*.{path,service,socket}
   install -Dm 644 "$checkout/dist/systemd/preset" "$usr/lib/systemd/system-preset/90-wesher.preset"
   install -Dm 644 "$checkout/dist/systemd/needrestart.conf" "$tree/system/etc/needrestart/conf.d/wesher.conf"
-  install -Dm 644 -t "$usr/lib/wesher" "$checkout"/dist/systemd/{await-mounts,guard-rules}
+  install -Dm 644 -t "$usr/lib/wesher" "$checkout"/dist/systemd/{await-mounts,guard-rules,redirect-443}
   install -Dm 644 -t "$usr/share/doc/wesher/examples" "$checkout"/dist/systemd/drop-ins/*
   install -m 644 "$checkout/dist/release/copyright" "$usr/share/doc/wesher"
   mkdir -p "$usr/share/man/man1"

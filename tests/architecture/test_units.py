@@ -19,6 +19,7 @@ UNITS = sorted(path.name for path in SHIPPED.iterdir() if path.suffix in (".path
 MAX_EXPOSURE = {
     "wesher": 1.1,
     "wesher-privhelper": 1.3,
+    "wesher-443": 1.7,
     "wesher-block": 1.5,
     "wesher-egress": 1.9,
     "wesher-hosts": 2.2,

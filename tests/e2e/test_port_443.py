@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Callable
 
@@ -20,9 +19,8 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its
 
 
 def redirect_port(server: Node) -> None:
-    """Load the guide's rule."""
-    (rules,) = re.findall(r"(?ms)^table .*?^}$", pages.BLOCKED_UDP.find("sudo tee"))
-    server.inside.nft(f"{rules}\n")
+    """Load the rule of wesher-443.service."""
+    server.run("sh", "-c", (pages.ROOT / "dist/systemd/redirect-443").read_text())
 
 
 def set_up(lab: Lab) -> tuple[Node, Node, Router]:

@@ -33,7 +33,7 @@ def visit_network_with_only_443(world: World, computer: Computer, checks: Checks
     def localize(commands: str) -> str:
         return commands.replace("db1.example.com", str(world.get_contact(relay.name)))
 
-    relay.run(pages.BLOCKED_UDP.find("sudo tee"))
+    relay.run(pages.BLOCKED_UDP.find("sudo systemctl enable"))
     cloud.open_tcp_port(443)
     token = relay.run(localize(pages.BLOCKED_UDP.find("sudo wesher invite")))
     computer.run(pages.BLOCKED_UDP.find("sudo wesher join"), piped=token)

@@ -25,6 +25,7 @@ _HELPERS: Final = ("wesher-privhelper*",)
 _OTHERS: Final = (
     "wesher@*",
     "wesher-wireguard-go*",
+    "wesher-443*",
     "wesher-block*",
     "wesher-egress*",
     "wesher-hosts*",

@@ -1,0 +1,62 @@
+"""wesher-443.service under real systemd and nftables. tests/e2e/test_port_443.py has nodes that join through it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.mesh import connect, start_pair
+from tests.deploy.releases import RUN, on_each_debian
+from tests.lab import pages, until
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+
+
+def is_served(machine: Machine, address: str = "192.168.77.1") -> bool:
+    """Return whether another host can connect to port 443, once systemd has settled."""
+    until(lambda: machine.run_ok("systemctl", "list-jobs", "--no-legend") == "", 30, "no job is left")
+    return machine.run("nsenter", "--net=/run/netns/peer", "bash", "-c", f": </dev/tcp/{address}/443").status == 0
+
+
+def enable_redirect(machine: Machine) -> None:
+    start_pair(machine)
+    assert not is_served(machine)
+    machine.run_ok("sh", "-ec", pages.BLOCKED_UDP.find("sudo systemctl enable"))
+    assert is_served(machine)
+
+
+@on_each_debian
+def test_the_redirect_outlasts_firewall_reloads_a_new_port_and_a_reboot_but_not_an_uninstall(
+    factory: MachineFactory, machine: Machine
+) -> None:
+    enable_redirect(machine)
+    for event in (
+        "systemctl enable --now nftables; " + pages.BLOCKED_UDP.find("sudo systemctl reload"),
+        "systemctl reload nftables",
+        "systemctl restart nftables",
+        "systemctl stop nftables; systemctl start nftables",
+        "systemctl stop wesher; systemctl start wesher",
+        "wesher set cluster-port=7947",
+    ):
+        machine.run_ok("sh", "-ec", event)
+        assert is_served(machine), event
+
+    with factory.machine(machine.srv, machine.layer()) as rebooted:
+        connect(rebooted)
+        until(lambda: is_served(rebooted), 30, "the port is served after a reboot")
+        assert RUN.uninstall(rebooted).status == 0
+        assert "443" not in rebooted.run_ok("nft", "list", "ruleset")
+        assert rebooted.run_ok("find", "/etc/systemd/system", "-name", "wesher*") == ""
+
+
+def test_the_redirect_can_be_limited_to_one_address_and_turned_off(machine: Machine) -> None:
+    enable_redirect(machine)
+    machine.run_ok("ip", "address", "add", "192.168.77.9/24", "dev", "veth0")
+    setting = pages.BLOCKED_UDP.find("Environment=").replace("ADDRESS", "192.168.77.9")
+    machine.write("/etc/systemd/system/wesher-443.service.d/override.conf", f"[Service]\n{setting}\n")
+    machine.run_ok("sh", "-ec", "systemctl daemon-reload; systemctl restart wesher-443")
+    assert (is_served(machine), is_served(machine, "192.168.77.9")) == (False, True)
+
+    machine.run_ok("sh", "-ec", pages.BLOCKED_UDP.find("sudo systemctl disable"))
+    machine.run_ok("systemctl", "restart", "wesher")
+    assert not is_served(machine, "192.168.77.9")
