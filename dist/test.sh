@@ -56,6 +56,7 @@ if ((EUID == 0)); then
   if has_chosen tests/e2e/test_metrics.py; then packages+=(curl); fi
   install_packages
   if has_chosen tests/e2e/test_metrics.py; then unpack prometheus; fi
+  if has_chosen tests/e2e/test_port_443.py; then unpack nginx; unpack libnginx-mod-stream; fi
   if has_chosen tests/e2e/test_other_distributions.py; then unpack busybox; unpack rust-coreutils; fi
 fi
 make_venv "${WESHER_TEST_ENVIRONMENT:-dev}" # dist/test-nightly.sh also uses `lowest`

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 import pytest
 
 from tests.e2e.mesh import start, status
+from tests.e2e.owned_mesh import start_approved
 from tests.e2e.test_tokens import SETTINGS, assert_refused, join
-from tests.lab import Lab, Node, Router, make_public, pages, until
+from tests.lab import Daemon, Lab, Node, Router, make_public, pages, until
 from tests.lab.faults import expect, expect_cause
 from wesher.faults import Fault
 from wesher.joining.token import decode_token
 from wesher.options import Contact
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
+
+# dist/test.sh unpacks these.
+NGINX: Final = Path("/var/cache/wesher/nginx/usr/sbin/nginx")
+STREAM_MODULE: Final = Path("/var/cache/wesher/libnginx-mod-stream/usr/lib/nginx/modules/ngx_stream_module.so")
 
 
 def redirect_port(server: Node) -> None:
@@ -73,3 +80,23 @@ def test_a_missing_redirect_gets_a_warning_at_home_and_keeps_nobody_out(make_lab
     assert fault.is_in(laptop.wesher("why", contact, check=False).stdout)
     redirect_port(server)
     assert laptop.wesher("why", contact, check=False).returncode == 0
+
+
+@pytest.mark.needs(STREAM_MODULE.exists(), "nginx; run: sudo dist/test.sh tests/e2e/test_port_443.py")
+@pytest.mark.parametrize("begin", [start, start_approved], ids=["open", "owned"])
+def test_a_first_join_gets_its_tunnel_through_an_nginx_that_shares_the_port(
+    make_lab: Callable[[int], Lab], begin: Callable[..., Daemon]
+) -> None:
+    server, laptop = (lab := make_lab(2)).nodes
+    make_public(server)
+    Router(lab, [laptop]).allow_only_tcp(443)
+    (stream,) = pages.BLOCKED_UDP.list_blocks("nginx")
+    server.write("/run/nginx.conf", f"load_module {STREAM_MODULE}; daemon off; events {{}} {stream}".encode())
+    server.start_program(str(NGINX), "-e", "stderr", "-c", "/run/nginx.conf")
+    begin(server)
+    until(lambda: status(server) and server.run("ss", "-Hltn", "sport = 443").stdout, 10, "both are up")
+
+    begin(laptop, "--join", f"{server.address}:443")
+    until(lambda: laptop.ping(server.name) and server.ping(laptop.name), 30, "the tunnel works")
+    assert status(laptop)["node"]["hidden"]
+    assert status(server)["node"]["gossip_addr"] == f"{server.address}:7946"

@@ -41,7 +41,7 @@ from wesher.launcher.plan import (
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.start_options import StartOptions, check_option_conflicts
 from wesher.mesh.cluster_keys import ClusterKeys
-from wesher.mesh.nat import AddressAnswer, choose_answer, is_private_path
+from wesher.mesh.nat import AddressAnswer, choose_answer, is_private_path, is_proxied
 from wesher.mesh.saved_state import SavedState
 from wesher.swim.io import Endpoint, make_endpoint
 from wesher.wire.extensions import AddressReport
@@ -165,6 +165,9 @@ class PlannedStart:
             if found.own_ip is not None
         ]
         valid = [one for one in reports if not is_private_path(*one)]
+        if own is not None and all(one.tcp_errno for each in self.contact_results for one in each.cluster_port_results):
+            other_port = {found.endpoint.ip for found in results if found.endpoint.port != own.port}
+            valid += [one for one in reports if one.asked in other_port and is_proxied(*one, own.ip)]
         return choose_answer(valid, own.ip, is_of_this_host).report if own is not None and valid else None
 
     def is_ipv6_advertised(self) -> bool:

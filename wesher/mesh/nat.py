@@ -197,9 +197,15 @@ def measure_distance(ip: Address, own: Address) -> Distance:
     return Distance.PUBLIC_LINK if is_same_link(ip, own) else Distance.INTERNET
 
 
-def is_conclusive(asked: Address, report: AddressReport, identity: Identity) -> bool:
+def is_conclusive(asked: Address, report: AddressReport, identity: Identity, *, has_other_port: bool = False) -> bool:
     """Return whether the report from the member at `asked` shows how others reach this node. A failed callback to a
-    former address doesn't, because this node refuses to answer there."""
+    former address doesn't, because this node refuses to answer there.
+
+    If that member `has_other_port`, a proxy may serve it and hide the request's source. The node only resorts to that
+    port when the cluster port is silent (agent/dialler.py), which is reason enough to hide, unless members have reached
+    it at a public address: one lost packet must not cost the mesh a relay."""
+    if has_other_port and is_proxied(asked, report, identity.own_ip):
+        return is_private(identity.endpoint.ip) or not identity.is_reached
     is_refused = not report.is_reached and report.source != identity.own_ip and identity.is_former_ip(report.source)
     return not (is_refused or is_private_path(asked, report))
 
@@ -208,3 +214,8 @@ def is_private_path(asked: Address, report: AddressReport) -> bool:
     """Return whether a request to a public address arrived from a private one. The member is then a neighbour, and
     doesn't see the address that a cloud translates."""
     return is_private(report.source) and not is_private(asked)
+
+
+def is_proxied(asked: Address, report: AddressReport, own: Address) -> bool:
+    """Return whether the member seems to have called back a proxy of its own, instead of the host at `own`."""
+    return is_private_path(asked, report) and report.source != own and not report.is_reached

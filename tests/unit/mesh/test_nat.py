@@ -235,3 +235,27 @@ def test_a_node_is_not_hidden_because_it_refuses_an_answer_at_its_former_address
     identity = Identity("node2", OWN_IPV6.packed, 7946)
     identity.change_address(OWN.packed)
     assert is_conclusive(asked, AddressReport(source, is_reached=is_reached), identity) is counts
+
+
+@pytest.mark.parametrize("proxy", [ip_address("127.0.0.1"), ip_address("::1"), ip_address("172.17.0.2")])
+@pytest.mark.parametrize(
+    ("present", "was_reached", "counts"),
+    [
+        (PLAIN, False, True),
+        (PLAIN, True, True),
+        (SERVER, False, True),
+        (SERVER, True, False),
+        (TRANSLATED, True, False),
+    ],
+)
+def test_an_answer_through_a_proxy_counts_unless_the_node_is_known_to_be_public(
+    proxy: Address, present: Advertisement, was_reached: bool, counts: bool
+) -> None:
+    identity = advertising(present)
+    identity.is_reached = was_reached
+    assert is_conclusive(*missed(FAR, proxy), identity, has_other_port=True) is counts
+    assert not is_conclusive(*missed(FAR, proxy), identity)
+
+
+def test_a_neighbour_that_sees_the_nodes_own_address_has_no_proxy() -> None:
+    assert not is_conclusive(*missed(FAR, OWN), advertising(PLAIN), has_other_port=True)

@@ -200,9 +200,11 @@ class NatDetector:
             for task in asyncio.as_completed(tasks, timeout=timeout):
                 found = await task
                 referrals += self._list_referrals(found.nodes)
-                if found.address is None or not is_conclusive(found.endpoint.ip, found.address, identity):
+                asked, report = found.endpoint.ip, found.address
+                has_other_port = asked in self._gossip.dialler.other_ports
+                if report is None or not is_conclusive(asked, report, identity, has_other_port=has_other_port):
                     continue
-                answers.append(AddressAnswer(found.endpoint.ip, found.address))
+                answers.append(AddressAnswer(asked, report))
                 if is_final(answers[-1], farthest, identity.own_ip, is_of_this_host):
                     break
         except TimeoutError:
