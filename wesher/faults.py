@@ -48,6 +48,7 @@ _OPEN_UDP_THERE: Final = (
     f"{_SAME_PORT}; if so, open UDP ports {{port}} and {{wireguard_port}} on the remote node; {_SHOWS_COMMAND}; "
     f"this node {_RETRIES_UDP}, or at once if you [restart]"
 )
+_CHECK_CONTACTS: Final = "check that one of these nodes is running and that neither end blocks TCP port {port}"
 _IF_ONLY_443: Final = " (or ADDRESS:443, if this network allows no other port; see docs/guides/blocked-udp.md)"
 _REDIRECTS: Final = "accepts TCP port {other_port} and redirects it to {port} (docs/guides/blocked-udp.md)"
 _MAKE_WRITABLE: Final = "free up disk space or make the file writable"
@@ -363,8 +364,11 @@ class Fault(Enum):
     NO_WAY = ("this host has no route to {endpoint} ({error})",
         "connect this host to a network that can reach that address")
     HOST_SILENT = ("{endpoint} is not responding at all ({error})",
-        "check that {name} is up, that it still has this address, and that no firewall is dropping the packets")
+        "check that {name} is up, that it still has this address, and that no firewall at either end is dropping the "
+        "packets")
     PORTS_CLOSED = ("the host responds to ping, but {endpoint} is not responding over TCP or UDP",
+        "either end may be dropping the packets: if other nodes reach {name}, this host's network may allow only web "
+        "traffic, so use another network or port 443 (docs/guides/blocked-udp.md); otherwise, "
         f"on {{name}}, open TCP and UDP port {{port}} and UDP port {{wireguard_port}}; {_SHOWS_COMMAND}")
     TCP_CLOSED = ("{endpoint} responds over UDP but not over TCP",
         f"on {{name}}, open TCP port {{port}}; {_SHOWS_COMMAND}")
@@ -500,12 +504,12 @@ class Fault(Enum):
     # `wesher join`
     OLD_TOKEN = "{host} now has a different cluster key", "run `sudo wesher invite` on that node and use the new token"
     NO_CONTACT_ANSWERS = ("no node responded ({failures})",
-        "start one of these nodes and open its TCP port {port}, or create a new token with an ADDRESS that this host "
+        f"{_CHECK_CONTACTS}, or create a new token with an ADDRESS that this host "
         f"can reach: sudo wesher invite --at ADDRESS{_IF_ONLY_443}")
     NO_PORT_ANSWERS = ("no node responded ({failures})",
         f"check this host's network, that one of these nodes is running, and that it {_REDIRECTS}")
     NO_TOKEN_CONTACT_ANSWERS = ("no node responded ({failures})",
-        "start one of these nodes and open its TCP port {port}, or have the owner create a token with an ADDRESS that "
+        f"{_CHECK_CONTACTS}, or have the owner create a token with an ADDRESS that "
         f"this host can reach: wesher-owner invite --for '{{prefix}}*' --at ADDRESS{_IF_ONLY_443}")
     NO_ROUTE_TO_CONTACTS = ("this host has no {version} route to any node in the token ({failures})",
         "connect this host to the network; if it only supports the other IP version, create the token on a node that "

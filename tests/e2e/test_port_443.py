@@ -9,6 +9,7 @@ from typing import Final
 
 import pytest
 
+from tests.e2e.diagnosis import why
 from tests.e2e.mesh import start, status
 from tests.e2e.owned_mesh import start_approved
 from tests.e2e.test_tokens import SETTINGS, assert_refused, join
@@ -100,3 +101,12 @@ def test_a_first_join_gets_its_tunnel_through_an_nginx_that_shares_the_port(
     until(lambda: laptop.ping(server.name) and server.ping(laptop.name), 30, "the tunnel works")
     assert status(laptop)["node"]["hidden"]
     assert status(server)["node"]["gossip_addr"] == f"{server.address}:7946"
+
+
+def test_a_laptop_that_does_not_know_port_443_yet_is_sent_to_the_guide(make_lab: Callable[[int], Lab]) -> None:
+    """The server's ports are open, so being told to open them wouldn't help."""
+    server, laptop, hotel = set_up(make_lab(2))
+    start(laptop, "--join", server.address)
+    until(lambda: laptop.ping(server.name), 20, "the laptop reaches the server")
+    hotel.allow_only_tcp(443)
+    assert pages.BLOCKED_UDP.path in why(laptop, server.name).remedy
