@@ -142,9 +142,9 @@ class Fault(Enum):
     CLOCK_AHEAD = ("this node is ignoring {names}, whose clock is more than a day ahead",
         "correct whichever clock is wrong")
     CLOCK_BEHIND = (
-        "the clock is {number} minutes behind the time of wesher's last run, so other nodes may refuse this node's "
-        "tunnels",
-        "set the clock")
+        "the clock is {number} minutes behind the time of wesher's last run, which may be why some nodes ignore this "
+        "node's handshakes",
+        "set the clock if it is wrong; nodes that run this version recover from that by themselves within a minute")
     NOT_SIGNED_HERE = _NOT_APPROVED, "`sudo wesher status` shows the command that the owner needs to run"
     NOT_SIGNED_YET = (_NOT_APPROVED,
         "have the owner run `wesher-owner {approval}`, or run this on a node that has their key: {command}")

@@ -191,6 +191,7 @@ def _metadata() -> Iterator[bytes]:
             wide, single = ("10.42.0.0/16", "192.168.7.9") if address.version == 4 else ("fd01::/64", "fd02::9")
             networks = AdvertisedSubnet(ip_network(wide)), AdvertisedSubnet(ip_network(single), is_silent=True)
             yield node_meta.encode(NodeMeta(address, bytes(range(32)), form, claimed, networks=networks))
+            yield node_meta.encode(NodeMeta(address, bytes(range(32)), form, claimed, unanswered=1))
 
 
 def _state_files() -> Iterator[bytes]:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.checks import check
+from tests.e2e.firewall import dropping, rules
 from tests.e2e.layouts import LAUNCHED, SPLIT, Layout
 from tests.e2e.mesh import (
     AGENT_UID,
@@ -128,7 +129,9 @@ def node_key(node: Node) -> str:
     return node.run("sh", "-c", f"wg pubkey <{KEY}").stdout.strip()
 
 
-def test_a_node_with_an_owner_reports_a_clock_behind_its_last_run(make_lab: Callable[[int], Lab]) -> None:
+def test_a_node_with_an_owner_reports_a_clock_behind_its_last_run_until_its_tunnels_work(
+    make_lab: Callable[[int], Lab],
+) -> None:
     """All machines of the lab have one clock. So the state file gets a later time."""
     nodes = make_lab(2).nodes
     second = join_up(start, nodes, *OPEN)[1]
@@ -137,12 +140,18 @@ def test_a_node_with_an_owner_reports_a_clock_behind_its_last_run(make_lab: Call
     second.wait(10)
     path = f"{nodes[1].state_dir}/{INTERFACE}.json"
     saved = json.loads(nodes[1].read(path))
-    saved["Nodes"][0]["Wesher"]["Seen"] += 3 * 3600 + 30
+    saved["Nodes"][0]["Wesher"]["Seen"] += 3 * 3600
     nodes[1].write(path, json.dumps(saved).encode())
 
+    dropping(nodes[0], "udp dport 51820")
+    dropping(nodes[1], "udp dport 51820")
     start(nodes[1], *OPEN)
+    until(lambda: (found := status(nodes[1])) and found["problems"], 30, "its handshakes go unanswered")
+    assert_reports(nodes[1].wesher("status").stdout, Fault.CLOCK_BEHIND)
+    for node in nodes:
+        rules(node, "")
     await_mesh(nodes)
-    assert_reports(nodes[1].wesher("status").stdout, Fault.CLOCK_BEHIND, number=180)
+    until(lambda: status(nodes[1])["problems"] == [], 10, "the clock no longer matters")
 
 
 @pytest.mark.parametrize(

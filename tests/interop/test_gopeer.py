@@ -39,7 +39,7 @@ def test_each_version_of_the_go_wesher_reads_only_its_own_form_of_the_metadata(
     keys = (b"aaaa",) * MAX_ANNOUNCED_KEYS
     own = ip_address(overlay), peer_key(meta), FORMS[shape], AddressClaim(3, 123456)
     networks = (AdvertisedSubnet(ip_network("192.168.7.0/24" if "." in overlay else "fd01::/64"), is_silent=True),)
-    ours = NodeMeta(*own, keys, "1.2.3+sixteen.ch", certificate, networks=networks)
+    ours = NodeMeta(*own, keys, "1.2.3+sixteen.ch", certificate, networks=networks, unanswered=1)
     read = decode(encode(ours))
 
     prefix = {"master": "", "v026": "/32" if "." in overlay else "/128"}[shape]

@@ -47,6 +47,7 @@ from wesher.swim.io import Endpoint
 from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.version import VERSION
+from wesher.wire.limits import MAX_SENT_META_BYTES
 
 MIN_SAVE_INTERVAL_S: Final = 1.0
 """Limits the writes while the membership changes quickly."""
@@ -77,6 +78,7 @@ def encode_own_metadata(
     alternate_ip: Address | None = None,
     *,
     is_relay: bool,
+    unanswered: int = 0,
 ) -> bytes:
     """Return this node's metadata, with as many of the keys' `fingerprints` as fit.
 
@@ -86,7 +88,10 @@ def encode_own_metadata(
     version = VERSION[:MAX_VERSION_CHARS]
     claim = replace(session.claim, flags=(RELAY_FLAG | CARRIER_FLAG) * is_relay)
     own = session.address, session.pinned.public_key, meta_format, claim
-    return encode(NodeMeta(*own, keys, version, certificate, local_ip, tuple(subnets), alternate_ip))
+    meta = NodeMeta(*own, keys, version, certificate, local_ip, tuple(subnets), alternate_ip, unanswered)
+    encoded = encode(meta)
+    # The limits on --routes reserve no room for `unanswered`, so it may have to borrow that of the version.
+    return encoded if len(encoded) <= MAX_SENT_META_BYTES else encode(replace(meta, version=None))
 
 
 class LocalNode:
@@ -125,6 +130,7 @@ class LocalNode:
         self.keys = keys
         self.subnets: Sequence[AdvertisedSubnet] = ()
         self._advertised_fingerprints = keys.fingerprints
+        self._unanswered = 0
         self._meta_format = meta_format
         self._node = node
         self._go_members = node.make_subset(lambda member: read_go_format(member) is not None)
@@ -355,11 +361,16 @@ class LocalNode:
         self._node.identity.alternate_ip = address
         self.advertise()
 
-    def advertise(self) -> None:
+    def advertise_unanswered(self, bitmap: int) -> None:
+        """Advertise other peers as not answering. That takes a new incarnation even if their bitmap is the same."""
+        self._unanswered = bitmap
+        self.advertise(is_forced=True)
+
+    def advertise(self, *, is_forced: bool = False) -> None:
         """Advertise the metadata again if any of it has changed."""
         identity = self._node.identity
         meta = self._encode_metadata(identity.local_ip, is_hidden=identity.is_hidden)
-        if meta != self._node.me.meta:
+        if is_forced or meta != self._node.me.meta:
             self._node.update_meta(meta)
             self._gossip.process_output()
 
@@ -373,4 +384,5 @@ class LocalNode:
             self.subnets,
             None if is_hidden else self._node.identity.alternate_ip,
             is_relay=self._gossip.relay is not None and not is_hidden,
+            unanswered=self._unanswered,
         )

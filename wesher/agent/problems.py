@@ -7,8 +7,8 @@ as long as some public node can relay for it.
 Clocks matter in two ways. A node takes its first incarnation from its clock, and ignores members whose incarnation is
 more than a day ahead of it. One of the two clocks is then wrong, and only an operator can tell which; a host without a
 battery-backed clock may ignore every member at first. WireGuard also rejects a handshake that is older than the last
-one with the same key, so a node that keeps its key while its clock is set back may have no tunnels until the clock
-catches up.
+one with the same key, so a clock that has gone back is worth mentioning, but only while handshakes go unanswered
+(mesh/unanswered.py).
 """
 
 from __future__ import annotations

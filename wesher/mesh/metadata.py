@@ -22,6 +22,7 @@ that use the other. This module reads both, and writes whichever the caller choo
     kind 4              the version of wesher that the node runs: 1 to 16 ASCII letters, digits, and `.+-~_`
     kind 5              the subnets that the node advertises (mesh/advertised_subnets.py)
     kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
+    kind 7              a bitmap of the peers that don't answer its handshakes (mesh/unanswered.py), u64 big-endian
 
 Flag bit 0 means that the node relays packets between hidden members (agent/relay/forwarding.py), and bit 1 that it
 accepts tunnels over TCP (agent/relay/carriers.py).
@@ -65,6 +66,8 @@ MAX_ANNOUNCED_KEYS = 4  # a reader ignores all fingerprints if there are more
 
 MAX_VERSION_CHARS = 16
 
+UNANSWERED_SIZE = 8
+
 RELAY_FLAG = 1  # in the flags of a claim
 CARRIER_FLAG = 2
 
@@ -75,6 +78,7 @@ _LOCAL_ADDR_KIND = 3
 _VERSION_KIND = 4
 _SUBNETS_KIND = 5
 _ALTERNATE_ADDR_KIND = 6
+_UNANSWERED_KIND = 7
 _VERSION_TEXT = re.compile(rf"[0-9A-Za-z.+~_-]{{1,{MAX_VERSION_CHARS}}}")
 _U8_MAX, _U32_MAX = 0xFF, 0xFFFF_FFFF
 
@@ -143,6 +147,7 @@ class NodeMeta:
         local_addr          the node's address in its own network; None if that is the one it advertises
         networks            the subnets that it advertises
         alternate_addr      its public address in the other IP version; None if it has none
+        unanswered          the field of kind 7, or 0
 
     Other values raise ValueError."""
 
@@ -156,6 +161,7 @@ class NodeMeta:
     local_addr: IPv4Address | IPv6Address | None = None
     networks: tuple[AdvertisedSubnet, ...] = ()
     alternate_addr: IPv4Address | IPv6Address | None = None
+    unanswered: int = 0
 
     def __post_init__(self) -> None:
         if len(self.key_fingerprints) > MAX_ANNOUNCED_KEYS or any(
@@ -173,6 +179,7 @@ class NodeMeta:
             self.local_addr,
             self.networks or None,
             self.alternate_addr,
+            self.unanswered or None,
         )
         if self.claim is None and further != (None,) * len(further):
             raise ValueError("only a node with a claim announces its keys, version, certificate, address and networks")
@@ -283,6 +290,7 @@ def _encode_extension(claim: AddressClaim, meta: NodeMeta) -> bytes:
         (_VERSION_KIND, version or None),
         (_SUBNETS_KIND, encode_subnets(meta.networks) if meta.networks else None),
         (_ALTERNATE_ADDR_KIND, None if meta.alternate_addr is None else meta.alternate_addr.packed),
+        (_UNANSWERED_KIND, meta.unanswered.to_bytes(UNANSWERED_SIZE) if meta.unanswered else None),
     ]
     fields = b"".join(bytes([kind, len(value)]) + value for kind, value in found if value is not None)
     fingerprints = bytes([len(keys)]) + b"".join(keys) if keys or fields else b""
@@ -449,6 +457,7 @@ def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
         return meta
     fields = _parse_fields(extension[ends:])
     version, certificate = fields.get(_VERSION_KIND, b"").decode("latin-1"), fields.get(_CERTIFICATE_KIND)
+    unanswered = fields.get(_UNANSWERED_KIND, b"")
     return replace(
         meta,
         key_fingerprints=tuple(extension[at : at + FINGERPRINT_SIZE] for at in range(begins, ends, FINGERPRINT_SIZE)),
@@ -457,6 +466,7 @@ def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
         local_addr=_parse_address_field(fields.get(_LOCAL_ADDR_KIND, b"")),
         networks=decode_subnets(fields.get(_SUBNETS_KIND, b""), meta.overlay_addr.version),
         alternate_addr=_parse_address_field(fields.get(_ALTERNATE_ADDR_KIND, b"")),
+        unanswered=int.from_bytes(unanswered) if len(unanswered) == UNANSWERED_SIZE else 0,
     )
 
 

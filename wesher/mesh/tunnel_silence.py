@@ -56,6 +56,7 @@ class Silence:
 
     def __init__(self, delay_s: float = 0.0) -> None:
         self.verdict = Verdict.UNKNOWN
+        self.quiet_since = -inf  # the last reply, or the start of the wait for a handshake
         self._delay_s = delay_s
         self._counters = 0, 0
         self._last_handshake = 0
@@ -104,7 +105,7 @@ class Silence:
         if self._patience_s is not None:
             self._handshake_due_at = now + self._patience_s
             self._expect(self._handshake_due_at, Verdict.SILENT)
-            self._patience_s, self._observed_at = None, now
+            self._patience_s, self._observed_at, self.quiet_since = None, now, now
 
     def stop(self) -> None:
         """Reset the verdict to UNKNOWN, and expect nothing until the tunnel sends again."""
@@ -134,7 +135,7 @@ class Silence:
         if received_bytes:
             self._confirmation_due_at = now + (SECOND_CONFIRMATION_S if self._delay_s else CONFIRMATION_S)
         if rx_bytes and received_bytes and (has_shaken_hands or received_bytes not in _INITIATIONS_BYTES):
-            self.verdict, self._deadline = Verdict.WORKS, inf
+            self.verdict, self._deadline, self.quiet_since = Verdict.WORKS, inf, now
         elif now >= self._deadline:
             self.verdict, self._deadline = self._verdict_at_deadline, inf
         elif sent_bytes > _KEEPALIVE_BYTES and self._deadline == inf and self.verdict is not Verdict.SILENT:

@@ -94,6 +94,10 @@ class Computer(Machine):
             return "over TCP"
         return "nowhere" if endpoint is None else f"{'relayed' if endpoint.ip in link.blocked else 'direct'} {endpoint}"
 
+    def ignores_handshakes_of(self, other: Computer) -> bool:
+        device, _ = self._get_tunnels()
+        return other.helper is not None and device.get_latest_initiation_s(other.helper.public_key) > other.calendar()
+
     def _get_tunnels(self) -> tuple[WireGuard, FakeLink]:
         assert isinstance(self.system.device, WireGuard)
         return self.system.device, self.system.link

@@ -31,10 +31,14 @@ from tests.sim.world.host import Host
 from tests.sim.world.internet import Internet, Kind, Line, Packet, Site, can_open
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
+from tests.sim.world.wireguard import REJECT_AFTER_TIME_S
 from wesher.mesh.traversal.attempts import PUNCH_REST_S
 from wesher.options import Route
 
 HEAL_WITHIN_S: Final = 30.0
+
+HEAL_AFTER_CLOCK_WITHIN_S: Final = 60.0
+"""The limit while a WireGuard has a timestamp from before a clock went back, which may only show at a later event."""
 
 SETTLE_WITHIN_S: Final = 400.0
 """A mesh that works may take this long to leave a relay for a direct path, and to stop reporting what is over."""
@@ -205,16 +209,20 @@ class World:
         """Check that all pairs with a path can talk in time. Of each pair, the second end stays quiet until the first
         one has got through, because one packet from the right end repairs a tunnel."""
         cluster, began_at = self.cluster, self.cluster.now
+        limit_s = HEAL_AFTER_CLOCK_WITHIN_S if self._has_future_timestamp() else HEAL_WITHIN_S
         pairs = [self.rng.sample(pair, 2) for pair in combinations(self.running, 2) if self.has_path(*pair)]
         waiting = [[_Ping(one, other), _Ping(other, one)] for one, other in pairs] + self._list_subnet_pings()
         while waiting := [left for pings in waiting if (left := [ping for ping in pings if not ping.replies])]:
-            if cluster.now >= began_at + HEAL_WITHIN_S:
+            if cluster.now >= began_at + limit_s:
                 raise Fault(f"{cluster.now:.3f}: not healed: {'; '.join(str(pings[0]) for pings in waiting)}")
             for pings in waiting:
                 pings[0].send()
             cluster.run(PING_INTERVAL_S / 2)
         cluster.report(f"healed after {cluster.now - began_at:.1f} s")
-        cluster.recoveries.append((cluster.now - began_at, HEAL_WITHIN_S))
+        cluster.recoveries.append((cluster.now - began_at, limit_s))
+
+    def _has_future_timestamp(self) -> bool:
+        return any(one.ignores_handshakes_of(other) for one, other in permutations(self.running, 2))
 
     def _list_subnet_pings(self) -> list[list[_Ping]]:
         gateways = [computer for computer in self.running if computer.routes]
@@ -455,6 +463,45 @@ def lose_or_regain_udp(world: World, computer: Computer) -> None:
         world.cluster.report(f"its router: {site}")
 
 
+def boot_in_the_past(world: World, computer: Computer) -> None:
+    """A board without a battery loses power, and its router may come back with another address."""
+    computer.power_off()
+    _set_clock_back(world, computer)
+    if _is_in_a_home(world, computer) and world.rng.random() < 0.5:
+        get_new_address(world, computer)
+    world.wait()
+    computer.power_on()
+
+
+def step_clock_back(world: World, computer: Computer) -> None:
+    """The clock is set back, or corrected after it was ahead. That only matters once the sessions have expired."""
+    if world.rng.random() < 0.5:
+        _set_clock_back(world, computer)
+    else:
+        computer.step_clock(3600)
+        lose_power(world, computer)
+        world.expect_healing()
+        computer.step_clock(-3600)
+    world.cluster.run(world.rng.choice([0, REJECT_AFTER_TIME_S]))
+
+
+def restore_snapshot(world: World, computer: Computer) -> None:
+    """The state file and the clock return to an earlier moment."""
+    content, taken_at = computer.disk.content, world.cluster.now
+    world.cluster.run(REJECT_AFTER_TIME_S)
+    world.expect_healing()
+    computer.power_off()
+    computer.disk.content = content
+    computer.step_clock(int(taken_at - world.cluster.now))
+    computer.power_on()
+
+
+def _set_clock_back(world: World, computer: Computer) -> None:
+    seconds = world.rng.choice([600, 3600, 5 * 3600])  # four events stay within the skew that gossip allows
+    world.cluster.report(f"its clock goes back by {seconds} s")
+    computer.step_clock(-seconds)
+
+
 def _is_in_a_home(world: World, computer: Computer) -> bool:
     site = computer.host.site
     return site is not None and site.kind is Kind.HOME and site is not world.hub.host.site
@@ -471,6 +518,9 @@ EVENTS: Final[dict[Callable[[World, Computer], None], Callable[[World, Computer]
     be_partitioned: lambda *_: True,
     be_filtered: lambda world, computer: computer is not world.hub,
     lose_or_regain_udp: _is_in_a_home,
+    boot_in_the_past: lambda *_: True,
+    step_clock_back: lambda *_: True,
+    restore_snapshot: lambda *_: True,
 }
 """Each event, and which computers it can hit."""
 

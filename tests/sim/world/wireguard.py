@@ -1,6 +1,7 @@
 """WireGuard without its cryptography: the handshake, the timers and the roaming of the whitepaper's sections 5 and 6.
 
 The messages have their real sizes, indexes and mac1, because relays read those.
+An initiation carries the time on its sender's clock, and is dropped unless that is later than the peer's last one.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ REKEY_TIMEOUT_S: Final = 5.0
 KEEPALIVE_TIMEOUT_S: Final = 10.0
 MAX_JITTER_S: Final = 0.334
 MAX_STAGED_PACKETS: Final = 128
+TIMESTAMP_RESOLUTION_S: Final = 2**24 / 1e9
 
 MAX_NESTING: Final = 8
 """A packet that enters the tunnels of one host more often is in a loop."""
@@ -102,6 +104,11 @@ class WireGuard(FakeDevice):
     def get_endpoint(self, key: bytes) -> Endpoint | None:
         return self._tunnels[key].endpoint if key in self._tunnels else None
 
+    def get_latest_initiation_s(self, key: bytes) -> float:
+        """Return the time in the peer's last initiation, in seconds since 2020."""
+        stamp = self._tunnels[key].latest_initiation if key in self._tunnels else 0
+        return stamp * TIMESTAMP_RESOLUTION_S - EPOCH_2020
+
     # --- sending
 
     def send(self, packet: Packet) -> None:
@@ -147,7 +154,7 @@ class WireGuard(FakeDevice):
             tunnel.staged.clear()
         elif now >= tunnel.handshake_sent_at + REKEY_TIMEOUT_S and self.key is not None:
             tunnel.initiated_index, tunnel.handshake_sent_at = self._make_index(), now
-            stamp = self._host.internet.take_number().to_bytes(8, "big")
+            stamp = int((EPOCH_2020 + self._calendar()) / TIMESTAMP_RESOLUTION_S).to_bytes(8, "big")
             self._start_timer(tunnel, "retry", REKEY_TIMEOUT_S, self._initiate, restarts=True)
             self._transmit(tunnel, _sign((_INITIATION + tunnel.initiated_index + self.key + stamp), 116, tunnel.key))
 

@@ -99,4 +99,5 @@ def main() -> None:
         udp.sendmsg([reply], [(socket.IPPROTO_IP, IP_PKTINFO, bytes(4) + member + bytes(4))], 0, sender)
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -201,6 +201,16 @@ class PathMonitor:
             self._orders.append(partial(self._paths.reset, peer.public_key))
             self._request_sync()
 
+    def forget_timestamp(self, public_key: bytes) -> None:
+        self._orders.append(partial(self._paths.forget_timestamp, public_key))
+        self._request_sync()
+
+    def get_quiet_since(self, public_key: bytes) -> float:
+        return self._paths.get_quiet_since(public_key)
+
+    def get_reach(self, public_key: bytes) -> Reach:
+        return self._paths.get_reach(public_key)
+
     def list_testable_peers(self) -> list[Peer]:
         return [peer for peer in self._peers.values() if self._paths.is_testable(peer.public_key)]
 

@@ -17,6 +17,7 @@ from wesher.agent.tunnels.hole_punching import HolePuncher
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
 from wesher.agent.tunnels.size_tests import SizeTester
+from wesher.agent.tunnels.unanswered import HandshakeRecovery
 from wesher.host.addresses import read_interface_index
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.own_address import MoveBackoff
@@ -47,6 +48,7 @@ class Tunnels:
     peer_sync    chooses the peers and their paths, and sends them to the helper
     puncher      replaces the relayed paths between hidden nodes with direct ones
     sizes        tests whether the paths carry full-sized packets
+    recovery     gets handshakes accepted again after a clock has gone back
     conflicts    moves this node to another overlay address if a member has a better claim to it
     status       caches what WireGuard reports about the peers
     reporter     describes the tunnels to members that run `wesher why` or `wesher graph`
@@ -74,6 +76,7 @@ class Tunnels:
         self.sizes = SizeTester(
             gossip, self.peer_sync.path_monitor, core.rng, mtu=session.pinned.mtu, port=node.identity.port
         )
+        self.recovery = HandshakeRecovery(node, local_node, self.peer_sync.path_monitor)
         self.conflicts = AddressConflictResolver(
             helper, node, local_node, self.peer_sync, core.known_nodes, MoveBackoff(core.rng), subnets
         )
@@ -102,6 +105,7 @@ class Tunnels:
             self.peer_sync.path_monitor.run(),
             self.puncher.run(),
             self.sizes.run(),
+            self.recovery.run(),
             *([self._rendezvous.run()] if self._rendezvous else []),
             self.conflicts.run(),
             self._go_sessions.run(),
