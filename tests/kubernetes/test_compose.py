@@ -116,7 +116,7 @@ def test_behind_nat_the_sidecars_agent_is_upgraded_without_losing_a_packet(
     host.run(f"{SIDECAR} build")
     before, ping = {*host.run("docker ps -q").split()}, db1.start_program("ping", "-n", "-i0.05", "app1")
     host.run(list_commands("compose.yaml")[-1])
-    until(lambda: host.run(f"{status} --check"), 30, "the new agent is healthy", 1)
+    until(lambda: host.attempt(f"{status} --check").returncode == 0, 30, "the new agent is healthy", 1)
     witness.await_calls("app1")
     assert len(before - {*host.run("docker ps -q").split()}) == 1
     assert count_lost_packets(ping.stdout_text()) == 0

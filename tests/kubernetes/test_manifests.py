@@ -29,6 +29,11 @@ def deploy(cluster: Cluster, db1: Node, file: str, workload: str, **patches: dic
     db1.start("--user", USERS, "--cluster-key-file", KEY_FILE, "--overlay-net", "100.64.0.0/16", "--join", contact)
 
 
+def count_fragments(cluster: Cluster, pod: str) -> int:
+    names, values, *_ = map(str.split, cluster.kubectl(f"exec {pod} -c app -- cat /proc/net/snmp").splitlines())
+    return int(values[names.index("FragCreates")])
+
+
 def test_the_stateful_set_forms_a_mesh_that_survives_crashes_scaling_and_an_update(
     cluster: Cluster, db1: Node, witness: Witness
 ) -> None:
@@ -40,9 +45,9 @@ def test_the_stateful_set_forms_a_mesh_that_survives_crashes_scaling_and_an_upda
     assert "wesher-1" in cluster.desk.run(list_commands("kubernetes.yaml")[2])
 
     # `why` sends the largest packets that the tunnel takes.
+    fragments = count_fragments(cluster, "wesher-0")
     assert "No step is broken" in cluster.kubectl("exec wesher-0 -c agent -- wesher why wesher-1")
-    names, values, *_ = map(str.split, cluster.kubectl("exec wesher-0 -c app -- cat /proc/net/snmp").splitlines())
-    assert values[names.index("FragCreates")] == "0"
+    assert count_fragments(cluster, "wesher-0") == fragments
 
     busy = "for n in 1 2 3 4; do timeout 40 sha256sum /dev/zero & done; wait"
     cluster.kubectl(f"exec wesher-0 -c app -- sh -c '{busy}'")
