@@ -260,6 +260,11 @@ class Promises(RuleBasedStateMachine):
 
         return sum(not is_replaced(other) for other in self.peers) < self.pinned.max_peers
 
+    def _only_asks_for_name(self, peer: Peer) -> bool:
+        """Such a request leaves the tunnel as it is. What has happened to the host since is left to the next check."""
+        is_plain = peer.keeps_endpoint and not peer.is_reset and not peer.is_name_deferred
+        return is_plain and replace(peer, is_name_deferred=True) in self.peers
+
     def _list_possible_holders(self, claim: Claim) -> list[Claim]:
         """A line stays an approved node's when a token claims it, or an old certificate could be used to release it."""
         same_line = [other for other in self.claim_of.values() if line(other.peer) == line(claim.peer)]
@@ -335,11 +340,21 @@ class Promises(RuleBasedStateMachine):
         if writes_hosts:
             self.write_hosts()
 
+    @precondition(lambda self: any(peer.is_name_deferred for peer in self.peers))
+    @rule()
+    def ask_for_a_deferred_name(self) -> None:
+        peer = next(peer for peer in self.peers if peer.is_name_deferred)
+        named = replace(peer, is_name_deferred=False, is_reset=False, keeps_endpoint=True)
+        self._set_peer(replace(self.claim_of[peer], peer=named))
+
     def _set_peer(self, claim: Claim) -> None:
         if not self.pinned.owners:
             claim = Claim(replace(claim.peer, certificate=b""), None, has_token=False)
         peer = claim.peer
-        is_acceptable = self._may_stay(claim) and self._has_room(peer) and not self._is_reserved(claim)
+        only_asks_for_name = self._only_asks_for_name(peer)
+        is_acceptable = only_asks_for_name or (
+            self._may_stay(claim) and self._has_room(peer) and not self._is_reserved(claim)
+        )
         if is_acceptable:
             self.claim_of[peer] = claim
             self.revoked_lines.discard(line(peer))
@@ -351,6 +366,8 @@ class Promises(RuleBasedStateMachine):
             )
         with self._act():
             assert (self.helper.set(peer) is PeerVerdict.ACCEPTED) is is_acceptable
+            if only_asks_for_name:
+                return
             assert (peer.public_key in self.device.peers) is is_acceptable
             if is_acceptable:
                 assert self.device.allowed[peer.overlay_addr] == peer.public_key
