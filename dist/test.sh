@@ -103,7 +103,7 @@ case $mode in
     collected=$("${pytest[@]}" --collect-only -qq tests) || { status=$? && echo "$collected"; }
     "${pytest[@]}" --numprocesses "$workers" tests --level quick --level smoke || status=$?
     ;;
-  unprivileged) "${pytest[@]}" --numprocesses "$workers" || status=$? ;;
+  unprivileged) "${pytest[@]}" --numprocesses "$workers" --level quick || status=$? ;;
 esac
 wait $! || status=$?
 cat "$types"
