@@ -139,7 +139,7 @@ class Fault(Enum):
         f"start a public node or check this host's network; if the public node has a new ADDRESS, {_JOIN_AGAIN}")
     NO_RELAY = ("{names} and {other_name} are behind NAT, and no public node is acting as a relay",
         "on a public node that is not a Go node, [without --no-relay --bind-addr]")
-    CLOCK_AHEAD = ("this node is ignoring {names}, whose clock is more than a day ahead",
+    CLOCK_AHEAD = ("this node is ignoring {names}, whose clock is decades ahead",
         "correct whichever clock is wrong")
     CLOCK_BEHIND = (
         "the clock is {number} minutes behind the time of wesher's last run, which may be why some nodes ignore this "
@@ -326,7 +326,7 @@ class Fault(Enum):
     NAME_CONFLICT = "name (ignoring case) belongs to {name}", _RENAME_ONE
     NOT_A_MEMBER = "it is not in this node's member list", "check the status of both nodes again in a moment"
     PEER_LEFT = "it has left the mesh (incarnation {number})", ""
-    CLOCK = "its clock is more than a day ahead", "compare `date` on both hosts, and correct whichever clock is wrong"
+    CLOCK = "its clock is decades ahead", "compare `date` on both hosts, and correct whichever clock is wrong"
     METADATA_UNREAD = ("it cannot read this node's metadata",
         "[without --meta-format]; if the Go nodes run different versions, install the same version on all of them")
     NO_TUNNEL_YET = "there is no tunnel yet", "if this persists, see that node's log"

@@ -219,12 +219,12 @@ def test_a_member_that_does_not_run_is_named(make_lab: Callable[[int], Lab], end
 
 
 @pytest.mark.cures("CLOCK")
-def test_a_member_whose_clock_is_days_ahead_is_named(make_lab: Callable[[int], Lab]) -> None:
+def test_a_member_whose_clock_is_decades_ahead_is_named(make_lab: Callable[[int], Lab]) -> None:
     """After its clock is set, it is a member."""
     first, stranger = make_lab(2).nodes
     start(first, "--overlay-net", str(NET))
     until(lambda: status(first), 10, "up")
-    running = let_in(stranger, {"future": meta("future", b"\x42" * 32)}, first.address, clock_ahead_s=10 * 86400)
+    running = let_in(stranger, {"future": meta("future", b"\x42" * 32)}, first.address, clock_ahead_s=30 * 365 * 86400)
     until(lambda: "clock" in why(first, "future").text, 60, "the clock is named")
     assert why(first, "future").remedy == expect_fix(Fault.CLOCK)
     running.kill()

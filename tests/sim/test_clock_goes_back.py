@@ -66,7 +66,9 @@ def boot(world: World, computer: Computer, step_s: int) -> None:
     computer.power_on()
 
 
-@pytest.mark.parametrize(("blocks_udp", "step_s"), [(False, HOUR_S), (False, 50 * YEAR_S), (True, HOUR_S)])
+@pytest.mark.parametrize(
+    ("blocks_udp", "step_s"), [(False, HOUR_S), (False, 30 * DAY_S), (False, 50 * YEAR_S), (True, HOUR_S)]
+)
 def test_a_node_that_boots_in_the_past_gets_back_in(cluster: Cluster, blocks_udp: bool, step_s: int) -> None:
     world = start(cluster, Kind.HOME, Kind.HOME, blocks_udp=blocks_udp)
     board = world.computers[-1]
@@ -88,7 +90,7 @@ def test_idle_tunnels_recover_for_good_from_a_step_of_a_running_clock(cluster: C
     reach_all(world, stepped, within_s=2)
 
 
-@pytest.mark.parametrize("step_s", [HOUR_S, YEAR_S])
+@pytest.mark.parametrize("step_s", [HOUR_S, YEAR_S, 30 * YEAR_S])
 def test_a_node_gets_back_in_after_its_fast_clock_is_corrected(cluster: Cluster, step_s: int) -> None:
     world = start(cluster, Kind.HOME)
     fast = world.computers[-1]
@@ -111,15 +113,23 @@ def test_status_names_the_clock_first_but_only_while_handshakes_are_ignored(clus
     assert board.check_status() == []
 
 
-def test_a_node_whose_clock_is_weeks_behind_says_so_and_returns_once_it_is_set(cluster: Cluster) -> None:
-    """Gossip doesn't tolerate that much skew."""
-    world = start(cluster, Kind.HOME)
-    board = world.computers[-1]
-    boot(world, board, -30 * DAY_S)
-    cluster.run(HEAL_AFTER_CLOCK_WITHIN_S)
-    assert board.list_problems()[0].startswith("CLOCK_AHEAD ")
-    board.step_clock(30 * DAY_S)
-    reach_all(world, board)
+@pytest.mark.parametrize("has_owner", [False, True])
+def test_a_snapshot_from_weeks_ago_gets_back_in(cluster: Cluster, has_owner: bool) -> None:
+    """Nothing on its disk shows that its clock is behind, and the others have restarted since."""
+    world = start(cluster, Kind.HOME, Kind.HOME, has_owner=has_owner)
+    restored = world.computers[-1]
+    snapshot = restored.disk.content
+    for computer in world.computers:
+        computer.power_off()
+        computer.step_clock(30 * DAY_S)
+        computer.power_on()
+    reach_all(world, restored)
+    restored.power_off()
+    restored.disk.content = snapshot
+    restored.step_clock(-30 * DAY_S)
+    restored.power_on()
+    reach_all(world, restored)
+    world.expect_calm()
 
 
 def record(world: World, port: int) -> Callable[[], None]:
@@ -171,6 +181,24 @@ def test_a_replayed_handshake_that_restores_the_old_timestamp_only_delays_the_re
     cluster.run(1)
     assert hub.ignores_handshakes_of(board)
     reach_all(world, board)
+
+
+@pytest.mark.parametrize("kind", [Kind.PUBLIC, Kind.HOME])
+def test_a_recovered_tunnel_outlasts_a_stranger_who_keeps_replaying_handshakes(cluster: Cluster, kind: Kind) -> None:
+    """The hub has forgotten the recording's timestamp, so its WireGuard follows it once, until the next packet."""
+    world = start(cluster, kind)
+    hub, board = world.computers
+    replay = record(world, WIREGUARD_PORT)
+    boot(world, board, 0)
+    reach_all(world, board)
+    world.mend()
+    boot(world, board, -HOUR_S)
+    reach_all(world, board)
+    traffic = Traffic(board, hub, interval_s=0.2)
+    for _ in range(40):
+        cluster.run(10)
+        replay()
+    assert sum(traffic.list_pauses()) < 1
 
 
 def test_a_false_request_does_not_disturb_a_working_tunnel(cluster: Cluster) -> None:

@@ -11,6 +11,7 @@ from tests.sim.cluster import Cluster
 from tests.sim.machine import Machine
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
+from wesher.swim.members import MAX_CLOCK_SKEW_S
 
 MAX_HEALING_S = 120.0
 """Seconds in which a mesh is complete again. tests/sim/scenarios.py explains the time limits."""
@@ -46,32 +47,33 @@ def start_with_wrong_clock(cluster: Cluster, seconds: int) -> list[Machine]:
     return machines
 
 
-@pytest.mark.parametrize("days", [2, 30])
-def test_status_reports_a_clock_that_is_days_behind_until_it_is_set(days: int) -> None:
-    """The members answer, but the node ignores their incarnations. Without this message, an operator would search for a
-    firewall."""
+@pytest.mark.parametrize("days", [-30, -2, 2, 3000])
+def test_a_node_whose_clock_is_wrong_by_days_or_years_is_a_member_like_any_other(days: int) -> None:
     with virtual_system():
-        cluster = Cluster("a clock behind")
-        machines = start_with_wrong_clock(cluster, -days * DAY)
-        behind = machines[2]
-        (problem,) = problems(cluster, behind)
-        assert problem.startswith("CLOCK_AHEAD ")
-        assert problems(cluster, machines[0]) == []
-
-        behind.step_clock(days * DAY)
+        cluster = Cluster("a wrong clock")
+        machines = start_with_wrong_clock(cluster, days * DAY)
         cluster.converge(machines, within=MAX_HEALING_S)
-        cluster.run(60)
-        assert problems(cluster, behind) == []
+        assert [problems(cluster, machine) for machine in machines] == [[], [], []]
         cluster.end()
 
 
-@pytest.mark.parametrize("hours", [23, 30, 47, 7200])
+def test_status_reports_a_clock_that_is_decades_ahead() -> None:
+    """The node answers, but the others ignore its incarnation. Without this message, an operator would search for a
+    firewall."""
+    with virtual_system():
+        cluster = Cluster("a clock far ahead")
+        machines = start_with_wrong_clock(cluster, MAX_CLOCK_SKEW_S + DAY)
+        assert problems(cluster, machines[0])[0].startswith("CLOCK_AHEAD ")
+        cluster.end()
+
+
+@pytest.mark.parametrize("hours", [-1, 6, 23, 7200])
 def test_a_node_stays_visible_after_its_fast_clock_is_corrected(hours: int) -> None:
     """The node began with an incarnation that the others ignore, because their clocks do not explain it. When its clock
     is corrected, it must begin again with a lower one."""
     with virtual_system():
         cluster = Cluster("a clock ahead")
-        machines = start_with_wrong_clock(cluster, hours * 3600)
-        machines[2].step_clock(-hours * 3600)
+        machines = start_with_wrong_clock(cluster, MAX_CLOCK_SKEW_S + hours * 3600)
+        machines[2].step_clock(-machines[2].clock_ahead)
         cluster.converge(machines, within=MAX_HEALING_S)
         cluster.end()

@@ -5,10 +5,8 @@ keeps refuting that. Unless its address is configured, it goes on to detect that
 as long as some public node can relay for it.
 
 Clocks matter in two ways. A node takes its first incarnation from its clock, and ignores members whose incarnation is
-more than a day ahead of it. One of the two clocks is then wrong, and only an operator can tell which; a host without a
-battery-backed clock may ignore every member at first. WireGuard also rejects a handshake that is older than the last
-one with the same key, so a clock that has gone back is worth mentioning, but only while handshakes go unanswered
-(mesh/unanswered.py).
+decades ahead of it (swim/members.py). WireGuard also rejects a handshake that is older than the last one with the same
+key, so a clock that has gone back is worth mentioning, but only while handshakes go unanswered (mesh/unanswered.py).
 """
 
 from __future__ import annotations
@@ -195,7 +193,7 @@ class ProblemMonitor:
                 self.clock_skew.on_clock_skew_detected(name, monotonic())
                 if self._take_log_slot(("ahead", name)):
                     log.warning(
-                        "ignoring node %s, whose clock is more than a day ahead; correct whichever clock is wrong",
+                        "ignoring node %s, whose clock is decades ahead; correct whichever clock is wrong",
                         ascii(name),
                     )
 

@@ -18,7 +18,7 @@ from wesher.mesh.metadata import PINNED_ATTEMPT, AddressClaim, read_overlay_addr
 from wesher.mesh.peer_selection import Policy, make_peer
 from wesher.mesh.saved_state import SavedState
 from wesher.swim.member import Member
-from wesher.swim.members import MIN_VALID_TIME_S, compute_max_valid_time
+from wesher.swim.members import MIN_VALID_TIME_S, compute_max_valid_time, is_in_future
 
 if TYPE_CHECKING:
     from random import Random
@@ -43,7 +43,7 @@ def restore_address_claim(
     own = saved.get_local_node(node_name)
     if own is None or (own.attempt == PINNED_ATTEMPT) is not pinned:
         return AddressClaim(PINNED_ATTEMPT if pinned else 0, seconds_since_2020)
-    is_explained = own.claim_time <= compute_max_valid_time(seconds_since_2020)
+    is_explained = not is_in_future(own.claim_time, seconds_since_2020)
     is_dated = own.claim_time >= MIN_VALID_TIME_S or seconds_since_2020 < MIN_VALID_TIME_S
     return AddressClaim(own.attempt, own.claim_time if is_explained and is_dated else seconds_since_2020)
 

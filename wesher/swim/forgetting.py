@@ -2,7 +2,8 @@
 
 Each wesher node applies such a message, keeps it for a day, and passes it on once. The message carries a name and an
 incarnation, which is the time of the command, and covers all of the member's incarnations up to that one. A replay
-therefore cannot affect a member that has restarted since.
+therefore cannot affect a member that has restarted since. An incarnation in the future, which a fast clock or an attack
+leaves behind, says nothing about restarts, so any message covers it unless the member is alive.
 
 The state of the member decides. `i` is the incarnation in the message, `j` the one in the table:
 
@@ -22,7 +23,7 @@ from enum import Enum, auto
 from typing import Final
 
 from wesher.swim.member import Member
-from wesher.swim.members import MIN_VALID_TIME_S, is_ahead_of_clock
+from wesher.swim.members import MIN_VALID_TIME_S, is_in_future
 from wesher.wire.extensions import ForgetMessage
 from wesher.wire.limits import MAX_FORGET_MESSAGES
 from wesher.wire.messages import NodeState
@@ -41,15 +42,21 @@ class ForgetDecision(Enum):
     REFUTE = auto()
 
 
+def make_forget_message(name: str, last_incarnation: int, seconds_since_2020: int) -> ForgetMessage:
+    if is_in_future(last_incarnation, seconds_since_2020):
+        return ForgetMessage(name, seconds_since_2020)
+    return ForgetMessage(name, max(seconds_since_2020, last_incarnation))
+
+
 def decide_forget(
     known: Member | None, message: ForgetMessage, *, is_self: bool, is_leaving: bool, seconds_since_2020: int
 ) -> ForgetDecision:
     """Return the action for a forget message. `known` is the member's entry in the table, or None."""
-    if is_ahead_of_clock(message.incarnation, seconds_since_2020) or is_expired(message, seconds_since_2020):
+    if is_in_future(message.incarnation, seconds_since_2020) or is_expired(message, seconds_since_2020):
         return ForgetDecision.IGNORE
     if known is None:
         return ForgetDecision.APPLY
-    if message.incarnation < known.incarnation:
+    if not _covers(message, known, seconds_since_2020):
         return ForgetDecision.IGNORE
     if is_self:
         return ForgetDecision.IGNORE if is_leaving else ForgetDecision.REFUTE
@@ -62,6 +69,12 @@ _DECISION_BY_STATE: Final = {
     NodeState.DEAD: ForgetDecision.APPLY,
     NodeState.LEFT: ForgetDecision.APPLY,
 }
+
+
+def _covers(message: ForgetMessage, member: Member, seconds_since_2020: int) -> bool:
+    if is_in_future(member.incarnation, seconds_since_2020):
+        return member.state is not NodeState.ALIVE
+    return message.incarnation >= member.incarnation
 
 
 def is_expired(message: ForgetMessage, seconds_since_2020: int) -> bool:
@@ -92,10 +105,10 @@ class ForgetStore:
         self._messages[message.node] = message
         return True
 
-    def find_covering(self, name: str, incarnation: int) -> ForgetMessage | None:
-        """Return the message that applies to `name` with this incarnation, or None."""
-        message = self._messages.get(name)
-        return message if message is not None and message.incarnation >= incarnation else None
+    def find_covering(self, member: Member, seconds_since_2020: int) -> ForgetMessage | None:
+        """Return the message that applies to `member`, or None."""
+        message = self._messages.get(member.name)
+        return message if message is not None and _covers(message, member, seconds_since_2020) else None
 
     def drop(self, name: str) -> ForgetMessage | None:
         """Remove and return the message about `name`, if there is one."""

@@ -19,9 +19,10 @@ left, or is dead and i > j. In those cases it is accepted once a probe of the kn
 does an attacker who replays an old announcement. This node therefore sends its dead message to the announced address. A
 member that is alive refutes it with a higher incarnation, as it would on seeing its death in a push/pull.
 
-wesher nodes ignore an incarnation that is more than a day ahead of the clock. Otherwise an attacker could ratchet up a
-member's incarnation until no node accepted its messages. A clock that reads earlier than December 2025 counts as unset,
-in which case any incarnation up to 2**31 is accepted.
+wesher nodes ignore an incarnation that is too far ahead of the clock. Otherwise an attacker could accuse a member with
+the highest possible one, which it could never refute. All that matters is that the limit keeps rising, so it is wide
+enough for a node whose clock is years behind. A clock that reads earlier than December 2025 counts as unset, in which
+case any incarnation up to 2**31 is accepted.
 """
 
 from __future__ import annotations
@@ -36,8 +37,11 @@ from wesher.wire.messages import Alive, Dead, NodeState, Suspect
 if TYPE_CHECKING:
     from random import Random
 
-MAX_CLOCK_SKEW_S: Final = 86_400
+MAX_CLOCK_SKEW_S: Final = 20 * 365 * 86_400
 """Seconds by which another node's clock may be ahead. Incarnations begin as seconds since 2020."""
+
+MAX_TIMESTAMP_SKEW_S: Final = 86_400
+"""The same for the times of forget messages and address claims, which no later message can correct."""
 
 MIN_VALID_TIME_S: Final = 189_000_000
 """December 2025, in seconds since 2020. A clock that reads earlier has not been set since boot."""
@@ -46,9 +50,9 @@ MAX_VALID_TIME_S: Final = 1 << 31
 """The highest incarnation that counts while the clock is not set. The clock reaches it in 2088."""
 
 
-def compute_max_valid_time(seconds_since_2020: int) -> int:
+def compute_max_valid_time(seconds_since_2020: int, skew_s: int = MAX_CLOCK_SKEW_S) -> int:
     """Return the highest incarnation that is accepted at this time."""
-    return seconds_since_2020 + MAX_CLOCK_SKEW_S if seconds_since_2020 >= MIN_VALID_TIME_S else MAX_VALID_TIME_S
+    return seconds_since_2020 + skew_s if seconds_since_2020 >= MIN_VALID_TIME_S else MAX_VALID_TIME_S
 
 
 _SAMPLE_TRIES: Final = 8  # random draws for each member wanted
@@ -140,6 +144,10 @@ def _would_exceed_clock(known: Member, incarnation: int, is_self: bool, seconds_
 def is_ahead_of_clock(incarnation: int, seconds_since_2020: int) -> bool:
     """Return whether `incarnation` is too far ahead of the clock to count."""
     return incarnation > compute_max_valid_time(seconds_since_2020)
+
+
+def is_in_future(timestamp: int, seconds_since_2020: int) -> bool:
+    return timestamp > compute_max_valid_time(seconds_since_2020, MAX_TIMESTAMP_SKEW_S)
 
 
 class Members:

@@ -32,7 +32,7 @@ from wesher.swim.event import (
     UnknownNodeGone,
     UnsignedNodeIgnored,
 )
-from wesher.swim.forgetting import ForgetDecision, ForgetStore, decide_forget
+from wesher.swim.forgetting import ForgetDecision, ForgetStore, decide_forget, make_forget_message
 from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import (
@@ -151,7 +151,7 @@ class Membership:
         self._mark_dead_or_left(self.me, Dead(incarnation, self._identity.name, self._identity.name), now)
         if is_for_good:
             today = self._seconds_since_2020(now)
-            self._store_and_broadcast(ForgetMessage(self._identity.name, max(today, incarnation)), today)
+            self._store_and_broadcast(make_forget_message(self._identity.name, incarnation, today), today)
 
     def advertise_address(self, meta: bytes, direct_recipients: Collection[str], now: float) -> None:
         """Leave at the old address, then announce the identity's new one with `meta` once the leave has spread.
@@ -178,7 +178,7 @@ class Membership:
         """Make all nodes forget `name`: now if it is gone, on its death if it is suspect, and not if it is alive."""
         known = self._members.get(name)
         today = self._seconds_since_2020(now)
-        self.on_forget_message(ForgetMessage(name, today if known is None else max(today, known.incarnation)), now)
+        self.on_forget_message(make_forget_message(name, 0 if known is None else known.incarnation, today), now)
 
     # --- received messages
 
@@ -213,6 +213,7 @@ class Membership:
         known = self._members.get(message.node)
         if known is not None:
             self._remove(known)
+            self._ended_incarnations.add(known.name, known.incarnation)
         self._ended_incarnations.add(message.node, message.incarnation)
         self._events.append(MemberForgotten(message.node))
 
@@ -462,7 +463,7 @@ class Membership:
                 takeover = self._name_takeovers.pop_waiting(message.node, now)
                 if takeover is not None and can_take_over_name(gone, takeover):
                     self._on_alive(takeover, now)
-                if (forget_message := self._forget_store.find_covering(message.node, message.incarnation)) is not None:
+                if (forget_message := self._forget_store.find_covering(gone, today)) is not None:
                     self._forget(forget_message)
             case _ if known is None:
                 self._events.append(UnknownNodeGone(message.node))

@@ -497,7 +497,7 @@ def restore_snapshot(world: World, computer: Computer) -> None:
 
 
 def _set_clock_back(world: World, computer: Computer) -> None:
-    seconds = world.rng.choice([600, 3600, 5 * 3600])  # four events stay within the skew that gossip allows
+    seconds = world.rng.choice([600, 3600, 5 * 3600, 30 * 86_400])
     world.cluster.report(f"its clock goes back by {seconds} s")
     computer.step_clock(-seconds)
 

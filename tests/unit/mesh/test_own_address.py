@@ -26,7 +26,7 @@ from wesher.mesh.own_address import (
     restore_address_claim,
 )
 from wesher.mesh.saved_state import SavedLocalNode, SavedState
-from wesher.swim.members import MIN_VALID_TIME_S
+from wesher.swim.members import MAX_CLOCK_SKEW_S, MIN_VALID_TIME_S
 from wesher.wire.messages import NodeState
 
 TODAY = 200_000_000
@@ -97,8 +97,8 @@ def test_a_claim_to_a_pinned_address_is_separate_from_other_claims(before, pinne
         (None, 0, 1),  # a clock that is not set
         (TODAY - 9, TODAY, TODAY),
         (TODAY, TODAY, TODAY + 1),  # restarted within a second
-        (TODAY + 86_401, TODAY, TODAY),  # impossible: a member forced it on this node
-        (TODAY + 86_400, TODAY, TODAY + 86_401),
+        (TODAY + MAX_CLOCK_SKEW_S + 1, TODAY, TODAY),  # impossible: a member forced it on this node
+        (TODAY + MAX_CLOCK_SKEW_S, TODAY, TODAY + MAX_CLOCK_SKEW_S + 1),
         (TODAY + 77, TODAY, TODAY + 78),  # the clock was set back, or the node has refuted often
     ],
 )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.sim.underlay import nothing_is_cut
@@ -23,7 +25,7 @@ from wesher.swim.event import MemberForgotten, MemberGone, MemberJoined
 from wesher.swim.forgetting import FORGET_MESSAGE_TTL_S, ForgetDecision, ForgetStore, decide_forget, is_expired
 from wesher.swim.io import StreamAccepted, StreamData
 from wesher.swim.member import Member
-from wesher.swim.members import MAX_CLOCK_SKEW_S, MAX_VALID_TIME_S, MIN_VALID_TIME_S
+from wesher.swim.members import MAX_TIMESTAMP_SKEW_S, MAX_VALID_TIME_S, MIN_VALID_TIME_S
 from wesher.swim.node import Node
 from wesher.wire.codec import encode
 from wesher.wire.extensions import ForgetMessage, encode_extensions
@@ -91,11 +93,11 @@ def test_a_node_refutes_a_forget_message_about_itself():
 
 @pytest.mark.parametrize("member", [None, make_b(NodeState.DEAD), make_b(NodeState.ALIVE)])
 def test_a_forget_message_far_ahead_of_the_clock_is_ignored(member):
-    """A refutation would need an incarnation that other nodes ignore."""
+    """It would outlast all real ones in the store."""
     is_self = member is not None and member.is_live
     expected = ForgetDecision.REFUTE if is_self else ForgetDecision.APPLY
-    assert decide(member, NOW + MAX_CLOCK_SKEW_S, is_self=is_self) is expected
-    assert decide(member, NOW + MAX_CLOCK_SKEW_S + 1, is_self=is_self) is ForgetDecision.IGNORE
+    assert decide(member, NOW + MAX_TIMESTAMP_SKEW_S, is_self=is_self) is expected
+    assert decide(member, NOW + MAX_TIMESTAMP_SKEW_S + 1, is_self=is_self) is ForgetDecision.IGNORE
     assert decide(member, MAX_VALID_TIME_S, is_self=is_self, today=MIN_VALID_TIME_S - 1) is expected
 
 
@@ -150,9 +152,9 @@ def test_a_forget_message_applies_to_all_incarnations_up_to_its_own():
     """It does not apply to other members."""
     store = ForgetStore()
     store.add(FORGET_B, NOW)
-    assert store.find_covering("b", NOW) == FORGET_B
-    assert store.find_covering("b", NOW + 1) is None
-    assert store.find_covering("c", NOW) is None
+    assert store.find_covering(make_b(NodeState.DEAD), NOW) == FORGET_B
+    assert store.find_covering(make_b(NodeState.DEAD, NOW + 1), NOW) is None
+    assert store.find_covering(replace(make_b(NodeState.DEAD), name="c"), NOW) is None
 
 
 # --- a node that receives one
@@ -254,6 +256,19 @@ def test_a_suspect_member_is_forgotten_when_it_is_declared_dead():
     node.receive_datagram(sealed(Dead(1, "b", "c")), STRANGER, START)
     events = node.drain_events()
     assert [type(event) for event in events] == [MemberGone, MemberForgotten]
+    assert find_member(node, "b") is None
+
+
+@pytest.mark.parametrize("is_dead_first", [False, True])
+def test_a_member_whose_clock_was_a_year_ahead_can_be_forgotten_and_a_replay_does_not_bring_it_back(is_dead_first):
+    node, incarnation = make_node_with("c"), NOW + 365 * 86_400
+    announcement, death = alive("b", 2, incarnation), Dead(incarnation, "b", "c")
+    node.receive_datagram(sealed(announcement), STRANGER, START)
+    node.receive_datagram(sealed(death if is_dead_first else Suspect(incarnation, "b", "c")), STRANGER, START)
+    node.forget("b", START)
+    node.receive_datagram(sealed(death), STRANGER, START)
+    assert MemberForgotten("b") in node.drain_events()
+    node.receive_datagram(sealed(announcement), STRANGER, START)
     assert find_member(node, "b") is None
 
 

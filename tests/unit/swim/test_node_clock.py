@@ -7,7 +7,10 @@ import pytest
 from tests.unit.swim.single_node import HERE, STRANGER, alive, find_member, make_node_with, sealed
 from tests.unit.swim.virtual_network import START, TODAY, make_node
 from wesher.swim.event import ClockSkewDetected, MemberGone, UnknownNodeGone
+from wesher.swim.members import MAX_CLOCK_SKEW_S
 from wesher.wire.messages import Dead, Suspect
+
+LIMIT = TODAY + MAX_CLOCK_SKEW_S
 
 
 @pytest.mark.parametrize("known", [True, False])
@@ -15,7 +18,7 @@ def test_an_incarnation_far_ahead_of_the_clock_is_ignored(known):
     """A member could not refute a message with the highest incarnation."""
     node = make_node_with(*("b" if known else ""))
     before = find_member(node, "b")
-    too_high = TODAY + 2 * 86_400
+    too_high = LIMIT + 1
     messages = (
         alive("b", 2, too_high, b"evil"),
         Suspect(too_high, "b", "x"),
@@ -30,9 +33,8 @@ def test_an_incarnation_far_ahead_of_the_clock_is_ignored(known):
 
 
 def test_the_limit_for_incarnations_rises_with_the_time():
-    """After ten days, new members begin with incarnations that are ten days higher."""
     node = make_node_with()
-    later = TODAY + 10 * 86_400
+    later = LIMIT + 10 * 86_400
     node.receive_datagram(sealed(alive("b", 2, later)), STRANGER, START)
     assert find_member(node, "b") is None
     node.receive_datagram(sealed(alive("b", 2, later)), STRANGER, START + 10 * 86_400)
@@ -45,17 +47,16 @@ def test_an_attacker_cannot_drive_an_incarnation_so_high_that_others_ignore_it()
     The highest refutation exceeds the limit by one, so other nodes accept it a second later.
     """
     node = make_node_with("b")
-    edge = TODAY + 86_400
     for _ in range(100):
-        accused = max(edge, node.me.incarnation)
+        accused = max(LIMIT, node.me.incarnation)
         node.receive_datagram(sealed(Suspect(accused, "a", "x")), STRANGER, START)
-    assert node.me.incarnation == edge + 1
+    assert node.me.incarnation == LIMIT + 1
     other = make_node_with()
-    other.receive_datagram(sealed(alive("b", 2, edge + 1)), STRANGER, START)
+    other.receive_datagram(sealed(alive("b", 2, LIMIT + 1)), STRANGER, START)
     assert find_member(other, "b") is None
     assert other.drain_events() == [ClockSkewDetected("b")]
-    other.receive_datagram(sealed(alive("b", 2, edge + 1)), STRANGER, START + 1)
-    assert find_member(other, "b").incarnation == edge + 1
+    other.receive_datagram(sealed(alive("b", 2, LIMIT + 1)), STRANGER, START + 1)
+    assert find_member(other, "b").incarnation == LIMIT + 1
 
 
 def test_a_node_begins_again_if_its_incarnation_rose_while_its_clock_was_not_set():
@@ -70,20 +71,17 @@ def test_a_node_begins_again_if_its_incarnation_rose_while_its_clock_was_not_set
     assert node.me.incarnation == TODAY
 
 
-@pytest.mark.parametrize(
-    ("ahead", "is_reset"), [(1, False), (86_401, False), (86_400 + 600, False), (86_400 + 601, True)]
-)
+@pytest.mark.parametrize(("ahead", "is_reset"), [(-1, False), (1, False), (600, False), (601, True)])
 def test_an_incarnation_that_others_accept_is_not_reset(ahead, is_reset):
     """A refutation may be a second above the limit. After a reset, others would ignore the node's lower incarnation."""
-    node = make_node("a", HERE, incarnation=TODAY + ahead)
+    node = make_node("a", HERE, incarnation=LIMIT + ahead)
     node.set_wall_clock(TODAY, START)
-    assert node.me.incarnation == (TODAY if is_reset else TODAY + ahead)
+    assert node.me.incarnation == (TODAY if is_reset else LIMIT + ahead)
 
 
 def test_incarnations_are_accepted_after_the_clock_has_been_corrected():
-    """A machine may boot with a clock that is months behind."""
     node = make_node_with()
-    later = TODAY + 100 * 86_400
+    later = LIMIT + 100 * 86_400
     node.receive_datagram(sealed(alive("b", 2, later)), STRANGER, START)
     assert find_member(node, "b") is None
     node.set_wall_clock(later, START)
@@ -97,7 +95,7 @@ def test_members_can_be_declared_dead_after_the_clock_was_set_back():
     Earlier, the node ignored its own failed probes and suspicions of such members, and its timer did not advance.
     """
     node = make_node_with()
-    later = TODAY + 100 * 86_400
+    later = LIMIT + 100 * 86_400
     node.set_wall_clock(later, START)
     node.receive_datagram(sealed(alive("b", 2, later), alive("c", 3, later)), STRANGER, START)
     node.receive_datagram(sealed(Suspect(later, "c", "x")), STRANGER, START)

@@ -242,13 +242,13 @@ def test_dead_messages_follow_the_table(state, is_self, leaving, accuser):
         (None, 0, 1 << 31),
         (7, 0, 1 << 31),
         (7, 188_999_999, 1 << 31),
-        (None, 200_000_000, 200_086_400),
-        (100, 200_000_000, 200_086_400),
-        (200_086_399, 200_000_000, 200_086_400),
-        (None, 189_000_000, 189_086_400),
+        (None, 200_000_000, 830_720_000),
+        (100, 200_000_000, 830_720_000),
+        (830_719_999, 200_000_000, 830_720_000),
+        (None, 189_000_000, 819_720_000),
     ],
 )
-def test_an_incarnation_may_be_at_most_a_day_ahead_of_the_clock(known, today, highest):
+def test_an_incarnation_may_be_at_most_20_years_ahead_of_the_clock(known, today, highest):
     """While the clock is not set, the limit is 2**31."""
     record = None if known is None else Member("name", *HERE, b"", known, NodeState.ALIVE, 0.0)
     about = {"is_self": False, "seconds_since_2020": today}

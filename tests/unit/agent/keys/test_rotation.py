@@ -164,7 +164,7 @@ def test_an_invalid_cluster_key_is_refused(monkeypatch, text):
 
 @pytest.mark.guards("F-55")
 def test_many_changes_of_the_keys_are_announced_slowly(monkeypatch):
-    """Each announcement raises the incarnation. If it is more than a day ahead of the clock, the members ignore this
+    """Each announcement raises the incarnation. If it is too far ahead of the clock, the members ignore this
     node.
 
     An attacker with the cluster key can cause such changes: two keys replace each other, with higher and higher
