@@ -132,6 +132,30 @@ def test_a_snapshot_from_weeks_ago_gets_back_in(cluster: Cluster, has_owner: boo
     world.expect_calm()
 
 
+@pytest.mark.parametrize("has_owner", [False, True])
+@pytest.mark.parametrize("blocks_udp", [False, True])
+@pytest.mark.parametrize("with_hub", [False, True])
+def test_a_snapshot_gets_back_in_although_the_others_remember_a_far_higher_incarnation(
+    cluster: Cluster, has_owner: bool, blocks_udp: bool, with_hub: bool
+) -> None:
+    """They have no tunnel through which to tell it. If the hub is restored too, only a hidden node remembers."""
+    world = start(cluster, Kind.HOME, Kind.HOME, has_owner=has_owner, blocks_udp=blocks_udp)
+    board = world.computers[-1]
+    snapshots = {one: one.disk.content for one in ([world.hub, board] if with_hub else [board])}
+    boot(world, board, 30 * DAY_S)
+    reach_all(world, board)
+    board.power_off()
+    board.step_clock(-30 * DAY_S)
+    board.host.site.renumber()
+    cluster.run(IDLE_S)
+    if with_hub:
+        world.hub.power_off()
+    for computer, snapshot in snapshots.items():
+        computer.disk.content = snapshot
+        computer.power_on()
+    reach_all(world, board)
+
+
 def record(world: World, port: int) -> Callable[[], None]:
     """Record the datagrams for this port of the hub, until the returned function has a stranger replay them."""
     stranger, payloads = Host(world.internet, has_firewall=False), []

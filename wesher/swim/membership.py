@@ -51,7 +51,7 @@ from wesher.swim.prober import Prober
 from wesher.swim.push_pull import is_protocol_compatible
 from wesher.swim.suspicion import Suspicion
 from wesher.wire.extensions import ForgetMessage
-from wesher.wire.messages import Alive, Dead, NodeState, Suspect
+from wesher.wire.messages import Alive, Dead, NodeState, PushPull, Suspect
 
 INCARNATION_RESET_MARGIN_S: Final = 600
 """How far this node's incarnation may exceed `compute_max_valid_time` before it is reset to the current time. Clock
@@ -389,6 +389,16 @@ class Membership:
         elif known is not None and not known.is_live and known.endpoint == source:
             self._on_alive(message, now, is_holder_gone=True)
 
+    def recall_requester(self, request: PushPull, now: float) -> Member | None:
+        """Return the death that the sender of `request` must refute, if it is hidden and has ended with a higher
+        incarnation, as after a snapshot is restored. It has no tunnel, so only the answer can tell it."""
+        if not request.nodes:
+            return None
+        sender = Member.from_push_pull_entry(request.nodes[0])  # wesher nodes list themselves first
+        ended = self._get_ended_incarnation(sender.name, now)
+        is_outdated = ended > sender.incarnation and self._is_hidden(sender.endpoint.ip, sender.meta)
+        return replace(sender, incarnation=ended, state=NodeState.DEAD) if is_outdated else None
+
     def _try_admit(self, alive: Alive, now: float) -> bool:
         """Return whether there is room for a new member, evicting a lower-ranking one if necessary (admission.py). When
         the table is full, a newcomer that has not yet answered a ping is probed, and refused for now."""
@@ -524,7 +534,7 @@ class Membership:
     # --- about members that are gone
 
     def _reply_dead(self, message: Alive, reply: Dead, source: Endpoint | None, now: float) -> None:
-        """Send `reply` to the announced address and, for a forgotten member's last incarnation, a suspicion to a public
+        """Send `reply` to the announced address and, if a forgotten member may not get it, a suspicion to a public
         member. Replies are rate-limited and shorter than the announcement, so they cannot amplify an attack."""
         if now >= self._dead_replies_since + DEAD_REPLY_INTERVAL_S:
             self._dead_reply_names.clear()
@@ -534,7 +544,8 @@ class Membership:
         self._dead_reply_names.add(message.node)
         self._outbox.send_only(Member.from_alive(message, now), reply)
         is_current = message.incarnation == reply.incarnation or self._requires_certificates  # `reply` may be forged
-        if is_current and self._members.get(message.node) is None:
+        is_hidden = self._is_hidden(make_endpoint(message.addr, message.port).ip, message.meta)
+        if (is_current or is_hidden) and self._members.get(message.node) is None:
             # Others think it alive. Without its tunnel there may be no path from here, but they pass suspicions on.
             # The one that has gossiped the announcement is the best choice, since the rest may have forgotten it too.
             for member in self._find_public_at(source) or self._members.sample(1, self._is_public_other):

@@ -185,16 +185,12 @@ class Node:
         self.missed_pings = self._prober.missed_pings
         self._stream_table = StreamTable(config, keyring, 0 if door is None else MAX_USER_STATE_BYTES)
         forgetting = ForgetStore()
-        self._server = StreamServer(identity, self._outbox, self._stream_table, forgetting, self.counters, door)
         requires_certificates = door is not None and not door.authority.admits_unsigned
 
         def is_rival(name: str, other: bytes) -> bool:
             """With certificates, this node's last run is none, because its newest announcement wins at any address."""
             return is_admitted(name, other) and not (requires_certificates and is_same_node(self.me.meta, other))
 
-        self._streams = Streams(
-            config, identity, self._outbox, self._stream_table, self._server, self.counters, is_rival, door
-        )
         self._ended_incarnations = EndedIncarnations(config.max_members, ended_incarnations)
         self._membership = Membership(
             config,
@@ -211,6 +207,18 @@ class Node:
             is_hidden,
             is_same_node,
             requires_certificates,
+        )
+        self._server = StreamServer(
+            identity,
+            self._outbox,
+            self._stream_table,
+            forgetting,
+            self.counters,
+            door,
+            self._membership.recall_requester,
+        )
+        self._streams = Streams(
+            config, identity, self._outbox, self._stream_table, self._server, self.counters, is_rival, door
         )
         self._leave_broadcast = LeaveBroadcast(config.leave_timeout)
         self._link_answer_at = now

@@ -142,9 +142,11 @@ class Outbox:
         """Send a datagram that anybody with the cluster key can read."""
         self._actions.append(SendDatagram(to, encrypt_packet([plain], self._keyring, self._nonce())))
 
-    def encode_push_pull(self, *, join: bool, user_state: bytes) -> bytes:
-        """Return the message with all known members and `user_state`. It is cached until something changes, because an
-        attacker can replay requests."""
+    def encode_push_pull(self, *, join: bool, user_state: bytes, gone: Member | None = None) -> bytes:
+        """Return the message with all known members, `user_state`, and `gone` unless it is back. Without that one, it
+        is cached until something changes, because an attacker can replay requests."""
+        if gone is not None and self._members.get(gone.name) is None:
+            return encode(make_push_pull([*self._members, gone], join=join, user_state=user_state))
         inputs = (self._members.revision, join, user_state)
         if inputs != self._last_push_pull[0]:
             self._last_push_pull = inputs, encode(make_push_pull(self._members, join=join, user_state=user_state))
@@ -159,10 +161,7 @@ class Outbox:
 
     def encode_join(self, to: Endpoint, *, user_state: bytes) -> bytes:
         """Return the request to join the node at `to`, with any member from `add_to_next_join` that is still gone."""
-        gone = self._join_extras.pop(to, None)
-        if gone is None or self._members.get(gone.name) is not None:
-            return self.encode_push_pull(join=True, user_state=user_state)
-        return encode(make_push_pull([*self._members, gone], join=True, user_state=user_state))
+        return self.encode_push_pull(join=True, user_state=user_state, gone=self._join_extras.pop(to, None))
 
     @property
     def member_digest(self) -> bytes:

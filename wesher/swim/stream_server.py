@@ -7,7 +7,7 @@ complete.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address
 from typing import TYPE_CHECKING, Final
@@ -20,7 +20,7 @@ from wesher.swim.io import (
     Endpoint,
     StreamAccepted,
 )
-from wesher.swim.member import Identity
+from wesher.swim.member import Identity, Member
 from wesher.swim.outbox import Outbox
 from wesher.swim.rate_limit import RateLimit
 from wesher.swim.stream_table import ActiveStream, StreamPurpose, StreamTable
@@ -85,6 +85,7 @@ class StreamServer:
     _forget_store: ForgetStore
     _counters: Counter[str]
     _door: Door | None
+    _recall_requester: Callable[[PushPull, float], Member | None]
 
     def __post_init__(self) -> None:
         self.key_records: tuple[KeyRecord, ...] = ()
@@ -128,6 +129,7 @@ class StreamServer:
                 if isinstance(request, AddressRequest)
                 else [message, ReportRequested(request)]
             )
+        exchange.gone = self._recall_requester(message, now)
         if message.nodes and self._is_reply_deferred:
             exchange.deferred_request, exchange.deadline = message, now + DEFERRED_REPLY_DELAY_S
         else:
@@ -169,7 +171,8 @@ class StreamServer:
             case PushPull():
                 # Unless answers are deferred, the answer comes before the merge, as in memberlist.
                 user_state = self.make_user_state(message)
-                self._reply(stream, exchange, self._outbox.encode_push_pull(join=message.join, user_state=user_state))
+                answer = self._outbox.encode_push_pull(join=message.join, user_state=user_state, gone=exchange.gone)
+                self._reply(stream, exchange, answer)
             case UserMessage() | ErrorReply() | Ack():
                 self._counters["unexpected stream message"] += 1
         self._close(stream)

@@ -13,6 +13,7 @@ from typing import Final
 
 from wesher.swim.config import SwimConfig
 from wesher.swim.io import Endpoint, StreamAccepted
+from wesher.swim.member import Member
 from wesher.swim.probe import Probe
 from wesher.swim.view_query import ReportRequest
 from wesher.wire.extensions import Chain
@@ -59,6 +60,7 @@ class ActiveStream:
     source: IPv4Address | IPv6Address | None = None  # the address from which an accepted stream came
     local_ip: IPv4Address | IPv6Address | None = None  # the address of this host at which an accepted stream arrived
     deferred_request: PushPull | None = None  # a push/pull that is merged already, and not answered yet
+    gone: Member | None = None  # for the answer: see `Membership.recall_requester`
     dialled: Endpoint | None = None  # the address at which `endpoint` is reached
     is_brief: bool = False  # the push/pull only compares digests (push_pull.py)
     # The other fields are for a mesh with an owner.

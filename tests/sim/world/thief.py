@@ -123,7 +123,7 @@ class Thief:
             self._core.node._outbox.send_only(victim, *map(_as_message, self._make_up_lies()))
         self._core.gossip.process_output()
 
-    def _forge_push_pull(self, *, join: bool, user_state: bytes) -> bytes:
+    def _forge_push_pull(self, *, join: bool, user_state: bytes, **_: object) -> bytes:
         lies = self._make_up_lies()
         states = [self._core.node.me, *(_as_member(lie) for lie in lies if not isinstance(lie, ForgetMessage))]
         forgets = [lie for lie in lies if isinstance(lie, ForgetMessage)]
