@@ -521,9 +521,9 @@ class Fault(Enum):
         "choose another NAME for this host, run `sudo hostnamectl set-hostname NAME`, and try again")
     NAMESAKE_BY_OPTION = ("the node at {ip} has the same name, {name}",
         "choose another NAME, run `sudo wesher set node-name=NAME`, and try again")
-    IN_OTHER_MESH = ("this host is already in another mesh",
-        "to leave that mesh permanently, run this and try again: sudo wesher leave --interface {interface}; sudo mv "
-        "{path} {path}.left")
+    IN_OTHER_MESH = ("this host is already in another mesh, or has missed a replacement of the cluster key",
+        "if the key was replaced, see docs/reference/keys.md; to leave the old mesh permanently, run this and try "
+        "again: sudo wesher leave --interface {interface}; sudo mv {path} {path}.left")
     IN_OTHER_NETWORK = ("this host has no route to {name} at {ip}, the address that the other nodes use",
         "connect this host to the network of {ip} or, instead of joining, make this host reachable through a gateway "
         "that is on both networks (docs/guides/subnets.md)")
