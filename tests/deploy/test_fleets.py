@@ -66,6 +66,17 @@ def fleet(factory: MachineFactory, releases: Path, tmp_path: Path) -> Iterator[M
         yield machines
 
 
+@pytest.fixture
+def playbook(tmp_path: Path) -> str:
+    """The guide's playbook, which is also in `tmp_path` as site.yml, next to an inventory."""
+    if not ANSIBLE.exists():
+        skip_but_in_ci("Ansible is not there; run: sudo dist/test-deploy.sh")
+    playbook = pages.FLEETS.find("- hosts:")
+    (tmp_path / "site.yml").write_text(playbook)
+    (tmp_path / "inventory").write_text("[servers]\n" + "\n".join(NAMES))
+    return playbook
+
+
 def run(directory: Path, *command: str | Path, succeeds: bool = True) -> str:
     """Run a command on the controller, and return its output."""
     environment = {
@@ -108,15 +119,9 @@ def test_machines_join_by_ssh_and_at_their_first_boot(fleet: Mapping[str, Machin
 
 
 def test_the_role_makes_a_mesh_and_a_second_run_changes_nothing(
-    fleet: Mapping[str, Machine], releases: Path, tmp_path: Path
+    playbook: str, fleet: Mapping[str, Machine], releases: Path, tmp_path: Path
 ) -> None:
     """All machines are new, also the first member. Later, the role changes a setting and installs a newer release."""
-    if not ANSIBLE.exists():
-        skip_but_in_ci("Ansible is not there; run: sudo dist/test-deploy.sh")
-    playbook = pages.FLEETS.find("- hosts:")
-    (tmp_path / "site.yml").write_text(playbook)
-    (tmp_path / "inventory").write_text("[servers]\n" + "\n".join(NAMES))
-
     offered = tmp_path / "releases"
     offered.mkdir()
 
@@ -145,14 +150,10 @@ def test_the_role_makes_a_mesh_and_a_second_run_changes_nothing(
 
 
 def test_a_rebuilt_first_machine_returns_to_its_mesh_and_takes_no_node_out_of_it(
-    fleet: Mapping[str, Machine], releases: Path, tmp_path: Path
+    playbook: str, fleet: Mapping[str, Machine], releases: Path, tmp_path: Path
 ) -> None:
-    if not ANSIBLE.exists():
-        skip_but_in_ci("Ansible is not there; run: sudo dist/test-deploy.sh")
-    playbook = pages.FLEETS.find("- hosts:")
-    (tmp_path / "site.yml").write_text(playbook)
+    (tmp_path / "db1.yml").write_text(playbook.replace("hosts: servers", "hosts: db1"))
     (tmp_path / "serial.yml").write_text(playbook.replace("  roles:", "  serial: 1\n  roles:"))
-    (tmp_path / "inventory").write_text("[servers]\n" + "\n".join(NAMES))
     variables = f"wesher_releases={releases / NOW} ansible_become=false"
     play = partial(run, tmp_path, ANSIBLE, "-i", "inventory", "-e", variables)
 
@@ -171,6 +172,7 @@ def test_a_rebuilt_first_machine_returns_to_its_mesh_and_takes_no_node_out_of_it
 
     rebuild()
     play("site.yml", "--limit=db1", succeeds=False)
+    play("db1.yml", succeeds=False)
     run(tmp_path, "touch", "web1.down", "web2.down")
     play("site.yml", succeeds=False)
     play("serial.yml", succeeds=False)
@@ -186,6 +188,6 @@ def test_a_rebuilt_first_machine_returns_to_its_mesh_and_takes_no_node_out_of_it
     refusal = run(tmp_path, "sh", "-c", "ssh db1 wesher invite --installer | ssh web1 sh", succeeds=False)
     assert expect(Fault.IN_OTHER_MESH).is_in(refusal), refusal
     play("site.yml", "--limit=db1", succeeds=False)
-    play("site.yml", "--limit=db1,web1")
+    play("db1.yml", "-e", "wesher_first=web1")
     assert read_keys() == keys
     assert_mesh(fleet)

@@ -31,7 +31,7 @@
   ansible.builtin.fail:
     msg: >-
       Nothing was changed, because this run found no mesh, and has not looked at {{ wesher_unseen | sort | join(', ') }}.
-      Repeat it with a member of the mesh included and reachable or, if there is none, add: -e wesher_new_mesh=true
+      Include a reachable member, or name one with -e wesher_first=NAME. If there is none, add: -e wesher_new_mesh=true
   when: wesher_members | length == 0 and wesher_unseen | length > 0 and not wesher_new_mesh | bool
 
 - name: Look for an installed release

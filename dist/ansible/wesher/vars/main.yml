@@ -6,8 +6,8 @@ wesher_members: "{{ wesher_answers | selectattr('rc', 'eq', 0) | map(attribute='
 wesher_lone_nodes: "{{ wesher_answers | selectattr('rc', 'eq', 1) | map(attribute='item') | list }}"
 wesher_seen: "{{ wesher_answers | selectattr('rc', 'in', [0, 1, 2]) | map(attribute='item') | list }}"
 
-# Under --limit, Ansible doesn't reveal the play's other hosts, so any machine in the inventory could be a member.
-wesher_unseen: "{{ (groups.all if ansible_limit is defined else ansible_play_hosts_all) | difference(wesher_seen) }}"
+# Any machine in the inventory could be a member, since --limit or another play may hide it.
+wesher_unseen: "{{ groups.all | difference(wesher_seen) }}"
 
 # Any member can supply the token.
 wesher_inviter: >-
