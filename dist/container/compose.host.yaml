@@ -17,6 +17,7 @@ x-settings: &settings
   WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8}
   WESHER_OWNER: ${WESHER_OWNER:-}
   # The names are missing while the helper restarts, so they need a domain that the DNS doesn't answer.
+  # It is only added to node names without a dot, and the other nodes get no name.
   WESHER_HOSTS_SUFFIX: ${WESHER_HOSTS_SUFFIX:-mesh}
 
 services:

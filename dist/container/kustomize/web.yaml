@@ -12,6 +12,7 @@ spec:
     metadata:
       labels: { app.kubernetes.io/name: web }
     spec:
+      automountServiceAccountToken: false
       containers:
         - name: app
           image: localhost/wesher-agent # only for its shell
