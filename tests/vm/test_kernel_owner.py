@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e import labs, test_owner, test_sleeping_laptop, test_stolen_node
+from tests.e2e import labs, test_clock_goes_back, test_owner, test_sleeping_laptop, test_stolen_node
 from tests.lab import Lab
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
@@ -14,6 +14,9 @@ pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 make_lab, lab = labs.make_lab, labs.lab
 
 test_a_node_joins_after_its_approval_and_not_before = test_owner.test_a_node_joins_after_its_approval_and_not_before
+test_a_node_behind_nat_gets_back_in_after_a_crash_has_set_its_clock_back = (
+    test_clock_goes_back.test_a_node_behind_nat_gets_back_in_after_a_crash_has_set_its_clock_back
+)
 test_a_revoked_node_neither_reads_nor_forges_gossip_whatever_certificate_it_shows = (
     test_stolen_node.test_a_revoked_node_neither_reads_nor_forges_gossip_whatever_certificate_it_shows
 )

@@ -25,8 +25,8 @@ from tests.unit.swim.single_node import (
     take_stream_actions,
     wait_for_ping,
 )
-from tests.unit.swim.virtual_network import START, endpoint
-from wesher.swim.io import Endpoint, StreamConnected, StreamData, StreamEnded
+from tests.unit.swim.virtual_network import START, TODAY, endpoint
+from wesher.swim.io import Endpoint, StreamAccepted, StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
 from wesher.swim.probe import ProbePurpose
 from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, NodeState, Ping, PushPull, Suspect
@@ -309,3 +309,23 @@ def test_only_a_public_members_ping_counts_as_being_watched(*, is_public: bool) 
     source = (endpoint(2).ip.packed, endpoint(2).port) if is_public else (b"", 0)
     node.receive_datagram(sealed(Ping(7, "a", *source, "b")), endpoint(2), START)
     assert (node._prober._schedule._watched_at == START) is is_public
+
+
+@pytest.mark.parametrize(
+    ("meta", "incarnation", "is_in_answer", "is_passed_on"),
+    [(HIDDEN, TODAY - 1, True, True), (HIDDEN, TODAY, False, True), (b"", TODAY - 1, False, False)],
+)
+def test_a_hidden_node_that_returns_with_a_lower_incarnation_learns_of_its_death_without_a_tunnel(
+    meta, incarnation, is_in_answer, is_passed_on
+) -> None:
+    node = make_node_with("b")
+    node.forget("c", START)
+    request = PushPull(True, (replace(entry("c", 3, incarnation), meta=meta), entry("b", 2)))
+    node.receive_stream(StreamAccepted(7), START)
+    node.receive_stream(StreamData(7, stream(request)), START)
+    (_, answer), _ = take_stream_actions(node)
+    deaths = [(one.name, one.incarnation) for one in answer.nodes if one.state is NodeState.DEAD]
+    assert deaths == [("c", TODAY)] * is_in_answer
+
+    node.receive_datagram(sealed(alive("c", 3, incarnation, meta)), endpoint(2), START + 1)
+    assert take_messages(node, Suspect) == [(endpoint(2), Suspect(TODAY, "c", "a"))] * is_passed_on
