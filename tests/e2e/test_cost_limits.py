@@ -52,6 +52,7 @@ def test_a_process_imports_only_what_it_needs(imports: str, never: set[str]) -> 
 
 
 @pytest.mark.root
+@pytest.mark.hosts("plain", because="the limits were measured there, and an IPv6 host makes about 15% more calls")
 @pytest.mark.parametrize(("size", "most"), [(1, 900), (3, 2400)])
 def test_an_idle_agent_makes_few_system_calls(make_lab: Callable[[int], Lab], size: int, most: int) -> None:
     """The limits are per minute. A lone node, which only checks its address, makes 700 to 820 calls, and one of three
