@@ -31,7 +31,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        scenario: [second_day, owned_second_day]
+        scenario: [second_day, owned_second_day, slow_second_day]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:

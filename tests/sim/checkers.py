@@ -253,7 +253,7 @@ def memory(machine: Machine, node: Node) -> Iterator[str]:
         ("streams", len(exchanges), 2 * MAX_STREAMS),
         ("relays", len(probing._proxied_pings), MAX_PROXIED_PINGS),
         ("probes", len(probing._probes), node.config.probe_overlap + MAX_TAKEOVERS + MAX_PROBED_NEWCOMERS),
-        ("round trips", len(probing.round_trips), node.config.max_members),
+        ("round trips", len(node.round_trips), node.config.max_members),
         ("missed pings", len(probing.missed_pings), node.config.max_members),
     ):
         if kept > most:

@@ -51,7 +51,7 @@ from wesher.wire.structs import write_struct
 
 _REQUEST_TIMEOUT_S: Final = 1.0  # for receiving a whole ping at our own port
 
-TCP_TIMEOUT_S: Final = 2.0  # shared by all addresses of one name
+TCP_TIMEOUT_S: Final = 2.0  # for connecting to any address of one name, and again for the answer
 
 MAX_UDP_ATTEMPTS: Final = 3  # per kind of probe
 
@@ -214,7 +214,7 @@ class EndpointProbe:
             number, answer = _new_sequence_number(), None
             try:
                 with suppress(OSError):
-                    answer = exchange(stream, Ping(number, ""), self._keyring, deadline)
+                    answer = exchange(stream, Ping(number, ""), self._keyring, time.monotonic() + TCP_TIMEOUT_S)
             except OtherClusterKey:
                 return EndpointResult(endpoint, 0, has_cluster_key=False)
         if isinstance(answer, ErrorReply):  # unless it rate-limits this host, the node has only one of our older keys
@@ -228,12 +228,11 @@ class EndpointProbe:
         name, answer = self._settings.node_name, None
         if name and self._keyring is not None and self._own_port.is_answering:
             request = make_view_query(AddressRequest(reached.endpoint.ip, name))
-            deadline = time.monotonic() + CALLBACK_TIMEOUT_S
             with (
                 suppress(OSError, OtherClusterKey),
                 socket.create_connection((str(reached.endpoint.ip), reached.endpoint.port), TCP_TIMEOUT_S) as stream,
             ):
-                answer = exchange(stream, request, self._keyring, deadline)
+                answer = exchange(stream, request, self._keyring, time.monotonic() + CALLBACK_TIMEOUT_S)
         report = read_address_report(answer) if isinstance(answer, PushPull) else None
         return (
             reached if report is None else replace(reached, own_ip=report.source, is_own_ip_reached=report.is_reached)
@@ -312,9 +311,9 @@ class EndpointProbe:
         return max(answered, default=known if known < wanted - 1 else None)
 
     def _find_answered_sizes(self, udp: socket.socket, sizes: Collection[int], headers: int) -> set[int]:
-        """Send a ping of each packet size at once, and return the answered sizes. If there are none, try once more."""
+        """Send a ping of each packet size at once, and return the answered sizes. If there are none, try again."""
         sent: dict[int, int] = {}
-        for _ in range(2):
+        for _ in range(MAX_UDP_ATTEMPTS):
             for size in sizes:
                 number = _new_sequence_number()
                 try:
@@ -367,6 +366,7 @@ def exchange(
     """Send a request over TCP and return the answer, or None if the other side doesn't speak the gossip protocol. A
     node with an owner gives the door's answer to most requests (swim/door.py). Raises OtherClusterKey, and OSError."""
     reader = StreamReader(keyring)
+    stream.settimeout(_timeout_until(deadline))
     stream.sendall(encrypt_stream(encode(request), keyring, _new_nonce()))
     try:
         while data := stream.recv(MAX_DATAGRAM_BYTES):

@@ -30,6 +30,7 @@ from wesher.diagnosis.echo import measure_round_trip
 from wesher.faults import Diagnosis
 from wesher.messages import CommandError
 from wesher.swim.io import Endpoint
+from wesher.swim.round_trips import compute_lag
 from wesher.text import Name
 
 ANSWER_TIMEOUT_S: Final = 1.0
@@ -70,7 +71,7 @@ class Proof(NamedTuple):
 def prove_tunnels(peers: Iterable[ListedPeer], daemon: Daemon) -> dict[Name, Proof]:
     """Test the tunnels to `peers`. If very many are silent, some are left out of the result.
 
-    This takes at most ANSWER_TIMEOUT_S if all answer, about six seconds otherwise, and up to twice MAX_SILENCE_S if a
+    This takes about ANSWER_TIMEOUT_S if all answer, about six seconds otherwise, and up to twice MAX_SILENCE_S if a
     peer doesn't report what it receives. Raises CommandError if the interface is in another network namespace.
     """
     interface, by_name = daemon.interface, {peer.name: peer for peer in peers}
@@ -81,7 +82,7 @@ def prove_tunnels(peers: Iterable[ListedPeer], daemon: Daemon) -> dict[Name, Pro
     }
     if tunnels and interface not in (name for _, name in socket.if_nameindex()):
         raise CommandError(f"no interface {interface} here; if the tunnels are in a container, run the command there")
-    answers = measure_connect_times(tunnels, interface)
+    answers = measure_connect_times(tunnels, interface, _compute_timeout(by_name.values()))
     # This host's own firewall can refuse a connection too, and a proxy can accept it.
     received = {peer.name: peer.rx_bytes for peer in daemon.get(NodeStatus).peers}
     answers = {name: answer for name, answer in answers.items() if received.get(name) != by_name[name].rx_bytes}
@@ -97,7 +98,14 @@ def prove_tunnels(peers: Iterable[ListedPeer], daemon: Daemon) -> dict[Name, Pro
     return {name: proof for name, proof in (proofs | watched).items() if proof is not None}
 
 
-def measure_connect_times(endpoints: Mapping[Name, Endpoint], interface: str) -> dict[Name, float]:
+def _compute_timeout(peers: Iterable[ListedPeer]) -> float:
+    """Return ANSWER_TIMEOUT_S, extended if one of `peers` is behind a slow link."""
+    return ANSWER_TIMEOUT_S + 2 * compute_lag(max((peer.rtt_ms or 0 for peer in peers), default=0) / 1000)
+
+
+def measure_connect_times(
+    endpoints: Mapping[Name, Endpoint], interface: str, timeout_s: float = ANSWER_TIMEOUT_S
+) -> dict[Name, float]:
     """Connect to all `endpoints` at once through `interface`, and return how many milliseconds each took to accept or
     refuse. Silent ones are left out. This raises the process's file descriptor limit to its maximum."""
     answers: dict[Name, float] = {}
@@ -114,7 +122,7 @@ def measure_connect_times(endpoints: Mapping[Name, Endpoint], interface: str) ->
                 begin = time.monotonic()
                 if sender.connect_ex((str(ip), port)) in (0, EINPROGRESS):
                     selector.register(sender, selectors.EVENT_WRITE, (sender, name, begin))
-        deadline = time.monotonic() + ANSWER_TIMEOUT_S
+        deadline = time.monotonic() + timeout_s
         while selector.get_map() and (remaining := deadline - time.monotonic()) > 0:
             for key, _ in selector.select(remaining):
                 sender, name, begin = key.data
@@ -148,7 +156,9 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
             # A Go node reports nothing, and its packets may answer those from before the test.
             near, deadline, is_repeated = near[-1:], deadline + MAX_SILENCE_S, True
         answer = measure_round_trip(gossip.ip, timeout_s=1)
-        answer = answer or measure_connect_times({peer.name: gossip}, daemon.interface).get(peer.name)
+        answer = answer or measure_connect_times({peer.name: gossip}, daemon.interface, _compute_timeout([peer])).get(
+            peer.name
+        )
     return None
 
 

@@ -192,10 +192,10 @@ class Tunnel:
         return needs_test
 
 
-def create_tunnel(reach: Reach, around: Surroundings, delay_s: float) -> Tunnel:
-    """`delay_s` is how long this end lets the other one act first."""
-    path = choose_first_path(reach, around.relays, is_hidden=around.is_hidden, is_opener=not delay_s)
-    tunnel = Tunnel(path, Silence(delay_s), reach, path.endpoint)
+def create_tunnel(reach: Reach, around: Surroundings, silence: Silence, *, is_opener: bool) -> Tunnel:
+    """The end that `is_opener` acts first."""
+    path = choose_first_path(reach, around.relays, is_hidden=around.is_hidden, is_opener=is_opener)
+    tunnel = Tunnel(path, silence, reach, path.endpoint)
     tunnel.silence.restart(PATIENCE_S + floor(FIRST_PACKET_SPREAD_PER_PEER_S * len(around.overlay)))
     return tunnel
 

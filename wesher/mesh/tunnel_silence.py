@@ -20,6 +20,7 @@ therefore read often while a first handshake is due, and a tunnel in that state 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum, auto
 from math import inf
 from typing import Final
@@ -52,12 +53,14 @@ class Verdict(Enum):
 
 class Silence:
     """Watches one tunnel. With a `delay_s`, this end lets the peer act first, and each verdict takes that much longer.
-    All times are on the node's monotonic clock."""
+    `get_lag` returns the seconds by which a round trip to the peer is longer than usual (swim/round_trips.py). All
+    times are on the node's monotonic clock."""
 
-    def __init__(self, delay_s: float = 0.0) -> None:
+    def __init__(self, delay_s: float = 0.0, get_lag: Callable[[], float] = lambda: 0.0) -> None:
         self.verdict = Verdict.UNKNOWN
         self.quiet_since = -inf  # the last reply, or the start of the wait for a handshake
         self._delay_s = delay_s
+        self._get_lag = get_lag
         self._counters = 0, 0
         self._last_handshake = 0
         self._patience_s: float | None = None
@@ -84,6 +87,11 @@ class Silence:
     @property
     def _is_awaiting_handshake(self) -> bool:
         return self.verdict is Verdict.UNKNOWN and self._deadline < inf and not self._last_handshake
+
+    @property
+    def _grace_s(self) -> float:
+        """What each deadline is extended by. A handshake over a new TCP connection takes two round trips."""
+        return self._delay_s + 2 * self._get_lag()
 
     @property
     def is_testing(self) -> bool:
@@ -120,7 +128,7 @@ class Silence:
         """Make sure that a deadline is running. With nowhere to send, WireGuard would never miss a reply."""
         works = self.verdict is Verdict.WORKS
         deadline = now + BRIEF_PATIENCE_S if works else max(now + PATIENCE_S, self._handshake_due_at)
-        if self.verdict is not Verdict.SILENT and deadline + self._delay_s < self._deadline:
+        if self.verdict is not Verdict.SILENT and deadline + self._grace_s < self._deadline:
             self._expect(deadline, Verdict.SILENT)
 
     def doubt(self) -> None:
@@ -132,8 +140,10 @@ class Silence:
         received_bytes, sent_bytes = rx_bytes - self._counters[0], tx_bytes - self._counters[1]
         has_shaken_hands = last_handshake not in (0, self._last_handshake)
         self._counters, self._last_handshake, self._observed_at = (rx_bytes, tx_bytes), last_handshake, now
-        if received_bytes:
-            self._confirmation_due_at = now + (SECOND_CONFIRMATION_S if self._delay_s else CONFIRMATION_S)
+        if received_bytes and not last_handshake:
+            lag = self._get_lag()
+            wait_s = SECOND_CONFIRMATION_S + 2 * lag if self._delay_s else CONFIRMATION_S + lag
+            self._confirmation_due_at = now + wait_s
         if rx_bytes and received_bytes and (has_shaken_hands or received_bytes not in _INITIATIONS_BYTES):
             self.verdict, self._deadline, self.quiet_since = Verdict.WORKS, inf, now
         elif now >= self._deadline:
@@ -143,12 +153,12 @@ class Silence:
         if not self._is_doubted or now < self._tested_at + MIN_TEST_INTERVAL_S:
             return False
         self._is_doubted = False
-        if self.verdict is not Verdict.WORKS or self._deadline <= now + BRIEF_PATIENCE_S + self._delay_s:
+        if self.verdict is not Verdict.WORKS or self._deadline <= now + BRIEF_PATIENCE_S + self._grace_s:
             return False
         self._tested_at = now
         self._expect(now + BRIEF_PATIENCE_S, Verdict.TEST_FAILED)
         return True
 
     def _expect(self, deadline: float, verdict: Verdict) -> None:
-        """Arrange for `verdict` to apply unless something arrives by `deadline` plus the delay."""
-        self._deadline, self._verdict_at_deadline = deadline + self._delay_s, verdict
+        """Arrange for `verdict` to apply unless something arrives by `deadline` plus the grace period."""
+        self._deadline, self._verdict_at_deadline = deadline + self._grace_s, verdict

@@ -132,7 +132,7 @@ class Node:
     is_transient           returns whether a member with this metadata is one of many that come and go
     door                   None in a mesh without an owner
 
-    prober.py explains `round_trips` and `missed_pings`."""
+    round_trips.py explains `round_trips`, and prober.py `missed_pings`."""
 
     def __init__(
         self,
@@ -181,7 +181,7 @@ class Node:
             rng,
             nonce,
         )
-        self.round_trips = self._prober.round_trips
+        self.round_trips = self._prober.round_trips.seconds
         self.missed_pings = self._prober.missed_pings
         self._stream_table = StreamTable(config, keyring, 0 if door is None else MAX_USER_STATE_BYTES)
         forgetting = ForgetStore()
@@ -317,6 +317,10 @@ class Node:
     def locate(self, member: Member) -> Endpoint:
         """Return the endpoint to which this node sends the gossip for a member."""
         return self._address_book.locate(member.endpoint)
+
+    def get_lag(self, name: str) -> float:
+        """Return the seconds to add to a timeout for each round trip to this member (round_trips.py)."""
+        return self._prober.get_lag(name)
 
     @property
     def health_score(self) -> int:

@@ -23,6 +23,7 @@ from wesher.swim.members import Members
 from wesher.swim.outbox import Outbox
 from wesher.swim.probe import Probe, ProbeFailed, ProbePurpose, ProbeStep, ProbeSucceeded, ProxiedPing, StreamPing
 from wesher.swim.probe_schedule import ProbeSchedule
+from wesher.swim.round_trips import RoundTrips
 from wesher.wire.codec import encode
 from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, NodeState, Ping, Suspect
 
@@ -35,14 +36,16 @@ MAX_INFORMED_ADDRESSES: Final = 4  # addresses per hidden member that may get a 
 
 MAX_TAKEOVER_SCALE: Final = 3  # the most by which a bad health score may stretch the probe of a former address
 
+_ROUND_TRIPS_PER_PROBE: Final = 3  # one for the ping, and two through an intermediary or over a stream
+
 _UINT32_MODULUS: Final = 1 << 32
 
 
 @dataclass(eq=False, repr=False)
 class Prober:
-    """This node's probes and proxied pings. For each member, `round_trips` has the seconds that its last direct ack
-    took, `missed_pings` the pings in a row that were answered only indirectly or over TCP, and `working_keys` the
-    cluster key of the last ping that it answered directly, which proves that it has that key."""
+    """This node's probes and proxied pings. For each member, `missed_pings` has the pings in a row that were
+    answered only indirectly or over TCP, and `working_keys` the cluster key of the last ping that it answered directly,
+    which proves that it has that key."""
 
     _config: SwimConfig
     _identity: Identity
@@ -57,7 +60,7 @@ class Prober:
 
     def __post_init__(self) -> None:
         self.awareness = Awareness(self._config.awareness_max_multiplier)
-        self.round_trips: dict[str, float] = {}
+        self.round_trips = RoundTrips()
         self.missed_pings: Counter[str] = Counter()
         self.working_keys: dict[str, bytes] = {}
         self._probes: dict[int, Probe] = {}
@@ -74,6 +77,12 @@ class Prober:
             min((min(probe.indirect_ping_at, probe.deadline) for probe in self._probes.values()), default=inf),
             min((proxied.deadline for proxied in self._proxied_pings.values()), default=inf),
         )
+
+    def get_lag(self, name: str) -> float:
+        """Return a member's lag in seconds (round_trips.py). A hidden one may need a relay at any moment, so it gets
+        at least as long as its watcher."""
+        lag, watcher = self.round_trips.get_lag(name), self._schedule.find_watcher(name)
+        return lag if watcher is None else max(lag, self.round_trips.get_lag(watcher.name))
 
     # --- probes of other members
 
@@ -101,7 +110,7 @@ class Prober:
 
     def drop(self, name: str) -> None:
         """Discard a forgotten member's round trip, missed pings, working key and working address."""
-        self.round_trips.pop(name, None)
+        self.round_trips.drop(name)
         self.missed_pings.pop(name, None)
         self.working_keys.pop(name, None)
         self._address_book.drop(name)
@@ -146,13 +155,14 @@ class Prober:
         if probe is None:
             return []
         in_time = probe.indirect_ping_at < inf
-        if in_time and probe.purpose is not ProbePurpose.NEWCOMER:
-            self.round_trips[probe.name] = now - probe.sent_at
-            self.working_keys[probe.name] = probe.key  # an intermediary could have forged a later ack
         answered_directly = in_time or self._is_from_member(probe.name, source)
+        if answered_directly and probe.purpose is not ProbePurpose.NEWCOMER:
+            self.round_trips.record(probe.name, now - probe.sent_at, is_late=not in_time)
+            if in_time:  # an intermediary could have forged a later ack
+                self.working_keys[probe.name] = probe.key
         self._update_missed_pings(probe.name, answered_directly=answered_directly)
         self._record_for_admission(probe, answered=answered_directly)
-        if answered_directly and probe.purpose is ProbePurpose.ROUND_ROBIN and not self._has_detour(probe.name):
+        if in_time and probe.purpose is ProbePurpose.ROUND_ROBIN and not self._has_detour(probe.name):
             self._schedule.on_answered(probe.name, now)
         return [self._finish_answered(probe)]
 
@@ -198,7 +208,9 @@ class Prober:
         deadline = now + self.awareness.scale(length)
         if purpose is ProbePurpose.NAME_TAKEOVER:  # a member's move often cuts this node off, which ruins its score
             deadline = min(deadline, now + MAX_TAKEOVER_SCALE * length)
-        indirect_ping_at = now + self._config.probe_timeout
+        lag = self.get_lag(member.name)
+        deadline += _ROUND_TRIPS_PER_PROBE * lag
+        indirect_ping_at = now + self._config.probe_timeout + lag
         key = self._outbox.primary_key
         probe = Probe(purpose, member.name, member.incarnation, seq_no, indirect_ping_at, deadline, now, key)
         self._probes[seq_no] = probe
@@ -353,7 +365,7 @@ class Prober:
             self._counters["relay refused"] += 1
             return
         seq_no = self._new_seq_no()
-        deadline = now + self._config.probe_timeout
+        deadline = now + self._config.probe_timeout + self.get_lag(target.name)
         self._proxied_pings[seq_no] = ProxiedPing(requester, request.seq_no, request.nack, deadline)
         self._outbox.send_only(target, self._make_ping(seq_no, target.name))
 

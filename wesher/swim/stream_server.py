@@ -58,7 +58,7 @@ DEFERRED_REPLY_DELAY_S: Final = 0.05
 """The longest delay between merging a push/pull and answering it, while the agent adapts the metadata."""
 
 ADDRESS_CHECK_TIMEOUT_S: Final = 1.2
-"""Seconds within which a node must accept a connection and answer. The kernel retransmits after 1 s."""
+"""Seconds within which a node must accept a connection, and again to answer. The kernel retransmits after 1 s."""
 
 MAX_ADDRESS_CHECKS: Final = 64
 """The limit on concurrent address checks, which any member may request. One address may use only an eighth of them, or

@@ -30,9 +30,11 @@ from wesher.swim.io import (
 from wesher.swim.member import Identity
 from wesher.swim.outbox import Outbox
 from wesher.swim.probe import Probe, StreamPing
-from wesher.swim.stream_server import ServerResult, StreamServer
+from wesher.swim.stream_server import ADDRESS_CHECK_TIMEOUT_S, ServerResult, StreamServer
 from wesher.swim.stream_table import ActiveStream, StreamPurpose, StreamTable
 from wesher.swim.view_query import (
+    CALLBACK_TIMEOUT_S,
+    CONNECT_TIMEOUT_S,
     ReportRequest,
     make_view_query,
     read_address_report,
@@ -141,6 +143,8 @@ class Streams:
             self._counters["too many streams"] += 1
             return None
         exchange = self._stream_table[stream]
+        if request is not None:
+            exchange.deadline = now + CONNECT_TIMEOUT_S[type(request)]
         exchange.gossip_key = to.gossip_key
         exchange.is_knock = self._must_knock(exchange)
         exchange.dialled = to.endpoint if is_exact else self._outbox.locate(to.endpoint)
@@ -183,7 +187,11 @@ class Streams:
     def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
         """Send the request that the stream was dialled for, or a knock in its place."""
         exchange.is_request_sent = exchange.probe is None
-        if exchange.purpose not in (StreamPurpose.PING, StreamPurpose.ADDRESS_CHECK):
+        if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
+            exchange.deadline = now + ADDRESS_CHECK_TIMEOUT_S
+        elif isinstance(exchange.report_request, AddressRequest):
+            exchange.deadline = now + CALLBACK_TIMEOUT_S
+        elif exchange.purpose is not StreamPurpose.PING:
             exchange.deadline = now + self._config.stream_timeout
         door = self._door
         request = door.knock() if door is not None and exchange.is_knock else self._encode_request(stream, exchange)

@@ -37,11 +37,15 @@ ReportRequest = HandshakeRequest | TunnelRequest | AddressRequest
 
 HANDSHAKE_REQUEST: Final = HandshakeRequest()
 
-CALLBACK_TIMEOUT_S: Final = 2.4
-"""How long to wait for an AddressRequest's answer. A member needs up to 1.2 s to give up on calling back, and
-connecting and asking take two round trips, which may be 0.6 s each."""
+CONNECT_TIMEOUT_S: Final = {HandshakeRequest: 4.0, TunnelRequest: 4.0, AddressRequest: 2.4}
+"""How long a request for a report waits for its connection, in seconds. This is all that a dead member costs, so the
+answer of a live one can be given enough time for a slow link."""
 
-REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, AddressRequest: 1.5}
+CALLBACK_TIMEOUT_S: Final = 3.6
+"""How long to wait for an AddressRequest's answer once connected. Asking takes one round trip and calling back two,
+which may be 1.2 s each."""
+
+REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, AddressRequest: 2.5}
 """How long an answer waits for its report, in seconds. The helper needs a few hundredths of a second, but for a tunnel
 report or an address report the agent also has to open a connection.
 """

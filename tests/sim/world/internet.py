@@ -134,6 +134,7 @@ class Site:
     moves_ports      it picks a random port for each socket, as a carrier's NAT does
     is_open          the router accepts packets for itself: it tracks them as flows, and refuses connections
     blocks_udp       no UDP passes the router, as in some hotels and offices
+    delay_s          what its link adds to each packet's time; between two sites, the larger delay counts
     server           the host to which a home forwards wesher's IPv4 ports
     """
 
@@ -145,6 +146,7 @@ class Site:
     moves_ports: bool = False
     is_open: bool = False
     blocks_udp: bool = False
+    delay_s: float = 0.0
     server: Host | None = None
     hosts: list[Host] = field(default_factory=list)
     line: Line = field(default_factory=Line)
@@ -206,7 +208,7 @@ class Site:
         elif to in self.nets[to.version]:
             self.internet.deliver(sender, self.find_host(to), packet)
         elif (to not in self._public_net or self.has_hairpin) and not self._is_blocked(packet, self.line.up_bytes):
-            self.internet.send(sender, packet._replace(source=self._translate_source(sender, packet)))
+            self.internet.send(self, sender, packet._replace(source=self._translate_source(sender, packet)))
 
     def receive(self, sender: Host, packet: Packet) -> None:
         """Carry a packet from the Internet."""
@@ -218,7 +220,7 @@ class Site:
         elif self.is_open and packet.to.ip == self._public_net[1]:
             self._flows.add(packet.protocol, Endpoint(_ROUTER, packet.to.port), packet.to, packet.source)
             if (refusal := getattr(packet.payload, "refusal", None)) is not None:
-                self.internet.send(sender, Packet("tcp", packet.to, packet.source, refusal))
+                self.internet.send(self, sender, Packet("tcp", packet.to, packet.source, refusal))
 
     def _is_blocked(self, packet: Packet, limit_bytes: float) -> bool:
         return (self.blocks_udp and packet.protocol == "udp") or self.line.drops(packet, limit_bytes)
@@ -277,10 +279,11 @@ class Internet:
         self._sites = {prefix: other for prefix, other in self._sites.items() if other is not site}
         self._sites |= {_get_prefix(net[0]): site for net in nets if net.version in site.versions}
 
-    def send(self, sender: Host, packet: Packet) -> None:
+    def send(self, origin: Site, sender: Host, packet: Packet) -> None:
         site = self._sites.get(_get_prefix(packet.to.ip))
         if site is not None and not (self.loss and self.rng.random() < self.loss):
-            self.clock.after(self.rng.uniform(*self.latency_s), partial(site.receive, sender, packet))
+            delay_s = max(site.delay_s, origin.delay_s)
+            self.clock.after(self.rng.uniform(*self.latency_s) + delay_s, partial(site.receive, sender, packet))
 
     def deliver(self, sender: Host, receiver: Host | None, packet: Packet) -> None:
         if receiver is not None and not self.is_cut(sender, receiver, packet):

@@ -57,6 +57,10 @@ Pair = tuple[Computer, Computer]
 class World:
     """Computers at their sites. `hub` is the first server, and `blocked` has the pairs with a filter between them."""
 
+    heal_within_s = HEAL_WITHIN_S
+    heal_after_clock_within_s = HEAL_AFTER_CLOCK_WITHIN_S
+    ping_timeout_s = PING_INTERVAL_S
+
     def __init__(self, cluster: Cluster, kind: Kind, versions: tuple[int, ...], *, has_dns_name: bool = False) -> None:
         """Begin with the hub, at a site of this kind."""
         self.cluster = cluster
@@ -209,7 +213,7 @@ class World:
         """Check that all pairs with a path can talk in time. Of each pair, the second end stays quiet until the first
         one has got through, because one packet from the right end repairs a tunnel."""
         cluster, began_at = self.cluster, self.cluster.now
-        limit_s = HEAL_AFTER_CLOCK_WITHIN_S if self._has_future_timestamp() else HEAL_WITHIN_S
+        limit_s = self.heal_after_clock_within_s if self._has_future_timestamp() else self.heal_within_s
         pairs = [self.rng.sample(pair, 2) for pair in combinations(self.running, 2) if self.has_path(*pair)]
         waiting = [[_Ping(one, other), _Ping(other, one)] for one, other in pairs] + self._list_subnet_pings()
         while waiting := [left for pings in waiting if (left := [ping for ping in pings if not ping.replies])]:
@@ -241,7 +245,7 @@ class World:
             large = {pair: _Ping(*pair, is_full_sized=True) for pair in pairs if self.has_narrow_line}
             for ping in (*pings, *large.values()):
                 ping.send()
-            cluster.run(PING_INTERVAL_S * self.rng.uniform(1, 4))
+            cluster.run(self.ping_timeout_s + self.rng.uniform(0, 3))
             lost = (f"lost: {ping}" for ping in pings if not ping.replies)
             if complaints := [*lost, *self._list_blemishes(), *_list_size_blemishes(large)]:
                 calm_since = cluster.now
@@ -543,8 +547,11 @@ def maybe_narrow_a_line(world: World, rng: Random) -> None:
 
 def second_day(cluster: Cluster) -> None:
     """A mesh across clouds, homes and both IP versions goes through everyday events, and nobody logs in."""
-    world = World.draw(cluster)
-    lines = Random(f"lines of {cluster.underlay.seed}")
+    live_a_day(World.draw(cluster))
+
+
+def live_a_day(world: World) -> None:
+    lines = Random(f"lines of {world.cluster.underlay.seed}")
     maybe_narrow_a_line(world, lines)
     world.set_up()
     for _ in range(4):

@@ -24,7 +24,6 @@ from typing import Final
 from privhelper.addressing import Address
 from wesher.agent.address.advertised import resolve_contacts
 from wesher.agent.config import AgentConfig
-from wesher.agent.dialler import HEAD_START_S
 from wesher.agent.discovery.join import list_endpoints
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
@@ -52,7 +51,6 @@ from wesher.mesh.saved_state import LastState, SavedLocalNode
 from wesher.swim.io import Endpoint, is_private
 from wesher.swim.member import Member
 from wesher.swim.node import Node
-from wesher.swim.view_query import CALLBACK_TIMEOUT_S
 from wesher.wire.extensions import AddressRequest
 from wesher.wire.messages import PushNodeState
 
@@ -60,8 +58,6 @@ MAX_ASKED: Final = 3  # members that are asked at the same time
 
 MIN_INTERVAL_S: Final = 10.0  # between two queries
 MIN_INTERVAL_FOR_NEWS_S: Final = 1.0  # the same, if there is an address that hasn't been asked yet
-
-KNOCK_TIMEOUT_S: Final = 1.0  # in a mesh with an owner, a request may have to wait for a knock
 
 HIDDEN_INTERVAL_S: Final = 600.0
 """How often a hidden node asks again, in case the router or firewall has started to let connections in."""
@@ -193,11 +189,8 @@ class NatDetector:
         answers: list[AddressAnswer] = []
         referrals: list[Address] = []
         tasks = [asyncio.ensure_future(query) for query in queries]
-        timeout = CALLBACK_TIMEOUT_S + (KNOCK_TIMEOUT_S if self._local_node.ownership.chain else 0.0)
-        if any(ip in self._gossip.dialler.other_ports for ip in members):
-            timeout += 2 * HEAD_START_S  # a knock has a connection of its own
         try:
-            for task in asyncio.as_completed(tasks, timeout=timeout):
+            for task in asyncio.as_completed(tasks):  # swim/view_query.py has the timeouts
                 found = await task
                 referrals += self._list_referrals(found.nodes)
                 asked, report = found.endpoint.ip, found.address
@@ -207,8 +200,6 @@ class NatDetector:
                 answers.append(AddressAnswer(asked, report))
                 if is_final(answers[-1], farthest, identity.own_ip, is_of_this_host):
                     break
-        except TimeoutError:
-            pass
         finally:
             for each in tasks:
                 each.cancel()

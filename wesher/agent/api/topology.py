@@ -28,9 +28,9 @@ from wesher.wire.messages import NodeState
 MAX_CONCURRENT_QUERIES: Final = 32
 """A quarter of the streams that a node may dial at once. Reconnecting may take another quarter."""
 
-QUERY_TIMEOUT_S: Final = 4.0
-"""For all queries together. The control socket must answer within 5 s, and a member may need REPORT_TIMEOUT_S
-(swim/view_query.py)."""
+QUERY_TIMEOUT_S: Final = 7.0
+"""For all queries together. A command waits 10 s for the control socket. A member may need REPORT_TIMEOUT_S
+(swim/view_query.py), on top of two round trips that take 2 s each between two slow links."""
 
 MAX_VIEW_ENTRIES: Final = 1 << 16
 """For all views together: enough for a mesh of 256 members, at a cost of about a second of CPU time."""

@@ -42,8 +42,8 @@ from wesher.wire.extensions import TunnelRequest
 
 MAX_ASKED: Final = 8  # addresses of remembered nodes per round
 
-ROUND_TIMEOUT_S: Final = 4.0
-"""Enough for a knock, and for a member to give up on dialling the original."""
+ROUND_TIMEOUT_S: Final = 7.0
+"""Enough for a knock and a request on a slow link, and for a member to give up on dialling the original."""
 
 ROUND_INTERVAL_S: Final = 1.5
 """Longer than a member caches the counters of its tunnels."""

@@ -113,7 +113,7 @@ class GoSessionRenewal:
         before = await self._read_received_bytes()
         for peer in peers:
             send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
-        await asyncio.sleep(REPLY_TIMEOUT_S)
+        await asyncio.sleep(REPLY_TIMEOUT_S + max(self._node.get_lag(peer.name) for peer in peers))
         after = await self._read_received_bytes()
         return [peer for peer in peers if after.get(peer.public_key) == before.get(peer.public_key)]
 

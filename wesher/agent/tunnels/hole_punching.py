@@ -32,7 +32,7 @@ from wesher.swim.node import Node
 from wesher.wire.traversal import Go, Locate, Located, Offer, Probe, Ready, TraversalMessage, encode_traversal
 
 REPEAT_INTERVAL_S: Final = 0.5
-MAX_REPEATS: Final = 6  # for each step of the negotiation
+MAX_REPEATS: Final = 8  # for each step of the negotiation; the longest takes three round trips to the relay
 
 OFFER_INTERVAL_S: Final = 30.0
 """How often a busy tunnel's ends compare offers while no attempt is due. That is how they notice a new address."""

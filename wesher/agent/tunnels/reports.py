@@ -25,7 +25,7 @@ from wesher.faults import Fault
 from wesher.host.clock import monotonic
 from wesher.mesh.peer_status import PeerStatus
 from wesher.options import is_open_to
-from wesher.swim.io import Endpoint
+from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.swim.view_query import make_handshake_reports
 from wesher.wire.extensions import ExtensionMessage, Handshake, HandshakeRequest, TunnelReport, TunnelRequest
@@ -34,8 +34,9 @@ MIN_READ_INTERVAL_S: Final = 1.0
 """Keeps members from tying up the helper with requests for reports."""
 
 DIAL_TIMEOUT_S: Final = 1.5
-"""The time allowed for connecting to the member. The whole report is due within REPORT_TIMEOUT_S
-(swim/view_query.py)."""
+MAX_DIAL_TIMEOUT_S: Final = 2.3
+"""The time allowed for connecting to the member, and what its lag can raise that to. The whole report is due within
+REPORT_TIMEOUT_S (swim/view_query.py)."""
 
 MAX_RUNNING_REPORTS: Final = 8
 """The limit on concurrent reports about different members. Each opens a connection, and any member can ask for one."""
@@ -109,10 +110,10 @@ class TunnelReporter:
         self._gossip.process_output()
 
     async def build_report(self, name: str, destination: Address | None = None) -> TunnelReport:
-        """Describe how this node reaches the member `name`, which takes up to DIAL_TIMEOUT_S. During a tunnel test,
-        also send a packet back to it. Raises HelperGone."""
+        """Describe how this node reaches the member `name`, which takes up to MAX_DIAL_TIMEOUT_S. During a tunnel
+        test, also send a packet back to it. Raises HelperGone."""
         member = next((member for member in self._node.members() if member.name == name), None)
-        is_tcp_open = None if member is None else await _probe_tcp_port(self._gossip, self._node.locate(member))
+        is_tcp_open = None if member is None else await self._probe_tcp_port(member)
         peer = self._peer_sync.active_peers.get(name)
         tunnel = None if peer is None else (await self._tunnels.read_tunnels()).get(peer.public_key)
         if peer is not None and tunnel is not None and self._track_received_bytes(name, tunnel.rx_bytes):
@@ -127,6 +128,15 @@ class TunnelReporter:
             refusal=self._explain_missing_tunnel(name, is_known=member is not None),
             open_ports=None if peer is None else _list_open_ports(self._local_node.session.pinned, peer, destination),
         )
+
+    async def _probe_tcp_port(self, member: Member) -> bool:
+        """Return whether a member accepts connections on its gossip port. Nothing is sent, so this costs it little."""
+        try:
+            async with asyncio.timeout(min(DIAL_TIMEOUT_S + self._node.get_lag(member.name), MAX_DIAL_TIMEOUT_S)):
+                await self._gossip.dialler.connect(HangUp, self._node.locate(member))
+        except OSError:
+            return False
+        return True
 
     def _track_received_bytes(self, name: str, rx_bytes: int) -> bool:
         """Record `rx_bytes`, and return whether it has changed since the previous report of the same test.
@@ -169,13 +179,3 @@ def _find_unexpected_source(peer: Peer, tunnel: PeerStatus) -> Address | None:
     packets. Those that come over TCP have the source 127.0.0.1."""
     is_expected = tunnel.endpoint != LOOPBACK and (peer.endpoint in (LEARNED, tunnel.endpoint) or peer.port != 0)
     return tunnel.endpoint if tunnel.last_handshake and not is_expected else None
-
-
-async def _probe_tcp_port(gossip: GossipTransport, endpoint: Endpoint) -> bool:
-    """Return whether a member accepts connections on its gossip port. Nothing is sent, so this costs it little."""
-    try:
-        async with asyncio.timeout(DIAL_TIMEOUT_S):
-            await gossip.dialler.connect(HangUp, endpoint)
-    except OSError:
-        return False
-    return True

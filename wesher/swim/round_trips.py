@@ -1,0 +1,45 @@
+"""How long each member takes to answer, and how much longer than usual it must therefore be waited for.
+
+The fixed timeouts allow for USUAL_ROUND_TRIP_S, which is enough between continents. A satellite link takes up to a
+second, and a relayed path may cross two of them. Timeouts that covered this would slow down every mesh, so they only
+grow by the member's *lag*, the part of its round trip that exceeds the usual one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+USUAL_ROUND_TRIP_S: Final = 0.3
+
+MAX_LAG_S: Final = 2.0
+"""Limits how long somebody who delays acks can put off the detection of a failure."""
+
+
+def compute_lag(round_trip_s: float) -> float:
+    return min(max(0.0, round_trip_s - USUAL_ROUND_TRIP_S), MAX_LAG_S)
+
+
+class RoundTrips:
+    """`seconds` has the round trip of each member's last direct ack, by name."""
+
+    def __init__(self) -> None:
+        self.seconds: dict[str, float] = {}
+        self._late: dict[str, float] = {}
+
+    def record(self, name: str, seconds: float, *, is_late: bool) -> None:
+        """Record an ack. It takes two late ones in a row, since the first may only have waited for a handshake."""
+        earlier = self._late.pop(name, None)
+        if not is_late:
+            self.seconds[name] = seconds
+        elif earlier is None:
+            self._late[name] = seconds
+        else:
+            self.seconds[name] = min(earlier, seconds)
+
+    def get_lag(self, name: str) -> float:
+        """Return the member's lag in seconds, which is 0 until it has answered."""
+        return compute_lag(self.seconds.get(name, 0.0))
+
+    def drop(self, name: str) -> None:
+        self.seconds.pop(name, None)
+        self._late.pop(name, None)
