@@ -262,6 +262,15 @@ def leave_narrow_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: 
         tunnel.move(paths[best], is_reset=True, patience_s=PATIENCE_S if is_likely else BRIEF_PATIENCE_S)
 
 
+def reopen_if_waiting(tunnel: Tunnel, around: Surroundings) -> bool:
+    """Call this when a carrier has come up. The handshake with a hidden peer may have been lost for want of one, and
+    WireGuard would take 5 s to repeat it, so start another. Return whether this was such a tunnel."""
+    if not (tunnel.silence.is_awaiting_handshake and tunnel.reach.needs_traversal) or tunnel.path.nat_port:
+        return False
+    tunnel.move(choose_first_path(tunnel.reach, around.relays, is_hidden=True, is_opener=True), is_reset=True)
+    return True
+
+
 def _adopt_foreign_path(tunnel: Tunnel, around: Surroundings) -> None:
     """Take over a carrier or a punched path that WireGuard uses although this agent hasn't chosen it."""
     if tunnel.has_inherited_carrier:

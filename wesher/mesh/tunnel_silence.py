@@ -76,16 +76,16 @@ class Silence:
     def check_at(self) -> float:
         """The time at which `observe` must be called next, or infinity."""
         test_at = self._tested_at + MIN_TEST_INTERVAL_S if self._is_doubted else inf
-        reading_at = self._observed_at + HANDSHAKE_CHECK_INTERVAL_S if self._is_awaiting_handshake else inf
+        reading_at = self._observed_at + HANDSHAKE_CHECK_INTERVAL_S if self.is_awaiting_handshake else inf
         return min(self._deadline, test_at, reading_at)
 
     @property
     def has_crossed_handshakes(self) -> bool:
         """Whether the last reading showed that the first handshake is stuck, and only a reset will start another."""
-        return self._is_awaiting_handshake and self._observed_at >= self._confirmation_due_at
+        return self.is_awaiting_handshake and self._observed_at >= self._confirmation_due_at
 
     @property
-    def _is_awaiting_handshake(self) -> bool:
+    def is_awaiting_handshake(self) -> bool:
         return self.verdict is Verdict.UNKNOWN and self._deadline < inf and not self._last_handshake
 
     @property
@@ -123,6 +123,11 @@ class Silence:
         """Count the tunnel as silent until something arrives."""
         self.stop()
         self.verdict = Verdict.SILENT
+
+    def expire_handshake(self, now: float) -> None:
+        """If the first handshake is still due, let the next reading decide."""
+        if self.is_awaiting_handshake:
+            self._deadline = now
 
     def on_no_endpoint(self, now: float) -> None:
         """Make sure that a deadline is running. With nowhere to send, WireGuard would never miss a reply."""

@@ -656,6 +656,7 @@ class Node:
                     and self.identity.is_hidden
                 ):
                     self._hasten_push_pull(now)
+                    self._prober.probe_contact(result.responder, now)
                 if isinstance(result, PushPullFinished) and result.name_owner and self._is_transient:
                     self._push_pull_at = min(self._push_pull_at, now + NAME_RETRY_INTERVAL_S)
                 if isinstance(result, PushPullFinished) and result.failure == NO_ANSWER and not result.is_unreadable:

@@ -14,13 +14,13 @@ class ProbePurpose(Enum):
 
     ROUND_ROBIN = auto()
     """The regular probe of each member in turn. If it fails, the member is suspect, and the health score may rise."""
-    WATCH = auto()  # the same out of turn, for a hidden member that this node watches (probe_schedule.py)
+    OUT_OF_TURN = auto()  # the same for a contact, or for a hidden member that this node watches (probe_schedule.py)
     NAME_TAKEOVER = auto()  # to check whether a member has really left or died; normally there is no answer
     NEWCOMER = auto()  # to check whether a new member exists, before it gets a place in a full table
 
     @property
     def is_regular(self) -> bool:
-        return self in (ProbePurpose.ROUND_ROBIN, ProbePurpose.WATCH)
+        return self in (ProbePurpose.ROUND_ROBIN, ProbePurpose.OUT_OF_TURN)
 
 
 @dataclass(slots=True)

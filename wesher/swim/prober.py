@@ -91,7 +91,7 @@ class Prober:
         self._informed.clear()
         forgotten = self._take_turn(now)
         for member in self._schedule.take_watched():
-            self._probe_regularly(ProbePurpose.WATCH, member, now)
+            self._probe_regularly(ProbePurpose.OUT_OF_TURN, member, now)
         return forgotten
 
     def _take_turn(self, now: float) -> list[Member]:
@@ -121,6 +121,17 @@ class Prober:
         probe = self._start_probe(ProbePurpose.NAME_TAKEOVER, member, now)
         dead = member.as_dead(self._identity.name)
         self._outbox.send_only(member, self._make_ping(probe.seq_no, member.name), dead)
+
+    def probe_contact(self, name: str, now: float) -> None:
+        """Probe a member that has just answered over TCP, to learn at once whether this network blocks UDP."""
+        member = self._members.get(name)
+        if (
+            member is not None
+            and member.is_live
+            and name != self._identity.name
+            and name not in self._address_book.working
+        ):
+            self._probe_regularly(ProbePurpose.OUT_OF_TURN, member, now)
 
     def probe_newcomer(self, member: Member, now: float) -> None:
         """Probe a new member, because the table is full. It must answer before it gets a place (admission.py)."""

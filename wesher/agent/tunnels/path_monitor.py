@@ -195,6 +195,13 @@ class PathMonitor:
             self._paths.doubt(self._peers[name].public_key)
             self._changed.set()
 
+    def on_ping_missed(self, name: str) -> None:
+        """Test the tunnel to a member that only answers indirectly or over TCP. If no relay answers over UDP either,
+        this network probably blocks it, and a first handshake isn't worth waiting for."""
+        if name in self._peers and self._relays.keys().isdisjoint(self._node.working_addresses):
+            self._paths.on_udp_blocked(self._peers[name].public_key, monotonic())
+        self.doubt(name)
+
     def reset(self, peers: Iterable[Peer]) -> None:
         """Schedule a new handshake with `peers`, even if WireGuard believes that it has a session with them."""
         for peer in peers:

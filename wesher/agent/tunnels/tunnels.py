@@ -130,7 +130,7 @@ class Tunnels:
             case LocalNodeSuspected():
                 path_monitor.reopen()
             case PingMissed(name):
-                path_monitor.doubt(name)
+                path_monitor.on_ping_missed(name)
             case AddressesChanged():
                 peer_sync.request_sync()
             case PushPullFinished() if not event.failure:
