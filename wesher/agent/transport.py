@@ -23,7 +23,7 @@ from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.relay.queues import Envelope
 from wesher.host.addresses import IP_PKTINFO
 from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.traversal.demand import Demand
+from wesher.mesh.demand import Demand
 from wesher.swim.event import Event, MemberJoined, PushPullFinished, TurnedAway, ViewQueryFinished
 from wesher.swim.io import (
     ALL_ON_LINK,

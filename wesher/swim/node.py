@@ -169,6 +169,9 @@ class Node:
         self._admission = AdmissionControl(self._members, seniority, config.max_members, is_transient)
         self._address_book = AddressBook(self._members, self._admission)
         self._outbox = Outbox(config, keyring, nonce, self._members, self._address_book, door)
+        self._schedule = ProbeSchedule(
+            config, identity, self._members, self._is_hidden, lambda member: is_go_node(member.meta)
+        )
         self._prober = Prober(
             config,
             identity,
@@ -176,7 +179,7 @@ class Node:
             self._outbox,
             self._address_book,
             self._admission,
-            ProbeSchedule(config, identity, self._members, self._is_hidden, lambda member: is_go_node(member.meta)),
+            self._schedule,
             self.counters,
             rng,
             nonce,
@@ -353,6 +356,10 @@ class Node:
             if not is_refused:
                 return
         self._streams.start_knock(door, now)  # even if too many streams are open
+
+    def stay_alert(self, now: float, duration_s: float) -> None:
+        """Keep this node from becoming idle for that long (idleness.py)."""
+        self._schedule.idleness.stay_alert(now, duration_s)
 
     def set_keys(self, keys: Sequence[bytes], records: Iterable[KeyRecord]) -> None:
         """Encrypt with the first of `keys` and decrypt with any of them. Send `records` with each push/pull, and gossip
@@ -553,7 +560,8 @@ class Node:
         if now >= self._push_pull_at:
             self._haste = min(1.0, 2 * self._haste)
             self._push_pull_at = now + self._haste * self._compute_push_pull_interval()
-            self._start_push_pull(now)
+            if self._schedule.idleness.take_push_pull(is_idle=self._schedule.is_idle(now)):
+                self._start_push_pull(now)
         self._finish_leave_if_done(now)
 
     # --- received messages
@@ -579,8 +587,8 @@ class Node:
                 self._prober.on_ping(message, sender, now)
             case IndirectPing():
                 self._prober.on_indirect_ping(message, sender, now)
-            case Ack(seq_no):
-                self._on_probe_steps(self._prober.on_ack(seq_no, source, now), now)
+            case Ack():
+                self._on_probe_steps(self._prober.on_ack(message, source, now), now)
             case Nack(seq_no):
                 self._prober.on_nack(seq_no)
             case UserMessage(payload) if is_extension_payload(payload):
@@ -632,6 +640,7 @@ class Node:
                     self._hasten_push_pull(now)
                 self._membership.on_probe_step(step, now)
             if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == 1:
+                self._schedule.idleness.stay_alert(now)
                 self._events.append(PingMissed(step.probe.name))
             if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == MAX_MISSED_PINGS:
                 self._events.append(PingsMissed())
@@ -645,23 +654,24 @@ class Node:
             elif isinstance(result, StrangerAnswered):
                 self._maybe_knock_back(result.source, now)
             else:
-                if isinstance(result, PushPullFinished) and answer is not None:
-                    self._revive_responder(answer, result.endpoint, now)
-                    self._reannounce_if_unlisted(answer)
-                    self._send_missed_approvals(answer, result.responder)
-                if (
-                    isinstance(result, PushPullFinished)
-                    and result.join
-                    and not result.failure
-                    and self.identity.is_hidden
-                ):
-                    self._hasten_push_pull(now)
-                    self._prober.probe_contact(result.responder, now)
-                if isinstance(result, PushPullFinished) and result.name_owner and self._is_transient:
-                    self._push_pull_at = min(self._push_pull_at, now + NAME_RETRY_INTERVAL_S)
-                if isinstance(result, PushPullFinished) and result.failure == NO_ANSWER and not result.is_unreadable:
-                    self._warn_unreachable_member(result.endpoint)
+                if isinstance(result, PushPullFinished):
+                    self._follow_up_push_pull(result, answer, now)
                 self._events.append(result)
+
+    def _follow_up_push_pull(self, result: PushPullFinished, answer: PushPull | None, now: float) -> None:
+        if answer is not None:
+            self._revive_responder(answer, result.endpoint, now)
+            self._reannounce_if_unlisted(answer)
+            self._send_missed_approvals(answer, result.responder)
+        if self.identity.is_hidden and result.join and not result.failure:
+            self._hasten_push_pull(now)
+            self._prober.probe_contact(result.responder, now)
+        if self.identity.is_hidden and not result.join and result.failure:
+            self._schedule.idleness.stay_alert(now)  # or it would skip the next ones
+        if result.name_owner and self._is_transient:
+            self._push_pull_at = min(self._push_pull_at, now + NAME_RETRY_INTERVAL_S)
+        if result.failure == NO_ANSWER and not result.is_unreadable:
+            self._warn_unreachable_member(result.endpoint)
 
     def _revive_responder(self, answer: PushPull, source: Endpoint, now: float) -> None:
         """Revive the sender of `answer` if it counts as gone. wesher nodes list themselves first."""
@@ -728,6 +738,7 @@ class Node:
         to the agent's redialling, because one that is just restarting would overlook the members in these messages."""
         if not self._outbox.broadcasts:
             return
+        self._schedule.idleness.stay_alert(now)
         recently = now - self.config.gossip_to_the_dead
         own = self.identity.name
         left = [m for m in self._members.gone if m.state is NodeState.LEFT and m.state_changed_at >= recently]
@@ -759,6 +770,7 @@ class Node:
     def _hasten_push_pull(self, now: float) -> None:
         """Bring the next push/pulls forward. A hidden node often needs that: gossip reaches it only through its
         tunnels, so it misses joins and new keys while they open, or after its relay has restarted with a new key."""
+        self._schedule.idleness.stay_alert(now)
         self._haste = HASTE
         self._push_pull_at = min(self._push_pull_at, now + HASTE * self._compute_push_pull_interval())
 
@@ -771,7 +783,8 @@ class Node:
         def is_suitable(member: Member) -> bool:
             if own.is_hidden:
                 return member.is_live and not self._is_hidden(member)
-            return member.state is NodeState.ALIVE and member.name != own.name
+            is_other = member.state is NodeState.ALIVE and member.name != own.name
+            return is_other and not self._schedule.is_left_alone(member, now)
 
         def is_answering(member: Member) -> bool:
             return member.name in self._address_book.working and is_suitable(member)

@@ -12,6 +12,8 @@ other interval. That detects a failure as quickly as everyone's random turns wou
 These savings apply only while the mesh is quiet: any change in the table, even a suspicion, cancels every rest. A node
 with a bad health score takes all its turns, and so does a hidden node that stops hearing from its watcher. Either its
 path has broken, which its own packets may repair, or the watcher has failed.
+
+A hidden node that nobody is using saves more (idleness.py).
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from math import inf
 from typing import Final
 
 from wesher.swim.config import SwimConfig
+from wesher.swim.idleness import IDLE_PAUSE_S, IDLE_WATCH_S, Idleness
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members, Subset
 from wesher.wire.messages import NodeState
@@ -31,7 +34,7 @@ WATCH_INTERVALS: Final = 2
 MAX_WATCHED: Final = 64
 """Members per watcher, which bounds its bursts of pings. Any further ones are probed in turn."""
 
-RESTING_ROUNDS: Final = 30
+RESTING_ROUNDS: Final = 120
 """The remaining turns find members that have become neighbours, and failures that a watcher conceals."""
 
 PAUSE_INTERVALS: Final = 2
@@ -48,7 +51,9 @@ class ProbeSchedule:
         is_hidden: Callable[[Member], bool],
         is_go_node: Callable[[Member], bool],
     ) -> None:
+        self.idleness = Idleness()
         self._interval_s = config.probe_interval
+        self._idle_watch_intervals = max(WATCH_INTERVALS, round(IDLE_WATCH_S / config.probe_interval))
         self._identity = identity
         self._members = members
         self._is_hidden = is_hidden
@@ -56,20 +61,25 @@ class ProbeSchedule:
         self._possible_watchers = Subset(
             members, lambda member: member.state is NodeState.ALIVE and not is_hidden(member) and not is_go_node(member)
         )
-        self._revision: object = None  # of the table from which the next four follow
+        self._revision: object = None  # of the table from which the next five follow
         self._watchers: dict[str, Member] = {}
         self._watched: list[Member] = []
         self._has_several_watchers = False
         self._answered_at: dict[str, float] = {}
+        self._idle: set[str] = set()  # the members whose last ack said so
         self._number = 0  # of the current interval
         self._pauses_through = 0
+        self._idle_pause_ends_at = -inf
         self._watched_at = -inf
+        self._agreed_intervals = WATCH_INTERVALS  # between two probes by this node's watcher
 
     def take_turn(self, now: float, *, is_healthy: bool) -> tuple[Member | None, bool]:
         """Return the member whose turn it is, if it is to be probed, and whether a new round has begun."""
         self._follow_table()
         own, is_hidden = self._identity.name, self._identity.is_hidden
-        is_watched = now < self._watched_at + (WATCH_INTERVALS + 0.5) * self._interval_s
+        is_watched = now < self._watched_at + (self._agreed_intervals + 0.5) * self._interval_s
+        if is_hidden and not is_watched:
+            self.idleness.stay_alert(now)
         if not is_healthy or (is_hidden and not is_watched):
             return self._members.next_probe(own)
         if is_hidden:
@@ -80,31 +90,62 @@ class ProbeSchedule:
                 break
             member, wraps = self._members.next_probe(own)
             wrapped |= wraps
-        return member, wrapped
+        is_spared = member is not None and member.name in self._idle and self.is_left_alone(member, now)
+        return None if is_spared else member, wrapped
 
     def _take_hidden_turn(self, now: float) -> tuple[Member | None, bool]:
-        if self._number <= self._pauses_through:
+        if self._number <= self._pauses_through or (now < self._idle_pause_ends_at and self.is_idle(now)):
             return None, False
         member, wrapped = self._members.next_probe(self._identity.name)
         if member is None or self._is_resting(member, now):
             return None, wrapped
+        self._idle_pause_ends_at = now + IDLE_PAUSE_S
         if self._has_several_watchers and member.name in self._answered_at and not self._is_hidden(member):
             self._pauses_through = self._number + PAUSE_INTERVALS
         return member, wrapped
 
-    def take_watched(self) -> list[Member]:
+    def take_watched(self, now: float) -> list[Member]:
         """Return this interval's share of the members that this node watches. Call this once per interval."""
         self._follow_table()
         self._number += 1
-        return self._watched[self._number % WATCH_INTERVALS :: WATCH_INTERVALS]
+        idle = () if self.idleness.is_alert(now) else self._idle
+        return [
+            member
+            for at, member in enumerate(self._watched)
+            if (self._number - at) % self._get_watch_intervals(is_idle=member.name in idle) == 0
+        ]
+
+    def is_idle(self, now: float) -> bool:
+        """Return whether this node is. Members that are gone keep it from being so, because reaping takes a round."""
+        has_watcher = self.find_watcher(self._identity.name) is not None
+        return has_watcher and not self.idleness.is_alert(now) and not self._members.gone
+
+    def is_left_alone(self, member: Member, now: float) -> bool:
+        """Return whether a member is resting, and this node has no news that it could have missed."""
+        self._follow_table()
+        return self._is_resting(member, now) and not self.idleness.is_alert(now)
 
     def find_watcher(self, name: str) -> Member | None:
         self._follow_table()
         return self._watchers.get(name)
 
-    def on_watched(self, now: float) -> None:
-        """Record a ping from a public member."""
+    def on_pinged(self, name: str, now: float) -> bool:
+        """Record a ping from a public member, and return whether the ack must say that this node is idle."""
         self._watched_at = now
+        watcher = self.find_watcher(self._identity.name)
+        if watcher is None or watcher.name != name:
+            return False
+        is_idle = self.is_idle(now)
+        self._agreed_intervals = self._get_watch_intervals(is_idle=is_idle)
+        self.idleness.on_watched(now, within_s=(WATCH_INTERVALS + 1) * self._interval_s)
+        return is_idle
+
+    def on_ack(self, name: str, *, is_idle: bool) -> None:
+        """Record what a member's ack says about it."""
+        if is_idle and name in self._watchers:
+            self._idle.add(name)
+        else:
+            self._idle.discard(name)
 
     def on_answered(self, name: str, now: float) -> None:
         """Record that a member has answered in its turn, at the address that it advertises."""
@@ -113,6 +154,10 @@ class ProbeSchedule:
 
     def on_missed(self, name: str) -> None:
         self._answered_at.pop(name, None)
+        self._idle.discard(name)
+
+    def _get_watch_intervals(self, *, is_idle: bool) -> int:
+        return self._idle_watch_intervals if is_idle else WATCH_INTERVALS
 
     def _is_resting(self, member: Member, now: float) -> bool:
         rest_s = RESTING_ROUNDS * len(self._members) * self._interval_s
@@ -124,6 +169,7 @@ class ProbeSchedule:
         if self._revision is self._members.revision:
             return
         self._revision, self._answered_at, self._pauses_through = self._members.revision, {}, 0
+        self._idle.clear()
         public = self._possible_watchers.get()
         hidden = sorted(self._hidden.get().items())[: MAX_WATCHED * len(public)]
         names = sorted(public) if hidden else []

@@ -17,6 +17,7 @@ from wesher.swim.address_book import MAX_MISSED_PINGS, AddressBook
 from wesher.swim.admission import AdmissionControl
 from wesher.swim.awareness import Awareness
 from wesher.swim.config import SwimConfig
+from wesher.swim.idleness import IDLE_PAYLOAD
 from wesher.swim.io import Correspondent, Endpoint, make_endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
@@ -90,7 +91,7 @@ class Prober:
         """Start this interval's probes (probe_schedule.py), and return the members that have been reaped."""
         self._informed.clear()
         forgotten = self._take_turn(now)
-        for member in self._schedule.take_watched():
+        for member in self._schedule.take_watched(now):
             self._probe_regularly(ProbePurpose.OUT_OF_TURN, member, now)
         return forgotten
 
@@ -155,14 +156,14 @@ class Prober:
                 steps += self._ask_intermediaries(probe)
         return steps
 
-    def on_ack(self, seq_no: int, source: Endpoint, now: float) -> list[ProbeStep]:
+    def on_ack(self, ack: Ack, source: Endpoint, now: float) -> list[ProbeStep]:
         """Finish the probe that a UDP ack answers, and return its result. If the ack answers a proxied ping, forward it
         to the requester; if it comes from a candidate address, tell the address book."""
-        self._address_book.on_ack(seq_no)
-        proxied = self._proxied_pings.pop(seq_no, None)
+        self._address_book.on_ack(ack.seq_no)
+        proxied = self._proxied_pings.pop(ack.seq_no, None)
         if proxied is not None and now < proxied.deadline:
             self._outbox.send_only(proxied.requester, Ack(proxied.seq_no))
-        probe = self._probes.pop(seq_no, None)
+        probe = self._probes.pop(ack.seq_no, None)
         if probe is None:
             return []
         in_time = probe.indirect_ping_at < inf
@@ -173,6 +174,7 @@ class Prober:
                 self.working_keys[probe.name] = probe.key
         self._update_missed_pings(probe.name, answered_directly=answered_directly)
         self._record_for_admission(probe, answered=answered_directly)
+        self._schedule.on_ack(probe.name, is_idle=in_time and ack.payload == IDLE_PAYLOAD)
         if in_time and probe.purpose is ProbePurpose.ROUND_ROBIN and not self._has_detour(probe.name):
             self._schedule.on_answered(probe.name, now)
         return [self._finish_answered(probe)]
@@ -312,12 +314,12 @@ class Prober:
         if ping.node and ping.node != self._identity.name:
             self._counters["ping for another"] += 1
             return
-        if ping.source_addr:
-            self._schedule.on_watched(now)
+        is_idle = bool(ping.source_addr) and self._schedule.on_pinged(ping.source_node, now)
+        ack = Ack(ping.seq_no, IDLE_PAYLOAD if is_idle else b"")
         source = sender.endpoint
         to = self._get_reply_endpoint(ping, source)
         send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only
-        send(sender._replace(endpoint=to), Ack(ping.seq_no), *self._take_news_for_hidden(ping, source))
+        send(sender._replace(endpoint=to), ack, *self._take_news_for_hidden(ping, source))
         self._try_source(ping.source_node, source)
 
     def _try_source(self, name: str, source: Endpoint) -> None:

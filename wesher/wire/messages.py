@@ -78,7 +78,7 @@ class IndirectPing:
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """The answer to the ping with the same number. wesher sends no payload."""
+    """The answer to the ping with the same number. wesher's only payload is in swim/idleness.py."""
 
     seq_no: int
     payload: bytes = b""

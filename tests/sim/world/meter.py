@@ -18,7 +18,7 @@ from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
 from tests.sim.world.internet import Internet, Kind, Packet
-from tests.sim.world.second_day import World
+from tests.sim.world.second_day import UNTIL_IDLE_S, World
 from wesher.swim.io import StreamData
 
 _IP_HEADER_BYTES: Final = {4: 20, 6: 40}
@@ -31,7 +31,7 @@ _WIREGUARD_OVERHEAD_BYTES: Final = 32
 _HANDSHAKE_TYPES: Final = (b"\1\0\0\0", b"\2\0\0\0")
 _DATA_TYPE: Final = b"\4\0\0\0"
 
-SETTLE_S: Final = 60.0
+SETTLE_S: Final = UNTIL_IDLE_S
 
 
 def weigh(internet: Internet, packet: Packet) -> tuple[str, list[int]]:

@@ -43,6 +43,7 @@ HEAL_AFTER_CLOCK_WITHIN_S: Final = 60.0
 SETTLE_WITHIN_S: Final = 400.0
 """A mesh that works may take this long to leave a relay for a direct path, and to stop reporting what is over."""
 
+UNTIL_IDLE_S: Final = 100.0
 STOP_WITHIN_S: Final = 20.0
 PING_INTERVAL_S: Final = 1.0
 
@@ -67,6 +68,7 @@ class World:
         self.rng = cluster.rng
         self._routers_and_users = Random(f"routers and users of {cluster.underlay.seed}")
         self._hotels = Random(f"hotels of {cluster.underlay.seed}")
+        self._quiet_spells = Random(f"quiet spells of {cluster.underlay.seed}")
         self.internet = Internet(cluster.underlay)
         self.computers: list[Computer] = []
         self.sites: list[Site] = []
@@ -284,7 +286,10 @@ class World:
         computer.power_off()
 
     def work(self) -> None:
-        """Let some time pass, while users talk between hidden computers. Some carry on during the next event."""
+        """Let some time pass, while users talk between hidden computers. Some carry on during the next event.
+        Sometimes a quiet spell comes first, so that the event hits idle nodes."""
+        if self._quiet_spells.random() < 0.3:
+            self.cluster.run(UNTIL_IDLE_S)
         rng, now = self._routers_and_users, self.cluster.underlay.now
         for one, other in permutations([computer for computer in self.running if not is_public(computer)], 2):
             if rng.random() < 0.3:

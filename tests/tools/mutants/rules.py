@@ -197,18 +197,19 @@ SETS: Final = {
     ),
     "paths": Rules(
         modules={
+            "wesher.mesh.demand": ALL,
             "wesher.mesh.path_order": ALL,
             "wesher.mesh.paths": ALL,
             "wesher.mesh.tunnel_rules": ALL,
             "wesher.mesh.tunnel_silence": ALL,
             "wesher.mesh.traversal.attempts": ALL,
-            "wesher.mesh.traversal.demand": ALL,
             "wesher.mesh.traversal.liveness": ALL,
         },
         enums=(Verdict, RelayReason),
         tests=(
             "tests/unit/mesh/test_carried_paths.py",
             "tests/unit/mesh/test_crossed_handshakes.py",
+            "tests/unit/mesh/test_demand.py",
             "tests/unit/mesh/test_narrow_paths.py",
             "tests/unit/mesh/test_path_changes.py",
             "tests/unit/mesh/test_paths.py",

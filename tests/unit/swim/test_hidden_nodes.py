@@ -283,7 +283,7 @@ def test_a_watcher_probes_out_of_turn_and_suspects_as_in_a_regular_probe(monkeyp
     while find_member(node, "h").state is NodeState.ALIVE and node.get_timer() < START + 30:
         node.handle_timer(node.get_timer())
         purposes |= {probe.purpose for probe in node._prober._probes.values()}
-    assert purposes == {ProbePurpose.WATCH}
+    assert purposes == {ProbePurpose.OUT_OF_TURN}
     assert find_member(node, "h").state is NodeState.SUSPECT
 
 

@@ -40,18 +40,19 @@ class Scheduled:
         for _ in range(intervals):
             self.now += CONFIG.probe_interval
             if is_watched:
-                self.schedule.on_watched(self.now)
+                self.schedule.on_pinged("another", self.now)
+                self.schedule.idleness.stay_alert(self.now)
             if member := self.schedule.take_turn(self.now, is_healthy=is_healthy)[0]:
                 probed[member.name] += 1
                 self.schedule.on_answered(member.name, self.now)
-            self.schedule.take_watched()
+            self.schedule.take_watched(self.now)
         return probed
 
 
 @given(public=st.integers(1, 4), hidden=st.integers(0, 300), go=st.integers(0, 2))
 def test_each_hidden_member_has_one_watcher_as_far_as_there_is_room(public: int, hidden: int, go: int) -> None:
     nodes = [Scheduled(f"public{number}", public=public, hidden=hidden, go=go) for number in range(public)]
-    watched = [one.name for node in nodes for _ in range(WATCH_INTERVALS) for one in node.schedule.take_watched()]
+    watched = [one.name for node in nodes for _ in range(WATCH_INTERVALS) for one in node.schedule.take_watched(0)]
     assert len(watched) == len(set(watched)) == min(hidden, public * MAX_WATCHED)
 
 

@@ -26,7 +26,6 @@ from wesher.host.clock import monotonic
 from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.traversal import liveness
 from wesher.mesh.traversal.attempts import MAX_PAUSE_S, MIN_INTERVAL_S, PROBING_S, Attempt, RelayReason, Schedule
-from wesher.mesh.traversal.demand import Demand
 from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
 from wesher.wire.traversal import Go, Locate, Located, Offer, Probe, Ready, TraversalMessage, encode_traversal
@@ -55,7 +54,6 @@ class _Pair:
     public_key: bytes
     gossip: Endpoint
     schedule: Schedule
-    demand: Demand = field(default_factory=Demand)
     reason: RelayReason = RelayReason.IDLE
     offer_at: float = -inf
     round_trip_s: float = 2 * _UNKNOWN_ROUND_TRIP_S  # through the relay
@@ -97,8 +95,8 @@ class HolePuncher:
                 statuses = await self._path_monitor.read_counters(within_s=inf)
                 self._update_pairs(self._path_monitor.hidden_peers)
                 for pair in self._pairs.values():
-                    if (status := statuses.get(pair.public_key)) is not None:
-                        self._consider(pair, status, monotonic())
+                    if pair.public_key in statuses:
+                        self._consider(pair, monotonic())
         finally:
             self._update_pairs({})
 
@@ -158,12 +156,9 @@ class HolePuncher:
             if pair.task is not None and self._pairs.get(gossip) is not pair:
                 pair.task.cancel()
                 pair.end_attempt()
-        self._gossip.demands = {pair.gossip.ip: pair.demand for pair in self._pairs.values()}
 
-    def _consider(self, pair: _Pair, status: PeerStatus, now: float) -> None:
-        if pair.gossip.ip in self._gossip.stream_addrs.values():
-            pair.demand.on_own_stream(now)
-        is_busy = pair.demand.observe(status.tx_bytes, status.last_handshake, now)
+    def _consider(self, pair: _Pair, now: float) -> None:
+        is_busy = pair.gossip.ip in self._path_monitor.usage.busy
         if self._is_punched(pair) or (is_busy and now >= pair.offer_at and self._is_enabled):
             self._start(pair)
 

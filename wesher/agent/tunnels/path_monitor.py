@@ -29,6 +29,7 @@ from wesher.agent.relay.carriers import Carriers
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.tunnels.usage import TunnelUsage
 from wesher.agent.waiting import wait_for_event
 from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
@@ -72,6 +73,7 @@ class PathMonitor:
     so that no reading of WireGuard's counters straddles a reset.
 
     carriers        the TCP connections that some tunnels run over
+    usage           which tunnels other programs are using
     setup_times_s   how long the helper took for the last few changes"""
 
     def __init__(
@@ -86,6 +88,7 @@ class PathMonitor:
         pinned = local_node.session.pinned
         self.lock = asyncio.Lock()
         self.setup_times_s = deque([0.0], maxlen=3)
+        self.usage = TunnelUsage(node, gossip)
         self._gossip = gossip
         self._node = node
         self._local_node = local_node
@@ -362,6 +365,7 @@ class PathMonitor:
         if is_due:
             self._request_sync()
         self._statuses, self._reading_wanted_at = {status.public_key: status for status in statuses}, inf
+        self.usage.observe(self._peers.values(), self._statuses, self._checked_at)
         self._has_read.set()
         self._has_read.clear()
 

@@ -6,7 +6,7 @@ endpoint at about the same time, both routers open. This is UDP hole punching (R
 WireGuard has one endpoint per peer, so it can't test the direct path while it uses the relay, and every packet that
 arrives through the relay moves it back there. An attempt therefore interrupts the tunnel for a fraction of a second:
 
-    1. A relayed tunnel carries more than gossip (demand.py).
+    1. A relayed tunnel carries more than gossip (mesh/demand.py).
     2. Each end asks the relay for its own public endpoint, and offers that to the other end.
     3. From the two offers, both derive the same attempt, or a reason against one (attempts.py).
     4. Once both have told the relay that they are ready, it stops forwarding for them and gives the signal to go.

@@ -1,4 +1,4 @@
-"""Detect whether a relayed tunnel is in use, which is what makes hole punching worth an attempt.
+"""Detect whether a tunnel is in use, which makes hole punching worth an attempt, and keeps a hidden node alert.
 
 One ping per second is less traffic than gossip causes in a small mesh, so no threshold on WireGuard's counter can tell
 the two apart. The agent knows how much it has sent itself, though, and subtracts that. The rest goes into a leaky
@@ -42,10 +42,11 @@ class Demand:
         """Note that one of gossip's connections is open, or has just been closed."""
         self._stream_ends_at = now + STREAM_TAIL_S
 
-    def observe(self, tx_bytes: int, last_handshake: int, now: float) -> bool:
+    def observe(self, tx_bytes: int, last_handshake: int, now: float, *, has_relayed: bool = False) -> bool:
         """Take WireGuard's counter, and return whether other programs have used the tunnel lately. A reading after a
-        handshake doesn't count, because it includes whatever gossip had been queued before."""
-        if self._observed_at > self._stream_ends_at and last_handshake == self._last_handshake:
+        handshake doesn't count, because it includes whatever gossip had been queued before. Nor does one of a tunnel
+        that `has_relayed` the packets of another."""
+        if self._observed_at > self._stream_ends_at and last_handshake == self._last_handshake and not has_relayed:
             foreign_bytes = tx_bytes - self._tx_bytes - self._own_bytes
             level = self._level + foreign_bytes - LEAK_BYTES_PER_S * (now - self._observed_at)
             self._level = min(max(0.0, level), 2 * BUSY_BYTES)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wesher.mesh.traversal.demand import BUSY_BYTES, LEAK_BYTES_PER_S, STREAM_TAIL_S, Demand
+from wesher.mesh.demand import BUSY_BYTES, LEAK_BYTES_PER_S, STREAM_TAIL_S, Demand
 
 PING_BYTES = 128
 
