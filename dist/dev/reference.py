@@ -41,7 +41,8 @@ OPTIONS: Final = """\
 
 These are the options of the daemon. On an installed node, you change them with [`wesher set`](settings.md). The last \
 column matters only if you start the agent and `wesher-privhelper` separately, as in containers: it says which of \
-them takes the option.
+them takes the option. Such a helper also needs the agent's `WESHER_CLUSTER_PORT`, `WESHER_JOIN` and `WESHER_ROUTES` \
+in its environment, because it limits where the agent can connect.
 """
 
 METRICS: Final = """\
