@@ -48,8 +48,9 @@ Subject to the usual file permissions, Landlock allows the following:
 Landlock doesn't restrict stat(2), so a process that may call it can still see which files exist.""",
     "Network": """\
 Only the agent may open TCP connections, and only to the cluster port, port 53, and the ports in `--join` and
-`--routes`. Landlock enforces that list from Linux 6.7 on; on older kernels, the agent can connect to any port. Landlock
-doesn't restrict UDP.""",
+`--routes`. Landlock enforces that list from Linux 6.7 on, but doesn't restrict UDP. On older kernels too, an nftables
+table [limits the agent's TCP and UDP](sandboxes.md#where-the-agent-can-connect). The first row below only tries the
+discard port, which that table allows at any address.""",
     "Memory": "",
     "Signals": """\
 seccomp lets only wireguard-go send signals, and only to its own threads. From Linux 6.12 on, Landlock restricts signals
