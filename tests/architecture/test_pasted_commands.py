@@ -67,7 +67,7 @@ def test_a_command_that_needs_root_has_sudo() -> None:
 
 def test_each_container_command_chooses_a_network() -> None:
     """podman's own network needs iptables, which Debian 12 does not install with it."""
-    text = pages.CONTAINERS.read().replace("\\\n", "")
+    text = (pages.CONTAINERS.read() + pages.CONTAINER_SETUPS.read()).replace("\\\n", "")
     commands = re.findall(r"(?m)^sudo podman (?:run|build) .*", text)
     assert len(commands) > 5
     assert [command for command in commands if " --network " not in command] == []

@@ -377,7 +377,7 @@ def run(machine: Machine, commands: str) -> str:
 
 def start_as_documented(machine: Machine, helper_options: str = "", agent_options: str = "") -> None:
     """Start the guide's containers, with wireguard-go, and wait until the agent answers."""
-    run(machine, pages.CONTAINERS.find("sudo podman run -d --name wesher-wireguard-go"))
+    run(machine, pages.CONTAINER_SETUPS.find("sudo podman run -d --name wesher-wireguard-go"))
     until(lambda: INTERFACE in machine.node.links(), 20, "wireguard-go has made its link")
     commands = split_commands(pages.CONTAINERS.find("sudo podman run -d --name wesher-helper"))
     added = f"--volume wesher-wireguard:/run/wireguard {helper_options}", agent_options
@@ -443,7 +443,7 @@ def test_why_blames_no_other_node_for_what_its_container_cannot_do(documented: t
     assert other.name not in steps["packet size"][1]
     assert [wesher(machine, *words).returncode for words in (("ping", other.name), ("status", "--check"))] == [0, 0]
 
-    run(machine, pages.CONTAINERS.find("sudo sysctl"))
+    run(machine, pages.CONTAINER_SETUPS.find("sudo sysctl"))
     assert explain(machine, other.name) == {}
 
     # The engine gives this container a copy of the host's file, which has the name now but won't follow the mesh.
@@ -457,7 +457,7 @@ def test_why_calls_a_host_in_a_subnet_silent_only_after_a_ping(machines: Callabl
     machine.node.inside.ip("link add lan0 type bridge", "address add 172.20.7.1/24 dev lan0", "link set lan0 up")
     start_as_documented(machine, agent_options="--env WESHER_ROUTES=172.20.7.0/24")
     assert explain(machine, "172.20.7.9")["connection"][0] == "unknown"
-    run(machine, pages.CONTAINERS.find("sudo sysctl"))
+    run(machine, pages.CONTAINER_SETUPS.find("sudo sysctl"))
     assert explain(machine, "172.20.7.9")["connection"][0] == "broken"
 
 
@@ -740,7 +740,7 @@ def test_a_check_in_a_container_names_everything_that_is_missing(machines: Calla
 def test_the_documented_container_makes_the_machine_forward_packets(machines: Callable[[int], list[Machine]]) -> None:
     """A second run removes the rules, and switches forwarding off again."""
     (machine,) = machines(1)
-    mkdir, command = split_commands(pages.CONTAINERS.find("sudo mkdir -p /run/wesher.gateway"))
+    mkdir, command = split_commands(pages.CONTAINER_SETUPS.find("sudo mkdir -p /run/wesher.gateway"))
     machine.node.run(*mkdir.split())
     podman, *words = command.replace(" wesher-gateway ", " localhost/wesher-gateway ").split()
     assert podman == "podman"

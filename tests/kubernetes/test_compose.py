@@ -144,9 +144,8 @@ def test_with_the_guides_commands_nothing_bypasses_the_mesh_in_a_restart(
 ) -> None:
     node = pages.CONTAINERS.find("sudo podman run -d --name wesher-helper")
     node = node.replace("--read-only", "--read-only --volume wesher-wireguard:/run/wireguard", 1)
-    host.run(
-        (pages.CONTAINERS.find("sudo podman run -d --name wesher-wireguard-go") + node).replace("podman", "docker")
-    )
+    wireguard_go = pages.CONTAINER_SETUPS.find("sudo podman run -d --name wesher-wireguard-go")
+    host.run((wireguard_go + node).replace("podman", "docker"))
     show_key = "docker exec wesher-agent wesher key show"
     until(lambda: host.run(show_key), 30, "the node is up", 1)
     db1.write(KEY_FILE, host.run(show_key).encode())

@@ -49,6 +49,7 @@ CONTAINERS: Final = Page("docs/guides/containers.md")
 KUBERNETES: Final = Page("docs/guides/kubernetes.md")
 FROM_GO: Final = Page("docs/guides/from-go-wesher.md")
 
+CONTAINER_SETUPS: Final = Page("docs/reference/containers.md")
 FORWARDING: Final = Page("docs/reference/forwarding.md")
 INSTALLATION: Final = Page("docs/reference/installation.md")
 KEYS: Final = Page("docs/reference/keys.md")

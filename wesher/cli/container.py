@@ -16,7 +16,9 @@ from wesher.messages import CommandError, NotPossibleInContainer
 _LEAVE: Final = "stop and remove wesher's containers (docs/guides/containers.md#upgrade-or-leave)"
 
 _REFUSALS: Final = {
-    "gateway": "this image cannot set up forwarding; run the image `gateway` (docs/guides/containers.md#as-a-gateway)",
+    "gateway": (
+        "this image cannot set up forwarding; run the image `gateway` (docs/reference/containers.md#as-a-gateway)"
+    ),
     "guest": "a container cannot serve guests; use a node that has wesher installed on its host",
     "join": (
         "a container cannot change its own settings; turn the token into files with `join --files`, then recreate "
