@@ -52,7 +52,7 @@ def test_the_redirect_outlasts_firewall_reloads_a_new_port_and_a_reboot_but_not_
 def test_the_redirect_can_be_limited_to_one_address_and_turned_off(machine: Machine) -> None:
     enable_redirect(machine)
     machine.run_ok("ip", "address", "add", "192.168.77.9/24", "dev", "veth0")
-    setting = pages.BLOCKED_UDP.find("Environment=").replace("ADDRESS", "192.168.77.9")
+    setting = pages.NEIGHBOURS.find("Environment=").replace("ADDRESS", "192.168.77.9")
     machine.write("/etc/systemd/system/wesher-443.service.d/override.conf", f"[Service]\n{setting}\n")
     machine.run_ok("sh", "-ec", "systemctl daemon-reload; systemctl restart wesher-443")
     assert (is_served(machine), is_served(machine, "192.168.77.9")) == (False, True)

@@ -91,7 +91,7 @@ def test_a_first_join_gets_its_tunnel_through_an_nginx_that_shares_the_port(
     server, laptop = (lab := make_lab(2)).nodes
     make_public(server)
     Router(lab, [laptop]).allow_only_tcp(443)
-    (stream,) = pages.BLOCKED_UDP.list_blocks("nginx")
+    (stream,) = pages.NEIGHBOURS.list_blocks("nginx")
     server.write("/run/nginx.conf", f"load_module {STREAM_MODULE}; daemon off; events {{}} {stream}".encode())
     server.start_program(str(NGINX), "-e", "stderr", "-c", "/run/nginx.conf")
     begin(server)
