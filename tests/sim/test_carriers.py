@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator
-
 import pytest
 
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster
-from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
 from tests.sim.world.internet import Kind, Packet, Site
@@ -21,14 +17,6 @@ from wesher.swim.io import Endpoint, StreamData
 from wesher.wire.carrier import HEADER
 
 IPV4, IPV6, BOTH = (4,), (6,), (4, 6)
-
-
-@pytest.fixture
-def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    with virtual_system(level=logging.INFO, report=print):
-        made = Cluster(request.node.name, report=print)
-        yield made
-        made.end()
 
 
 class Trip:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
 
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster
 from tests.sim.network import PORT as GOSSIP_PORT
-from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
 from tests.sim.world.internet import Kind, Packet
@@ -24,14 +22,6 @@ from wesher.swim.io import Endpoint
 
 HOUR_S, DAY_S, YEAR_S = 3600, 86_400, 365 * 86_400
 IDLE_S = REJECT_AFTER_TIME_S + 20
-
-
-@pytest.fixture
-def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    with virtual_system(level=logging.INFO, report=print):
-        made = Cluster(request.node.name, report=print)
-        yield made
-        made.end()
 
 
 def start(cluster: Cluster, *kinds: Kind, has_owner: bool = True, blocks_udp: bool = False) -> World:

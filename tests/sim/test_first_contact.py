@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator
 from itertools import permutations
 from math import inf
 
 import pytest
 
 from tests.sim.cluster import Cluster
-from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
 from tests.sim.world.internet import Kind, Packet
@@ -20,14 +17,6 @@ from wesher.mesh.new_names import MAX_DEFERRAL_S
 
 STEP_S = 0.05
 INITIATION = b"\x01\0\0\0"
-
-
-@pytest.fixture
-def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    with virtual_system(level=logging.INFO, report=print):
-        made = Cluster(request.node.name, report=print)
-        yield made
-        made.end()
 
 
 def make_world(cluster: Cluster, round_trip_s: float, *others: Kind) -> World:

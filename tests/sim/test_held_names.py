@@ -2,23 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster
 from tests.sim.machine import Machine
 from tests.sim.scenarios import GREETING, SPREAD, SYNC, start_mesh, stop
-from tests.sim.virtual_system import virtual_system
-
-
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    with virtual_system():
-        cluster = Cluster("held names")
-        yield cluster
-        cluster.end()
 
 
 def has_name(machine: Machine, other: Machine) -> bool:

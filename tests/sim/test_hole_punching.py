@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from ipaddress import ip_address
 from itertools import combinations_with_replacement, permutations
@@ -14,7 +13,6 @@ from tests.lab.owner import Owner
 from tests.sim import helper
 from tests.sim.cluster import Cluster
 from tests.sim.network import PORT
-from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.host import ETHERNET_INDEX, TUNNEL_INDEX, Host
 from tests.sim.world.internet import Kind, Packet
@@ -37,13 +35,9 @@ ROUTERS = {
 }
 
 
-@pytest.fixture
-def cluster(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+@pytest.fixture(autouse=True)
+def _steady_helper(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(helper, "SLOW_SHARE", 0.0)  # the promised times are for a helper that doesn't stall
-    with virtual_system(level=logging.INFO, report=print):
-        made = Cluster(request.node.name, report=print)
-        yield made
-        made.end()
 
 
 def add_laptop(world: World, router: str, versions: tuple[int, ...] = IPV4) -> Computer:

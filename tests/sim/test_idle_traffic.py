@@ -2,24 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 
 import pytest
 
 from tests.sim.cluster import Cluster
-from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.meter import measure, start_idle_mesh
 from wesher.wire.messages import NodeState
-
-
-@pytest.fixture
-def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    with virtual_system(report=print):
-        made = Cluster(request.node.originalname, report=print)
-        yield made
-        made.end()
 
 
 def get_state(observer: Computer, of: Computer) -> NodeState:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator
 from ipaddress import IPv6Network
 
 import pytest
 
 from tests.sim import helper
 from tests.sim.cluster import Cluster
-from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
 from tests.sim.world.internet import Kind, Line, Packet, Site
@@ -30,13 +27,9 @@ MAX_TRIAL_S = 6.0
 """How long large packets may be held up while a tunnel tries a narrow path."""
 
 
-@pytest.fixture
-def cluster(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+@pytest.fixture(autouse=True)
+def _steady_helper(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(helper, "SLOW_SHARE", 0.0)
-    with virtual_system(level=logging.INFO, report=print):
-        made = Cluster(request.node.name, report=print)
-        yield made
-        made.end()
 
 
 def add(world: World, kind: Kind, versions: tuple[int, ...], *, is_symmetric: bool = False) -> Computer:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
 
 from tests.lab.faults import expect, expect_cause
 from tests.sim.cluster import Cluster
-from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.owned import OwnedWorld
@@ -17,14 +15,6 @@ from tests.sim.world.second_day import World
 from wesher.faults import Fault
 
 IPV4 = (4,)
-
-
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    with virtual_system():
-        cluster = Cluster("true causes")
-        yield cluster
-        cluster.end()
 
 
 def start(cluster: Cluster, *kinds: Kind, make: type[World] = World) -> World:
