@@ -13,6 +13,7 @@ from typing import Final
 
 from tests.e2e.mesh import INTERFACE, await_mesh, count_relayed, public_key, read_counter, read_metrics, start, status
 from tests.lab import Backbone, Kind, Lab, Node, Pinging, Router, bound, connect_ipv6, make_public, until
+from tests.lab.backbone import DELAY_S
 from tests.lab.namespaces import inside
 from tests.lab.pinging import Exchange, find_longest_pause
 
@@ -102,7 +103,7 @@ class Homes:
 
 
 @contextmanager
-def build_homes(lab: Lab, *kinds: Kind, has_ipv6: bool = False) -> Iterator[Homes]:
+def build_homes(lab: Lab, *kinds: Kind, has_ipv6: bool = False, delay_s: float = DELAY_S) -> Iterator[Homes]:
     """Place the three nodes of `lab`, behind ordinary home routers unless two `kinds` are given."""
     relay, laptop, desk = lab.nodes
     make_public(relay)
@@ -110,7 +111,7 @@ def build_homes(lab: Lab, *kinds: Kind, has_ipv6: bool = False) -> Iterator[Home
     routers = Router(lab, [laptop], first), Router(lab, [desk], second)
     if has_ipv6:
         connect_ipv6(*routers)
-    with Backbone(lab) as backbone:
+    with Backbone(lab, delay_s) as backbone:
         yield Homes(relay, laptop, desk, routers, backbone)
 
 

@@ -13,6 +13,7 @@ from tests.sim.world.second_day import World, lose_agent
 from tests.sim.world.traffic import Traffic
 from wesher.agent import local_node
 from wesher.agent.tunnels import path_monitor
+from wesher.mesh.tunnel_silence import PATIENCE_S
 from wesher.swim.io import Endpoint, StreamData
 from wesher.wire.carrier import HEADER
 
@@ -71,6 +72,18 @@ def test_a_laptop_without_udp_reaches_everybody_and_every_status_says_how(
     assert read_path(laptop, nas) == ("relayed", "over_tcp")
     assert laptop.read_peer(server)["endpoint"] in map(str, trip.world.list_hub_addresses())
     assert [computer.check_status() for computer in trip.world.computers] == [[], [], []]
+
+
+@pytest.mark.parametrize("has_owner", [False, True])
+def test_a_laptop_that_starts_without_udp_does_not_wait_for_a_handshake_to_time_out(
+    cluster: Cluster, has_owner: bool
+) -> None:
+    cluster.owner = Owner(net=cluster.overlay_net) if has_owner else None
+    trip = Trip(cluster)
+    trip.world.stop(trip.laptop)
+    cluster.run(10)
+    trip.laptop.power_on()
+    assert trip.measure_pause(trip.nas, 20) < PATIENCE_S
 
 
 def test_nobody_opens_a_carrier_while_udp_works(cluster: Cluster) -> None:

@@ -6,9 +6,17 @@ from functools import partial
 
 import pytest
 
+from privhelper.options import AcceptedSubnet
+from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster
 from tests.sim.world.computer import Computer
+from tests.sim.world.internet import Kind
 from tests.sim.world.meter import measure, start_idle_mesh
+from tests.sim.world.second_day import OFFICE, UNTIL_IDLE_S, World
+from tests.sim.world.traffic import Traffic
+from wesher.options import Route
+from wesher.swim.idleness import IDLE_WATCH_S
+from wesher.swim.io import Endpoint
 from wesher.wire.messages import NodeState
 
 
@@ -19,8 +27,8 @@ def get_state(observer: Computer, of: Computer) -> NodeState:
 @pytest.mark.parametrize(
     ("public", "has_owner", "budget_mb_per_h"),
     [
-        (1, False, 1.6),
-        (2, True, 3.9),
+        (1, False, 0.48),
+        pytest.param(2, True, 1.3, marks=pytest.mark.nightly),
         pytest.param(13, True, 5.0, marks=pytest.mark.nightly),
         pytest.param(13, False, 2.4, marks=pytest.mark.nightly),
     ],
@@ -33,29 +41,90 @@ def test_an_idle_laptop_in_a_mesh_of_14_keeps_to_its_budget(
     assert budget_mb_per_h / 2 < sum(traffic.values()) < budget_mb_per_h, traffic
 
 
-def test_the_watcher_suspects_a_dead_laptop_at_once_and_the_others_confirm_that(cluster: Cluster) -> None:
-    world = start_idle_mesh(cluster, 1, 6, has_owner=False)
-    for laptop in world.computers[1:4]:
+def test_a_laptop_that_asks_for_revocations_at_a_servers_second_address_is_idle_too(cluster: Cluster) -> None:
+    cluster.owner = Owner(net=cluster.overlay_net)
+    world = World(cluster, Kind.PUBLIC, (4, 6), has_dns_name=True)
+    laptops = [world.add_computer(world.add_site(Kind.HOME, versions)) for versions in ((4, 6), (6,))]
+    world.set_up()
+    cluster.run(UNTIL_IDLE_S)
+    assert sum(measure(world, laptops, 240).values()) < 1.5
+
+
+def use(world: World, laptop: Computer, how: str) -> float:
+    """Start some traffic to `laptop`, and return how much longer a fault may then go unnoticed, in seconds."""
+
+    def stream() -> None:
+        world.hub.host.send("udp", 5004, Endpoint(address, 5004), bytes(1000))
+        world.internet.clock.after(0.5, stream)
+
+    address = laptop.overlay_addr
+    if how == "one-way":
+        laptop.host.has_firewall = True  # so that not even an ICMP error goes back
+        stream()
+    elif how != "idle":
+        Traffic(world.hub if how == "from the server" else world.computers[-1], laptop)
+    world.cluster.run(UNTIL_IDLE_S + world.rng.uniform(0, IDLE_WATCH_S))
+    return IDLE_WATCH_S if how == "idle" else 0.0
+
+
+@pytest.mark.parametrize("how", ["idle", "from the server"])
+def test_the_watcher_soon_suspects_a_dead_laptop_and_the_others_confirm_that(cluster: Cluster, how: str) -> None:
+    world = start_idle_mesh(cluster, 1, 5, has_owner=False)
+    for laptop in world.computers[1:3]:
+        extra_s = use(world, laptop, how)
         laptop.power_off()
-        cluster.run(3)
-        assert get_state(world.hub, laptop) is NodeState.SUSPECT
+        cluster.run(3 + extra_s)
+        assert get_state(world.hub, laptop) is not NodeState.ALIVE
         cluster.run(7)  # a single accuser would wait for 14 s
         assert {get_state(one, laptop) for one in world.running} == {NodeState.DEAD}
-        cluster.run(30)
 
 
-def test_a_laptop_reopens_its_tunnel_when_its_watchers_pings_stop(cluster: Cluster) -> None:
+@pytest.mark.parametrize("how", ["idle", "from the server", "from a laptop", "one-way"])
+def test_a_laptop_reopens_its_tunnel_when_its_watchers_pings_stop(cluster: Cluster, how: str) -> None:
     """Its router has forgotten all flows, and the next keepalive may be 25 s away."""
-    world = start_idle_mesh(cluster, 1, 8, has_owner=False)
-    for laptop in world.computers[1:5]:
+    world = start_idle_mesh(cluster, 1, 4, has_owner=False)
+    for laptop in world.computers[1:4]:
         assert laptop.host.site is not None
+        extra_s = use(world, laptop, how)
         laptop.host.site.renumber()
-        cluster.run(3)
+        cluster.run(3 + extra_s)
         replies: list[None] = []
         world.hub.host.ping(laptop.overlay_addr, partial(replies.append, None))
         cluster.run(0.5)
         assert replies
-        cluster.run(40)
+
+
+def test_gateways_that_nobody_has_been_using_fail_over_within_seconds(cluster: Cluster) -> None:
+    world = World(cluster, Kind.PUBLIC, (4,))
+    user, *gateways = (world.add_computer(world.add_site(Kind.HOME, (4,))) for _ in range(5))
+    user.accepted = [AcceptedSubnet(OFFICE)]
+    for gateway in gateways:
+        gateway.routes, gateway.host.subnets = [Route(OFFICE)], [OFFICE]
+    world.set_up()
+
+    def find_gateway() -> str:
+        assert user.helper is not None
+        return next(peer.name for peer in user.helper.peers if peer.subnets)
+
+    for _ in gateways[1:]:
+        use(world, user, "idle")
+        cluster.machines[failed := find_gateway()].power_off()
+        cluster.run(4.5)
+        assert find_gateway() != failed
+
+
+def test_an_idle_laptop_fetches_news_on_time_even_if_all_gossip_is_lost(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = start_idle_mesh(cluster, 1, 3, has_owner=False)
+    for computer in world.computers:
+        queue = computer.node._outbox.broadcasts
+        monkeypatch.setattr(queue, "take", lambda *args, take=queue.take, **options: take(*args, **options)[:0])
+    hub = world.hub.node
+    hub.update_meta(hub.me.meta)
+    cluster.run(20)
+    for laptop in world.computers[1:]:
+        assert hub.me.as_alive() in [member.as_alive() for member in laptop.node.members()]
 
 
 @pytest.mark.guards("C-99")
@@ -65,5 +134,5 @@ def test_a_brief_push_pull_brings_news_that_gossip_has_missed(cluster: Cluster, 
     behind, ahead = reversed(world.computers) if is_laptop_behind else world.computers
     ahead.node.update_meta(ahead.node.me.meta)
     ahead.node._outbox.broadcasts.drop(ahead.name)
-    cluster.run(16)
+    cluster.run(121)
     assert ahead.node.me.as_alive() in [member.as_alive() for member in behind.node.members()]

@@ -7,7 +7,7 @@ arrived for MAX_SILENCE_S. Only an owner's word removes a peer at once.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -27,9 +27,10 @@ class _Doubt:
 
 
 class DoubtedPeers:
-    """All times are on the node's monotonic clock."""
+    """`get_lag` returns the extra seconds for a peer on a slow link, by name. All times are on the monotonic clock."""
 
-    def __init__(self) -> None:
+    def __init__(self, get_lag: Callable[[str], float] = lambda _: 0.0) -> None:
+        self._get_lag = get_lag
         self._by_name: dict[str, _Doubt] = {}
 
     @property
@@ -53,6 +54,6 @@ class DoubtedPeers:
             status = statuses.get(doubt.peer.public_key)
             if status is not None and status.rx_bytes != doubt.rx_bytes:
                 doubt.rx_bytes, doubt.heard_at = status.rx_bytes, now
-            elif status is None or now >= doubt.heard_at + MAX_SILENCE_S:
+            elif status is None or now >= doubt.heard_at + MAX_SILENCE_S + 2 * self._get_lag(doubt.peer.name):
                 doubt.is_silent = True
         return len(self.peers) < before

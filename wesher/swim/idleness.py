@@ -18,7 +18,8 @@ from math import inf
 from typing import Final
 
 IDLE_PAYLOAD: Final = b"idle"
-"""The payload of an idle node's acks. Nodes that don't know it ignore it, and keep their usual pace."""
+ALERT_PAYLOAD: Final = b"alert"
+"""The payloads of a hidden node's acks to public members. Those that don't know them keep their usual pace."""
 
 ALERT_S: Final = 15.0
 

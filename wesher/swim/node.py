@@ -350,8 +350,11 @@ class Node:
 
     def visit(self, door: Endpoint, now: float) -> None:
         """Ask the node at this very address for the owners' revocations, whatever gossip says about that address. If no
-        live member advertises it, join there, which begins with the same question."""
-        if all(member.endpoint != door for member in self.get_live_others()):
+        live member advertises it, and none that answers pings has it as another address, join there, which begins with
+        the same question."""
+        book = self._address_book
+        is_known = any(member.endpoint == door for member in self.get_live_others())
+        if not (is_known or any(book.is_candidate(name, door.ip) for name in book.working)):
             is_refused = self._streams.start_push_pull(Correspondent(door), now, join=True, is_exact=True)
             if not is_refused:
                 return
@@ -364,6 +367,8 @@ class Node:
     def set_keys(self, keys: Sequence[bytes], records: Iterable[KeyRecord]) -> None:
         """Encrypt with the first of `keys` and decrypt with any of them. Send `records` with each push/pull, and gossip
         the new ones."""
+        if keys[0] != self._outbox.primary_key:
+            self._schedule.end_rests()  # the old key is kept until every member has answered under the new one
         self.keyring.set_keys(keys)
         former, self._server.key_records = set(self._server.key_records), tuple(records)
         current = set(self._server.key_records)
@@ -640,8 +645,9 @@ class Node:
                     self._hasten_push_pull(now)
                 self._membership.on_probe_step(step, now)
             if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == 1:
-                self._schedule.idleness.stay_alert(now)
                 self._events.append(PingMissed(step.probe.name))
+                if self.identity.is_hidden:
+                    self._schedule.idleness.stay_alert(now)
             if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == MAX_MISSED_PINGS:
                 self._events.append(PingsMissed())
 

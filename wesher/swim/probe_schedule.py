@@ -61,12 +61,13 @@ class ProbeSchedule:
         self._possible_watchers = Subset(
             members, lambda member: member.state is NodeState.ALIVE and not is_hidden(member) and not is_go_node(member)
         )
-        self._revision: object = None  # of the table from which the next five follow
+        self._revision: object = None  # of the table from which the next six follow
         self._watchers: dict[str, Member] = {}
         self._watched: list[Member] = []
         self._has_several_watchers = False
         self._answered_at: dict[str, float] = {}
         self._idle: set[str] = set()  # the members whose last ack said so
+        self._rounds_begun = 0
         self._number = 0  # of the current interval
         self._pauses_through = 0
         self._idle_pause_ends_at = -inf
@@ -94,15 +95,20 @@ class ProbeSchedule:
         return None if is_spared else member, wrapped
 
     def _take_hidden_turn(self, now: float) -> tuple[Member | None, bool]:
-        if self._number <= self._pauses_through or (now < self._idle_pause_ends_at and self.is_idle(now)):
+        if self._number <= self._pauses_through or self._is_in_idle_pause(now):
             return None, False
         member, wrapped = self._members.next_probe(self._identity.name)
+        self._rounds_begun += wrapped
         if member is None or self._is_resting(member, now):
             return None, wrapped
         self._idle_pause_ends_at = now + IDLE_PAUSE_S
         if self._has_several_watchers and member.name in self._answered_at and not self._is_hidden(member):
             self._pauses_through = self._number + PAUSE_INTERVALS
         return member, wrapped
+
+    def _is_in_idle_pause(self, now: float) -> bool:
+        """After a change, even an idle node first completes a whole round at its usual pace."""
+        return now < self._idle_pause_ends_at and self._rounds_begun > 1 and self.is_idle(now)
 
     def take_watched(self, now: float) -> list[Member]:
         """Return this interval's share of the members that this node watches. Call this once per interval."""
@@ -156,6 +162,10 @@ class ProbeSchedule:
         self._answered_at.pop(name, None)
         self._idle.discard(name)
 
+    def end_rests(self) -> None:
+        """Have every member probed again soon, as after a change in the table."""
+        self._revision = None
+
     def _get_watch_intervals(self, *, is_idle: bool) -> int:
         return self._idle_watch_intervals if is_idle else WATCH_INTERVALS
 
@@ -169,7 +179,7 @@ class ProbeSchedule:
         if self._revision is self._members.revision:
             return
         self._revision, self._answered_at, self._pauses_through = self._members.revision, {}, 0
-        self._idle.clear()
+        self._idle, self._rounds_begun = set(), 0
         public = self._possible_watchers.get()
         hidden = sorted(self._hidden.get().items())[: MAX_WATCHED * len(public)]
         names = sorted(public) if hidden else []

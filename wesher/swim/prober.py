@@ -17,7 +17,7 @@ from wesher.swim.address_book import MAX_MISSED_PINGS, AddressBook
 from wesher.swim.admission import AdmissionControl
 from wesher.swim.awareness import Awareness
 from wesher.swim.config import SwimConfig
-from wesher.swim.idleness import IDLE_PAYLOAD
+from wesher.swim.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
 from wesher.swim.io import Correspondent, Endpoint, make_endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
@@ -80,10 +80,10 @@ class Prober:
         )
 
     def get_lag(self, name: str) -> float:
-        """Return a member's lag in seconds (round_trips.py). A hidden one may need a relay at any moment, so it gets
-        at least as long as its watcher."""
+        """Return a member's lag in seconds (round_trips.py). Two hidden nodes may need a relay at any moment, so
+        they allow each other at least the lag of the watcher."""
         lag, watcher = self.round_trips.get_lag(name), self._schedule.find_watcher(name)
-        return lag if watcher is None else max(lag, self.round_trips.get_lag(watcher.name))
+        return max(lag, self.round_trips.get_lag(watcher.name)) if watcher and self._identity.is_hidden else lag
 
     # --- probes of other members
 
@@ -167,13 +167,15 @@ class Prober:
         if probe is None:
             return []
         in_time = probe.indirect_ping_at < inf
-        answered_directly = in_time or self._is_from_member(probe.name, source)
+        is_from_member = in_time or self._is_from_member(probe.name, source)
+        # A hidden member's ack comes from its router's address, but it has a payload, which intermediaries drop.
+        answered_directly = is_from_member or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
         if answered_directly and probe.purpose is not ProbePurpose.NEWCOMER:
             self.round_trips.record(probe.name, now - probe.sent_at, is_late=not in_time)
             if in_time:  # an intermediary could have forged a later ack
                 self.working_keys[probe.name] = probe.key
         self._update_missed_pings(probe.name, answered_directly=answered_directly)
-        self._record_for_admission(probe, answered=answered_directly)
+        self._record_for_admission(probe, answered=is_from_member)
         self._schedule.on_ack(probe.name, is_idle=in_time and ack.payload == IDLE_PAYLOAD)
         if in_time and probe.purpose is ProbePurpose.ROUND_ROBIN and not self._has_detour(probe.name):
             self._schedule.on_answered(probe.name, now)
@@ -314,8 +316,9 @@ class Prober:
         if ping.node and ping.node != self._identity.name:
             self._counters["ping for another"] += 1
             return
-        is_idle = bool(ping.source_addr) and self._schedule.on_pinged(ping.source_node, now)
-        ack = Ack(ping.seq_no, IDLE_PAYLOAD if is_idle else b"")
+        ack = Ack(ping.seq_no)
+        if self._identity.is_hidden and ping.source_addr:
+            ack = Ack(ping.seq_no, IDLE_PAYLOAD if self._schedule.on_pinged(ping.source_node, now) else ALERT_PAYLOAD)
         source = sender.endpoint
         to = self._get_reply_endpoint(ping, source)
         send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only

@@ -78,7 +78,7 @@ class IndirectPing:
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """The answer to the ping with the same number. wesher's only payload is in swim/idleness.py."""
+    """The answer to the ping with the same number. wesher's only payloads are in swim/idleness.py."""
 
     seq_no: int
     payload: bytes = b""

@@ -110,7 +110,7 @@ class PeerSync:
         self._names_written = asyncio.Event()
         self._names_written.set()
         self._retained_peers: tuple[Peer, ...] = ()
-        self._doubted = DoubtedPeers()
+        self._doubted = DoubtedPeers(node.get_lag)
         self._changed_names = node.watch_members()
         self._selector = PeerSelector(node.get_member, node.rank_members, self._list_underlay_addresses)
         self._wanted: dict[str, Peer] = {}

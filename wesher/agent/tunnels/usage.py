@@ -43,7 +43,8 @@ class TunnelUsage:
         relays = {new.endpoint for old, new in changes if new.tx_bytes != old.tx_bytes}
         self._update_busy(peers, statuses, relays, now)
 
-        elapsed_s, received_bytes = now - self._observed_at, sum(new.rx_bytes - old.rx_bytes for old, new in changes)
+        elapsed_s = now - self._observed_at
+        received_bytes = max((new.rx_bytes - old.rx_bytes for old, new in changes), default=0)
         is_receiving = received_bytes >= MIN_INBOUND_BYTES_PER_S * max(elapsed_s, _MIN_SAMPLE_S)
         if self.busy or is_receiving or self._is_gateway():
             self._node.stay_alert(now, ALERT_AFTER_USE_S + elapsed_s)  # a large mesh has long gaps between readings
