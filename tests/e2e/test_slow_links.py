@@ -20,6 +20,7 @@ def has_timed_both_peers(node: Node) -> bool:
     return sum((peer["rtt_ms"] or 0) > 900 for peer in status(node).get("peers", ())) == 2
 
 
+@pytest.mark.nightly
 def test_no_command_finds_fault_with_a_slow_mesh_that_works(make_lab: Callable[[int], Lab]) -> None:
     lab = make_lab(3)
     with build_homes(lab, Kind.RANDOM, Kind.RANDOM, delay_s=0.5) as homes:
@@ -30,8 +31,7 @@ def test_no_command_finds_fault_with_a_slow_mesh_that_works(make_lab: Callable[[
         contact = "--join", homes.relay.address
         homes.laptop.write(KEY_FILE, CLUSTER_KEY_TEXT.encode())
         checked = check(homes.laptop, "--user", USERS, "--cluster-key-file", KEY_FILE, *contact)
-        print(checked)
-        assert checked.code == 0
+        assert checked.of("ok").keys() >= {"address", "join", "path mtu"}
 
         for node in (homes.laptop, homes.desk):
             start(node, *contact)

@@ -80,7 +80,10 @@ class TwinPaths:
     def _describe(self, paths: Paths) -> object:
         """Leave out the time of the last reading, which only matters through `check_at`."""
         return {
-            key: (replace(one, silence=None, idle_status=None), vars(one.silence) | {"_observed_at": one.check_at})
+            key: (
+                replace(one, silence=None, idle_status=None),
+                vars(one.silence) | {"_observed_at": one.check_at, "_get_lag": None},
+            )
             for key, one in paths._tunnels.items()
         }
 

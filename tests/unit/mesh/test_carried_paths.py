@@ -7,6 +7,7 @@ import pytest
 from privhelper.rules import LOOPBACK
 from tests.unit.mesh.path_model import (
     ANSWERING,
+    HIDDEN,
     OTHER,
     PEER,
     PUBLIC,
@@ -120,3 +121,38 @@ def test_a_tunnel_rests_only_briefly_if_tcp_is_its_only_hope(reach: Reach, has_r
     while Path(PUBLIC) not in node.resets:
         time_next_reset(node)
     assert time_next_reset(node) == rest_s
+
+
+@pytest.mark.parametrize("prefers_tcp", [False, True])
+@pytest.mark.parametrize("works", [False, True])
+def test_blocked_gossip_only_hurries_a_tunnel_that_has_no_handshake_and_no_other_hope(
+    prefers_tcp: bool, works: bool
+) -> None:
+    node = make_node_without_udp(LISTENING._replace(prefers_tcp=prefers_tcp))
+    node.working |= {PUBLIC} if works else set()
+    node.run(1)
+    for key in (PEER.public_key, bytes(32)):
+        node.paths.on_udp_blocked(key, node.now)
+    node.run(1, sent_bytes=0)
+    assert node.resets == ([CARRIED] if prefers_tcp and not works else [])
+
+
+def test_a_carrier_that_is_still_connecting_is_not_hurried() -> None:
+    node = make_node_without_udp(LISTENING._replace(prefers_tcp=True))
+    node.working.remove(LOOPBACK)
+    for _ in range(2):
+        node.paths.on_udp_blocked(PEER.public_key, node.now)
+        node.run(1)
+    assert node.resets == [CARRIED]
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_a_new_carrier_repeats_the_handshakes_that_were_waiting_for_it(is_waiting: bool) -> None:
+    node = Node(HIDDEN, is_hidden=True)
+    node.working = {LOOPBACK} if is_waiting else {LOOPBACK, R1.overlay_addr}
+    node.reach[R1.name] = node.reach[R1.name]._replace(working=None, tcp_addresses=[R1.endpoint], prefers_tcp=True)
+    node.relays, node.now = node.relays[:1], 1.0
+    node.choose()
+    node.paths.on_udp_blocked(R1.public_key, node.now)
+    node.run(2)
+    assert (node.chosen[R1.name], node.path, node.resets) == (CARRIED, VIA_R1, [VIA_R1] * is_waiting)

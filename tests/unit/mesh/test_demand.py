@@ -66,3 +66,9 @@ def test_the_last_packets_of_a_closed_stream_do_not_count(after_s: float, counts
     demand.on_own_stream(1.0)
     demand.observe(0, 1, 1.0 + after_s)
     assert demand.observe(5000, 1, 3.0) is counts
+
+
+def test_the_packets_of_a_relayed_tunnel_are_no_demand_for_the_relays() -> None:
+    demand = Demand()
+    demand.observe(0, 0, 0.0)
+    assert not demand.observe(5000, 0, 1.0, has_relayed=True)

@@ -138,3 +138,14 @@ def test_stopping_cancels_every_deadline_and_doubt(end, verdict: Verdict) -> Non
     end(silence)
     silence.start(1.0)
     assert get_state(silence) == (verdict, inf)
+
+
+@pytest.mark.parametrize(("delay_s", "crossed_at"), [(0.0, 1.5), (DELAY_S, 3.2)])
+def test_a_peer_that_lags_gets_more_time_for_its_handshake(delay_s: float, crossed_at: float) -> None:
+    silence, silent_at = Silence(delay_s, lambda: 1.0), PATIENCE_S + delay_s + 2
+    silence.restart(PATIENCE_S)
+    silence.start(0.0)
+    for now in (0.0, crossed_at - 0.1, crossed_at, silent_at - 0.1, silent_at):
+        silence.observe(148, 240, 0, now)
+        assert silence.has_crossed_handshakes is (crossed_at <= now < silent_at)
+    assert silence.verdict is Verdict.SILENT

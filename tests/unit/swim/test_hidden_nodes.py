@@ -306,6 +306,7 @@ def test_a_hidden_members_watcher_is_one_of_the_intermediaries_unless_it_is_the_
 @pytest.mark.parametrize("is_public", [True, False])
 def test_only_a_public_members_ping_counts_as_being_watched(*, is_public: bool) -> None:
     node = make_node_with("b")
+    node.identity.is_hidden = True
     source = (endpoint(2).ip.packed, endpoint(2).port) if is_public else (b"", 0)
     node.receive_datagram(sealed(Ping(7, "a", *source, "b")), endpoint(2), START)
     assert (node._prober._schedule._watched_at == START) is is_public

@@ -32,27 +32,25 @@ class Receiver:
         local_node = SimpleNamespace(members_unable_to_read=parts.get("unable", ()), session=session)
         self.reporter = TunnelReporter(
             self.node,
-            SimpleNamespace(process_output=lambda: None),
+            SimpleNamespace(process_output=lambda: None, dialler=self),
             local_node,
             peer_sync,
             SimpleNamespace(read_tunnels=parts.get("read_tunnels")),
             lambda name: "CLOCK" if name in parts.get("skewed", ()) else "",
         )
 
-    async def connect(self, _: Any, endpoint: Any) -> bool:
+    async def connect(self, _: Any, endpoint: Any) -> None:
         """Note the connection, and wait until the test continues."""
         self.dialled.append(endpoint.ip.packed[-1])
         await self.may_connect.wait()
-        return True
 
 
-def test_members_cannot_cause_many_connections(monkeypatch):
+def test_members_cannot_cause_many_connections():
     """Equal requests share a report, and the number of reports at the same time is limited. A name that is no member
     causes no connection."""
 
     async def run() -> None:
         receiver = Receiver()
-        monkeypatch.setattr(reports, "_probe_tcp_port", receiver.connect)
         for number in (99, *range(2, 30), *range(2, 30)):
             receiver.reporter.on_report_requested(TunnelRequest(f"n{number}"))
         for _ in range(3):
@@ -74,13 +72,12 @@ def test_members_cannot_cause_many_connections(monkeypatch):
     asyncio.run(run())
 
 
-def test_a_report_has_the_first_reason_for_a_missing_tunnel(monkeypatch):
+def test_a_report_has_the_first_reason_for_a_missing_tunnel():
     """A clock that is ahead explains all others."""
 
     async def run(**parts: Any) -> str:
         receiver = Receiver(**parts)
         receiver.may_connect.set()
-        monkeypatch.setattr(reports, "_probe_tcp_port", receiver.connect)
         return (await receiver.reporter.build_report("n2")).refusal
 
     weak = [Refusal("n2", "PEER_WEAK_KEY")]
@@ -112,7 +109,6 @@ def test_a_node_answers_through_a_tunnel_but_never_begins(monkeypatch):
     async def run() -> list[int]:
         receiver = Receiver(peers={"n2": peer}, read_tunnels=read_tunnels)
         receiver.may_connect.set()
-        monkeypatch.setattr(reports, "_probe_tcp_port", receiver.connect)
         monkeypatch.setattr(reports, "send_into_tunnel", lambda to, _: answers.append(to))
         return [len(answers) for _ in range(4) if await receiver.reporter.build_report("n2")]
 
