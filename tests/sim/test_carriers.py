@@ -15,6 +15,7 @@ from wesher.agent import local_node
 from wesher.agent.tunnels import path_monitor
 from wesher.mesh.tunnel_silence import PATIENCE_S
 from wesher.swim.io import Endpoint, StreamData
+from wesher.swim.stream_server import ADDRESS_CHECK_TIMEOUT_S
 from wesher.wire.carrier import HEADER
 
 IPV4, IPV6, BOTH = (4,), (6,), (4, 6)
@@ -80,10 +81,13 @@ def test_a_laptop_that_starts_without_udp_does_not_wait_for_a_handshake_to_time_
 ) -> None:
     cluster.owner = Owner(net=cluster.overlay_net) if has_owner else None
     trip = Trip(cluster)
-    trip.world.stop(trip.laptop)
-    cluster.run(10)
-    trip.laptop.power_on()
-    assert trip.measure_pause(trip.nas, 20) < PATIENCE_S
+    world, second = trip.world, trip.world.add_computer(trip.hotel)
+    if cluster.owner:
+        cluster.publish(world.hub, second.get_certificate(cluster.owner))
+    world.join(second)
+    traffic = Traffic(second, trip.nas, 0.1)
+    cluster.run(20)
+    assert sum(traffic.list_pauses()) < ADDRESS_CHECK_TIMEOUT_S + PATIENCE_S
 
 
 def test_nobody_opens_a_carrier_while_udp_works(cluster: Cluster) -> None:

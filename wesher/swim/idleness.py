@@ -19,7 +19,7 @@ from typing import Final
 
 IDLE_PAYLOAD: Final = b"idle"
 ALERT_PAYLOAD: Final = b"alert"
-"""The payloads of a hidden node's acks to public members. Those that don't know them keep their usual pace."""
+"""The payloads of a hidden node's acks to public wesher nodes. Those that don't know them keep their usual pace."""
 
 ALERT_S: Final = 15.0
 

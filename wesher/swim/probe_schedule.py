@@ -23,7 +23,7 @@ from math import inf
 from typing import Final
 
 from wesher.swim.config import SwimConfig
-from wesher.swim.idleness import IDLE_PAUSE_S, IDLE_WATCH_S, Idleness
+from wesher.swim.idleness import ALERT_PAYLOAD, IDLE_PAUSE_S, IDLE_PAYLOAD, IDLE_WATCH_S, Idleness
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members, Subset
 from wesher.wire.messages import NodeState
@@ -135,16 +135,16 @@ class ProbeSchedule:
         self._follow_table()
         return self._watchers.get(name)
 
-    def on_pinged(self, name: str, now: float) -> bool:
-        """Record a ping from a public member, and return whether the ack must say that this node is idle."""
+    def on_pinged(self, name: str, now: float) -> bytes:
+        """Record a ping from a public member to this hidden node, and return the ack's payload. Go nodes get none."""
         self._watched_at = now
         watcher = self.find_watcher(self._identity.name)
         if watcher is None or watcher.name != name:
-            return False
+            return ALERT_PAYLOAD if name in self._possible_watchers.get() else b""
         is_idle = self.is_idle(now)
         self._agreed_intervals = self._get_watch_intervals(is_idle=is_idle)
         self.idleness.on_watched(now, within_s=(WATCH_INTERVALS + 1) * self._interval_s)
-        return is_idle
+        return IDLE_PAYLOAD if is_idle else ALERT_PAYLOAD
 
     def on_ack(self, name: str, *, is_idle: bool) -> None:
         """Record what a member's ack says about it."""

@@ -316,9 +316,8 @@ class Prober:
         if ping.node and ping.node != self._identity.name:
             self._counters["ping for another"] += 1
             return
-        ack = Ack(ping.seq_no)
-        if self._identity.is_hidden and ping.source_addr:
-            ack = Ack(ping.seq_no, IDLE_PAYLOAD if self._schedule.on_pinged(ping.source_node, now) else ALERT_PAYLOAD)
+        is_watched = self._identity.is_hidden and ping.source_addr
+        ack = Ack(ping.seq_no, self._schedule.on_pinged(ping.source_node, now) if is_watched else b"")
         source = sender.endpoint
         to = self._get_reply_endpoint(ping, source)
         send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only
