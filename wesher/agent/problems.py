@@ -229,6 +229,7 @@ class ReachabilityMonitor:
     def __init__(self) -> None:
         self._suspected_at: list[float] = []
         self._namesakes_at: list[float] = []
+        self._name_shared_until = -inf
         self._endpoint: Endpoint | None = None  # the address at which members failed to reach this node
 
     def on_local_node_suspected(self, endpoint: Endpoint, now: float) -> None:
@@ -238,12 +239,15 @@ class ReachabilityMonitor:
         self._suspected_at = _with_occurrence(self._suspected_at, now)
 
     def on_namesake_refuted(self, now: float) -> None:
-        """Record that this node has refuted gossip that came from another node with its name."""
+        """Record that this node has refuted gossip that came from another node with its name. Once that has recurred,
+        each further time prolongs the report: a hidden node may not see its namesake's gossip for over a minute."""
         self._namesakes_at = _with_occurrence(self._namesakes_at, now)
+        if now < self._name_shared_until or _is_recurring(self._namesakes_at, now):
+            self._name_shared_until = now + SUSPICION_EXPIRY_S
 
     def describe_problem(self, identity: Identity, now: float, *, is_approved: bool = False) -> str:
         """Return the encoded fault if this node is persistently unreachable or shares its name, else ""."""
-        if _is_recurring(self._namesakes_at, now):
+        if now < self._name_shared_until:
             return (Fault.KEY_SHARED if is_approved else Fault.NAME_SHARED).encode(escape_name(identity.name))
         if not _is_recurring(self._suspected_at, now) or identity.endpoint != self._endpoint:
             return ""
