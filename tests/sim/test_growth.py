@@ -90,7 +90,7 @@ def measure(world: World) -> Counter[str]:
     return counts
 
 
-@pytest.mark.parametrize("kind", [World, OwnedWorld])
+@pytest.mark.parametrize("kind", [pytest.param(World, marks=pytest.mark.nightly), OwnedWorld])
 def test_nothing_keeps_growing_from_week_to_week(cluster: Cluster, kind: type[World]) -> None:
     world = kind(cluster, Kind.PUBLIC, (4,))
     for site in (Kind.PUBLIC, Kind.HOME):

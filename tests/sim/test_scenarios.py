@@ -17,10 +17,12 @@ one."""
 
 NIGHTLY_SEEDS = 20
 
+MARKS = {"slow_second_day": pytest.mark.full}  # too slow for a smoke test
+
 
 @pytest.mark.guards("T-39")
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.smoke), *range(1, SEEDS)])
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize("scenario", [pytest.param(name, marks=MARKS.get(name, ())) for name in SCENARIOS])
 def test_the_mesh_keeps_all_rules_and_is_complete_in_time(scenario, seed):
     """The output of a failed run names the command that repeats it."""
     result = run(scenario, seed)
