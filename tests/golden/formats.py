@@ -22,6 +22,7 @@ from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.revocation_sources import RevocationSource
 from wesher.mesh.saved_state import LastState, SavedLocalNode, SavedNode, SavedState, parse_state, render_state
 from wesher.owner.tokens import Grant
+from wesher.swim.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
 from wesher.swim.io import Endpoint
 from wesher.wire import carrier, codec, extensions, messages, traversal
 from wesher.wire.envelope import Envelope, GossipKey
@@ -115,6 +116,8 @@ _PACKETS: Final = {
     "ping": messages.Ping(1, "db1", IPV4.packed, 7946, "web-1"),
     "indirect ping": messages.IndirectPing(2, IPV6.packed, 7947, "db1", True, IPV4.packed, 7946, "web-1"),
     "ack": messages.Ack(3),
+    "ack of an idle node": messages.Ack(3, IDLE_PAYLOAD),
+    "ack of an alert node": messages.Ack(3, ALERT_PAYLOAD),
     "nack": messages.Nack(4),
     "suspect": messages.Suspect(5, "db1", "web-1"),
     "dead": messages.Dead(6, "db1", "web-1"),

@@ -29,6 +29,7 @@ from wesher.agent.api.metrics import format_metrics
 from wesher.check.start import Finding, Level
 from wesher.cli.main import cli
 from wesher.cli.options import make_click_option
+from wesher.cli.owner.main import cli as owner_cli
 from wesher.cli.setup import guest
 from wesher.cli.troubleshooting import check, status, why
 from wesher.control import answers, command_answers
@@ -87,9 +88,10 @@ def list_commands(command: click.Command = cli, name: str = "wesher") -> Iterato
             yield from list_commands(child, f"{name} {word}")
 
 
-def _list_both_programs() -> Iterator[str]:
+def _list_all_programs() -> Iterator[str]:
     helper = click.Command(None, params=[*map(make_click_option, (*HELPER_OPTIONS, *LOG_OPTIONS))])
     yield from list_commands()
+    yield from list_commands(owner_cli, "wesher-owner")
     yield from list_commands(helper, "wesher-privhelper")
 
 
@@ -215,7 +217,7 @@ def list_sent_faults() -> Iterator[str]:
 
 
 LISTS: Final[dict[str, Callable[[], Iterator[str]]]] = {
-    "commands.txt": _list_both_programs,
+    "commands.txt": _list_all_programs,
     "faults.txt": list_sent_faults,
     "json.txt": list_json_fields,
     "metrics.txt": list_metrics,

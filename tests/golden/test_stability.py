@@ -12,6 +12,7 @@ from privhelper.owner import is_signed
 from tests.golden.formats import OWNER, STATE, TOKENS, WIRE
 from tests.golden.interfaces import CURRENT, LISTS, list_commands, list_json_fields
 from wesher.mesh.statements import Certificate, Revocation, Token, read_statement
+from wesher.settings.mesh_file import parse_mesh_file
 from wesher.wire.extensions import ExtensionMessage, UnknownExtension
 from wesher.wire.messages import Message
 from wesher.wire.traversal import TraversalMessage
@@ -66,6 +67,14 @@ def test_what_an_owner_has_signed_stays_valid(recording: Path) -> None:
     statements = STATE.read((recording / "state.json").read_bytes()).statements
     assert [type(read_statement(signed)) for signed in statements] == [Certificate, Token, Revocation]
     assert all(is_signed((OWNER.public_key,), OWNER.net, signed.statement, signed.signature) for signed in statements)
+
+
+@for_each_version
+def test_a_mesh_file_stays_valid_and_its_assertions_hold(recording: Path) -> None:
+    content = (recording / "mesh.toml").read_bytes()
+    parse_mesh_file(content)
+    with pytest.raises(ValueError, match="web1"):
+        parse_mesh_file(content.replace(b"web*:5432", b"web*:5433"))
 
 
 def test_every_kind_of_message_has_an_example() -> None:
