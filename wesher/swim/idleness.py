@@ -9,7 +9,8 @@ while its agent says so, because a tunnel is in use or it is a gateway. Otherwis
     its push/pulls          to one in MAX_SKIPPED_PUSH_PULLS + 1, unless the watcher has probed it sooner than agreed
 
 The two exceptions make sure that an idle node misses no news. Even if all the gossip is lost, it either sees its
-watcher speed up or misses a probe, and then does its next push/pull on time.
+watcher speed up or misses a probe, and then does its next push/pull on time. The same goes after any change in its
+member table, and until a push/pull has found both tables equal.
 """
 
 from __future__ import annotations
@@ -42,12 +43,17 @@ class Idleness:
         return now < self._alert_until
 
     def stay_alert(self, now: float, duration_s: float = ALERT_S) -> None:
-        self._alert_until, self._skips_left = max(self._alert_until, now + duration_s), 0
+        self._alert_until = max(self._alert_until, now + duration_s)
+        self.expect_news()
+
+    def expect_news(self) -> None:
+        """Keep the next push/pull from being skipped."""
+        self._skips_left = 0
 
     def on_watched(self, now: float, *, within_s: float) -> None:
         """Record a ping from this node's watcher. Two of them `within_s` seconds mean that it may have news."""
         if now < self._watched_at + within_s:
-            self._skips_left = 0
+            self.expect_news()
         self._watched_at = now
 
     def take_push_pull(self, *, is_idle: bool) -> bool:

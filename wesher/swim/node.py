@@ -672,8 +672,8 @@ class Node:
         if self.identity.is_hidden and result.join and not result.failure:
             self._hasten_push_pull(now)
             self._prober.probe_contact(result.responder, now)
-        if self.identity.is_hidden and not result.join and result.failure:
-            self._schedule.idleness.stay_alert(now)  # or it would skip the next ones
+        if self.identity.is_hidden and not result.join and (answer is None or read_member_digest(answer) is None):
+            self._schedule.idleness.expect_news()
         if result.name_owner and self._is_transient:
             self._push_pull_at = min(self._push_pull_at, now + NAME_RETRY_INTERVAL_S)
         if result.failure == NO_ANSWER and not result.is_unreadable:

@@ -180,6 +180,7 @@ class ProbeSchedule:
             return
         self._revision, self._answered_at, self._pauses_through = self._members.revision, {}, 0
         self._idle, self._rounds_begun = set(), 0
+        self.idleness.expect_news()
         public = self._possible_watchers.get()
         hidden = sorted(self._hidden.get().items())[: MAX_WATCHED * len(public)]
         names = sorted(public) if hidden else []
