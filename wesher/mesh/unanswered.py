@@ -14,6 +14,7 @@ All times are on the node's monotonic clock.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from math import inf
 from typing import Final
 
 from wesher.mesh.metadata import UNANSWERED_SIZE
@@ -21,6 +22,10 @@ from wesher.mesh.peer_status import PeerStatus
 
 UNANSWERED_AFTER_S: Final = 15.0
 """Long enough to try a second path, so that an ordinary move to a relay causes no gossip."""
+
+MAX_DEATH_S: Final = 10.0
+"""How long a peer may count as dead without starting the wait over. Where gossip needs the tunnel too, the peer
+keeps failing and being dialled again, and only that exchange brings it the list."""
 
 MIN_QUIET_S: Final = 30.0
 """How long nothing must have arrived before a reset. A hidden peer, whose endpoint is lost by one, sends every 25 s."""
@@ -36,15 +41,18 @@ class UnansweredPeers:
     def __init__(self) -> None:
         self.keys: set[bytes] = set()
         self._since: dict[bytes, float] = {}
+        self._live_at: dict[bytes, float] = {}
 
     def observe(self, statuses: Mapping[bytes, PeerStatus], is_live: Callable[[bytes], bool], now: float) -> None:
         """A silent tunnel is reset for each path that it tries, which clears its last handshake and its counters."""
-        self._since = {
-            key: self._since.get(key, now)
+        self._live_at = {
+            key: now if is_live(key) else self._live_at.get(key, -inf)
             for key, status in statuses.items()
-            if not status.last_handshake and (status.tx_bytes or key in self._since) and is_live(key)
+            if not status.last_handshake and (status.tx_bytes or key in self._since)
         }
-        self.keys = {key for key, since in self._since.items() if now >= since + UNANSWERED_AFTER_S}
+        self._since = {key: self._since.get(key, now) for key, at in self._live_at.items() if now < at + MAX_DEATH_S}
+        overdue = (key for key, since in self._since.items() if now >= since + UNANSWERED_AFTER_S)
+        self.keys = {key for key in overdue if key in self.keys or is_live(key)}
 
 
 class RequestedResets:

@@ -40,6 +40,14 @@ def test_only_a_live_peer_that_has_long_ignored_handshakes_is_listed(
     assert (KEY in peers.keys) is is_listed
 
 
+def test_a_peer_that_keeps_failing_and_returning_stays_listed_until_it_is_gone_for_good() -> None:
+    peers, listed = UnansweredPeers(), []
+    for now, is_live in enumerate(([True] * 5 + [False] * 2) * 5 + [False] * 20):
+        peers.observe({KEY: TRYING}, {KEY: is_live}.__getitem__, now)
+        listed += [now] * (KEY in peers.keys)
+    assert listed == list(range(15, 42))
+
+
 def test_a_quiet_tunnel_is_reset_once_for_each_announcement() -> None:
     resets = RequestedResets(lambda _: 0.0)
     assert resets.take_due({KEY: 1}, {KEY: USED}, MIN_QUIET_S - 1) == []
