@@ -671,7 +671,7 @@ class Node:
             self._send_missed_approvals(answer, result.responder)
         if self.identity.is_hidden and result.join and not result.failure:
             self._hasten_push_pull(now)
-            self._prober.probe_contact(result.responder, now)
+            self._prober.probe_contact(result.responder, result.dialled, now)
         if self.identity.is_hidden and not result.join and (answer is None or read_member_digest(answer) is None):
             self._schedule.idleness.expect_news()
         if result.name_owner and self._is_transient:

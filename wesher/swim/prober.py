@@ -123,15 +123,11 @@ class Prober:
         dead = member.as_dead(self._identity.name)
         self._outbox.send_only(member, self._make_ping(probe.seq_no, member.name), dead)
 
-    def probe_contact(self, name: str, now: float) -> None:
-        """Probe a member that has just answered over TCP, to learn at once whether this network blocks UDP."""
+    def probe_contact(self, name: str, dialled: Endpoint | None, now: float) -> None:
+        """Probe a member that has just answered over TCP, to learn at once whether this network blocks UDP. That needs
+        `dialled` to be its advertised endpoint, or the probe could fail although the member is alive."""
         member = self._members.get(name)
-        if (
-            member is not None
-            and member.is_live
-            and name != self._identity.name
-            and name not in self._address_book.working
-        ):
+        if member and member.is_live and member.endpoint == dialled and name not in self._address_book.working:
             self._probe_regularly(ProbePurpose.OUT_OF_TURN, member, now)
 
     def probe_newcomer(self, member: Member, now: float) -> None:
