@@ -260,6 +260,22 @@ def test_a_server_does_not_complain_that_sleeping_laptops_do_not_answer(cluster:
     assert world.hub.list_problems() == []
 
 
+def test_a_cloud_server_keeps_its_translated_address_through_a_crash_although_a_member_has_only_ipv6(
+    cluster: Cluster,
+) -> None:
+    """It would still answer pings at the old address, so the members would never accept a new one."""
+    world = World(cluster, Kind.CLOUD, (4, 6))
+    for versions in (IPV4, (6,)):
+        world.add_computer(world.add_site(Kind.PUBLIC, versions))
+    world.set_up()
+    cluster.run(30)
+    advertised = world.hub.node.me.endpoint
+    world.hub.power_off()
+    world.hub.power_on()
+    world.expect_healing()
+    assert world.hub.node.me.endpoint == advertised
+
+
 def test_two_laptops_with_one_name_say_so(cluster: Cluster) -> None:
     """The second joins while the first is off, and both advertise the same overlay address."""
     world = start(cluster, Kind.PUBLIC, Kind.HOME)

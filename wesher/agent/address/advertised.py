@@ -92,9 +92,16 @@ def choose_advertised_address(
     config: AgentConfig, interfaces: InterfaceReader, saved: SavedState, contacts: Sequence[Endpoint]
 ) -> tuple[bytes, str]:
     """Return the address from which this host reaches the contacts, or else the saved members, and the reason. If the
-    address in `config` is just as good, return that with an empty reason."""
-    guess = Identity("", config.advertised_addr, 0)
-    found = find_better_address(config, interfaces, guess, contacts, saved.nodes)
+    address in `config` is just as good, return that with an empty reason.
+
+    A node whose address was translated stays with that IP version. It still answers at its public address, so the
+    members would refuse another one."""
+    guess, nodes = Identity("", config.advertised_addr, 0), saved.nodes
+    if saved.local_node is not None and saved.local_node.translated_addr:
+        version = ip_address(saved.local_node.translated_addr).version
+        contacts = [contact for contact in contacts if contact.ip.version == version]
+        nodes = tuple(node for node in nodes if ip_address(node.gossip_addr).version == version)
+    found = find_better_address(config, interfaces, guess, contacts, nodes)
     return (guess.addr, "") if found is None else (encode_address(found), "the route to the other nodes uses it")
 
 
