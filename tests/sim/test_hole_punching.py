@@ -334,6 +334,7 @@ def test_a_lying_relay_costs_only_a_brief_attempt_now_and_then(
 def test_a_peer_cannot_vouch_for_a_strangers_endpoint_through_the_relay(cluster: Cluster, loses_relay: bool) -> None:
     pair = start(cluster, prepare=lambda pair: setattr(pair.other, "split", True))
     pair.other.kill_agent()
+    pair.world.cut(lambda sender, *_: sender is pair.other.host)  # its kernel's replies would pull WireGuard back
     inject(pair.one, pair.other, Offer(ipv4=(ip_address("9.9.9.9"), 5000), round_trip_ms=2000, wants_answer=True))
     cluster.run(0.5)
     inject(pair.one, pair.world.hub, Go(pair.other.overlay_addr))
