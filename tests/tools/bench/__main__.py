@@ -63,7 +63,7 @@ def parse_arguments() -> argparse.Namespace:
         type=parse_reference,
         help="the reference: a commit, which is built too, or another wesher",
     )
-    parser.add_argument("--nebula", metavar="BINARY", type=parse_program, help="Nebula, such as /usr/bin/nebula")
+    parser.add_argument("--nebula", metavar="BINARY", type=parse_program, help="Nebula, next to its nebula-cert")
     parser.add_argument(
         "--only", metavar="NAME,…", type=parse_names, default=NAMES, help=f"choose among {', '.join(NAMES)}"
     )

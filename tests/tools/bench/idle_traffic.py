@@ -6,9 +6,10 @@ The mesh has one public server, and each laptop has a router of its own.
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import pairwise
 from typing import Final
 
-from tests.lab import Lab, Node
+from tests.lab import Lab, Node, until
 from tests.lab.internet import make_public
 from tests.lab.routers import Router
 from tests.tools.bench.nebula import Nebula
@@ -48,6 +49,8 @@ def measure_laptops(start_mesh: StartMesh, settle_s: float = SETTLE_S, idle_s: f
         for laptop in laptops:
             Router(lab, [laptop])
         start_mesh(server, laptops)
+        for laptop, other in pairwise((*laptops, laptops[0])):  # so that all programs have used the same tunnels
+            until(partial(laptop.ping, other.name), 60, f"{laptop.name} pings {other.name}")
         time.sleep(settle_s)
         began, before = time.monotonic(), sum(map(count_ip_bytes, laptops))
         time.sleep(idle_s)

@@ -15,7 +15,7 @@ from tests.tools.bench.helper import measure_helper, measure_helper_start
 from tests.tools.bench.idle_traffic import measure_idle_traffic
 from tests.tools.bench.large_mesh import measure_large_join, measure_large_mesh
 from tests.tools.bench.modules import measure_modules
-from tests.tools.bench.nat_traversal import measure_nat_matrix, measure_two_homes
+from tests.tools.bench.nat_traversal import measure_busy_pairs, measure_quiet_pairs, measure_two_homes
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Program, measure_commands, measure_mesh, measure_node, measure_throughput
 from tests.tools.bench.relay import measure_packet_cost, measure_relayed_transfer
@@ -46,8 +46,13 @@ def is_ours(contender: Contender) -> bool:
     return isinstance(contender, Program) and contender.is_ours
 
 
+def is_usual(contender: Contender) -> bool:
+    """Nebula without its relay differs only in NAT traversal."""
+    return isinstance(contender, Program) or contender.has_relay
+
+
 def can_relay(contender: Contender) -> bool:
-    return contender.has_relay if isinstance(contender, Nebula) else is_not_go(contender)
+    return is_usual(contender) and is_not_go(contender)
 
 
 class Measurement(NamedTuple):
@@ -66,7 +71,7 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
         "commands": Measurement(is_wesher, [measure_commands] * 7, [measure_commands]),
         "node": Measurement(is_wesher, [measure_node] * 21, [measure_node]),
         "throughput": Measurement(
-            is_wesher, [partial(measure_throughput, seconds=5)] * 3, [partial(measure_throughput, seconds=1)]
+            is_usual, [partial(measure_throughput, seconds=5)] * 3, [partial(measure_throughput, seconds=1)]
         ),
         "mesh": Measurement(
             is_wesher,
@@ -90,7 +95,11 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
         ),
         "nat-traversal": Measurement(
             is_not_go,
-            [measure_nat_matrix, *(partial(measure_two_homes, kind=kind) for kind in (Kind.KEEP, Kind.RANDOM))],
+            [
+                measure_quiet_pairs,
+                measure_busy_pairs,
+                *(partial(measure_two_homes, kind=kind) for kind in (Kind.KEEP, Kind.RANDOM)),
+            ],
             [partial(measure_two_homes, kind=Kind.KEEP, seconds=1)],
         ),
         "relay": Measurement(

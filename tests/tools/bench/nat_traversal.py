@@ -5,13 +5,16 @@ is direct (tests/lab/backbone.py), so Nebula is judged in the same way.
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from itertools import combinations_with_replacement
 from statistics import median
-from typing import Final, NamedTuple
+from typing import Final
 
 from tests.e2e.homes import DIRECT_WITHIN_S, FALLBACK_S, SWITCH_S
 from tests.lab import Backbone, Kind, Lab, Router, make_public, until
+from tests.lab.backbone import STEADY_S
 from tests.lab.pinging import Exchange, find_longest_pause, read_exchanges
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Program, run_iperf
@@ -29,9 +32,13 @@ KINDS: Final = {
 SETTLE_S: Final = 5
 WATCH_S: Final = 15  # long enough for the first attempt, but not for a second
 FAST_PING_S: Final = 0.05
+BUSY_PINGS: Final = 6500  # past Nebula's first attempt after it has asked its lighthouse again (nebula.py)
+BUSY_PING_S: Final = 0.002
+"""Ping only manages about 100 per second while answers are outstanding. With 20, Nebula gets fewer direct paths."""
 STAGGER_S: Final = 0.3  # between the pairs' first pings
 
 NO_TUNNEL: Final = "no tunnel"
+RELAYED: Final = "relayed"
 
 
 class _Pings:
@@ -53,33 +60,56 @@ class _Pings:
         if not self.is_answered(since=time.time() - 3):
             return NO_TUNNEL
         since = self._backbone.find_direct_since(self.exchanges, *self._routers)
-        return "relayed" if since is None else since - self._began_at
+        return RELAYED if since is None else since - self._began_at
 
     def stop(self) -> None:
         self._ping.kill()
 
 
-class _Outcome(NamedTuple):
-    direct_after_s: float | str
-    exchanges: list[Exchange]
-
-
-def measure_nat_matrix(program: Program | Nebula) -> Iterator[Result]:
-    """Measure each pair's time to a direct path with a ping per second, and its longest pause with faster ones."""
-    times = {pair: outcome.direct_after_s for pair, outcome in _ping_all_pairs(program, 1).items()}
+def measure_quiet_pairs(program: Program | Nebula) -> Iterator[Result]:
+    """Measure each pair's time to a direct path with a ping per second, in all pairs at once."""
+    with _start_pairs(program) as pairs:
+        streams = {}
+        for pair, start_pings in pairs.items():
+            streams[pair] = start_pings(1)
+            time.sleep(STAGGER_S)
+        time.sleep(WATCH_S)
+        times = {pair: pings.judge() for pair, pings in streams.items()}
     direct = [seconds for seconds in times.values() if not isinstance(seconds, str)]
     in_time = sum(seconds <= DIRECT_WITHIN_S for seconds in direct)
     yield Result(f"pairs of routers with a tunnel, of {len(times)}", sum(one != NO_TUNNEL for one in times.values()))
     yield Result(f"pairs of routers that are direct within {DIRECT_WITHIN_S} s, of {len(times)}", in_time, aim=14)
     for pair, seconds in times.items():
         yield Result(f"  {pair}: direct after, s", seconds)
-    for pair, (seconds, exchanges) in _ping_all_pairs(program, FAST_PING_S).items():
-        pause = NO_TUNNEL if seconds == NO_TUNNEL else find_longest_pause(exchanges, FAST_PING_S)
+
+
+def measure_busy_pairs(program: Program | Nebula) -> Iterator[Result]:
+    """Measure each pair's time to a direct path and its longest pause under load, one pair at a time."""
+    with _start_pairs(program) as pairs:
+        outcomes = {pair: _load_tunnel(start_pings(BUSY_PING_S)) for pair, start_pings in pairs.items()}
+    direct = sum(not isinstance(seconds, str) for seconds, _ in outcomes.values())
+    yield Result(f"pairs of routers that are direct when busy, of {len(outcomes)}", direct, aim=14)
+    for pair, (seconds, exchanges) in outcomes.items():
+        pause = NO_TUNNEL if seconds == NO_TUNNEL else find_longest_pause(exchanges, BUSY_PING_S)
+        yield Result(f"  {pair}: when busy, direct after, s", seconds)
         yield Result(f"  {pair}: longest pause, s", pause, aim=None if "symmetric" in pair else SWITCH_S)
 
 
-def _ping_all_pairs(program: Program | Nebula, every: float) -> dict[str, _Outcome]:
-    """Start a mesh with two machines behind each kind of router, and ping between all pairs of kinds at once."""
+def _load_tunnel(pings: _Pings) -> tuple[float | str, list[Exchange]]:
+    """Let the pings run until the path is direct or `BUSY_PINGS` are answered. Return the verdict and the exchanges."""
+    deadline = time.monotonic() + WATCH_S
+    while pings.judge() == NO_TUNNEL and time.monotonic() < deadline:
+        time.sleep(1)
+    while pings.judge() == RELAYED and len(pings.exchanges) < BUSY_PINGS:
+        time.sleep(1)
+    time.sleep(STEADY_S)  # for a switch at the last moment, or one that doesn't last
+    pings.stop()
+    return pings.judge(), pings.exchanges
+
+
+@contextmanager
+def _start_pairs(program: Program | Nebula) -> Iterator[dict[str, Callable[[float], _Pings]]]:
+    """Start a mesh with two machines behind each kind of router. Yield what starts the pings of each pair of kinds."""
     with Lab(1) as lab:
         left, right = ({name: Router(lab, [lab.add_node()], kind) for name, kind in KINDS.items()} for _ in range(2))
         server, *laptops = lab.nodes
@@ -87,12 +117,8 @@ def _ping_all_pairs(program: Program | Nebula, every: float) -> dict[str, _Outco
         with Backbone(lab) as backbone:
             program.start_mesh(server, laptops)
             time.sleep(SETTLE_S)
-            streams = {}
-            for one, other in combinations_with_replacement(KINDS, 2):
-                streams[f"{one}, {other}"] = _Pings(backbone, left[one], right[other], every)
-                time.sleep(STAGGER_S)
-            time.sleep(WATCH_S)
-            return {pair: _Outcome(pings.judge(), pings.exchanges) for pair, pings in streams.items()}
+            pairs = combinations_with_replacement(KINDS, 2)
+            yield {f"{one}, {other}": partial(_Pings, backbone, left[one], right[other]) for one, other in pairs}
 
 
 def measure_two_homes(program: Program | Nebula, kind: Kind, seconds: int = 3) -> Iterator[Result]:
@@ -103,13 +129,10 @@ def measure_two_homes(program: Program | Nebula, kind: Kind, seconds: int = 3) -
         routers = Router(lab, [laptop]), Router(lab, [desk], kind)
         with Backbone(lab) as backbone:
             program.start_mesh(server, [laptop, desk])
-            pings = _Pings(backbone, *routers, FAST_PING_S)
-            time.sleep(DIRECT_WITHIN_S)
-            verdict, latest = pings.judge(), pings.exchanges[-20:]
-            pings.stop()
+            verdict, exchanges = _load_tunnel(_Pings(backbone, *routers, BUSY_PING_S))
         if verdict == NO_TUNNEL:
             return
-        path = verdict if isinstance(verdict, str) else "direct"
+        path, latest = verdict if isinstance(verdict, str) else "direct", exchanges[-200:]
         yield Result(f"round trip between two homes, {path}, ms", median(end - start for start, end in latest) * 1000)
         for _ in range(3):  # without the delay, whose thread would be the bottleneck
             yield Result(f"TCP between two homes, {path}, Mbit/s", run_iperf(laptop, desk, seconds))
@@ -125,7 +148,7 @@ def _measure_fallback(lab: Lab, one: Router, other: Router) -> float | str:
         backbone.cut(other, one)
         cut_at = time.time()
         try:
-            until(lambda: pings.is_answered(since=cut_at), WATCH_S, "the pings are answered again", 0.2)
+            until(lambda: pings.is_answered(since=cut_at), 60, "the pings are answered again", 0.2)
         except AssertionError:
             return f"over {time.time() - cut_at:.0f}"
         return find_longest_pause(pings.exchanges, FAST_PING_S)

@@ -1,6 +1,8 @@
 """Nebula as a yardstick, with everything that its example configuration offers for NAT: punch, respond and a relay.
 
-Version 1.6 keeps the path that answers first, which is the relay. So it is also measured without one.
+A tunnel starts on the path that answers first, which is the relay. Nebula then tries the direct one every 1,000
+packets, and asks the lighthouse again every 5,000 (its hostmap.go), so a fair test has to send that many. Without a
+relay it punches at once, which is why it is measured that way too.
 """
 
 import json
@@ -35,6 +37,14 @@ class Nebula:
 
     def start_mesh(self, server: Node, laptops: Sequence[Node]) -> None:
         """Start a mesh whose lighthouse is `server`, and wait until every laptop pings that."""
+        self.enrol(server, laptops)
+        for node in (server, *laptops):
+            self.start(node)
+        for node in laptops:
+            until(partial(node.ping, server.name), 60, f"{node.name} pings the lighthouse")
+
+    def enrol(self, server: Node, laptops: Sequence[Node]) -> None:
+        """Give each node its certificate, its configuration and the names of the others."""
         with TemporaryDirectory() as directory:
             run = partial(subprocess.run, cwd=directory, check=True)
             run([f"{self.path}-cert", "ca", "-name", "bench"])
@@ -44,16 +54,16 @@ class Nebula:
                 pki = {field: Path(directory, name).read_text() for field, name in files.items()}
                 node.write(CONFIG_FILE, json.dumps({"pki": pki, **self._configure(node, server)}).encode())
                 node.write_hosts("".join(f"{_get_address(one)} {one.name}\n" for one in (server, *laptops)).encode())
-                node.start_program(self.path, "-config", CONFIG_FILE)
-        for node in laptops:
-            until(partial(node.ping, server.name), 60, f"{node.name} pings the lighthouse")
+
+    def start(self, node: Node) -> None:
+        node.start_program(self.path, "-config", CONFIG_FILE)
 
     def _configure(self, node: Node, server: Node) -> dict[str, Any]:
         lighthouses = [] if node is server else [_get_address(server)]
         return {
             "static_host_map": {address: [f"{server.address}:{PORT}"] for address in lighthouses},
             "lighthouse": {"am_lighthouse": node is server, "hosts": lighthouses},
-            "listen": {"host": "0.0.0.0", "port": PORT},
+            "listen": {"host": "::", "port": PORT if node is server else 0},  # as it recommends for laptops
             "punchy": {"punch": True, "respond": True},
             "relay": {"am_relay": node is server, "relays": lighthouses} if self.has_relay else {},
             "tun": {"dev": "nebula1"},

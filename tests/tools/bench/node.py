@@ -16,6 +16,7 @@ from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed
 from tests.e2e.owned_mesh import OWNED, approve
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import USERSPACE
+from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.table import OURS, REFERENCE, Result
 
 SETTLE_S = 5  # after a change, members have news for each other
@@ -112,13 +113,15 @@ def measure_node(program: Program) -> Iterator[Result]:
             yield Result(f"  {role}, MB", size)
 
 
-def measure_throughput(program: Program, seconds: int) -> Iterator[Result]:
+def measure_throughput(program: Program | Nebula, seconds: int) -> Iterator[Result]:
     """Measure one TCP connection through the tunnel of two nodes."""
     with Lab(2) as lab:
         member, node = lab.nodes
-        program.prepare(member)
-        program.start(member)
-        join(program, node, member)
+        if isinstance(program, Nebula):
+            program.start_mesh(member, [node])
+        else:
+            start_first(program, member)
+            join(program, node, member)
         yield Result("throughput of a tunnel, Mbit/s", run_iperf(node, member, seconds))
 
 
