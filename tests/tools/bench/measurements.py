@@ -10,6 +10,7 @@ from subprocess import SubprocessError
 from typing import Any, Final, NamedTuple
 
 from tests.lab import Kind
+from tests.tools.bench.first_ping import measure_first_ping
 from tests.tools.bench.fleet import measure_fleet
 from tests.tools.bench.helper import measure_helper, measure_helper_start
 from tests.tools.bench.idle_traffic import measure_idle_traffic
@@ -101,6 +102,11 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
                 *(partial(measure_two_homes, kind=kind) for kind in (Kind.KEEP, Kind.RANDOM)),
             ],
             [partial(measure_two_homes, kind=Kind.KEEP, seconds=1)],
+        ),
+        "first-ping": Measurement(
+            can_relay,
+            [partial(measure_first_ping, has_udp=has_udp) for has_udp in [False] * 5 + [True] * 3],
+            [partial(measure_first_ping, has_udp=has_udp) for has_udp in (False, True)],
         ),
         "relay": Measurement(
             can_relay,
