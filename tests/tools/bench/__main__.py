@@ -17,7 +17,7 @@ import click
 
 from tests.lab.lab import PRIVATE
 from tests.tools.bench.large_mesh import DEFAULT_MAX_PEERS
-from tests.tools.bench.measurements import Contender, Turn, list_measurements, run_turn, take_turns
+from tests.tools.bench.measurements import Contender, Turn, list_measurements, run_batch, take_turns
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Program
 from tests.tools.bench.plots import draw_by_size
@@ -42,12 +42,12 @@ def main() -> str | None:
         os.environ["WESHER_BIN"] = contenders[0].path
         results = {contender.title: list[Result]() for contender in contenders}
         rows, failures = [], []
-        bar = click.progressbar(plan_turns(options, contenders), label="Measuring", file=sys.stderr)
-        with open(options.output / "log.txt", "w", buffering=1) as log, redirect_stdout(log), bar as turns:
-            for turn in turns:
-                measured, failed = run_turn(turn)
-                results[turn.contender.title] += measured
-                failures += failed
+        bar = click.progressbar(plan_batches(options, contenders), label="Measuring", file=sys.stderr)
+        with open(options.output / "log.txt", "w", buffering=1) as log, redirect_stdout(log), bar as batches:
+            for batch in batches:
+                for turn, (measured, failed) in zip(batch, run_batch(batch), strict=True):
+                    results[turn.contender.title] += measured
+                    failures += failed
                 rows = make_rows(results)
                 write_files(rows, failures, options.output)  # each time, so that an interrupted run loses nothing
     print(make_table(rows))
@@ -142,12 +142,14 @@ def list_contenders(options: argparse.Namespace, work: Path) -> list[Contender]:
     return [Program(ours, is_ours=True), *(Program(path, is_ours=False) for path in references), *nebulas]
 
 
-def plan_turns(options: argparse.Namespace, contenders: Sequence[Contender]) -> list[Turn]:
-    turns: list[Turn] = []
-    for name, (is_for, steps, quick) in list_measurements(options.nodes, options.members).items():
-        if name in options.only:
-            turns += take_turns(name, quick if options.quick else steps, list(filter(is_for, contenders)))
-    return turns
+def plan_batches(options: argparse.Namespace, contenders: Sequence[Contender]) -> list[list[Turn]]:
+    """Return the turns in the order of `--only`, in batches that run at the same time."""
+    measurements, batches = list_measurements(options.nodes, options.members), []
+    for name in options.only:
+        is_for, steps, quick, is_side_by_side = measurements[name]
+        turns = list(take_turns(name, quick if options.quick else steps, list(filter(is_for, contenders))))
+        batches += [turns] if is_side_by_side else [[turn] for turn in turns]
+    return batches
 
 
 def write_files(rows: list[Row], failures: list[str], directory: Path) -> None:

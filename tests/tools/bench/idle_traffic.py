@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
+from threading import Lock
 from typing import Final
 
 from tests.lab import Lab, Node, until
@@ -16,10 +17,10 @@ from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Program
 from tests.tools.bench.table import Result
 
-SIZE: Final = 14
+SETTLE_S: Final = 150  # until push/pulls have slowed down
+IDLE_S: Final = 240  # two rounds of those, and of WireGuard's handshakes
 
-SETTLE_S: Final = 60
-IDLE_S: Final = 300  # the rarest probes come about this often (wesher/swim/probe_schedule.py)
+_STARTING: Final = Lock()  # the meshes idle side by side, but starting them all at once would starve their nodes
 
 _ETHERNET_HEADER_BYTES: Final = 14
 
@@ -28,27 +29,28 @@ StartMesh = Callable[[Node, Sequence[Node]], None]
 
 
 def measure_idle_traffic(
-    program: Program | Nebula, *, has_owner: bool, settle_s: float = SETTLE_S, idle_s: float = IDLE_S
+    program: Program | Nebula, size: int, *, has_owner: bool, settle_s: float = SETTLE_S, idle_s: float = IDLE_S
 ) -> Iterator[Result]:
-    """Nebula always has a certificate authority, which counts as an owner. It is measured once, with its relay."""
+    """Nebula always has a certificate authority, which counts as an owner."""
     if isinstance(program, Program):
         start_mesh: StartMesh = partial(program.start_mesh, has_owner=has_owner)
-    elif has_owner and program.has_relay:
+    elif has_owner:
         start_mesh = program.start_mesh
     else:
         return
     what = f"traffic of an idle node behind NAT{', with an owner' * has_owner}, MB/h"
-    yield Result(what, measure_laptops(start_mesh, settle_s, idle_s), SIZE, aim=4)
+    yield Result(what, measure_laptops(start_mesh, size, settle_s, idle_s), size)
 
 
-def measure_laptops(start_mesh: StartMesh, settle_s: float = SETTLE_S, idle_s: float = IDLE_S) -> float:
+def measure_laptops(start_mesh: StartMesh, size: int, settle_s: float, idle_s: float) -> float:
     """Return the mean traffic of a laptop, in MB per hour."""
-    with Lab(SIZE) as lab:
+    with Lab(size) as lab:
         server, *laptops = lab.nodes
         make_public(server)
         for laptop in laptops:
             Router(lab, [laptop])
-        start_mesh(server, laptops)
+        with _STARTING:
+            start_mesh(server, laptops)
         for laptop, other in pairwise((*laptops, laptops[0])):  # so that all programs have used the same tunnels
             until(partial(laptop.ping, other.name), 60, f"{laptop.name} pings {other.name}")
         time.sleep(settle_s)

@@ -6,6 +6,7 @@ A new row of the table is a `Result` that a step yields. Its ratio to the refere
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from multiprocessing.pool import ThreadPool
 from subprocess import SubprocessError
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +25,7 @@ from tests.tools.bench.table import Result
 
 SMALL: Final = 10  # up to this size, a mesh is measured three times
 JOIN_SIZES: Final = (100, 500)
+IDLE_SIZES: Final = (4, 14)
 QUICK_MEMBERS: Final = 100
 
 Contender = Program | Nebula
@@ -62,6 +64,7 @@ class Measurement(NamedTuple):
     is_for: Callable[[Contender], bool]
     steps: Sequence[Step]
     quick: Sequence[Step]
+    is_side_by_side: bool = False  # all turns at once, for long ones that don't depend on the machine's speed
 
 
 def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Measurement]:
@@ -117,9 +120,10 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             is_ours, [partial(measure_packet_cost, rounds=500)] * 3, [partial(measure_packet_cost, rounds=100)]
         ),
         "idle-traffic": Measurement(
-            is_not_go,
-            [partial(measure_idle_traffic, has_owner=has_owner) for has_owner in (False, True)],
-            [partial(measure_idle_traffic, has_owner=True, settle_s=0, idle_s=5)],
+            can_relay,
+            [partial(measure_idle_traffic, size=size, has_owner=has) for size in IDLE_SIZES for has in (False, True)],
+            [partial(measure_idle_traffic, size=IDLE_SIZES[0], has_owner=True, settle_s=0, idle_s=5)],
+            is_side_by_side=True,
         ),
         **{
             name: Measurement(
@@ -144,6 +148,14 @@ def take_turns(name: str, steps: Iterable[Step], contenders: Sequence[Contender]
     for number, step in enumerate(steps):
         for contender in reversed(contenders) if number % 2 else contenders:
             yield Turn(name, step, contender)
+
+
+def run_batch(turns: Sequence[Turn]) -> list[tuple[list[Result], list[str]]]:
+    """Run the turns at the same time. Unlike an executor's threads, a pool's don't hold up Ctrl-C."""
+    if len(turns) == 1:
+        return [run_turn(turns[0])]
+    with ThreadPool(len(turns)) as pool:
+        return pool.map(run_turn, turns)
 
 
 def run_turn(turn: Turn) -> tuple[list[Result], list[str]]:
