@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -11,7 +14,7 @@ from tests.e2e.firewall import dropping
 from tests.e2e.mesh import await_mesh, join_up, start, status
 from tests.e2e.owned_mesh import Begin, with_and_without_owner
 from tests.e2e.split import start_agent, start_split
-from tests.lab import Lab, Node, Pinging, until
+from tests.lab import Lab, Node, Pinging, bound, until
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the tests make the machines that they are about")]
 
@@ -146,20 +149,36 @@ def test_wireguard_replies_from_the_address_at_which_it_was_reached(make_lab: Ca
     until(lambda: client.ping(server.name), 20, "the client pings the server")
 
 
+@contextmanager
+def on_one_cpu() -> Iterator[None]:
+    """Confine the programs that start during the block to one CPU."""
+    cpus = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(cpus)})
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, cpus)
+
+
+@pytest.mark.backend("userspace")
 def test_a_node_with_peers_of_both_ip_versions_loses_no_packet(make_lab: Callable[[int], Lab]) -> None:
-    """After a packet over IPv4, wireguard-go 0.0.20231211 sends the next one over IPv6 to the previous IPv6 peer."""
+    """Newer versions of wireguard-go reuse a buffer for the destination, and after an IPv4 address copy only four bytes
+    of an IPv6 address into it, so the packet goes to the previous IPv6 peer (WireGuard/wireguard-go#135). Go keeps such
+    buffers per CPU, so the server gets a single one, and sends one packet at a time."""
     server, old, *new = make_lab(4).nodes
     for node in new:
         node.run("ip", "address", "flush", "dev", "eth0", "scope", "global")
     for number, node in enumerate((server, *new), start=1):
         node.run("ip", "address", "add", f"2a01:4f8:1:1::{number}/64", "dev", "eth0", "nodad")
-    start(server)
+    with on_one_cpu():
+        start(server)
     start(old, "--join", server.address)
     for node in new:
         start(node, "--join", "2a01:4f8:1:1::1")
-    until(lambda: all(server.ping(node.name) for node in (old, *new)), 30, "the server pings all three")
-    pings = [Pinging(server.start_program, server.resolve(node.name)) for node in (old, *new)]
-    assert [ping.losses() for ping in pings] == [set()] * 3
+    for node in (old, *new):
+        until(partial(server.ping, node.name), 30, f"the server pings {node.name}")
+    for node in (old, new[0], old, new[1]) * 5:  # several times, in case a keepalive comes in between
+        assert server.ping(node.name, timeout=bound(2)), f"a packet for {node.name} was lost"
 
 
 def test_the_tunnels_go_on_when_a_network_gets_another_ipv6_prefix(make_lab: Callable[[int], Lab]) -> None:
