@@ -19,7 +19,7 @@ checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 # shellcheck source=dist/dev/debian.sh
 source "$checkout/dist/dev/debian.sh"
 
-# Debian 13's wireguard-go (0.0.20231211) sends some IPv6 packets to the wrong peer if the host has IPv4 peers too.
+# Later versions of wireguard-go send some IPv6 packets to the wrong peer (docs/internals/decisions.md).
 suite=trixie python=python3.13 wireguard_go_suite=bookworm
 debs=(
   "$python-minimal" "lib$python-minimal" "lib$python-stdlib" python3-prctl "wireguard-go/$wireguard_go_suite"
