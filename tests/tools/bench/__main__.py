@@ -20,7 +20,7 @@ from tests.tools.bench.large_mesh import DEFAULT_MAX_PEERS
 from tests.tools.bench.measurements import Contender, Turn, list_measurements, run_batch, take_turns
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Program
-from tests.tools.bench.plots import draw_by_size
+from tests.tools.bench.plots import draw_by_size, draw_comparison
 from tests.tools.bench.releases import CHECKOUT, export, find_commit, provide_releases
 from tests.tools.bench.table import Result, Row, list_violations, make_rows, make_table
 
@@ -153,11 +153,12 @@ def plan_batches(options: argparse.Namespace, contenders: Sequence[Contender]) -
 
 
 def write_files(rows: list[Row], failures: list[str], directory: Path) -> None:
-    """Write the results as JSON, as a table and as a picture."""
+    """Write the results as JSON, as a table and as charts."""
     about = {"date": time.strftime("%Y-%m-%d"), "arguments": sys.argv[1:], "failures": failures, "results": rows}
     (directory / "results.json").write_text(json.dumps(about, indent=2) + "\n")
     (directory / "results.md").write_text(make_table(rows) + "\n")
     draw_by_size(rows, directory / "by-size.svg")
+    draw_comparison(rows, directory / "comparison.svg")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,30 @@
-"""The picture of the results that depend on the number of members."""
+"""The benchmark's charts: the results by the number of members, and wesher next to Nebula.
 
+`python -m tests.tools.bench.plots CHART.svg RESULTS.json...` draws the second from several runs.
+"""
+
+import json
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from tests.tools.bench.table import OURS, REFERENCE, Row
+from tests.tools.bench.table import NEBULA, OURS, REFERENCE, Row, is_number, show
 from tests.tools.timing.plots import COLOURS, INK, STYLE, save
 
 COLUMNS = {OURS: ("wesher", COLOURS["mesh"]), REFERENCE: ("the reference", COLOURS["lan"])}
+
+MORE, LESS = "more is better", "less is better"
+PANELS = {
+    "throughput of a tunnel, Mbit/s": ("Direct TCP", f"Mbit/s, {MORE}"),
+    "TCP through a relay, Mbit/s": ("Relayed TCP", f"Mbit/s, {MORE}"),
+    "traffic of an idle node behind NAT, with an owner, MB/h": ("Idle traffic, with certificates", f"MB/h, {LESS}"),
+    "start behind NAT to first ping of a node behind NAT, s": ("Start to first ping", f"seconds, {LESS}"),
+    "pairs of routers that are direct when busy, of 21": ("Direct tunnels", f"of 21 pairs of routers, {MORE}"),
+    "pause when a direct path is cut, s": ("Pause when a direct path fails", f"seconds, {LESS}"),
+}
 
 
 def draw_by_size(rows: Sequence[Row], file: Path) -> None:
@@ -33,3 +48,32 @@ def draw_by_size(rows: Sequence[Row], file: Path) -> None:
             axes.remove()
         figure.axes[0].legend(fontsize=8)
         save(figure, file)
+
+
+def draw_comparison(rows: Sequence[Row], file: Path) -> None:
+    """Draw each of the `PANELS` that has a value for both wesher and Nebula. Of several rows, the last one counts."""
+    nebula = next((column for row in rows for column in row if column.startswith(NEBULA)), NEBULA)
+    pairs = {row["what"]: (row[OURS], row.get(nebula)) for row in rows}
+    names = [what for what in PANELS if what in pairs and all(map(is_number, pairs[what]))]
+    if not names:
+        return
+    with mpl.rc_context(STYLE):
+        lines = -(-len(names) // 2)
+        figure = Figure(figsize=(8, 1.35 * lines), layout="constrained")
+        grid = figure.add_gridspec(lines, 2, hspace=0.15)
+        for place, what in enumerate(names):
+            axes, (title, unit) = figure.add_subplot(grid[place]), PANELS[what]
+            bars = axes.barh(["wesher", nebula], pairs[what], color=[COLOURS["mesh"], COLOURS["lan"]])
+            axes.bar_label(bars, list(map(show, pairs[what])), padding=4)
+            axes.set_title(title, loc="left", fontsize=10, fontweight="bold", color=INK)
+            axes.set_xlabel(unit, loc="left", fontsize=9)
+            axes.set(xticks=[], xmargin=0.2)
+            axes.invert_yaxis()
+            axes.tick_params(length=0)
+            axes.spines["bottom"].set_visible(False)
+        save(figure, file)
+
+
+if __name__ == "__main__":
+    chart, *runs = map(Path, sys.argv[1:])
+    draw_comparison([row for run in runs for row in json.loads(run.read_text())["results"]], chart)
