@@ -311,6 +311,16 @@ def test_an_owner_manages_a_node_behind_nat_over_the_tunnel_to_it(scattered: tup
         until(partial(cannot_reach, site.servers["nas"], name), 30, f"nas has lost {name}")
 
 
+def test_a_new_mesh_that_was_not_signed_is_finished_by_the_same_command(make_site: MakeSite) -> None:
+    """In between, web1 lists the address in its token as a failed member."""
+    site = make_site(["db1", "web1"], [])
+    assert site.type("wesher-owner init db1 web1", ANSWERS | {SIGN: "n"}).status == 1
+    assert "failed" in site.servers["web1"].run_ok("wesher", "members")
+    site.follow("wesher-owner init db1 web1")
+    site.await_mesh("db1", "web1")
+    site.await_no_complaint("db1", "web1")
+
+
 def test_init_keeps_a_go_node_by_its_name(make_site: MakeSite) -> None:
     site = make_site(["db1"], [])
     db1, (node,) = site.servers["db1"], site.lan.nodes

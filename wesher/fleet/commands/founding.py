@@ -89,7 +89,8 @@ def _inspect(host: Host) -> Facts | None:
 
 
 def _is_in_mesh(node: Running) -> bool:
-    return node.is_approved or bool(node.members)
+    """A node that waits for its approval already lists the contact in its token, but knows no key for it."""
+    return node.is_approved or any(one.public_key or not node.owners for one in node.members)
 
 
 def _list_remembered_hosts(project: Project) -> list[str]:
