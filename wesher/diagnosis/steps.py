@@ -390,7 +390,11 @@ def examine(facts: TunnelFacts) -> dict[str, Step]:
 
 
 def find_cause(steps: Mapping[str, Step]) -> Diagnosis | None:
-    """Return the fault of the first broken step, or None."""
+    """Return the fault of the first broken step, or None. If the user has asked about a port, and the tunnel works,
+    a closed gossip port isn't what keeps them from it."""
+    states = {name: step.state for name, step in steps.items()}
+    if states.get("tunnel") is StepState.GOOD and states.get("connection") is StepState.BROKEN:
+        steps = {name: step for name, step in steps.items() if name not in ("gossip", "return path")}
     return next((step.fault for step in steps.values() if step.fault is not None), None)
 
 

@@ -15,7 +15,7 @@ from wesher.cli.terminal import style_line
 from wesher.control.command_answers import End
 from wesher.diagnosis.probes import EndpointResult
 from wesher.diagnosis.proof import Proof
-from wesher.diagnosis.steps import LocalTests, StepState, TunnelFacts, examine, find_cause, format_steps
+from wesher.diagnosis.steps import LocalTests, StepState, TunnelFacts, broken, examine, find_cause, format_steps, good
 from wesher.faults import Fault, read_reason
 from wesher.swim.io import Endpoint
 from wesher.text import Name
@@ -245,3 +245,10 @@ def test_a_name_in_a_command_is_one_argument_for_the_shell():
     assert steps["return path"].text.endswith(f"run this on that node: sudo wesher why -- {shown}")
     assert steps["tunnel"].text.endswith(f": sudo wesher ping -- {shown}")
     assert "curl$" not in "".join(map(style_line, format_steps(steps)))
+
+
+@pytest.mark.parametrize("tunnel_works", [False, True])
+def test_a_closed_gossip_port_only_explains_a_silent_service_if_the_tunnel_fails_too(tunnel_works: bool) -> None:
+    closed, silent = broken(Fault.NO_PUBLIC_MEMBER()), broken(Fault.TUNNELS_SILENT())  # any two faults will do
+    steps = {"return path": closed, "tunnel": good("") if tunnel_works else closed, "connection": silent}
+    assert find_cause(steps) is (silent if tunnel_works else closed).fault
