@@ -132,7 +132,11 @@ def parse_mesh_file(content: bytes) -> MeshFile:
     try:
         tables = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        raise ValueError(f'invalid TOML: {error}; write sections as ["db*"], and text in quotes') from None
+        is_repeated = str(error).startswith(("Cannot declare", "Cannot overwrite"))
+        hint = (
+            "write each section and key only once" if is_repeated else 'write sections as ["db*"], and text in quotes'
+        )
+        raise ValueError(f"invalid TOML: {error}; {hint}") from None
     locate = partial(_locating, text)
     inventory = take_inventory(tables, locate)
     file = MeshFile(inventory, [_read_section(title, table, inventory, locate) for title, table in tables.items()])

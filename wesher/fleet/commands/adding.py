@@ -204,7 +204,10 @@ class Adding:
         )
         if done.status and "revoked the token that admitted" not in done.errors:  # then it only lacks an approval
             is_unreached = "no node responded (" in done.errors or "route to any node" in done.errors
-            raise HostError(*done.error_lines, *["try --at with the public address of a node"] * is_unreached)
+            hint = "try --at with the public address of a node"
+            if self.choices.inviter.at:
+                hint = "if --at is right, run this there to see which ports to open: sudo wesher check --unit wesher"
+            raise HostError(*done.error_lines, *[hint] * is_unreached)
         facts = host.ask(GetFacts(), Facts)
         if facts.running is None:  # without systemd, `join` says how to start it
             raise HostError(*done.output.decode("latin-1").splitlines(), "once wesher runs, repeat this command")

@@ -84,7 +84,10 @@ def _explain_silence(host: Host, tried: str, port: str) -> str:
     file while it is away, and keeps ssh from asking the DNS."""
     held = find_held_address(tried)
     peer = find_local_peer(held or tried)
-    around = f"to log in from outside the mesh, write {host.name}=ADDRESS with the host's own address"
+    around = (
+        "to log in from outside the mesh, make the host's own address its ssh in the mesh file "
+        f"(with add, you can write {host.name}=ADDRESS)"
+    )
     around += f" or, if the DNS knows it, run: sudo wesher release-name {tried}" if held else ""
     if peer is not None and peer.is_alive:
         return (
