@@ -49,6 +49,7 @@ spec:
             initialDelaySeconds: 30
             periodSeconds: 60
             timeoutSeconds: 20
+          terminationMessagePolicy: FallbackToLogsOnError
           resources:
             requests: { cpu: 100m, memory: 64Mi }
             limits: { memory: 512Mi }
@@ -75,6 +76,7 @@ spec:
           envFrom:
             - configMapRef: { name: wesher-settings }
             - configMapRef: { name: wesher-wireguard-go, optional: true }
+          terminationMessagePolicy: FallbackToLogsOnError
           resources:
             requests: { cpu: 100m, memory: 64Mi }
             limits: { memory: 256Mi }

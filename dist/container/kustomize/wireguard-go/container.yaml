@@ -15,6 +15,7 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 20
             failureThreshold: 120
+          terminationMessagePolicy: FallbackToLogsOnError
           resources:
             requests: { cpu: 100m, memory: 64Mi }
             limits: { memory: 512Mi }
