@@ -75,6 +75,8 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
         session.passwords.follow(login.destination, new_login.destination)
     project.edit(lambda editor: _write(editor, name, new_name, address, new_login))
     terminal.show(f"{new_name} is at {address or after.address}" + (", which the file now fixes." if address else "."))
+    if new_login != login:
+        terminal.show(f"Its login has changed, so let ssh record the host key: ssh {new_login.destination} true")
     if new_name != name:
         project.point_out_mentions(name)
         terminal.show("Its settings go by its name, so check them with: wesher-owner plan")

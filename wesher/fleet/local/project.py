@@ -46,9 +46,11 @@ class Project:
         if not text and self.may_create:  # deleting the file must not turn off the check of signatures
             trusted = Inventory(publisher=trusted.publisher)
         if any(list_untrusted(trusted, file.inventory)):
+            is_under_sudo = "SUDO_USER" in os.environ and os.geteuid() == 0
+            sudo = "if you normally run this without sudo, leave it out; otherwise " if is_under_sudo else ""
             raise CommandError(
                 f"the logins, owners, overlay net or publisher in {self.path} are not the ones that you have reviewed; "
-                "run: wesher-owner trust"
+                f"{sudo}run: wesher-owner trust"
             )
         return file if edit is None else self._apply(edit, text, file.inventory)[1]
 
