@@ -29,6 +29,7 @@ from wesher.joining.token import Invitation
 from wesher.mesh.new_names import MAX_DEFERRAL_S
 from wesher.messages import CommandError, warn
 from wesher.options import Contact, list_shared_contacts
+from wesher.settings.changes import SETTABLE, check_value
 from wesher.text import Name
 
 WAIT_S: Final = 60.0
@@ -49,6 +50,7 @@ def write_pod_files(directory: str, invitation: Invitation, environment: Mapping
         raise CommandError(
             f"this pod has no access rules; set WESHER_ALLOW in {_CONFIG_MAP}, to nothing if it may accept every node"
         )
+    check_value(SETTABLE["allow"], ",".join(rule.strip() for rule in environment.get("WESHER_ALLOW", "").split(",")))
     if (grant := invitation.grant) is not None:
         check_expiry(grant)
         name = environment.get("WESHER_NODE_NAME") or host_name

@@ -53,6 +53,7 @@ def test_the_config_map_chooses_the_contacts_the_suffix_and_further_owners(tmp_p
     ("token", "config_map", "subject"),
     [
         (make_token(), {}, "WESHER_ALLOW"),
+        (make_token(), {"WESHER_ALLOW": "db1:80, 443/tcp"}, "443/tcp"),
         (make_token("api-"), RULES, "api-"),
         (make_token(expires_at=1), RULES, "expired"),
         (make_token(), RULES | {"WESHER_OWNER": OTHER.option}, "not signed"),
@@ -63,6 +64,6 @@ def test_the_config_map_chooses_the_contacts_the_suffix_and_further_owners(tmp_p
 def test_a_token_that_does_not_fit_the_pod_writes_nothing(
     tmp_path: Path, token: Invitation, config_map: dict[str, str], subject: str
 ) -> None:
-    with pytest.raises(CommandError, match=subject):
+    with pytest.raises((CommandError, ValueError), match=subject):
         start(tmp_path, token, config_map)
     assert [*tmp_path.iterdir()] == []
