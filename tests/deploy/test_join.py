@@ -19,6 +19,7 @@ from tests.deploy.quick_start import NETWORKS, has_members, join, pings
 from tests.deploy.releases import RUN, Layers, Way
 from tests.lab import Lab, pages, until
 from tests.lab.owner import Owner, as_argument
+from wesher.cli.setup.join import WAIT_S
 from wesher.control import daemon as control
 from wesher.control.client import post
 from wesher.control.command_answers import AcceptedStatements
@@ -169,6 +170,16 @@ def test_a_host_whose_service_was_started_too_early_joins_all_the_same(machines:
     done = join(second, token)
     assert done.status == 0, done
     until(partial(pings, second, "server11"), 15, "the tunnel works")
+
+
+def test_a_host_whose_service_is_slow_to_start_joins_all_the_same(machines: tuple[Machine, Machine]) -> None:
+    first, second = machines
+    drop_in = "/run/systemd/system/wesher.service.d/slow.conf"
+    second.run_ok("install", "-D", "/dev/stdin", drop_in, stdin=f"[Service]\nExecStartPre=+sleep {WAIT_S}\n")
+    second.run_ok("sh", "-c", f"wesher leave; rm -f {STATE} {SETTINGS}; systemctl daemon-reload")
+    done = join(second, first.run_ok("wesher", "invite").splitlines()[-1])
+    second.run_ok("sh", "-ec", f"rm {drop_in}; systemctl daemon-reload")
+    assert done.status == 0, done
 
 
 def test_a_host_joins_a_second_mesh_with_an_instance_of_the_service(machines: tuple[Machine, Machine]) -> None:

@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -31,8 +32,9 @@ from wesher.host.users import BadUsers, Credentials, act_as, resolve_agent_user
 from wesher.joining.settings import strip_join_settings
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.saved_state import SavedNode, SavedState, StateError
-from wesher.messages import CommandError
+from wesher.messages import CommandError, UserError
 from wesher.options import DEFAULT_USERS
+from wesher.settings.service import START_TIMEOUT_S
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -146,6 +148,11 @@ class InstalledService:
             ) from None
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+
+    def await_start(self) -> None:
+        """Wait until the start has succeeded or failed, but at most START_TIMEOUT_S."""
+        with suppress(UserError):  # systemd keeps trying, and the caller reports a daemon that doesn't answer
+            systemctl("start", self.name, timeout_s=START_TIMEOUT_S)
 
     def _enable_and_start(self) -> None:
         systemctl("enable", "--quiet", self.name)

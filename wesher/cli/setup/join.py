@@ -259,7 +259,9 @@ def _finish_join(service: InstalledService, name: str, signing: SelfSigning | No
             f"here. Run this, or have your init system run it{then}:\n    {command}"
         )
     else:
-        if signing is not None:
+        if signing is None:
+            service.await_start()  # or a slow host would use up the time for its first tunnel
+        else:
             signing.sign_once_running()
         _wait_for_tunnel(service, WAIT_S)
 
