@@ -12,6 +12,8 @@ import pytest
 from privhelper.owner import certificate_statement
 from tests.unit.fleet.desk import Desk
 from tests.unit.fleet.fake_hosts import OK, TIMED_OUT, make_key
+from wesher.faults import Fault
+from wesher.fleet.commands.adding import explain_failed_join
 from wesher.fleet.process import Outcome
 from wesher.fleet.protocol import Member
 from wesher.options import describe_value
@@ -269,3 +271,14 @@ def test_replace_does_not_approve_a_revoked_node(desk: Desk) -> None:
     desk.file.write_text(before)
     desk.succeed("trust")
     assert (desk.run("owners replace").status, desk.network.list_hosts_that_ran("Deliver")) == (1, [])
+
+
+@pytest.mark.parametrize(
+    "fault", [Fault.NO_CONTACT_ANSWERS, Fault.NO_PRIVATE_CONTACT_ANSWERS, Fault.NO_ROUTE_TO_CONTACTS]
+)
+def test_a_host_that_reaches_no_node_gets_one_fix_which_needs_no_token(fault: Fault) -> None:
+    error = fault(failures="172.31.0.1: No route to host", port=7946, version="IPv4")
+    warning, cause, fix = explain_failed_join(["a warning", str(error)], at="")
+    assert (warning, cause) == ("a warning", error.cause)
+    assert "--at" in fix
+    assert "token" not in fix

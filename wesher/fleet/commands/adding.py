@@ -6,7 +6,7 @@ forbidden port ever answers.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
@@ -87,6 +87,21 @@ def inspect_host(host: Host) -> Facts | None:
     except NotInstalled:
         return None
     return retry(START_TIMEOUT_S, ask, lambda one: one.running) if facts.is_member and not facts.running else facts
+
+
+def explain_failed_join(errors: Iterable[str], at: str) -> Iterator[str]:
+    """Yield the `errors` of `wesher join`. It advises a new token if it can't reach a node, but our user has never
+    handled one, so that fix is replaced."""
+    first = "if --at is right," if at else "if the node has another, public address, pass it to --at; otherwise"
+    fixes = {
+        "no node responded (": f"{first} check the firewalls at both ends. To see which ports to open, run this on "
+        "that node: sudo wesher check --unit wesher",
+        "route to any node": "pass --at with an address of a node that this host has a route to",
+    }
+    for line in errors:
+        cause, _, advice = line.partition("); ")
+        fix = next((fix for words, fix in fixes.items() if words in cause), None)
+        yield from [f"{cause})", fix] if fix and "token" in advice else [line]
 
 
 @dataclass(eq=False)
@@ -203,11 +218,7 @@ class Adding:
             ["wesher", "join", f"--owner={describe_value(invitation.owners)}"], token.encode(), CHANGE_TIMEOUT_S
         )
         if done.status and "revoked the token that admitted" not in done.errors:  # then it only lacks an approval
-            is_unreached = "no node responded (" in done.errors or "route to any node" in done.errors
-            hint = "try --at with the public address of a node"
-            if self.choices.inviter.at:
-                hint = "if --at is right, run this there to see which ports to open: sudo wesher check --unit wesher"
-            raise HostError(*done.error_lines, *[hint] * is_unreached)
+            raise HostError(*explain_failed_join(done.error_lines, self.choices.inviter.at))
         facts = host.ask(GetFacts(), Facts)
         if facts.running is None:  # without systemd, `join` says how to start it
             raise HostError(*done.output.decode("latin-1").splitlines(), "once wesher runs, repeat this command")
