@@ -17,10 +17,16 @@ def list_running(facts: Mapping[str, Facts]) -> dict[str, Running]:
     return {name: one.running for name, one in facts.items() if one.running is not None}
 
 
+def list_members(node: Running) -> list[Member]:
+    """A node that waits for its approval lists the contact in its token as a member too, but knows no key for it."""
+    is_waiting = node.owners and node.unsigned != "all" and not node.is_approved
+    return [one for one in node.members if one.public_key or not is_waiting]
+
+
 def list_others(nodes: Iterable[Running], known: Collection[str]) -> list[Member]:
     """Return the members apart from the `known` names, each as the node sees it that finds it most alive."""
     best: dict[str, Member] = {}
-    for member in (one for node in nodes for one in node.members if one.name.raw not in known):
+    for member in (one for node in nodes for one in list_members(node) if one.name.raw not in known):
         other = best.setdefault(member.name.raw, member)
         if _BY_LIVENESS.index(member.state) < _BY_LIVENESS.index(other.state):
             best[member.name.raw] = member

@@ -89,9 +89,7 @@ def _inspect(host: Host) -> Facts | None:
 
 
 def _is_in_mesh(node: Running) -> bool:
-    """A node that waits for its approval already lists the contact in its token, but knows no key for it."""
-    is_open = not node.owners or node.unsigned == "all"
-    return node.is_approved or any(is_open or one.public_key for one in node.members)
+    return node.is_approved or bool(census.list_members(node))
 
 
 def _list_remembered_hosts(project: Project) -> list[str]:
