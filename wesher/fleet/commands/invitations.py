@@ -21,6 +21,7 @@ from wesher.fleet.protocol import Facts, Running
 from wesher.fleet.remote.session import Session
 from wesher.fleet.remote.ssh import TEST_TIMEOUT_S, Host, HostError
 from wesher.host.clock import format_date
+from wesher.host.files import is_output_exposed
 from wesher.joining.token import Invitation, decode_token, encode_token
 from wesher.mesh.statements import Statements
 from wesher.messages import CommandError
@@ -91,7 +92,7 @@ def invite(project: Project, inviter: Inviter) -> None:
     require_net(file.inventory)
     with project.open_session() as session:
         invitation = inviter.fetch(session, file, census.list_running(survey_mesh(session, file.inventory)))
-    terminal.show(encode_token(invitation))
+    _show_token(invitation)
     terminal.say(
         "On the new host, run `sudo wesher set --file` with the mesh file, then `sudo wesher join` with the token.",
         "It prints the fingerprint for `wesher-owner approve`. Treat the token like a password.",
@@ -120,12 +121,18 @@ def invite_machines(
         signing.add(Decision(grant.signed.statement, f"signed {prefix}* {grant.addresses} {key}", row))
         (signed,) = signing.sign(yes=yes)
         signing.deliver(session, [signed])
-    terminal.show(encode_token(replace(invitation, grant=replace(grant, signature=signed.signature))))
+    _show_token(replace(invitation, grant=replace(grant, signature=signed.signature)))
     terminal.say(
         f"Anyone who has this token can join as any {prefix}*{until}. Treat it like a password.",
         "Give each instance the mesh file first, with `wesher set --file`. That sets its access rules and its owners.",
         f"Without the file, pin the owners with: wesher join --owner {describe_value(inventory.owner_keys)}",
     )
+
+
+def _show_token(invitation: Invitation) -> None:
+    terminal.show(encode_token(invitation))
+    if is_output_exposed():
+        terminal.warn("other users can read the file that the token went to; run `chmod 600` on it")
 
 
 def _list_token_warnings(signing: Signing, grant: Grant, file: MeshFile) -> Iterator[str]:
