@@ -447,7 +447,8 @@ class Fault(Enum):
     SERVICE_SILENT = ("{name} is not responding on TCP port {port} ({error})",
         "on {name}, allow the port in the firewall")
     NOT_ALLOWED = ("the access rules of {name} do not allow {other_name} to reach {target}",
-        "add a rule on {name}: `sudo wesher set allow+={rule}`")
+        "add a rule on {name}: `sudo wesher set allow+={rule}`; if its rules come from a mesh file or a container's "
+        "environment, add it there instead")
     BRIDGE_NOT_TRUSTED = (
         "the access rules close this node's overlay address to the bridge {bridge}, whose name they do not recognize",
         "if its containers need that address, give the bridge a name that starts with `docker`, or each time it is "

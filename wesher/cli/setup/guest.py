@@ -200,7 +200,8 @@ def _describe_rights(new: Guest, mesh_networks: Sequence[Network]) -> Iterator[s
         else:
             yield adapt_commands(
                 f"None of this node's access rules names {new.name}, so it reaches no port on this node or in its "
-                f"subnets. To open one: sudo wesher set allow+={Name(new.name).argument}:PORT"
+                f"subnets. To open one, add a rule to your mesh file or, if you have none, run: "
+                f"sudo wesher set allow+={Name(new.name).argument}:PORT"
             )
     served = [subnet for one in overlays for subnet in one.subnets]
     remote = [network for network in mesh_networks if network not in served]
