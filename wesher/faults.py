@@ -408,6 +408,7 @@ class Fault(Enum):
     CLOSED_THERE = ("{asking} cannot reach {ports} port {port} on {name}",
         f"on {{name}}, open this port; {_SHOWS_COMMAND}")
     CLOSED_HERE = "{asking} cannot reach {ports} port {port} on {name}", "{open_ports}"
+    FIREWALL_CLOSED = "this host's firewall closes TCP port {port} and UDP port {wireguard_port}", "{open_ports}"
     OTHER_ROUTE = ("{address} is not routed through {interface}: {path}",
         "remove the conflicting route or rule shown by `ip route get {address}`")
     RULE_IN_FRONT = (

@@ -360,6 +360,7 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.diagnosis.targets",
         "wesher.diagnosis.proof",
         "wesher.diagnosis.echo",  # only compares replies with what it sent
+        "wesher.diagnosis.firewall",  # only lists the interfaces
         "wesher.diagnosis.contacts",  # these read from the network, but in an unprivileged child
         "wesher.diagnosis.probes",
         "wesher.joining.mesh_view",

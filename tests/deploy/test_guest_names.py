@@ -41,10 +41,10 @@ RESOLVERS = {
 """How to make each the machine's resolver. Debian's dnsmasq has port 53 of every address."""
 
 FIREWALLS = {
-    "ufw": ("ufw allow 51821/udp; ufw --force enable", "ufw reload"),
-    "firewalld": ("firewall-cmd --permanent --add-port=51821/udp; firewall-cmd --reload", "firewall-cmd --reload"),
+    "ufw": ("ufw --force enable", "ufw reload"),
+    "firewalld": ("systemctl start firewalld", "firewall-cmd --reload"),
 }
-"""How to open the guests' port in each, and how to reload it."""
+"""How to enable each, and how to reload it."""
 
 
 @pytest.fixture
@@ -151,13 +151,16 @@ def test_the_printed_commands_open_the_firewall_of_the_host_for_good(
         start_node(machine, lan)
         added = machine.run(*ADD)
         print(added.err)
+        *fixes, opening = re.findall("; run: (.*)", added.err)
+        assert "51821" in opening
+        machine.run_ok("sh", "-ec", opening)
         connect(laptop, added.out)
         until(lambda: laptop.ping(status(machine)["node"]["overlay_addr"]), 30, "the tunnel is up")
         assert not has_internet(laptop)
         assert (look_up(laptop, "node1.mesh") is None) == ("drops the guests' DNS queries" in added.err)
         assert "drops forwarded packets" in machine.run("wesher", "status", "--check").out
 
-        for fix in re.findall("; run: (.*)", added.err):
+        for fix in fixes:
             machine.run_ok("sh", "-ec", fix)
         await_service(machine, laptop, "after the fixes")
         machine.run_ok("sh", "-ec", reload)

@@ -188,6 +188,8 @@ def test_the_printed_fixes_bring_the_names_back(nodes: list[Node]) -> None:
     rules(server, ONLY_ANSWERS.replace("iifname lo accept", "iifname lo accept\nudp dport { 53, 51821 } accept"))
     server.wesher("gateway")
     follow_fix("table inet filter drops the guests' DNS queries")
+    server.run("nft", "insert rule inet filter input udp dport 51821 drop")
+    follow_fix("UDP port 51821")
     until(lambda: len(list_servers(server)) == 1, 10, "there is one server")
     os.kill(*list_servers(server), signal.SIGKILL)
     follow_fix("the guests' name server is not responding")

@@ -113,3 +113,20 @@ def test_a_network_that_blocks_udp_is_not_blamed_on_the_servers_ports(lab: Lab) 
 
     office.router.nft("delete table ip web")
     until(lambda: laptop.ping(web.name) and findings(web) == [], 60, "nothing is wrong")
+
+
+@pytest.mark.cures("FIREWALL_CLOSED")
+def test_a_server_that_locks_out_the_hidden_nodes_blames_its_own_firewall(lab: Lab) -> None:
+    """That happens at a reboot, if the rules that opened its ports were never saved."""
+    web, desk, laptop = lab.nodes
+    make_public(web)
+    Router(lab, [desk, laptop])
+    start_mesh(lab.nodes)
+    rules(web, "table inet filter { chain input { type filter hook input priority 0; policy drop; iif lo accept; }; }")
+    until(lambda: status(web)["mesh"]["failed"] == 2, 60, "both look failed")
+
+    (line,) = findings(web)
+    assert_reports(line, Fault.FIREWALL_CLOSED)
+    assert_reports(web.wesher("check", check=False).stdout, Fault.FIREWALL_CLOSED)
+    web.run("sh", "-ec", line.partition("run: ")[2].replace("sudo ", ""))
+    until(lambda: status(web)["mesh"]["alive"] == 3, 60, "both are back")

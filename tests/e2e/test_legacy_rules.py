@@ -52,7 +52,8 @@ def test_a_query_is_dropped_unless_a_rule_may_accept_it(
     make_lab: Callable[[int], Lab], version: int, program: str
 ) -> None:
     node, (guest, server, net) = make_lab(1).nodes[0], NETS[version]
-    query = Packet(frozenset(["wesher-guests"]), frozenset(), ip_network(guest), ip_network(server), "new", 653)
+    source, destination = ip_network(guest), ip_network(server)
+    query = Packet(frozenset(["wesher-guests"]), frozenset(), source, destination, "new", "udp", 653, True)
     node.run("sh", "-ec", f"{program} -N empty; {program} -N accepts; {program} -A accepts -j ACCEPT")
     node.run(program, "-P", "INPUT", "DROP")
     found = {}

@@ -14,7 +14,7 @@ from privhelper.rules import matches_name, own_address
 from privhelper.sandbox import NET_ADMIN
 from wesher.check.start import START_FAILURES, CheckOutput, Component, Level, PlannedStart, ok, rate_failure, warning
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault
-from wesher.diagnosis.firewall import explain_opening_ports
+from wesher.diagnosis.firewall import explain_opening_ports, find_closed_firewall
 from wesher.diagnosis.probes import compute_overlay_mtu, compute_packet_size
 from wesher.diagnosis.saved_ruleset import find_saved_access_rules
 from wesher.faults import Fault
@@ -353,7 +353,11 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
 
 
 def list_required_ports(start: PlannedStart) -> CheckOutput:
-    """List the ports that must be open, and how to open them. Whether they are open is not tested."""
+    """List the ports that must be open, and how to open them. A node that waits for others to join it has nobody to
+    probe them, so its firewall's rules are read instead."""
     gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
+    if not start.config.join and (fault := find_closed_firewall(gossip, tunnels, is_ipv6=start.is_ipv6_advertised())):
+        yield warning(str(fault))
+        return
     advice = explain_opening_ports(gossip, tunnels, start.is_ipv6_advertised)
     yield ok(f"at least one node needs open ports; for this one, {advice}")

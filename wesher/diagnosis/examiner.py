@@ -22,7 +22,7 @@ from wesher.control.daemon import Daemon
 from wesher.diagnosis.carriers import find_udp_peer, list_carried
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault, probe_contacts_as_agent
 from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
-from wesher.diagnosis.firewall import explain_opening_ports
+from wesher.diagnosis.firewall import explain_opening_ports, find_closed_firewall
 from wesher.diagnosis.health import (
     StatusFault,
     find_admission_fault,
@@ -160,6 +160,8 @@ class TunnelExaminer:
         local = facts.local
         if local is not None and not local.proof.works and local.outer is not None and local.outer.has_cluster_key:
             facts = replace(facts, witness=self._find_witness(far))
+        if local is not None and not local.proof.works and facts.is_hidden(facts.far):
+            facts = replace(facts, firewall_fault=self._find_firewall_fault(far))
         relay = facts.relay or self._guess_relay(facts)
         if tests is not None and not tests.proof.works and follows_relay and relay and relay != far:
             facts = replace(facts, relay_fault=self._find_relay_fault(relay, far))
@@ -194,6 +196,13 @@ class TunnelExaminer:
             return good(f"wesher responds on TCP port {contact.port} of {name}")
         fault = find_port_fault(name, found, contact.port, cluster_port)
         return broken(fault or Fault.BOTH_PORTS_SILENT(name=name, other_port=contact.port, port=cluster_port))
+
+    def _find_firewall_fault(self, hidden: Name) -> Diagnosis | None:
+        """The firewall isn't blamed while other nodes behind NAT get past it, as they may through a redirected port."""
+        others = (peer for peer in self._status.peers if peer.is_hidden and peer.name != hidden)
+        if self._status.node.hidden or any(peer.state == "alive" for peer in others):
+            return None
+        return find_closed_firewall(*self._read_ports(), is_ipv6=self._is_ipv6())
 
     def _guess_relay(self, facts: TunnelFacts) -> Name | None:
         """Return a public node that two nodes behind NAT could use. The agent won't pick one whose tunnel is down."""
@@ -369,8 +378,10 @@ class TunnelExaminer:
         )
 
     def _explain_opening_ports(self) -> str:
-        is_ipv6 = self._status.node.gossip_addr.ip.version == 6
-        return explain_opening_ports(*self._read_ports(), lambda: is_ipv6)
+        return explain_opening_ports(*self._read_ports(), self._is_ipv6)
+
+    def _is_ipv6(self) -> bool:
+        return self._status.node.gossip_addr.ip.version == 6
 
 
 def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels: bool) -> bool:

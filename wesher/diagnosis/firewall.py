@@ -1,6 +1,6 @@
 """Say how to open wesher's ports on this host. A command is only suggested for a firewall that is really there.
 
-Nothing is opened here, and no rule is interpreted: only a probe (probes.py) can show whether packets get through.
+Nothing is opened here. The rules can show that a port is closed, but only a probe (probes.py) can show that it is open.
 """
 
 from __future__ import annotations
@@ -8,18 +8,67 @@ from __future__ import annotations
 import glob
 import json
 import os
-from collections.abc import Callable
+import socket
+import struct
+from collections.abc import Callable, Iterator
+from ipaddress import ip_network
 from typing import Final
 
-from wesher.gateway.foreign_tables import IPTABLES_TABLES
+from wesher.advice import get_setup
+from wesher.faults import Diagnosis, Fault
+from wesher.gateway.blockers import is_input_dropped
+from wesher.gateway.exits import read_uplinks
+from wesher.gateway.foreign_rules import Packet
+from wesher.gateway.foreign_tables import IPTABLES_TABLES, ListingError
+from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.host.programs import find_program, run_program
-from wesher.host.reader import delegate
+from wesher.host.reader import delegate, delegate_with_record
 from wesher.host.release import is_in_container
 
 _FIREWALLD: Final = "/sys/fs/cgroup/system.slice/firewalld.service"
 _UFW: Final = "/etc/ufw/ufw.conf"
 _ENABLED_NFTABLES: Final = "/etc/systemd/system/*.wants/nftables.service"
 _CHAINS_OF_IPTABLES: Final = [(family, f"{table} INPUT") for family in ("ip", "ip6") for table in IPTABLES_TABLES]
+
+_ANYWHERE: Final = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
+
+_PORT_QUERY: Final = struct.Struct("=??H")  # IPv6 or IPv4, TCP or UDP, the port
+
+
+def find_closed_firewall(gossip: int, tunnels: int, *, is_ipv6: bool) -> Diagnosis | None:
+    """Return a fault if this host's own firewall lets no node open a tunnel, over either UDP or TCP. The nodes that it
+    locks out can't be asked to probe it."""
+    if not (_is_dropped(is_ipv6, "tcp", gossip) and _is_dropped(is_ipv6, "udp", tunnels)):
+        return None
+    advice = explain_opening_ports(gossip, tunnels, lambda: is_ipv6)
+    return Fault.FIREWALL_CLOSED(port=gossip, wireguard_port=tunnels, open_ports=advice)
+
+
+def find_closed_guest_port(port: int) -> Iterator[str]:
+    """Yield a warning with its fix if this host's firewall drops the guests' packets, whichever IP version they use."""
+    versions = [version for version in _ANYWHERE if read_uplinks(version)] or [4]
+    if all(_is_dropped(version == 6, "udp", port) for version in versions):
+        commands = _suggest_commands(None, port, lambda: versions == [6])
+        fix = f"run: {commands}" if commands else "open it"
+        yield f"this host's firewall closes the guests' UDP port {port}; {fix}"
+
+
+def _is_dropped(is_ipv6: bool, protocol: str, port: int) -> bool:
+    return _answer_port_query(_PORT_QUERY.pack(is_ipv6, protocol == "tcp", port))
+
+
+@delegate_with_record
+def _answer_port_query(record: bytes) -> bool:
+    """Return whether the port is certainly closed to every sender outside the tunnels."""
+    is_ipv6, is_tcp, port = _PORT_QUERY.unpack(record)
+    anywhere = _ANYWHERE[6 if is_ipv6 else 4]
+    try:
+        links = frozenset(name for _, name in socket.if_nameindex()) - {"lo", get_setup().interface, GUESTS_INTERFACE}
+        return bool(links) and is_input_dropped(
+            Packet(links, frozenset(), anywhere, anywhere, "new", "tcp" if is_tcp else "udp", port)
+        )
+    except (OSError, ListingError):
+        return False
 
 
 def explain_opening_ports(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
@@ -34,12 +83,13 @@ def explain_opening_ports(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]
     return f"{outside}, on which no firewall was found"
 
 
-def _suggest_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
+def _suggest_commands(gossip: int | None, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
+    """Guests have no `gossip` port."""
     if os.path.exists(_FIREWALLD):
-        ports = f"--add-port={gossip}/tcp --add-port={gossip}/udp --add-port={tunnels}/udp"
-        return f"sudo firewall-cmd --permanent {ports} && sudo firewall-cmd --reload"
+        both = f"--add-port={gossip}/tcp --add-port={gossip}/udp " if gossip else ""
+        return f"sudo firewall-cmd --permanent {both}--add-port={tunnels}/udp && sudo firewall-cmd --reload"
     if _is_ufw_enabled():
-        return f"sudo ufw allow {gossip} && sudo ufw allow {tunnels}/udp"
+        return " && ".join(f"sudo ufw allow {port}" for port in (gossip, f"{tunnels}/udp") if port)
     has_iptables, chains = bool(find_program("iptables")), _find_input_chains()
     if chains is None and glob.glob(_ENABLED_NFTABLES):
         return ""  # only root can see what the chains are called
@@ -47,10 +97,11 @@ def _suggest_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) ->
     if any(family != "inet" for family, _ in chains):
         chains = [(family, chain) for family, chain in chains if family in ("inet", "ip6" if is_ipv6() else "ip")]
     if chains:
+        matches = (
+            [f"tcp dport {gossip}", f"udp dport {{ {gossip}, {tunnels} }}"] if gossip else [f"udp dport {tunnels}"]
+        )
         commands = " && ".join(
-            f"sudo nft insert rule {family} {chain} {ports} accept"
-            for family, chain in chains
-            for ports in (f"tcp dport {gossip}", f"udp dport {{ {gossip}, {tunnels} }}")
+            f"sudo nft insert rule {family} {chain} {ports} accept" for family, chain in chains for ports in matches
         )
         if is_in_container():
             return f"{commands}  # on the host, or the equivalent: a container can't see which firewall its host uses"
@@ -58,7 +109,8 @@ def _suggest_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) ->
     if has_iptables:
         program = "sudo ip6tables" if is_ipv6() else "sudo iptables"
         tcp, udp = f"tcp --dport {gossip}", f"udp -m multiport --dports {gossip},{tunnels}"
-        return f"{program} -I INPUT -p {tcp} -j ACCEPT && {program} -I INPUT -p {udp} -j ACCEPT"
+        matches = [tcp, udp] if gossip else [f"udp --dport {tunnels}"]
+        return " && ".join(f"{program} -I INPUT -p {ports} -j ACCEPT" for ports in matches)
     return ""
 
 

@@ -83,7 +83,8 @@ class StatusFault(NamedTuple):
         if cause is None:
             return f"{self.subject}{Diagnosis(*self.fault)}"
         remedy = cause.remedy
-        if "cure" in self.fault.values:
+        is_settled = (self.fault.fault, cause.fault) == (Fault.HIDDEN_FAILED_TOGETHER, Fault.FIREWALL_CLOSED)
+        if "cure" in self.fault.values and not is_settled:
             remedy = self.fault._replace(values={**self.fault.values, "cure": remedy}).remedy
         return f"{self.fault.cause}: {cause.cause}; {remedy}"
 

@@ -89,6 +89,7 @@ class TunnelFacts:
     udp_fault               what that may be hiding; None if it is this host's network that blocks UDP
     relay_fault             the first fault on the relayed path
     witness                 a node behind NAT whose tunnel to `far` works while this node's does not
+    firewall_fault          set if this host's firewall keeps `far`, which is behind NAT, from opening its tunnel
     has_public_member       whether this node knows a live public node
     hosts_refusal           why this host has no hosts entry for `far`
     rule_in_front           a routing rule that diverts packets from the tunnels
@@ -109,6 +110,7 @@ class TunnelFacts:
     udp_fault: Diagnosis | None = None
     relay_fault: Diagnosis | None = None
     witness: Name | None = None
+    firewall_fault: Diagnosis | None = None
     has_public_member: bool
     hosts_refusal: Diagnosis | None
     rule_in_front: Diagnosis | None
@@ -324,7 +326,7 @@ def _find_hidden_fault(facts: TunnelFacts, proof: Proof) -> Diagnosis | None:
         fault = Fault.NO_RELAY if facts.has_public_member else Fault.NO_PUBLIC_MEMBER
         return fault(names=far.name, other_name=near.name)
     if facts.is_hidden(far):
-        return Fault.HIDDEN_SILENT(name=far.name, other=near.name)
+        return facts.firewall_fault or Fault.HIDDEN_SILENT(name=far.name, other=near.name)
     if facts.is_hidden(near) and not proof.arrives and near.state != "failed":
         return Fault.HIDDEN_BLOCKED(name=far.name, hidden=near.name, port=facts.wireguard_port)
     return None

@@ -98,7 +98,9 @@ class Flow(NamedTuple):
         """Return the first packet, and its reply if that passes the same hook."""
         tunnel = frozenset([self.interface])
         if self.hook == "input":
-            return (Packet(tunnel, self.exits, self.source, self.destination, "new", NAMES_PORT),)
+            return (
+                Packet(tunnel, self.exits, self.source, self.destination, "new", "udp", NAMES_PORT, is_redirected=True),
+            )
         return (
             Packet(tunnel, self.exits, self.source, self.destination, "new"),
             Packet(self.exits, tunnel, self.destination, self.source, "established"),
@@ -144,6 +146,13 @@ def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
                 commands = " && ".join(_list_opening_commands(firewall, version, hook, dropped))
                 unsaved = "" if firewall.name else "  # until the next reload, unless you add it to your saved rules"
                 yield Blocker(dropped, f"table {hook.table} drops {what}{whose}; run: {commands}{unsaved}")
+
+
+def is_input_dropped(packet: Packet) -> bool:
+    """Return whether some table certainly keeps such packets from this host's programs. Raises ListingError."""
+    version = packet.source.version
+    hooks = (*_read_nft_hooks(version, ["input"]), *_read_legacy_hooks(version))
+    return any(hook.kind == "input" and is_dropped(hook.chains, hook.name, hook.policy, packet) for hook in hooks)
 
 
 def _read_nft_hooks(version: int, kinds: Collection[str]) -> Iterator[_Hook]:

@@ -19,21 +19,17 @@ from privhelper.addressing import Network
 
 
 class Packet(NamedTuple):
-    """A class of TCP packets. `state` is "new" for a first packet, or "established" for a reply.
-
-    With a `redirected_port`, they are UDP packets that wesher's table has redirected to that port of this host.
-    """
+    """A class of packets. `state` is "new" for a first packet, or "established" for a reply. `port` is the destination
+    port after any redirection by wesher's table, and 0 stands for all."""
 
     arrives_by: frozenset[str]
     leaves_by: frozenset[str]
     source: Network
     destination: Network
     state: str
-    redirected_port: int = 0
-
-    @property
-    def protocol(self) -> str:
-        return "udp" if self.redirected_port else "tcp"
+    protocol: str = "tcp"
+    port: int = 0
+    is_redirected: bool = False
 
 
 class Rule(NamedTuple):
@@ -167,15 +163,15 @@ def _match_values(key: str, values: Collection[str], packet: Packet) -> _Match:
         addresses = packet.source if key.endswith("saddr") else packet.destination
         return max(_match_addresses(value, addresses) for value in values)
     if key.endswith("dport"):
-        return max(_match_port(value, packet.redirected_port) for value in values)
+        return max(_match_port(value, packet.port) for value in values)
     if key == "meta nfproto":
         return _Match.YES if f"ipv{packet.source.version}" in values else _Match.NO
     if key == "ct state":
-        return _Match.YES if packet.state in values or (packet.redirected_port and "dnat" in values) else _Match.NO
+        return _Match.YES if packet.state in values or (packet.is_redirected and "dnat" in values) else _Match.NO
     if key == "ct direction":
         return _Match.YES if ("reply" in values) == (packet.state == "established") else _Match.NO
     if key == "ct status":
-        return _Match.NO if [*values] == ["dnat"] and not packet.redirected_port else _Match.MAYBE
+        return _Match.NO if [*values] == ["dnat"] and not packet.is_redirected else _Match.MAYBE
     return _Match.MAYBE if packet.protocol in values or _PROTOCOL_NUMBERS[packet.protocol] in values else _Match.NO
 
 

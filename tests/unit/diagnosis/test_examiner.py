@@ -55,6 +55,7 @@ def examine(monkeypatch: pytest.MonkeyPatch) -> Examine:
             "find_source_address": lambda _: ip_address("10.9.9.9"),
             "find_rules_in_front": lambda *_: (),
             "explain_opening_ports": lambda *_: "open it",
+            "find_closed_firewall": lambda *_, **__: None,
             "resolve": lambda _: None,
         }.items():
             monkeypatch.setattr(tunnel_examiner, name, fake)

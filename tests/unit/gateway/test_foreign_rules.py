@@ -9,7 +9,14 @@ import pytest
 from wesher.gateway.foreign_rules import Packet, is_dropped, parse_nft
 
 QUERY = Packet(
-    frozenset(["wesher-guests"]), frozenset(), ip_network("172.31.87.2"), ip_network("172.31.87.1"), "new", 653
+    frozenset(["wesher-guests"]),
+    frozenset(),
+    ip_network("172.31.87.2"),
+    ip_network("172.31.87.1"),
+    "new",
+    "udp",
+    653,
+    is_redirected=True,
 )
 
 

@@ -11,7 +11,6 @@ import json
 import os
 import re
 import secrets
-import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
@@ -23,6 +22,7 @@ from wesher import messages
 from wesher.advice import adapt_commands
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.control.daemon import Daemon
+from wesher.diagnosis.firewall import find_closed_guest_port
 from wesher.gateway import guest_link
 from wesher.gateway.exits import read_exits
 from wesher.gateway.guests import (
@@ -40,6 +40,7 @@ from wesher.gateway.guests import (
 )
 from wesher.gateway.rules import WEB_PORTS
 from wesher.gateway.settings import read_forwarding
+from wesher.host.files import is_output_exposed
 from wesher.host.running_helper import find_helper, list_hosts_files
 from wesher.host.systemd import has_systemd
 from wesher.launcher.wireguard.link import check_port
@@ -184,6 +185,8 @@ def guest_add(
     click.echo(f"{settings}{picture}")
     hints = (*_list_next_steps(new, link, port, has_picture=bool(picture)), *_describe_rights(new, networks))
     click.echo("\n".join(hints), err=True)
+    for problem in find_closed_guest_port(link.port):
+        messages.warn(problem)
     for network in unrouted:
         messages.warn(
             f"only this host's default route leads to {network}; if it is behind another node, accept that subnet "
@@ -264,7 +267,7 @@ def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bo
     """Yield the hints that follow a new guest's configuration. `port` is the one that the guest connects to."""
     if has_picture:
         yield "Scan this with the WireGuard app. It is shown only once."
-    elif stat.S_ISREG((status := os.fstat(1)).st_mode) and status.st_mode & 0o044:
+    elif is_output_exposed():
         yield "Other users can read this file, which contains the guest's private key. Run `chmod 600` on it."
     yield f"Open UDP port {link.port} on this host" + (
         "." if port == link.port else f", and have the router forward its port {port} to it."

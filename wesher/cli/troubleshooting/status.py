@@ -216,9 +216,13 @@ def _find_host_problems(interface: str) -> list[str]:
     update_setup(service=find_helper_service(interface))
     findings: list[str] = []
     if text := read_guests_file():
+        from wesher.diagnosis.firewall import find_closed_guest_port  # noqa: PLC0415
         from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
+        from wesher.gateway.guests import read_link  # noqa: PLC0415
 
         findings += map(adapt_commands, find_problems(text))
+        with suppress(ValueError):  # a damaged file is among those problems
+            findings += map(adapt_commands, find_closed_guest_port(read_link(text).port))
     checks = find_saved_access_rules, find_blocking_failure, find_lost_egress_table, find_repeated_removals
     return [*findings, *(str(fault) for check in checks for fault in check(interface))]
 
