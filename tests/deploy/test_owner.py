@@ -19,7 +19,7 @@ import pytest
 from privhelper.addressing import derive
 from tests.deploy.lan import Port
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.mesh import count_lost_packets, status
+from tests.deploy.mesh import AGENT, count_lost_packets, main_pid, status
 from tests.deploy.quick_start import NETWORKS, SUDO, has_members, join, pings
 from tests.deploy.releases import LATER, RUN, Layers, Way, has_rc2, make_rc2
 from tests.interop.go import GoPeer, WesherMeta
@@ -406,6 +406,23 @@ def test_a_mesh_that_the_script_of_rc2_has_set_up_is_upgraded(make_site: MakeSit
     assert site.laptop.run("sh", "-c", "ls ~/.ssh/wesher ~/.ssh/wesher.pub").out == ""
     site.follow("wesher-owner revoke web1")
     assert not pings(site.servers["db1"], "web1")
+
+
+@pytest.mark.needs(has_rc2(), "the history of the git repository")
+def test_a_mesh_of_rc2_without_an_owner_is_upgraded_node_by_node(make_site: MakeSite, factory: MachineFactory) -> None:
+    site = make_site([], ["db1", "web1"])
+    (installer,) = make_rc2(factory).glob("*.run")
+    for server in site.servers.values():
+        subprocess.run(server.command("sh"), input=installer.read_bytes(), check=True)
+    site.start_mesh(*site.servers)
+
+    with site.losing_no_packet(*site.servers):
+        for server in site.servers.values():
+            before = main_pid(server, AGENT)
+            server.run_ok("sh", RUN.locate())
+            assert main_pid(server, AGENT) != before
+            assert "rc2" not in server.run_ok("wesher", "--version")
+            site.await_no_complaint(*site.servers)
 
 
 @pytest.mark.parametrize(("is_running", "name"), [(True, "node1"), (False, "NAME")])
