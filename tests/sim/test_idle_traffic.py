@@ -29,8 +29,8 @@ def get_state(observer: Computer, of: Computer) -> NodeState:
     [
         (1, False, 0.48),
         pytest.param(2, True, 1.3, marks=pytest.mark.nightly),
-        pytest.param(13, True, 5.0, marks=pytest.mark.nightly),
-        pytest.param(13, False, 2.4, marks=pytest.mark.nightly),
+        pytest.param(13, True, 1.6, marks=pytest.mark.nightly),
+        pytest.param(13, False, 0.75, marks=pytest.mark.nightly),
     ],
 )
 def test_an_idle_laptop_in_a_mesh_of_14_keeps_to_its_budget(
