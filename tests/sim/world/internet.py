@@ -164,7 +164,7 @@ class Site:
 
     def renumber(self) -> None:
         """Get new public addresses from the provider. The router forgets its flows."""
-        number = self.internet.take_number()
+        number = self.internet.take_site_number()
         self._public_net = IPv4Network(f"44.{number >> 8}.{number & 255}.0/24")
         self.nets = {4: self._private_net or self._public_net, 6: IPv6Network(f"2a01:4f8:{number:x}::/64")}
         self._flows = Conntrack(self.internet.clock)
@@ -268,11 +268,18 @@ class Internet:
         self.sealed: dict[int, Packet | None] = {}
         """The content of WireGuard's data messages by their counters, until a peer has decrypted it."""
         self._numbers = count(1)
+        self._site_numbers: set[int] = set()
         self._sites: dict[tuple[int, int], Site] = {}
 
     def take_number(self) -> int:
         """Return a number that no other caller gets."""
         return next(self._numbers)
+
+    def take_site_number(self) -> int:
+        """Return a 16-bit number that no site has had. Packets take numbers too, so a long day runs past that range."""
+        number = next(one & 0xFFFF for one in self._numbers if one & 0xFFFF not in self._site_numbers)
+        self._site_numbers.add(number)
+        return number
 
     def route(self, site: Site, *nets: IPv4Network | IPv6Network) -> None:
         """Route these public networks, and no others, to `site`."""
