@@ -384,3 +384,26 @@ def test_a_relay_without_a_usable_address_is_reached_through_another() -> None:
     node.choose()  # as a relay, it is decided before it is known which others are usable
     node.choose()
     assert node.chosen["r3"] == VIA_R2
+
+
+def test_only_a_tunnel_that_has_had_a_reply_is_reported_as_working() -> None:
+    node = Node(ANSWERING)
+
+    def describe(key: bytes) -> tuple[bool, float, Reach]:
+        return node.paths.is_working(key), node.paths.get_quiet_since(key), node.paths.get_reach(key)
+
+    assert describe(PEER.public_key) == (False, 0.0, ANSWERING)
+    node.run(2)
+    node.run(1, sent_bytes=0)
+    assert describe(PEER.public_key) == (True, 2.0, ANSWERING)
+    assert describe(bytes(32)) == (False, inf, Reach())
+
+
+def test_forgetting_a_timestamp_resets_even_a_tunnel_with_a_learned_endpoint() -> None:
+    node = Node(HIDDEN)
+    node.roam(NAT)
+    node.run(1)
+    for key in (PEER.public_key, bytes(32)):
+        node.paths.forget_timestamp(key)
+    node.choose()
+    assert node.resets == [Path(LEARNED)]

@@ -8,9 +8,11 @@ import pytest
 
 from wesher.mesh.tunnel_silence import (
     BRIEF_PATIENCE_S,
+    CONFIRMATION_S,
     KEEPALIVE_PATIENCE_S,
     MIN_TEST_INTERVAL_S,
     PATIENCE_S,
+    SECOND_CONFIRMATION_S,
     Silence,
     Verdict,
 )
@@ -149,3 +151,23 @@ def test_a_peer_that_lags_gets_more_time_for_its_handshake(delay_s: float, cross
         silence.observe(148, 240, 0, now)
         assert silence.has_crossed_handshakes is (crossed_at <= now < silent_at)
     assert silence.verdict is Verdict.SILENT
+
+
+def test_a_slow_link_extends_a_deadline_by_two_round_trips() -> None:
+    silence = Silence(DELAY_S, lambda: 0.75)
+    silence.observe(0, 100, 1, 0.0)
+    assert silence.check_at == KEEPALIVE_PATIENCE_S + DELAY_S + 1.5
+
+
+@pytest.mark.parametrize(("delay_s", "wait_s"), [(0.0, CONFIRMATION_S + 0.75), (DELAY_S, SECOND_CONFIRMATION_S + 1.5)])
+def test_a_slow_handshake_is_not_mistaken_for_a_crossed_one(delay_s: float, wait_s: float) -> None:
+    silence = Silence(delay_s, lambda: 0.75)
+    silence.restart(PATIENCE_S)
+    silence.start(0.0)
+    for now in (0.0, wait_s - 0.01, wait_s):
+        silence.observe(148, 148 + 92, 0, now)
+        assert silence.has_crossed_handshakes is (now == wait_s)
+
+
+def test_a_tunnel_that_has_never_had_a_reply_has_always_been_quiet() -> None:
+    assert Silence().quiet_since == -inf

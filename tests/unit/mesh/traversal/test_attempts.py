@@ -80,6 +80,10 @@ def test_both_ends_name_the_same_obstacle() -> None:
     assert Ends(Offer(declines=True)).plan() == [RelayReason.DISABLED, RelayReason.DECLINED]
 
 
+def test_a_peer_that_declines_for_want_of_udp_is_not_said_to_have_opted_out() -> None:
+    assert Ends(Offer(declines=True, is_over_tcp=True)).plan()[1] is RelayReason.PEER_OVER_TCP
+
+
 @pytest.mark.parametrize("end", [0, 1])
 def test_a_rest_ends_when_either_end_moves_or_restarts(end: int) -> None:
     ends = Ends()
