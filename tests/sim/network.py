@@ -75,6 +75,7 @@ def make_node(
     seniority: Callable[[], Mapping[str, int]] = dict,
     is_admitted: Callable[[str, bytes], bool] = lambda *_: True,
     is_same_node: Callable[[bytes, bytes], bool] = lambda *_: False,
+    has_go_members: bool = True,
 ) -> Node:
     """Return a node without a network."""
     numbers = iter(count() if nonces is None else nonces)
@@ -91,6 +92,7 @@ def make_node(
         seniority=seniority,
         is_admitted=is_admitted,
         is_hidden=lambda _, meta: meta == HIDDEN,
+        is_go_node=lambda _: has_go_members,
         is_same_node=is_same_node,
     )
 

@@ -61,10 +61,18 @@ def make_node_with(
     meta: bytes = b"",
     seniority: Callable[[], Mapping[str, int]] = dict,
     is_admitted: Callable[[str, bytes], bool] = lambda *_: True,
+    has_go_members: bool = True,
 ) -> Node:
     """Return the node `a` at `endpoint(1)`, with members at `endpoint(2)` and on. Nothing waits to be sent."""
     node = make_node(
-        "a", HERE, config=config, incarnation=incarnation, meta=meta, seniority=seniority, is_admitted=is_admitted
+        "a",
+        HERE,
+        config=config,
+        incarnation=incarnation,
+        meta=meta,
+        seniority=seniority,
+        is_admitted=is_admitted,
+        has_go_members=has_go_members,
     )
     for number, other in enumerate(names, 2):
         node.receive_datagram(sealed(alive(other, number)), endpoint(number), START)

@@ -21,8 +21,8 @@ from tests.unit.swim.single_node import (
     wait_for_ping,
 )
 from tests.unit.swim.virtual_network import PORT, START, endpoint
-from wesher.swim.event import AddressesChanged
-from wesher.swim.io import Endpoint, StreamConnected, StreamData
+from wesher.swim.event import AddressesChanged, PushPullFinished
+from wesher.swim.io import Endpoint, StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
 from wesher.wire.extensions import AddressRequest
 from wesher.wire.messages import Ack, Alive, Dead, Ping, PushPull
@@ -253,3 +253,15 @@ def test_a_watch_is_told_of_every_change_to_a_member_or_its_working_address() ->
         changed.clear()
         change()
         assert changed == {"b"}
+
+
+@pytest.mark.parametrize(
+    ("at", "is_join"), [(endpoint(3), False), (Endpoint(LOCAL, PORT), False), (endpoint(9), True)], ids=str
+)
+def test_a_visit_is_a_join_only_at_an_address_that_no_member_has(at: Endpoint, is_join: bool) -> None:
+    node = make_node_with("b", "c")
+    make_neighbour(node, "b")
+    node.visit(at, START)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamEnded(number, "Connection refused"), START)
+    assert any(isinstance(event, PushPullFinished) for event in node.drain_events()) is is_join

@@ -85,3 +85,13 @@ def test_the_report_says_whether_the_router_has_refused_the_connection(reason: s
     node.receive_stream(StreamEnded(opened, reason), START)
     (answer,) = [what for number, what in take_stream_actions(node) if number == 1 and what != "close"]
     assert read_address_report(answer) == AddressReport(ip_address("84.57.1.10"), False, is_refused)
+
+
+def test_a_node_on_a_slow_link_has_as_long_to_answer_as_to_accept_the_connection() -> None:
+    node = make_node_with()
+    (opened,) = ask(node, 1, "84.57.1.10")
+    node.receive_stream(StreamConnected(opened), START + 1)
+    node.handle_timer(START + 2)
+    node.receive_stream(StreamData(opened, stream(Ack(opened))), START + 2)
+    (answer,) = [what for _, what in take_stream_actions(node) if isinstance(what, PushPull)]
+    assert read_address_report(answer) == AddressReport(ip_address("84.57.1.10"), True)

@@ -433,3 +433,14 @@ def test_a_live_member_that_was_forgotten_during_a_cut_comes_back():
     network.until(lambda: all("n5" in host.live() for host in here), within=5)
     network.run(60)
     assert all("n5" in host.live() for host in here)
+
+
+def test_a_member_that_has_left_with_an_incarnation_in_the_future_can_be_forgotten():
+    assert decide(make_b(NodeState.LEFT, NOW + 365 * 86_400)) is ForgetDecision.APPLY
+
+
+@pytest.mark.parametrize("is_for_good", [False, True])
+def test_a_node_that_leaves_for_good_asks_to_be_forgotten(is_for_good):
+    node = make_node_with("b")
+    node.leave(START, is_for_good=is_for_good)
+    assert (encode(make_user_message(ForgetMessage("a", NOW))) in take_broadcasts(node)) is is_for_good

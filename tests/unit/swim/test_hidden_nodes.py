@@ -330,3 +330,21 @@ def test_a_hidden_node_that_returns_with_a_lower_incarnation_learns_of_its_death
 
     node.receive_datagram(sealed(alive("c", 3, incarnation, meta)), endpoint(2), START + 1)
     assert take_messages(node, Suspect) == [(endpoint(2), Suspect(TODAY, "c", "a"))] * is_passed_on
+
+
+@pytest.mark.parametrize("obstacle", [None, "public", "another address", "gone", "answers already"])
+def test_a_hidden_node_pings_its_contact_right_after_the_join(obstacle: str | None) -> None:
+    """That shows at once whether its network blocks UDP."""
+    node, now = make_node_with("b"), START
+    node.identity.is_hidden = obstacle != "public"
+    if obstacle == "gone":
+        node.receive_datagram(sealed(Dead(5, "b", "b")), STRANGER, now)
+    if obstacle == "answers already":
+        now, to, ping = wait_for_ping(node)
+        node.receive_datagram(sealed(Ack(ping.seq_no)), to, now)
+    node.join([endpoint(9 if obstacle == "another address" else 2)], now)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(number), now)
+    node.receive_stream(StreamData(number, stream(PushPull(True, (entry("b", 2), entry("a", 1))))), now)
+    assert [to for to, _ in take_messages(node, Ping)] == ([] if obstacle else [endpoint(2)])
+    assert all(probe.purpose is ProbePurpose.OUT_OF_TURN for probe in node._prober._probes.values())

@@ -106,8 +106,7 @@ def get_gossip_recipients(node: Node, now: float) -> set[Endpoint]:
 @pytest.mark.guards("F-21", "C-11")
 def test_dead_and_left_members_still_get_messages_for_a_while():
     """If they are alive, they can refute their death."""
-    node = make_node_with("b", "c", "d", config=replace(LAN, gossip_nodes=9, probe_interval=1e6))
-    node._is_go_node = lambda _: False
+    node = make_node_with("b", "c", "d", config=replace(LAN, gossip_nodes=9, probe_interval=1e6), has_go_members=False)
     node.receive_datagram(sealed(Dead(1, "b", "x"), Dead(1, "c", "c"), Suspect(1, "d", "x")), STRANGER, START)
     newcomer, everybody = endpoint(99), {endpoint(2), endpoint(3), endpoint(4)}
     assert get_gossip_recipients(node, START + 3) - {newcomer} == everybody
@@ -115,10 +114,16 @@ def test_dead_and_left_members_still_get_messages_for_a_while():
     assert get_gossip_recipients(node, START + LAN.gossip_to_the_dead + 1) - {newcomer} == {endpoint(4)}
 
 
+def test_a_go_node_that_has_left_gets_no_messages():
+    """If it is just restarting, it would overlook the members in them."""
+    node = make_node_with("b", config=replace(LAN, probe_interval=1e6), has_go_members=True)
+    node.receive_datagram(sealed(Dead(1, "b", "b")), STRANGER, START)
+    assert endpoint(2) not in get_gossip_recipients(node, START + 3)
+
+
 def test_one_left_member_at_a_time_gets_messages_in_addition_to_the_live_members():
     """Its packets do not count for the retransmit limit. So live members get each message as often as before."""
-    node = make_node_with("b", "c", "d", config=replace(LAN, gossip_nodes=1, probe_interval=1e6))
-    node._is_go_node = lambda _: False
+    node = make_node_with("b", "c", "d", config=replace(LAN, gossip_nodes=1, probe_interval=1e6), has_go_members=False)
     node.receive_datagram(sealed(Dead(1, "b", "b"), Dead(1, "c", "c")), STRANGER, START)
     packets = Counter()
     for tick in range(1, 9):

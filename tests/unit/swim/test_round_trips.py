@@ -4,7 +4,28 @@ from __future__ import annotations
 
 import pytest
 
-from wesher.swim.round_trips import MAX_LAG_S, RoundTrips
+from tests.sim.network import HIDDEN
+from tests.unit.swim.single_node import (
+    LAN,
+    STRANGER,
+    alive,
+    find_member,
+    make_indirect_ping,
+    make_node_with,
+    pass_time,
+    sealed,
+    take_messages,
+    take_stream_actions,
+    wait_for_ping,
+)
+from tests.unit.swim.virtual_network import START, endpoint
+from wesher.swim.event import ViewQueryFinished
+from wesher.swim.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
+from wesher.swim.io import StreamConnected
+from wesher.swim.round_trips import MAX_LAG_S, USUAL_ROUND_TRIP_S, RoundTrips
+from wesher.swim.view_query import CALLBACK_TIMEOUT_S, CONNECT_TIMEOUT_S, HANDSHAKE_REQUEST
+from wesher.wire.extensions import AddressRequest, HandshakeRequest
+from wesher.wire.messages import Ack, NodeState, Ping
 
 
 @pytest.mark.parametrize(
@@ -22,3 +43,66 @@ def test_only_a_member_that_is_consistently_slow_has_a_lag(acks_s: list[float], 
     for seconds in acks_s:
         round_trips.record("ship", seconds, is_late=seconds > 0.5)
     assert round_trips.get_lag("ship") == pytest.approx(lag_s)
+
+
+@pytest.mark.parametrize(("is_hidden", "lag_s"), [(False, 0), (True, 1)])
+def test_hidden_nodes_allow_each_other_the_lag_of_the_watcher(is_hidden: bool, lag_s: float) -> None:
+    node = make_node_with(has_go_members=False)
+    node.identity.is_hidden = is_hidden
+    node.receive_datagram(sealed(alive("0-watcher", 2), alive("laptop", 3, meta=HIDDEN)), STRANGER, START)
+    node.round_trips["0-watcher"] = USUAL_ROUND_TRIP_S + 1
+    assert node.get_lag("laptop") == lag_s
+
+
+def test_a_probe_of_a_slow_member_escalates_and_fails_later() -> None:
+    node = make_node_with("b")
+    node.round_trips["b"] = USUAL_ROUND_TRIP_S + 0.5
+    now, _, _ = wait_for_ping(node)
+    for margin_s, is_due in ((-0.01, False), (0.01, True)):
+        pass_time(node, now + LAN.probe_timeout + 0.5 + margin_s)
+        assert bool(take_stream_actions(node)) is is_due
+    for margin_s, state in ((-0.01, NodeState.ALIVE), (0.01, NodeState.SUSPECT)):
+        pass_time(node, now + LAN.probe_interval + 3 * 0.5 + margin_s)
+        assert find_member(node, "b").state is state
+
+
+def test_an_intermediary_waits_longer_for_a_slow_member() -> None:
+    node = make_node_with("b", "c")
+    node.round_trips["b"] = USUAL_ROUND_TRIP_S + 0.5
+    node.receive_datagram(sealed(make_indirect_ping()), endpoint(3), START)
+    ((to, ping),) = take_messages(node, Ping)
+    node.receive_datagram(sealed(Ack(ping.seq_no)), to, START + LAN.probe_timeout + 0.4)
+    assert take_messages(node, Ack) == [(endpoint(3), Ack(77))]
+
+
+@pytest.mark.parametrize("payload", [b"", IDLE_PAYLOAD, ALERT_PAYLOAD])
+def test_late_acks_from_a_router_are_recognized_by_their_payload_but_earn_no_rest(payload: bytes) -> None:
+    node = make_node_with(has_go_members=False)
+    node.receive_datagram(sealed(alive("b", 2, meta=HIDDEN)), STRANGER, START)
+    for _ in range(2):
+        assert node.get_lag("b") == 0
+        now, _, ping = wait_for_ping(node)
+        pass_time(node, now + 0.8)
+        node.receive_datagram(sealed(Ack(ping.seq_no, payload)), STRANGER, now + 0.8)
+    assert node.get_lag("b") == pytest.approx(0.5 if payload else 0)
+    assert not node._schedule._idle
+
+
+@pytest.mark.parametrize(
+    ("wanted", "is_connected", "timeout_s"),
+    [
+        (None, False, LAN.stream_timeout),
+        (HANDSHAKE_REQUEST, False, CONNECT_TIMEOUT_S[HandshakeRequest]),
+        (HANDSHAKE_REQUEST, True, 1 + LAN.stream_timeout),
+        (AddressRequest(endpoint(2).ip, "a"), False, CONNECT_TIMEOUT_S[AddressRequest]),
+        (AddressRequest(endpoint(2).ip, "a"), True, 1 + CALLBACK_TIMEOUT_S),
+    ],
+)
+def test_the_time_for_a_report_starts_once_its_query_has_connected(wanted, is_connected, timeout_s) -> None:
+    node = make_node_with()
+    node.start_view_query(endpoint(2), START, wanted)
+    ((number, _),) = take_stream_actions(node)
+    if is_connected:
+        node.receive_stream(StreamConnected(number), START + 1)
+    assert pass_time(node, START + timeout_s - 0.01) == []
+    assert [type(event) for event in pass_time(node, START + timeout_s + 0.01)] == [ViewQueryFinished]

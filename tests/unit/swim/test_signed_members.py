@@ -169,6 +169,11 @@ def test_a_node_refutes_a_member_that_announces_its_certificate_at_another_addre
     assert (alpha.node.me.incarnation, alpha.node.me.endpoint) == (incarnation + 1, A.at)
 
 
+def test_a_newer_announcement_of_its_own_certificate_and_address_reveals_a_copy(network, alpha):
+    network.send(alpha, B.seal(encode(A.alive(5)), A), B.at)
+    assert NamesakeRefuted() in alpha.events
+
+
 def test_a_signed_member_is_followed_to_its_new_address_at_once(network, alpha):
     network.send(alpha, B.seal(encode(B.alive(2, OUTSIDE)), A), OUTSIDE)
     assert {member.name: member.endpoint for member in alpha.node.get_live_others()}["bravo"] == OUTSIDE
