@@ -214,6 +214,7 @@ SETS: Final = {
             "tests/unit/mesh/test_narrow_paths.py",
             "tests/unit/mesh/test_path_changes.py",
             "tests/unit/mesh/test_paths.py",
+            "tests/unit/mesh/test_proven_paths.py",
             "tests/unit/mesh/test_punched_paths.py",
             "tests/unit/mesh/test_tunnel_silence.py",
             "tests/unit/mesh/traversal",
