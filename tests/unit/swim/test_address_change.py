@@ -276,6 +276,7 @@ def test_a_node_whose_new_address_a_cloud_translates_leaves_its_local_one_for_tw
         ({"is_hidden": True}, Ping(7, "a", source_node="b"), None, False),
         ({"is_moving": True, "local_ip": HERE.ip}, Ping(7, "a", source_node="b"), HERE.ip, False),
         ({"alternate_ip": HERE.ip}, Ping(7, "a"), HERE.ip, False),
+        ({"alternate_ip": HERE.ip}, Ping(7, "a"), None, False),
         ({"alternate_ip": HERE.ip}, Ping(7, "a", source_node="b"), HERE.ip, True),
     ],
 )

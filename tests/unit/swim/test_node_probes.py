@@ -366,6 +366,14 @@ def test_a_member_that_answers_only_over_a_stream_stays_alive_and_is_counted():
     assert node.health_score == 0
 
 
+def test_a_stream_ack_for_a_probe_out_of_turn_proves_that_the_member_has_the_key():
+    node = make_node_with("b")
+    node._prober.probe_contact("b", endpoint(2), START)
+    now, _, _ = start_probe_with_stream_ack(node)
+    node.handle_timer(now + LAN.probe_interval)
+    assert node._prober.working_keys == {"b": KEY}
+
+
 def test_a_stream_ping_ends_with_its_probe():
     """So a member that accepts the connection and sends nothing does not use a stream for long."""
     node = make_node_with("b")
