@@ -148,3 +148,10 @@ def test_only_a_live_peer_that_is_no_go_node_can_answer_a_test() -> None:
     reaches = ANSWERING, ANSWERING._replace(is_live=False), ANSWERING._replace(is_go_node=True)
     assert [reach for reach in reaches if Node(reach).paths.is_testable(PEER.public_key)] == [ANSWERING]
     assert not Node(ANSWERING).paths.is_testable(bytes(32))
+
+
+def test_an_address_that_gossip_has_tried_in_vain_is_no_way_around_a_narrow_path() -> None:
+    node = make_working_node(NEIGHBOUR._replace(working=PUBLIC))
+    find_narrow(node, "peer")
+    time_next_reset(node)
+    assert node.path == VIA_R1

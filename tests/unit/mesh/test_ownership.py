@@ -13,7 +13,7 @@ from privhelper.owner import is_signed
 from tests.lab.owned_nodes import OWNER, Keys, make_keys, make_ownership
 from tests.lab.owner import NET, Owner
 from wesher.mesh import ownership as module
-from wesher.mesh.ownership import MAX_WRONG_SIGNATURES, Ownership, has_token_certificate
+from wesher.mesh.ownership import MAX_WRONG_SIGNATURES, Ownership, find_approved_name, has_token_certificate
 from wesher.mesh.statements import read_advertised_certificate, read_chain, read_statement
 from wesher.wire.extensions import SignedStatement
 
@@ -454,3 +454,13 @@ def test_what_matters_most_is_sent_and_saved_if_there_are_too_many_statements(mo
     assert node.list_for_knock(A.public_key) == [*A.chain, newest]
     assert list_pushed(node, start().digest) == [newest, older]
     assert node.saved_statements == (*C.chain, oldest)
+
+
+@pytest.mark.parametrize(("token_names", "name"), [(None, "web-1"), (["web-1"], "web-1"), (["web-2"], "")])
+def test_a_token_approves_only_a_name_that_the_caller_expects(token_names, name):
+    assert find_approved_name(WEB.chain, WEB.public_key, (OWNER.public_key,), NET, token_names) == name
+
+
+def test_a_token_is_found_by_its_whole_prefix_in_any_case():
+    token = read_statement(OWNER.grant(TOKEN, "Web-", NET))
+    assert (token.has_prefix("wEB-"), token.has_prefix("Web")) == (True, False)

@@ -33,8 +33,12 @@ def judge(wanted: Peer, *revoked: bytes) -> PeerVerdict:
     return judge_peer(replace(OWNED, static_addresses=True), wanted, own_key=OWN_KEY, own_address=None, revoked=revoked)
 
 
+EXPIRING_STATEMENT = b"\x06" + OWNER.grant(TOKEN, "web-", NET).statement[1:] + bytes([1, 2, 3, 4])
+EXPIRING = forge(BY_TOKEN, token_signature=OWNER.sign(EXPIRING_STATEMENT).signature, expires_at=0x01020304)
+
 VALID = {
     "an owner's": BY_OWNER,
+    "an expiring token's": EXPIRING,
     "an owner's, for a static address": OWNER.certify(STATIC),
     "a token's": BY_TOKEN,
     "a token's, in a narrow range": IN_RANGE,
@@ -59,6 +63,8 @@ INVALID = {
     ),
     "a widened range": forge(OWNER.certify(WEB1, TOKEN, "web-", RANGE), netmask_length=NET.prefixlen),
     "a netmask longer than the address": forge(IN_RANGE, netmask_length=33),
+    "a later expiry": forge(EXPIRING, expires_at=0x02020304),
+    "a removed expiry": forge(EXPIRING, expires_at=0),
     "a stranger's token": STRANGER.certify(WEB1, TOKEN, "web-"),
     "a token that another token has signed": TOKEN.certify(WEB1, OTHER_TOKEN, "web-"),
     "a token of another mesh": Owner(net=next(NET.subnets())).certify(WEB1, TOKEN, "web-"),

@@ -107,6 +107,26 @@ def test_the_own_name_is_left_to_the_operator_without_a_suffix_or_if_they_have_a
     assert helper.configured(A).own_lines == set()
 
 
+@pytest.mark.parametrize(
+    ("name", "is_listed"), [("Self.MESH", True), ("Taken", False), ("self.example", False), ("_gateway", False)]
+)
+def test_the_own_name_is_judged_like_a_peers(name: str, is_listed: bool) -> None:
+    helper = Helper(replace(PINNED, node_name=name, hosts_suffix="mesh"))
+    helper.hosts.taken = frozenset(["taken.mesh"])
+    assert [line for _, line in helper.configured().hosts.lines] == [name] * is_listed
+
+
+def test_the_own_name_has_no_line_until_the_node_has_an_address() -> None:
+    helper = Helper(replace(PINNED, hosts_suffix="mesh")).configured(A)
+    assert {*helper.rebooted().hosts.lines} == {(A.overlay_addr, f"{A.name}.mesh")}
+
+
+def test_no_peer_gets_the_hosts_name_in_any_case() -> None:
+    helper = Helper()
+    helper.hosts.host_names = frozenset(["box"])
+    assert helper.configured(A, peer("Box", 7)).lines == lines_of(A)
+
+
 def test_no_peer_gets_the_line_of_the_nodes_own_name() -> None:
     helper = Helper(replace(PINNED, hosts_suffix="mesh")).addressed()
     helper.set(peer("Self.mesh", 7))
@@ -595,6 +615,20 @@ def test_a_name_stops_resolving_before_another_node_gets_its_address(is_deferred
     assert helper.lines == lines_of(C)
     helper.kernel.recover()
     assert helper.configured(successor, C).lines == (lines_of(C) if is_deferred else lines_of(successor, C))
+
+
+def test_a_new_helper_does_not_restore_a_name_whose_address_has_gone_to_another_node() -> None:
+    helper = Helper(STATIC).configured(A, C)
+    helper.set(replace(B, overlay_addr=A.overlay_addr))
+    assert helper.rebooted().lines == lines_of(C)
+
+
+@pytest.mark.parametrize("wanted", [moved(A), B], ids=["known", "new"])
+def test_a_peer_that_takes_nobodys_address_costs_no_write_to_the_disk(wanted: Peer) -> None:
+    helper = Helper().configured(A)
+    with mock.patch.object(type(helper.mesh), "save") as save:
+        assert helper.set(wanted) is PeerVerdict.ACCEPTED
+    save.assert_not_called()
 
 
 @pytest.mark.parametrize("suffix", ["", "lab"])
