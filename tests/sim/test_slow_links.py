@@ -38,3 +38,20 @@ def test_laptops_that_are_two_seconds_apart_suspect_nobody_and_become_idle(clust
     incarnations = [one.node.me.incarnation for one in world.computers]
     assert sum(measure(world, world.computers[1:], 600).values()) < 1.0  # the simulated TCP repeats its segments here
     assert [one.node.me.incarnation for one in world.computers] == incarnations
+
+
+@pytest.mark.parametrize("kind", [Kind.PUBLIC, Kind.HOME])
+def test_nobody_keeps_suspecting_a_server_that_is_two_seconds_away_through_a_relay(
+    cluster: Cluster, kind: Kind
+) -> None:
+    """Its acks all come after the usual deadline, so they can't show how long to wait for them."""
+    world = SlowWorld(cluster, Kind.PUBLIC, (4, 6))
+    world.add_computer(world.add_site(Kind.PUBLIC, (6,)))
+    world.add_computer(world.add_site(kind, (4,)))
+    for site in world.sites:
+        site.delay_s = MAX_DELAY_S
+    world.set_up()
+    cluster.run(90)
+    incarnations = [one.node.me.incarnation for one in world.computers]
+    cluster.run(90)
+    assert [one.node.me.incarnation for one in world.computers] == incarnations

@@ -220,8 +220,10 @@ class Prober:
         if purpose is ProbePurpose.NAME_TAKEOVER:  # a member's move often cuts this node off, which ruins its score
             deadline = min(deadline, now + MAX_TAKEOVER_SCALE * length)
         lag = self.get_lag(member.name)
-        deadline += _ROUND_TRIPS_PER_PROBE * lag
         indirect_ping_at = now + self._config.probe_timeout + lag
+        if purpose.is_regular:
+            lag = max(lag, self.round_trips.get_possible_lag(member.name))
+        deadline += _ROUND_TRIPS_PER_PROBE * lag
         key = self._outbox.primary_key
         probe = Probe(purpose, member.name, member.incarnation, seq_no, indirect_ping_at, deadline, now, key)
         self._probes[seq_no] = probe
@@ -262,6 +264,8 @@ class Prober:
         if probe.purpose.is_regular:
             self.awareness.apply(probe.get_awareness_delta())
             self._on_probe_missed(probe.name)
+            if self._members.get(probe.name) is not None:
+                self.round_trips.doubt(probe.name)
         return ProbeFailed(probe)
 
     def _finish_answered(self, probe: Probe) -> ProbeStep:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.sim.network import HIDDEN
@@ -106,3 +108,25 @@ def test_the_time_for_a_report_starts_once_its_query_has_connected(wanted, is_co
         node.receive_stream(StreamConnected(number), START + 1)
     assert pass_time(node, START + timeout_s - 0.01) == []
     assert [type(event) for event in pass_time(node, START + timeout_s + 0.01)] == [ViewQueryFinished]
+
+
+def test_after_a_failed_probe_a_member_is_allowed_the_slowest_ones_lag_until_it_is_measured_again() -> None:
+    round_trips = RoundTrips()
+    round_trips.seconds.update(relay=USUAL_ROUND_TRIP_S + 1, server=0.1)
+    assert round_trips.get_possible_lag("server") == 0
+    round_trips.doubt("server")
+    round_trips.record("server", 2.0, is_late=True)
+    assert (round_trips.get_lag("server"), round_trips.get_possible_lag("server")) == (0, 1)
+    round_trips.record("server", 0.1, is_late=False)
+    assert round_trips.get_possible_lag("server") == 0
+
+
+@pytest.mark.parametrize(("slowest_s", "lag_s"), [(USUAL_ROUND_TRIP_S, 0), (1.3, 2)])
+def test_a_round_trip_that_outlasts_a_probe_is_learned_only_in_a_mesh_with_slow_links(slowest_s, lag_s) -> None:
+    node = make_node_with("b", config=replace(LAN, awareness_max_multiplier=1, suspicion_mult=100))
+    node.round_trips["relay"] = slowest_s
+    for _ in range(3):
+        now, to, ping = wait_for_ping(node)
+        pass_time(node, now + 2.5)
+        node.receive_datagram(sealed(Ack(ping.seq_no)), to, now + 2.5)
+    assert node.get_lag("b") == lag_s
