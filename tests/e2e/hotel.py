@@ -29,6 +29,17 @@ class Hotel(NamedTuple):
         shown = self.laptop.run("ss", "-Htn", "state", "established", "dst", self.server.address).stdout
         return [int(line.split()[2].rpartition(":")[2]) for line in shown.splitlines()]
 
+    def find_carrier(self) -> int:
+        """Return the local port of the carrier. Gossip's own connections come and go, so wait for a moment without."""
+        ports: list[int] = []
+
+        def is_alone() -> bool:
+            ports[:] = self.list_carriers()
+            return len(ports) == 1
+
+        until(is_alone, 10, "the carrier is the only connection")
+        return ports[0]
+
 
 def build_hotel(lab: Lab) -> Hotel:
     """Make these networks of the first three nodes. The hotel still lets everything out."""

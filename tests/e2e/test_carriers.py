@@ -103,8 +103,7 @@ def test_the_tunnel_follows_the_network_and_outlives_its_connection_and_both_age
     assert read_path(laptop, server) == CARRIED
 
     for fate, within in (("reject with tcp reset", 3), ("drop", 20)):
-        until(lambda: len(hotel.list_carriers()) == 1, 10, "gossip has moved into the tunnel")
-        (port,) = hotel.list_carriers()
+        port = hotel.find_carrier()
         router.router.nft(
             f"table ip cut {{ chain c {{ type filter hook forward priority -2; tcp sport {port} {fate}; }}; }}"
         )
