@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from ipaddress import ip_network
 
 import pytest
 
@@ -20,8 +21,9 @@ def make_expiring(name: str, expires_at: int = TODAY) -> Keys:
 
 
 def test_an_expiring_token_needs_a_range_and_a_time() -> None:
-    signed = OWNER.grant(TOKEN, "web-", NET, TODAY)
-    assert read_statement(signed) == Token(TOKEN.public_key, "web-", NET, TODAY)
+    addresses = ip_network("10.7.1.64/26")
+    signed = OWNER.grant(TOKEN, "web-", addresses, TODAY)
+    assert read_statement(signed) == Token(TOKEN.public_key, "web-", addresses, TODAY)
     for statement in (signed.statement[:-4] + bytes(4), *(signed.statement[:-cut] for cut in range(1, 10))):
         assert read_statement(OWNER.sign(statement)) is None
 
