@@ -104,7 +104,8 @@ list_lowest_versions() {
 lowest = dict(re.match(r"(.+)>=([0-9.]+)", line.lower()).groups()
               for line in tomllib.load(open(sys.argv[1], "rb"))["project"]["dependencies"])
 print(*map("==".join, lowest.items()), sep="\n")
-print(*(line for line in open(sys.argv[2]) if line.partition("==")[0] not in lowest), sep="")' \
+unlocked = {*lowest, "markdown-it-py"}  # the oldest rich refuses the locked version
+print(*(line for line in open(sys.argv[2]) if line.partition("==")[0] not in unlocked), sep="")' \
     "$checkout/pyproject.toml" "$locked"
 }
 
