@@ -10,6 +10,7 @@ import pytest
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
+from privhelper.rules import LOOPBACK
 from tests.unit.mesh.path_model import (
     ANSWERING,
     HIDDEN,
@@ -407,3 +408,19 @@ def test_forgetting_a_timestamp_resets_even_a_tunnel_with_a_learned_endpoint() -
         node.paths.forget_timestamp(key)
     node.choose()
     assert node.resets == [Path(LEARNED)]
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_a_new_relay_over_tcp_restarts_only_a_handshake_that_is_still_unanswered(is_waiting: bool) -> None:
+    node = Node(HIDDEN, is_hidden=True)
+    node.working = {LOOPBACK} if is_waiting else {LOOPBACK, *node.working}
+    relay = node.relays.pop()
+    node.reach[R2.name] = node.reach[R2.name]._replace(working=None, tcp_addresses=[R2.endpoint], prefers_tcp=True)
+    node.now = 1.0
+    node.choose()
+    node.roam(LOOPBACK, R2.name)
+    node.run(1)
+    assert (node.chosen[R2.name], node.resets) == (Path(LOOPBACK), [])
+    node.relays.append(relay)
+    node.choose()
+    assert node.resets == [VIA_R1] * is_waiting

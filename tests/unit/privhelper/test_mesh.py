@@ -183,6 +183,22 @@ def test_only_a_peer_that_loses_an_allowed_ip_is_interrupted(before: int, after:
     assert helper.device.interruptions == bool(before & ~after)
 
 
+def test_an_inherited_peer_loses_a_subnet_that_a_failed_request_has_given_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    helper = Helper(ROUTED).configured(A).restarted().addressed()
+    set_peer = helper.device.set_peer
+
+    def lose_the_reply(*args, **kwargs) -> None:
+        set_peer(*args, **kwargs)
+        raise TimeoutError
+
+    monkeypatch.setattr(helper.device, "set_peer", lose_the_reply)
+    with pytest.raises(TimeoutError):
+        helper.set(replace(A, subnets=1))
+    monkeypatch.undo()
+    helper.set(A)
+    assert set(helper.device.allowed) == {A.overlay_addr}
+
+
 def test_an_inherited_peer_loses_a_subnet_that_is_no_longer_accepted() -> None:
     helper = Helper(ROUTED).configured(replace(A, subnets=1)).restarted(PINNED).configured(A)
     assert helper.has(A)

@@ -195,6 +195,7 @@ def test_without_a_hosts_file_no_name_is_written_or_recorded() -> None:
     helper.hosts.lines = ((A.overlay_addr, "another-instance"),)
     helper.configured(A).drop(A)
     assert (helper.read_names(), helper.machine.names_record) == ({}, set())
+    assert not helper.mesh.write_names()
     helper.stop(is_service=False)
     assert helper.lines == {(A.overlay_addr, "another-instance")}
 
@@ -347,6 +348,7 @@ def test_the_lines_of_the_previous_release_stay_until_the_agent_has_set_its_peer
     helper = Helper().configured(A, B)
     helper.machine.names_record.clear()
     helper.start(PINNED)
+    helper.check()
     helper.addressed().check()
     helper.set(A)
     helper.check()
@@ -623,7 +625,7 @@ def test_a_new_helper_does_not_restore_a_name_whose_address_has_gone_to_another_
     assert helper.rebooted().lines == lines_of(C)
 
 
-@pytest.mark.parametrize("wanted", [moved(A), B], ids=["known", "new"])
+@pytest.mark.parametrize("wanted", [A, moved(A), B], ids=["unchanged", "moved", "new"])
 def test_a_peer_that_takes_nobodys_address_costs_no_write_to_the_disk(wanted: Peer) -> None:
     helper = Helper().configured(A)
     with mock.patch.object(type(helper.mesh), "save") as save:
