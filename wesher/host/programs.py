@@ -12,6 +12,8 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from wesher.host import selinux
+
 if TYPE_CHECKING:
     from wesher.host.users import Credentials
 
@@ -52,6 +54,7 @@ def run_program(
 ) -> ProgramResult:
     """Run a program with `given` as its input, and return its exit status and output. `variables` are added to its
     environment. Only root may pass `user`. Raises OSError, which is a TimeoutError if the program had to be killed."""
+    selinux.skip_denied_transitions()
     try:
         return subprocess.run(  # noqa: S603 - found in a fixed PATH
             command,

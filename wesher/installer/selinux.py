@@ -9,14 +9,10 @@ from typing import Final
 
 from wesher.host.files import prepare_file, read_text
 from wesher.host.programs import run_program
+from wesher.host.selinux import is_active
 from wesher.messages import warn
 
 _DROP_INS: Final = tuple(f"/usr/lib/systemd/system/wesher-privhelper{at}.service.d/selinux.conf" for at in ("", "@"))
-
-
-def _is_active() -> bool:
-    """Permissive counts too, because one command makes it enforcing."""
-    return os.path.exists("/sys/fs/selinux/enforce")
 
 
 def _is_configured() -> bool:
@@ -26,7 +22,7 @@ def _is_configured() -> bool:
 
 def add_drop_ins(release: str) -> None:
     """Let the helpers open the hosts file themselves, if this host uses SELinux. Raises OSError."""
-    if _is_active() or _is_configured():
+    if is_active() or _is_configured():
         text = read_text(f"{release}/system/usr/share/doc/wesher/examples/selinux.conf")
         for path in _DROP_INS:
             os.makedirs(os.path.dirname(path), exist_ok=True)
@@ -44,7 +40,7 @@ def remove_drop_ins() -> None:
 def restore_labels(*paths: str) -> None:
     """Label these trees, if they exist. A new file inherits its directory's label, and with that of /opt, systemd
     would refuse to run wesher or run it in its own domain."""
-    if not _is_active():
+    if not is_active():
         return
     try:
         done = run_program("restorecon", "-Ri", *paths)
