@@ -70,10 +70,11 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_runtest_protocol(item: pytest.Item) -> bool | None:
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
     """Do not run a `vm` test here, but show its reports from the guest."""
     if not _is_for_guest(item) or find_missing_requirement() is not None:
         return None
+    item.session._setupstate.teardown_exact(nextitem)  # the test before has left what it shares with this one set up
     stash = item.config.stash
     reports = stash.setdefault(REPORTS, {})
     if item.nodeid not in reports:
