@@ -19,7 +19,7 @@ first_boot() {
   sed -i /peer/d /etc/hosts
   retry ping -c1 -W1 peer
   [ "$(wg show wgoverlay public-key)" = "$key" ]
-  wesher check --unit wesher
+  wesher check --unit wesher # the agent may still be restarting
   if find_denials; then exit 1; fi
 
   touch /root/has-rebooted

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from wesher.advice import adapt_commands
 from wesher.check import machine, network
 from wesher.check.start import CheckOutput, Component, Finding, PlannedStart, plan_start, run_check
+from wesher.host.systemd import Service
 from wesher.launcher.start_options import StartOptions
 
 
@@ -51,8 +52,8 @@ CHECKS: Final = (
 )
 
 
-def run_checks(options: StartOptions, *, is_service: bool = False) -> list[Finding]:
+def run_checks(options: StartOptions, service: Service | None = None) -> list[Finding]:
     """Run the checks that apply to this start, and return their findings. Raises OptionConflict."""
-    start = replace(plan_start(options), is_service=is_service)
+    start = replace(plan_start(options), service=service)
     rows = [row for row in CHECKS if row.components & start.components]
     return [Finding(level, row.name, adapt_commands(text)) for row in rows for level, text in run_check(row.run, start)]

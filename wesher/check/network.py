@@ -12,7 +12,16 @@ from privhelper.addressing import MAX_ATTEMPT, Network
 from privhelper.options import Pinned
 from privhelper.rules import matches_name, own_address
 from privhelper.sandbox import NET_ADMIN
-from wesher.check.start import START_FAILURES, CheckOutput, Component, Level, PlannedStart, ok, rate_failure, warning
+from wesher.check.start import (
+    START_FAILURES,
+    CheckOutput,
+    Component,
+    Level,
+    PlannedStart,
+    ok,
+    rate_bind_failure,
+    warning,
+)
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault
 from wesher.diagnosis.firewall import explain_opening_ports, find_closed_firewall
 from wesher.diagnosis.probes import compute_overlay_mtu, compute_packet_size
@@ -63,8 +72,12 @@ def check_bind_address(start: PlannedStart) -> CheckOutput:
 def check_gossip_port(start: PlannedStart) -> CheckOutput:
     if isinstance(start.bind_address, START_FAILURES):
         return
-    check_cluster_port(start.bind_address.bind, start.config.cluster_port)
-    yield ok(f"{start.config.cluster_port} is free, UDP and TCP")
+    try:
+        check_cluster_port(start.bind_address.bind, start.config.cluster_port)
+    except LaunchError as error:
+        yield rate_bind_failure(error, start)
+    else:
+        yield ok(f"{start.config.cluster_port} is free, UDP and TCP")
 
 
 def check_metrics(start: PlannedStart) -> CheckOutput:
@@ -75,7 +88,7 @@ def check_metrics(start: PlannedStart) -> CheckOutput:
     try:
         open_metrics_socket(endpoint, start.pinned.overlay_net).close()
     except LaunchError as error:
-        level, text = rate_failure(str(error), error, start)
+        level, text = rate_bind_failure(error, start)
         yield (Level.WARNING if level is Level.ERROR else level), text
     else:
         yield ok(f"{endpoint} is free")
@@ -163,7 +176,7 @@ def check_backend(start: PlannedStart) -> CheckOutput:
 def _will_provide_wireguard(start: PlannedStart) -> bool:
     """Return whether a service's start will bring up wireguard-go, should the helper need it."""
     with closing(links.open_rtnetlink()) as routing:
-        return start.is_service and links.find_link(routing, start.pinned.interface) is None
+        return start.service is not None and links.find_link(routing, start.pinned.interface) is None
 
 
 def _check_helper_backend(start: PlannedStart) -> CheckOutput:

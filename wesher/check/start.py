@@ -26,6 +26,7 @@ from wesher.diagnosis.contacts import ContactResult, probe_contacts_as_agent
 from wesher.diagnosis.probes import ProbeSettings
 from wesher.host.addresses import InterfaceReader, is_of_this_host
 from wesher.host.bind_address import BindAddress
+from wesher.host.systemd import Service
 from wesher.host.users import SETUID, BadUsers, Credentials, has_capability, resolve_helper_service_users
 from wesher.launcher.keys import BadKeyFile
 from wesher.launcher.plan import (
@@ -123,7 +124,12 @@ class PlannedStart:
     key_warnings: Sequence[str]
     config: AgentConfig
     saved_state: SavedState | StartFailure
-    is_service: bool = False
+    service: Service | None = None
+
+    @property
+    def has_stored_sockets(self) -> bool:
+        """Whether systemd holds the service's ports, as it does between two runs (launcher/sockets.py)."""
+        return self.service is not None and bool(self.service.settings.get("NFileDescriptorStore"))
 
     @property
     def known_state(self) -> SavedState:
@@ -280,6 +286,13 @@ def rate_failure(text: str, failure: BaseException, start: PlannedStart) -> tupl
     if start.is_running:
         return ok("in use, probably by the running wesher")
     return warning(f"{text} (a running wesher may be using it; use sudo to be sure)")
+
+
+def rate_bind_failure(failure: LaunchError, start: PlannedStart) -> tuple[Level, str]:
+    """Like `rate_failure`, for one of the agent's own ports."""
+    if not start.is_running and start.has_stored_sockets and errno.EADDRINUSE in _collect_error_numbers(failure):
+        return ok("in use, probably by systemd, which keeps it while wesher restarts")
+    return rate_failure(str(failure), failure, start)
 
 
 def _collect_error_numbers(failure: BaseException | None) -> set[int | None]:

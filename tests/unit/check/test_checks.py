@@ -20,11 +20,13 @@ from tests.unit.cli.saved_state import KEY, KEY_ONLY, KEY_TEXT, save
 from tests.unit.command_line import set_addresses, subprocess_run
 from tests.unit.ports import find_free_port
 from wesher.agent.address import advertised
+from wesher.check.checks import run_checks
 from wesher.cli import main as cli
 from wesher.diagnosis import firewall
 from wesher.faults import Fault
 from wesher.host.addresses import InterfaceAddress
 from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.host.systemd import Service
 from wesher.launcher import plan
 from wesher.options import HELPER_OPTIONS
 
@@ -182,6 +184,15 @@ def test_a_port_in_use_is_an_error_unless_wesher_runs(get_findings, directory, k
             assert (level, text.partition(" (")[0]) == ("ok", "wesher is running on interface wgoverlay")
     assert get_findings("gossip port", *options) == [("ok", f"{port} is free, UDP and TCP")]
     assert get_findings("daemon", *options) == [("ok", "wesher is not running on interface wgoverlay")]
+
+
+@pytest.mark.parametrize(("stored", "expected"), [(0, "error"), (2, "ok")])
+def test_a_port_that_systemd_keeps_during_a_restart_is_no_error(get_findings, monkeypatch, stored, expected):
+    service = Service([], {}, {"NFileDescriptorStore": stored}, None)
+    monkeypatch.setattr("wesher.cli.troubleshooting.check.run_checks", lambda options, _: run_checks(options, service))
+    with socket.create_server(("127.0.0.1", 0)) as kept:
+        options = ("--bind-addr", "127.0.0.1", "--cluster-port", str(kept.getsockname()[1]))
+        assert [level for level, _ in get_findings("gossip port", *options)] == [expected]
 
 
 def test_each_contact_is_resolved_and_tried(get_findings):

@@ -52,7 +52,7 @@ def _run_check(as_json: bool, **values: Any) -> None:
     options = collect_options(values)
     service = click.get_current_context().obj  # set by --unit
     try:
-        findings = run_checks(options, is_service=service is not None)
+        findings = run_checks(options, service)
     except OptionConflict as error:
         raise click.UsageError(str(error)) from None
     if service is not None:
