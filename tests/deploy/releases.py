@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import subprocess
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -19,9 +18,6 @@ from wesher.version import VERSION
 NOW: Final = VERSION
 LATER: Final = "99.0.1"
 """The same code with a higher number."""
-
-RC2_COMMIT: Final = "6eb90332"
-GIT: Final = ("git", "-c", f"safe.directory={CHECKOUT}", "-C", str(CHECKOUT))
 
 ROOT: Final = "/opt/wesher"
 ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64"}[subprocess.getoutput("uname -m")]
@@ -43,23 +39,6 @@ def make_releases(factory: MachineFactory, formats: tuple[str, ...] = ("run", "d
             list(pool.map(lambda version: build(version, inputs, srv / version, ARCHITECTURE, *formats), (NOW, LATER)))
 
     return factory.use_cache("+".join(("releases", *formats)), read_files(*SOURCES), fill)
-
-
-def make_rc2(factory: MachineFactory) -> Path:
-    """Return a directory with the .run file of 1.0.0rc2, and with the shell script that wesher-owner then was."""
-
-    def fill(output: Path) -> None:
-        with tempfile.TemporaryDirectory() as sources:
-            archive = subprocess.check_output([*GIT, "archive", RC2_COMMIT])
-            subprocess.run(["tar", "-x", "-C", sources], input=archive, check=True)
-            options = "--inputs", get_inputs(factory), "--output", output, ARCHITECTURE, "run"
-            subprocess.run([f"{sources}/dist/build.sh", *options], check=True, stdin=subprocess.DEVNULL)
-
-    return factory.use_cache("rc2", RC2_COMMIT.encode(), fill)
-
-
-def has_rc2() -> bool:
-    return subprocess.getstatusoutput(f"{shlex.join(GIT)} cat-file -e {RC2_COMMIT}")[0] == 0
 
 
 def get_inputs(factory: MachineFactory, architecture: str = ARCHITECTURE) -> Path:

@@ -51,8 +51,8 @@ def test_the_commands_name_exactly_the_bridges_that_access_rules_cut_off(machine
     bridges = "br-0123456789ab", "docker-mailcow", "br-mailcow", "br-backend"
     for number, name in enumerate(bridges):
         machine.run_ok("sh", "-ec", BRIDGE_WITH_CONTAINER.format(name=name, number=number))
-    machine.run_ok("sh", "-ec", "mkdir -p ~/.ssh; ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/wesher")
-    machine.run_ok("wesher", "set", f"owner={machine.run_ok('cat', '/root/.ssh/wesher.pub').split()[1]}")
+    machine.run_ok("sh", "-ec", "mkdir -p ~/.ssh/wesher.d; ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/wesher.d/owner")
+    machine.run_ok("wesher", "set", f"owner={machine.run_ok('cat', '/root/.ssh/wesher.d/owner.pub').split()[1]}")
     start_pair(machine)
     machine.run_ok("script", "-qec", "wesher approve", "/dev/null", stdin="y\n")
     ping = "ping", "-c1", "-W2", status(machine)["node"]["overlay_addr"]

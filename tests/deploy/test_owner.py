@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import re
-import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
@@ -19,9 +18,9 @@ import pytest
 from privhelper.addressing import derive
 from tests.deploy.lan import Port
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.mesh import AGENT, count_lost_packets, main_pid, status
+from tests.deploy.mesh import count_lost_packets, status
 from tests.deploy.quick_start import NETWORKS, SUDO, has_members, join, pings
-from tests.deploy.releases import LATER, RUN, Layers, Way, has_rc2, make_rc2
+from tests.deploy.releases import RUN, Layers, Way
 from tests.interop.go import GoPeer, WesherMeta
 from tests.lab import Cloud, Lab, Router, pages, until
 from tests.lab.terminal import CTRL_C, SIGN, Session, run_on_terminal
@@ -385,44 +384,6 @@ def test_add_takes_the_next_address_if_another_owner_has_given_the_first_away(ma
     site.follow(f"wesher-owner approve squatter {key}{key} {first}; rm .ssh/wesher.d/owner.signed")
     assert site.type("wesher-owner add web1").status == 0
     assert status(site.servers["web1"])["node"]["overlay_addr"] == second
-
-
-@pytest.mark.needs(has_rc2(), "the history of the git repository")
-def test_a_mesh_that_the_script_of_rc2_has_set_up_is_upgraded(make_site: MakeSite, factory: MachineFactory) -> None:
-    site, rc2 = make_site([], ["db1", "web1"]), make_rc2(factory)
-    (installer,) = rc2.glob("*.run")
-    for server in site.servers.values():
-        subprocess.run(server.command("sh"), input=installer.read_bytes(), check=True)
-    site.laptop.write("/root/script", (rc2 / "wesher-owner").read_text(), "755")
-    site.laptop.write("/root/mesh.toml", '# ours\n["db*"]\nallow = ["web*:5432"]\n')
-    site.follow("./script init db1; ./script add db1 web1; ./script apply mesh.toml")
-
-    with site.losing_no_packet("db1", "web1"):
-        assert "wesher-owner upgrade" in site.type("wesher-owner init").screen
-        site.follow(f"wesher-owner upgrade {RUN.locate(LATER)}")
-        assert site.type("wesher-owner init", ANSWERS | {r"these hosts\? \[y/N\] ": "y"}).status == 0
-        site.follow("wesher-owner plan")
-    assert len(re.findall(rf" ok .* {LATER}-1 ", site.follow("wesher-owner status").screen)) == 2
-    assert site.laptop.run("sh", "-c", "ls ~/.ssh/wesher ~/.ssh/wesher.pub").out == ""
-    site.follow("wesher-owner revoke web1")
-    assert not pings(site.servers["db1"], "web1")
-
-
-@pytest.mark.needs(has_rc2(), "the history of the git repository")
-def test_a_mesh_of_rc2_without_an_owner_is_upgraded_node_by_node(make_site: MakeSite, factory: MachineFactory) -> None:
-    site = make_site([], ["db1", "web1"])
-    (installer,) = make_rc2(factory).glob("*.run")
-    for server in site.servers.values():
-        subprocess.run(server.command("sh"), input=installer.read_bytes(), check=True)
-    site.start_mesh(*site.servers)
-
-    with site.losing_no_packet(*site.servers):
-        for server in site.servers.values():
-            before = main_pid(server, AGENT)
-            server.run_ok("sh", RUN.locate())
-            assert main_pid(server, AGENT) != before
-            assert "rc2" not in server.run_ok("wesher", "--version")
-            site.await_no_complaint(*site.servers)
 
 
 @pytest.mark.parametrize(("is_running", "name"), [(True, "node1"), (False, "NAME")])

@@ -90,9 +90,10 @@ def machines(factory: MachineFactory, releases: Path, layers: Callable[[Way], La
         token = laptop.run_ok("wesher", "invite").splitlines()[-1]
         assert [join(machine, token).status for machine in made[1:]] == [0, 0]
 
-        laptop.run_ok("mkdir", "-p", "/root/.ssh")
-        laptop.run_ok("sh", "-ec", "for key in wesher id_ed25519; do ssh-keygen -qt ed25519 -N '' -f ~/.ssh/$key; done")
-        owner = laptop.run_ok("cat", "/root/.ssh/wesher.pub").split()[1]
+        laptop.run_ok("mkdir", "-p", "/root/.ssh/wesher.d")
+        for key in ("wesher.d/owner", "id_ed25519"):
+            laptop.run_ok("ssh-keygen", "-qt", "ed25519", "-N", "", "-f", f"/root/.ssh/{key}")
+        owner = laptop.run_ok("cat", "/root/.ssh/wesher.d/owner.pub").split()[1]
         for machine in made:
             assert machine.run_ok("wesher", "set", f"owner={owner}", "unsigned=all").endswith(DONE)
         laptop.run_ok("wesher", "approve", "--all", "--yes")

@@ -260,12 +260,12 @@ def test_the_key_of_the_user_who_calls_sudo_signs(make_lab: Callable[[int], Lab]
     (node,) = make_lab(1).nodes
     node.run("useradd", "--create-home", "--home-dir", "/tmp/alice", "--shell", "/bin/sh", "alice")
     node.write("/etc/sudoers.d/alice", b"alice ALL=(ALL:ALL) NOPASSWD: ALL\n", mode=0o440)
-    node.run("su", "-", "alice", "-c", "mkdir -m 700 .ssh && ssh-keygen -q -t ed25519 -N '' -f .ssh/wesher")
-    owner = node.read("/tmp/alice/.ssh/wesher.pub").decode().split()[1]
+    node.run("su", "-", "alice", "-c", "mkdir -p .ssh/wesher.d && ssh-keygen -qt ed25519 -N '' -f .ssh/wesher.d/owner")
+    owner = node.read("/tmp/alice/.ssh/wesher.d/owner.pub").decode().split()[1]
     start(node, "--owner", owner)
     until(lambda: status(node), 10, "the daemon is up")
 
     done = node.run("su", "-", "alice", "-c", f"sudo {wesher_command()} approve")
 
     assert done.stdout.splitlines()[-1] == "[1/1] approved"
-    assert node.run("stat", "-c", "%U %a", "/tmp/alice/.ssh/wesher.signed").stdout == "alice 600\n"
+    assert node.run("stat", "-c", "%U %a", "/tmp/alice/.ssh/wesher.d/owner.signed").stdout == "alice 600\n"

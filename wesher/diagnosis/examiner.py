@@ -172,8 +172,6 @@ class TunnelExaminer:
         for a ping that it would have to forward."""
         question = {"name": far.raw} if behind is None else {"name": far.raw, "destination": str(behind)}
         report = self._daemon.post(TunnelEnds, question).ends[1].tunnel
-        if report is None and behind is not None:  # 1.0.0rc2 knows no destinations, and its rules hold for all of them
-            report = self._daemon.post(TunnelEnds, {"name": far.raw}).ends[1].tunnel
         if report is None or report.open_ports is None or any(low <= port <= high for low, high in report.open_ports):
             return None
         destination = None if behind is None else ip_network(behind)

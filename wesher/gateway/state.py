@@ -90,8 +90,7 @@ def read_plan() -> Forwarding | None:
     )
 
 
-def _decode_overlay(interface: str, net: str, subnets: list[str], access_rules: Any = ()) -> Overlay:
-    """The plan outlives an upgrade, and earlier versions saved no access rules."""
+def _decode_overlay(interface: str, net: str, subnets: list[str], access_rules: list[Any]) -> Overlay:
     rules = tuple(read_access_rule(*fields) for fields in access_rules)
     return Overlay(interface, ip_network(net), [*map(ip_network, subnets)], rules)
 

@@ -45,10 +45,6 @@ _NOISE: Final = re.compile(r"\x1b\[[0-9;?]*[@-~]|[^A-Za-z0-9_-]")
 """Terminal escape sequences, and every character that can't be part of a token."""
 
 
-class _MissingRange(Exception):
-    """The token admits machines, but was made before such tokens had a range."""
-
-
 class TokenContact(NamedTuple):
     """A member to join through, at an address or DNS name. It answers on the cluster port, and on `port` unless that is
     0. A member may appear several times, with its most public address first."""
@@ -111,8 +107,6 @@ def decode_token(text: str) -> Invitation:
     for rest in characters.split(_PREFIX)[1:]:
         try:
             return _parse_invitation(_unpack(rest))
-        except _MissingRange:
-            raise ValueError("this token is from an older wesher, and has no address range; get a new one") from None
         except (TypeError, ValueError, RecursionError, msgpack.UnpackException):
             continue
     if _PREFIX in prefixes:
@@ -141,9 +135,6 @@ def _parse_invitation(fields: Any) -> Invitation:
     _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix, *ranges = fields
     if not contacts:
         raise ValueError
-    if prefix and not ranges:
-        _parse_bytes(signature, SIGNATURE_SIZE)  # or this isn't an old token either
-        raise _MissingRange
     grant = None
     if prefix or ranges:
         addresses, *expiry = ranges

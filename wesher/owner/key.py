@@ -21,7 +21,7 @@ from wesher.host.users import Credentials, act_as
 from wesher.messages import CommandError, warn
 from wesher.options import parse_owners
 from wesher.owner.encoding import find_failure_reason, parse_signature
-from wesher.owner.record import FORMER_OWNER_KEY_IN_HOME, OWNER_KEY_IN_HOME, OwnerRecord, add_to_record, read_record
+from wesher.owner.record import OWNER_KEY_IN_HOME, OwnerRecord, add_to_record, read_record
 from wesher.text import replace_unprintable
 from wesher.wire.limits import SIGNATURE_SIZE
 
@@ -101,8 +101,7 @@ def find_owner_key(path: str | None) -> OwnerKey:
     CommandError."""
     if path is None:
         home = _find_home(os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else "")
-        places = f"{home}/{OWNER_KEY_IN_HOME}", f"{home}/{FORMER_OWNER_KEY_IN_HOME}"
-        path = next(filter(os.path.exists, places), places[0])
+        path = f"{home}/{OWNER_KEY_IN_HOME}"
     path = path.removesuffix(".pub")
     try:
         with open(f"{path}.pub", encoding="utf-8", errors="replace") as file:

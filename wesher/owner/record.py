@@ -29,8 +29,6 @@ OWNER_KEY_IN_HOME: Final = ".ssh/wesher.d/owner"
 """Desktop keyrings offer every key pair in ~/.ssh itself through their ssh agent, unasked. Any server that the owner
 visited with `ssh -A` could then sign."""
 
-FORMER_OWNER_KEY_IN_HOME: Final = ".ssh/wesher"  # up to 1.0.0rc2
-
 _KEY: Final = "[A-Za-z0-9+/]{43}="
 _LINE: Final = re.compile(
     rf"(?:signed (?P<name>[!-~]+)(?: (?P<address>[0-9a-f.:/]+))?|revoked|replacing (?P<old>{_KEY})) (?P<key>{_KEY})"

@@ -213,11 +213,8 @@ def test_a_full_disk_leaves_the_file_as_it_was(desk: Desk, monkeypatch: pytest.M
 
 
 @pytest.mark.guards("F-188")
-def test_the_key_moves_to_where_no_desktop_keyring_offers_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HOME", str(tmp_path))
+def test_the_key_is_created_where_no_desktop_keyring_offers_it(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(desk.directory))
     monkeypatch.delenv("WESHER_OWNER_KEY", raising=False)
-    (ssh := tmp_path / ".ssh").mkdir()
-    for suffix in ("", ".pub", ".signed"):
-        (ssh / f"wesher{suffix}").write_text(THIEF)
     assert run_command(["owners", "keygen"]) == 0
-    assert sorted(path.name for path in ssh.rglob("*")) == ["owner", "owner.pub", "owner.signed", "wesher.d"]
+    assert list(desk.directory.rglob("*.pub")) == [desk.directory / ".ssh/wesher.d/owner.pub"]

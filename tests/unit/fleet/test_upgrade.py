@@ -76,21 +76,8 @@ def test_a_node_that_leaves_is_no_loss_but_one_that_falls_silent_is(
     assert (done.status, "lost its tunnel" in done.screen) == (status, False)
 
 
-@pytest.mark.parametrize(
-    "faults",
-    [
-        {"GetIdentity": lambda: Outcome(0, protocol.encode(protocol.Trying()), "")},
-        {
-            "Get": lambda: Outcome(2, b"", "wesher: error: no such command"),
-            "wesher identity": lambda: Outcome(0, b"state trying", ""),
-        },
-    ],
-    ids=["now", "rc2"],
-)
-def test_no_upgrade_starts_while_a_node_still_tries_an_earlier_change(
-    desk: Desk, nodes: list[FakeHost], faults: dict
-) -> None:
-    nodes[0].faults = faults
+def test_no_upgrade_starts_while_a_node_still_tries_an_earlier_change(desk: Desk, nodes: list[FakeHost]) -> None:
+    nodes[0].faults = {"GetIdentity": lambda: Outcome(0, protocol.encode(protocol.Trying()), "")}
     assert (
         desk.run(f"upgrade {write_release(desk)}").status,
         desk.network.list_hosts_that_ran("wesher upgrade start"),

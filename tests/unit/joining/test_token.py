@@ -110,17 +110,6 @@ def test_a_token_of_a_newer_version_is_refused():
         decode_token(TOKEN.replace("wesher1_", "wesher2_"))
 
 
-def test_an_autoscaling_token_from_before_they_had_ranges_is_not_taken_for_a_damaged_one():
-    old = (
-        "wesher1_mwGkd2ViLcQgBAUGBwgJCgsMDQ4PEBESExQVFhcYGRobHB0eHyAhIiPEIAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gxE"
-        "DQcCJGNB6rJnR3GbJN7YSGf23_EUDM0E7mlQAq72kRbha-gY-HTJBY3Guulvmph1Cqu7tqLNED3-IL7NC77E4NkcQgA6EHv_POEL4dcN0Y50vA"
-        "mWfk1jCbpQ1fHdyGZBJVMbiTkqNkYjGpMTkyLjAuMi4xkqNkYjGrMjAwMTpkYjg6OjGSo25hc7Bob21lLmV4YW1wbGUub3JnqjEwLjAuMC4wLz"
-        "jNHwrNymysbWVzaC5leGFtcGxlhD5vFQ"
-    )
-    with pytest.raises(ValueError, match="get a new one"):
-        decode_token(old)
-
-
 @pytest.mark.guards("F-74")
 @pytest.mark.parametrize(
     ("field", "value"),
@@ -153,7 +142,7 @@ def test_wrong_content_is_refused_although_its_checksum_is_right(field, value):
         max_leaves=9,
     )
 )
-@example([0, 1, 0, 0, 0, 0, 1, 0, 0, 0, 0])  # as many fields as an autoscaling token of rc1
+@example([0, 1, 0, 0, 0, 0, 1, 0, 0, 0, 0])  # a name prefix without an address range
 def test_any_other_content_is_refused(content):
     """No content causes another error."""
     with pytest.raises(ValueError, match="the token is incomplete"):

@@ -102,8 +102,8 @@ def test_the_reason_of_ssh_keygen_is_shown(tmp_path: Path) -> None:
 
 def test_the_key_of_a_user_whom_only_the_host_knows_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A release can't load the host's module for LDAP, but the host's getent can."""
-    (tmp_path / ".ssh").mkdir()
-    path = make_ssh_key(tmp_path / ".ssh/wesher")
+    (tmp_path / ".ssh/wesher.d").mkdir(parents=True)
+    path = make_ssh_key(tmp_path / ".ssh/wesher.d/owner")
     (tmp_path / "getent").write_text(f"#!/bin/sh\necho $3:*:5000:5000::{tmp_path}:/bin/sh\n")
     (tmp_path / "getent").chmod(0o755)
     monkeypatch.setitem(BASE_ENVIRONMENT, "PATH", str(tmp_path))

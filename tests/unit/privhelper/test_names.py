@@ -343,8 +343,8 @@ def test_a_node_that_returns_starts_its_time_again(pinned: Pinned, node: Peer, h
     assert helper.lines == lines_of(A)
 
 
-def test_the_lines_of_the_previous_release_stay_until_the_agent_has_set_its_peers() -> None:
-    """That release kept no record of names."""
+def test_unrecorded_lines_stay_until_the_agent_has_set_its_peers() -> None:
+    """A full disk may have kept the previous helper from recording the names."""
     helper = Helper().configured(A, B)
     helper.machine.names_record.clear()
     helper.start(PINNED)

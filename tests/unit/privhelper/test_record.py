@@ -130,14 +130,6 @@ def test_a_damaged_line_costs_no_other_and_is_cleared_away(damage: bytes) -> Non
         assert read(fd) == {X, Y}
 
 
-def test_the_previous_releases_record_is_read_and_converted() -> None:
-    with temporary() as fd:
-        os.write(fd, "".join(f"{line:63}\n" for line in (f"{Y} token", "", X)).encode())
-        assert sorted(map(str, _parse_addresses(fd))) == [X, Y]
-        Record(fd, BLOCKED_LINE_BYTES).save({X, Y})
-        assert read(fd) == {X, Y}
-
-
 # --- names -----------------------------------------------------------------------------------------------------------
 
 

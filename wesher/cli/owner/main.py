@@ -21,12 +21,13 @@ from wesher.fleet.commands import run as running
 from wesher.fleet.commands import status as reporting
 from wesher.fleet.commands import upgrade as upgrading
 from wesher.fleet.commands.releases import is_release_file
-from wesher.fleet.local.key import OwnerKey, find_default_key
+from wesher.fleet.local.key import OwnerKey
 from wesher.fleet.local.project import Project
 from wesher.fleet.remote.session import STOP_SIGNALS
 from wesher.messages import UserError
 from wesher.options import parse_address_range, parse_overlay_addr, parse_overlay_net
 from wesher.owner.grants import parse_expiry, parse_pattern
+from wesher.owner.record import OWNER_KEY_IN_HOME
 from wesher.version import VERSION
 
 _HEADINGS: Final = {
@@ -71,18 +72,6 @@ def _complete_node(ctx: click.Context, _param: click.Parameter, incomplete: str)
     except (UserError, OSError):
         return []
     return [name for name in (*inventory.nodes, *inventory.groups) if name.startswith(incomplete) and "*" not in name]
-
-
-def _pass_project(command: Callable[..., None]) -> Callable[..., None]:
-    """Pass the `Project` only once the command runs, because --help must not move a key."""
-
-    @wraps(command)
-    def wrapper(**arguments: Any) -> None:
-        options = click.get_current_context().find_root().params
-        key = OwnerKey(os.path.abspath(options["key"].removesuffix(".pub"))) if options["key"] else find_default_key()
-        command(Project(options["path"], key), **arguments)
-
-    return wrapper
 
 
 _nodes: Final = click.argument("nodes", nargs=-1, shell_complete=_complete_node)
@@ -156,18 +145,21 @@ def _pass_choices(command: Callable[..., None]) -> Callable[..., None]:
     help="Your owner key. Defaults to ~/.ssh/wesher.d/owner.",
 )
 @click.version_option(VERSION, message="v%(version)s", help="Show the version and exit.")
-def cli(**_options: str) -> None:
+@click.pass_context
+def cli(context: click.Context, path: str, key: str | None) -> None:
     """Manage a wesher mesh from your own computer, over ssh, with one file that you can keep in git.
 
     NODES are names, patterns such as 'web*', or groups such as @admins, and default to all. A HOST is an ssh
     destination where you can become root, `local` for this computer, or NAME=DESTINATION.
     """
+    key = os.path.abspath(key.removesuffix(".pub")) if key else os.path.expanduser(f"~/{OWNER_KEY_IN_HOME}")
+    context.obj = Project(path, OwnerKey(key))
 
 
 @cli.command()
 @_nodes
 @_json
-@_pass_project
+@click.pass_obj
 def status(project: Project, nodes: Sequence[str], as_json: bool) -> None:
     """Show each node's health, version and drift from the file.
 
@@ -181,7 +173,7 @@ def status(project: Project, nodes: Sequence[str], as_json: bool) -> None:
 @_nodes
 @_cut_off
 @_json
-@_pass_project
+@click.pass_obj
 def plan(project: Project, nodes: Sequence[str], cut_off: Sequence[str], as_json: bool) -> None:
     """Show what apply would change, and what that opens.
 
@@ -194,7 +186,7 @@ def plan(project: Project, nodes: Sequence[str], cut_off: Sequence[str], as_json
 @cli.command()
 @_nodes
 @_json
-@_pass_project
+@click.pass_obj
 def access(project: Project, nodes: Sequence[str], as_json: bool) -> None:
     """Show who can reach which ports, by the rules that are in force."""
     auditing.access(project, nodes, as_json=as_json)
@@ -206,7 +198,7 @@ def access(project: Project, nodes: Sequence[str], as_json: bool) -> None:
 @_open
 @_cut_off
 @_json
-@_pass_project
+@click.pass_obj
 def apply(
     project: Project, nodes: Sequence[str], yes: bool, may_open: Sequence[str], cut_off: Sequence[str], as_json: bool
 ) -> None:
@@ -222,7 +214,7 @@ def apply(
 @_node
 @click.argument("name")
 @_yes
-@_pass_project
+@click.pass_obj
 def rename(project: Project, node: str, name: str, yes: bool) -> None:
     """Rename a node, or leave it as it was if that would cut it off."""
     identity.change_identity(project, node, name, None, yes=yes)
@@ -232,7 +224,7 @@ def rename(project: Project, node: str, name: str, yes: bool) -> None:
 @_node
 @click.argument("address", callback=_parsing(parse_overlay_addr))
 @_yes
-@_pass_project
+@click.pass_obj
 def address(project: Project, node: str, address: Address, yes: bool) -> None:
     """Give a node a fixed overlay address, which it keeps through a rebuild."""
     identity.change_identity(project, node, None, address, yes=yes)
@@ -240,7 +232,7 @@ def address(project: Project, node: str, address: Address, yes: bool) -> None:
 
 @cli.command()
 @click.argument("files", nargs=-1, required=True, type=click.Path())
-@_pass_project
+@click.pass_obj
 def upgrade(project: Project, files: Sequence[str]) -> None:
     """Upgrade one node at a time, with the relays last.
 
@@ -253,7 +245,7 @@ def upgrade(project: Project, files: Sequence[str]) -> None:
 @cli.command(context_settings={"allow_interspersed_args": False})
 @click.argument("nodes", shell_complete=_complete_node)
 @click.argument("words", nargs=-1, required=True, metavar="COMMAND...")
-@_pass_project
+@click.pass_obj
 def run(project: Project, nodes: str, words: Sequence[str]) -> None:
     """Run a wesher command on some nodes, as in: run 'web*,db1' why db2."""
     sys.exit(running.run(project, nodes.split(","), words))
@@ -268,7 +260,7 @@ def run(project: Project, nodes: str, words: Sequence[str]) -> None:
     help="For a new mesh. Defaults to a random /16 in 10.0.0.0/8.",
 )
 @_pass_choices
-@_pass_project
+@click.pass_obj
 def init(project: Project, hosts: Sequence[str], overlay_net: Network | None, choices: adding.Choices) -> None:
     """Start a new mesh, or become the owner of a running one.
 
@@ -281,7 +273,7 @@ def init(project: Project, hosts: Sequence[str], overlay_net: Network | None, ch
 @cli.command()
 @click.argument("hosts", nargs=-1, required=True, shell_complete=_complete_node)
 @_pass_choices
-@_pass_project
+@click.pass_obj
 def add(project: Project, hosts: Sequence[str], choices: adding.Choices) -> None:
     """Install wesher on new or rebuilt hosts, join them, and approve them.
 
@@ -296,7 +288,7 @@ def add(project: Project, hosts: Sequence[str], choices: adding.Choices) -> None
 @click.argument("fingerprint")
 @click.argument("address", required=False, callback=_parsing(parse_overlay_addr))
 @_yes
-@_pass_project
+@click.pass_obj
 def approve(project: Project, name: str, fingerprint: str, address: Address | None, yes: bool) -> None:
     """Approve a machine that you can't log in to.
 
@@ -316,7 +308,7 @@ def approve(project: Project, name: str, fingerprint: str, address: Address | No
 @_at
 @_via
 @_yes
-@_pass_project
+@click.pass_obj
 def invite(
     project: Project,
     prefix: str | None,
@@ -347,7 +339,7 @@ def invite(
 @cli.command()
 @_node
 @_yes
-@_pass_project
+@click.pass_obj
 def remove(project: Project, node: str, yes: bool) -> None:
     """Retire a node: revoke it, stop it if it answers, and delete its section.
 
@@ -359,7 +351,7 @@ def remove(project: Project, node: str, yes: bool) -> None:
 @cli.command()
 @click.argument("names", nargs=-1, required=True, shell_complete=_complete_node)
 @_yes
-@_pass_project
+@click.pass_obj
 def revoke(project: Project, names: Sequence[str], yes: bool) -> None:
     """Lock nodes out for good, without logging in to them.
 
@@ -371,7 +363,7 @@ def revoke(project: Project, names: Sequence[str], yes: bool) -> None:
 
 @cli.command()
 @_yes
-@_pass_project
+@click.pass_obj
 def trust(project: Project, yes: bool) -> None:
     """Review the file's logins, owners, overlay net and publisher.
 
@@ -387,14 +379,14 @@ def owners() -> None:
 
 
 @owners.command("list")
-@_pass_project
+@click.pass_obj
 def list_owners(project: Project) -> None:
     """Show the owners in the file."""
     ownership.list_owners(project)
 
 
 @owners.command()
-@_pass_project
+@click.pass_obj
 def keygen(project: Project) -> None:
     """Print your public key for `owners add`, and create the key if you have none."""
     terminal.show(project.key.create_if_missing().line)
@@ -403,7 +395,7 @@ def keygen(project: Project) -> None:
 @owners.command("add")
 @click.argument("file", type=click.Path())
 @_yes
-@_pass_project
+@click.pass_obj
 def add_owner(project: Project, file: str, yes: bool) -> None:
     """Make the holder of this .pub file an owner too. A mesh can have four."""
     ownership.add_owner(project, file, yes=yes)
@@ -413,7 +405,7 @@ def add_owner(project: Project, file: str, yes: bool) -> None:
 @click.argument("owner")
 @_yes
 @click.option("--cut-off", is_flag=True, help="With --yes, agree that the members that are named may be cut off.")
-@_pass_project
+@click.pass_obj
 def remove_owner(project: Project, owner: str, yes: bool, cut_off: bool) -> None:
     """Remove an owner, by their fingerprint, comment or .pub file.
 
@@ -425,7 +417,7 @@ def remove_owner(project: Project, owner: str, yes: bool, cut_off: bool) -> None
 @owners.command("replace")
 @_nodes
 @_yes
-@_pass_project
+@click.pass_obj
 def replace_owners(project: Project, nodes: Sequence[str], yes: bool) -> None:
     """Make a new key the only owner, after a loss or a theft.
 

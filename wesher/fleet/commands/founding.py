@@ -19,9 +19,8 @@ from wesher.fleet.local.editor import Editor
 from wesher.fleet.local.project import Project, list_logins, parse_hosts, write_logins
 from wesher.fleet.protocol import Facts, Running
 from wesher.fleet.remote.session import Session, check_name
-from wesher.fleet.remote.ssh import Host, TooOld
+from wesher.fleet.remote.ssh import Host
 from wesher.fleet.terminal import noting
-from wesher.host.files import read_text
 from wesher.messages import CommandError
 from wesher.options import describe_value, parse_overlay_net
 from wesher.settings.inventory import Inventory, OwnerEntry
@@ -34,7 +33,7 @@ _NETS: Final = [ip_network(f"10.{number}.0.0/16") for number in range(65, 88)]
 def init(project: Project, words: Sequence[str], net: Network | None, choices: Choices) -> None:
     project = replace(project, may_create=True)
     listed = project.read_trusted().inventory
-    typed = parse_hosts(listed, words or ([] if listed.logins else _list_remembered_hosts(project)))
+    typed = parse_hosts(listed, words)
     inventory = project.read_trusted(write_logins(typed)).inventory
     hosts, release = typed | list_logins(inventory), choices.read_release(inventory)
     if not hosts:
@@ -44,8 +43,6 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
     with project.open_session() as session:
         session.log_in(hosts)
         found = session.each("looking for wesher", _inspect, hosts)
-        if any(isinstance(error, TooOld) for error in session.failures.values()):
-            project.edit(write_logins(typed))  # which is all that `upgrade` needs
         session.require(hosts, "no node was changed")
         running = census.list_running({name: facts for name, facts in found.items() if facts})
         nodes = {name: node for name, node in running.items() if _is_in_mesh(node)}
@@ -90,12 +87,6 @@ def _inspect(host: Host) -> Facts | None:
 
 def _is_in_mesh(node: Running) -> bool:
     return node.is_approved or bool(census.list_members(node))
-
-
-def _list_remembered_hosts(project: Project) -> list[str]:
-    """Return the logins that the shell script of 1.0.0rc2 has kept, except for those of containers."""
-    lines = (line.split() for line in read_text(f"{project.key.path}.hosts").splitlines())
-    return ["=".join(words) for words in lines if len(words) == 2 and not words[0].startswith("#")]
 
 
 def _find_other_owners(project: Project, inventory: Inventory, nodes: Mapping[str, Running]) -> list[OwnerEntry]:

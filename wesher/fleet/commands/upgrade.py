@@ -1,6 +1,6 @@
 """`upgrade`. Each node tries the release, and goes back by itself unless we confirm it (wesher/installer/upgrade.py).
 
-These steps are older than `wesher rpc`, so they work with every release.
+The steps don't go through `wesher rpc`, because they must work between any two releases.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from wesher.fleet.commands.tunnels import TunnelWatch, quote_losses
 from wesher.fleet.local.project import Project, select_logins
 from wesher.fleet.protocol import GetIdentity, Identity, Trying
 from wesher.fleet.remote.session import Session, read_running, retry
-from wesher.fleet.remote.ssh import TEST_TIMEOUT_S, Host, HostError, TooOld
+from wesher.fleet.remote.ssh import TEST_TIMEOUT_S, Host, HostError
 from wesher.fleet.terminal import noting
 from wesher.messages import CommandError
 from wesher.text import abbreviate_list
@@ -88,8 +88,6 @@ def _await_open_trials(session: Session) -> None:
     def is_trying(host: Host) -> bool:
         try:
             return isinstance(host.ask_for_any(GetIdentity(), (Identity, Trying)), Trying)
-        except TooOld:
-            return b"state trying" in host.run(["wesher", "identity"]).output
         except HostError:  # it can't have a trial, as in a container
             return False
 

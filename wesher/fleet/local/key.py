@@ -16,7 +16,7 @@ from wesher.fleet.process import Outcome, run_on_terminal
 from wesher.host.files import read_text, sync_directory
 from wesher.messages import CommandError
 from wesher.owner.encoding import find_failure_reason, parse_signature
-from wesher.owner.record import FORMER_OWNER_KEY_IN_HOME, OWNER_KEY_IN_HOME, OwnerRecord, add_to_record, read_record
+from wesher.owner.record import OwnerRecord, add_to_record, read_record
 from wesher.settings.inventory import OwnerEntry
 from wesher.wire.extensions import SignedStatement
 
@@ -90,24 +90,11 @@ class OwnerKey:
             raise CommandError(f"the signature does not match {self.path}.pub; nothing was sent")
         return signed
 
-    def move_to(self, other: OwnerKey, suffixes: Sequence[str] = ("", ".pub", ".signed")) -> None:
-        for suffix in suffixes:
+    def move_to(self, other: OwnerKey) -> None:
+        for suffix in ("", ".pub", ".signed"):
             if os.path.lexists(self.path + suffix):
                 os.rename(self.path + suffix, other.path + suffix)
         sync_directory(os.path.dirname(other.path))
-
-
-def find_default_key() -> OwnerKey:
-    """Return the key in the usual place, having moved it there from where 1.0.0rc2 kept it. Only its record shows that
-    a file is that key, so the record moves last."""
-    key, former = (OwnerKey(os.path.expanduser(f"~/{one}")) for one in (OWNER_KEY_IN_HOME, FORMER_OWNER_KEY_IN_HOME))
-    has_other_key = os.path.exists(key.path) and os.path.exists(former.path)
-    if os.path.exists(f"{former.path}.signed") and not os.path.exists(f"{key.path}.signed") and not has_other_key:
-        os.makedirs(os.path.dirname(key.path), 0o700, exist_ok=True)
-        former.successor.move_to(key.successor)
-        former.move_to(key, ("", ".pub", ".hosts", ".sudo", ".signed"))
-        terminal.say(f"moved your key to {key.path}, where desktop keyrings don't offer it; update your backup")
-    return key
 
 
 def _run_ssh_keygen(*arguments: str) -> Outcome:

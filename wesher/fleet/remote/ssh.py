@@ -63,10 +63,6 @@ class NotInstalled(HostError):
     """wesher is certainly absent."""
 
 
-class TooOld(HostError):
-    """The node runs a release that doesn't understand the request."""
-
-
 class InContainer(HostError):
     """The user has to recreate the node's containers."""
 
@@ -99,7 +95,7 @@ class Host:
             answer = protocol.decode(done.output, *kinds, protocol.Refusal)
         except ValueError:
             if done.status == 2 and "wesher: error: " in done.errors:
-                raise TooOld("its wesher is too old for this command; run: wesher-owner upgrade FILE") from None
+                raise HostError("its wesher is too old for this command; run: wesher-owner upgrade FILE") from None
             raise self.explain(done, "its answer is invalid") from None
         if isinstance(answer, protocol.Refusal):
             raise (InContainer if answer.is_container else HostError)(answer.text)

@@ -131,7 +131,7 @@ def _parse_addresses(fd: int) -> list[Address]:
     addresses = []
     for line in Record(fd, BLOCKED_LINE_BYTES).saved:
         with suppress(ValueError):  # a damaged line, or the helper's deadline for inherited peers
-            addresses.append(ip_address(line.split()[0]))  # 1.0.0rc1 wrote a second word for some
+            addresses.append(ip_address(line))
     return addresses
 
 
