@@ -1,8 +1,8 @@
 """A Debian guest in QEMU, for tests that need another kernel than the host's. It starts for each job, and then ends.
 
-The guest runs the present state of the checkout, which it gets with the job. It uses no hardware acceleration, so that
-it is the same everywhere. It starts in about 6 s, and programs need 12 to 16 times as long as on the host. So there are
-few jobs, and each of them does much.
+The guest runs the present state of the checkout, which it gets with the job. It uses KVM where the host has it.
+Elsewhere it is emulated, starts in about 6 s, and programs need 12 to 16 times as long as on the host. So there are few
+jobs, and each of them does much.
 """
 
 from __future__ import annotations
@@ -184,7 +184,8 @@ def _qemu(image: Path, variant: Variant, work: Path) -> list[str]:
     return [
         *("qemu-system-x86_64", "-nodefaults", "-no-user-config", "-display", "none", "-nic", "none"),
         *variant.qemu_options,
-        *("-M", "q35,usb=off,vmport=off,hpet=off,sata=off,smbus=off", "-accel", "tcg,thread=multi,tb-size=512"),
+        *("-M", "q35,usb=off,vmport=off,hpet=off,sata=off,smbus=off"),
+        *("-accel", "kvm", "-accel", "tcg,thread=multi,tb-size=512"),  # QEMU takes the first that works
         *("-cpu", "Nehalem", "-smp", "2", "-m", "2048"),  # with later CPU models, programs in the guest failed
         *("-kernel", str(image / "vmlinuz"), "-initrd", str(image / "initrd.img")),
         *("-append", f"{KERNEL_ARGUMENTS} tsc_early_khz={_read_tsc_khz()} {variant.kernel_arguments}"),
