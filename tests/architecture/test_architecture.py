@@ -134,7 +134,7 @@ def find_imports(source: str, *, with_types: bool = False) -> Iterator[str]:
         if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING" and not with_types:
             pending += node.orelse
             continue
-        pending += ast.iter_child_nodes(node)
+        pending += (child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr))
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:

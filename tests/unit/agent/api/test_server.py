@@ -227,7 +227,7 @@ def test_clients_that_keep_their_connections_do_not_keep_others_out(tmp_path, se
     monkeypatch.setattr(control, "_REQUEST_TIMEOUT_S", 30)
 
     async def long() -> object:
-        return "x" * 10_000_000
+        return "x" * 1_000_000  # more than the socket's and the client's buffers hold
 
     async def scenario(at: str) -> None:
         kept = []
