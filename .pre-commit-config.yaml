@@ -3,7 +3,7 @@ repos:
   - repo: local
     hooks:
       - id: lint
-        name: ruff and mypy
+        name: linters
         entry: dist/test.sh --lint
         language: system
         files: \.(py|toml)$

@@ -1,26 +1,27 @@
-"""Every test belongs to exactly one level, and each command runs certain levels.
+"""Every test has exactly one level, which says how often it runs.
 
-    quick      pytest, or dist/test.sh --unprivileged
-    smoke      dist/test.sh, which runs `quick` too
-    full       .ci/run, after dist/test.sh
-    nightly    sudo dist/test-nightly.sh
-    deploy     sudo dist/test-deploy.sh
-    kubernetes sudo dist/test-kubernetes.sh
+    quick      dist/test.sh
+    full       sudo .ci/run all, which runs `quick` too
+    nightly    sudo .ci/run nightly
 
-A test has the level of its directory, unless a marker such as `pytest.mark.smoke` says otherwise. Levels only matter
+A test has the level of its directory, unless a marker such as `pytest.mark.full` says otherwise. Levels only matter
 when you pass `--level`. Without it, pytest runs every test in the files that you name.
 """
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-import pytest
+TESTS: Final = Path(__file__).parent
 
-LEVELS: Final = ("quick", "smoke", "full", "nightly", "deploy", "kubernetes")
+LEVELS: Final = ("quick", "full", "nightly")
 
 DIRECTORIES: Final = {
+    "kubernetes":   "nightly",
+    "deploy":       "nightly",
     "vm":           "full",
     "e2e":          "full",
     "interop":      "full",
@@ -32,23 +33,25 @@ DIRECTORIES: Final = {
     "architecture": "quick",
     "golden":       "quick",
     "unit":         "quick",
-    "deploy":       "deploy",
-    "kubernetes":   "kubernetes",
 }  # fmt: skip
 """The default level of each directory. They run in this order, slowest first, so that all workers finish together."""
 
 
-def get_directory(item: pytest.Item) -> str:
-    return item.path.relative_to(Path(__file__).parent).parts[0]
+@functools.cache
+def get_directory(path: Path) -> str:
+    return path.relative_to(TESTS).parts[0]
 
 
-def get_level(item: pytest.Item) -> str:
-    """Return the level of a test. If it is marked with several, the last one in LEVELS wins."""
-    marked = [level for level in LEVELS if item.get_closest_marker(level)]
-    return marked[-1] if marked else DIRECTORIES[get_directory(item)]
+def get_level(file: Path, markers: Collection[str]) -> str | None:
+    """Return the level of a test, or None outside DIRECTORIES. Of several markers, the last one in LEVELS wins."""
+    default = DIRECTORIES.get(get_directory(file))
+    return default and next((level for level in reversed(LEVELS) if level in markers), default)
 
 
-def select(items: list[pytest.Item], levels: list[str]) -> list[pytest.Item]:
-    """Return the tests of these levels, in the order of DIRECTORIES."""
-    chosen = [item for item in items if get_level(item) in levels]
-    return sorted(chosen, key=lambda item: list(DIRECTORIES).index(get_directory(item)))
+@functools.cache
+def may_have_quick_tests(path: Path) -> bool:
+    """Judge a file or directory by its text, which is much faster than importing it. A `quick` marker therefore has
+    to be in the test's own file."""
+    if DIRECTORIES.get(get_directory(path), "quick") == "quick":  # in an unknown one, a stray test must be noticed
+        return True
+    return any(b"mark.quick" in file.read_bytes() for file in (path.rglob("test_*.py") if path.is_dir() else [path]))

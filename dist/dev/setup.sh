@@ -58,6 +58,10 @@ install_packages() {
 install_kubernetes() {
   local prefix=$cache/cluster
   if [[ ! -e $prefix/complete ]]; then
+    if ! command -v micromamba >/dev/null; then
+      say "Kubernetes comes from conda-forge, so its tests can't run without micromamba: https://mamba.readthedocs.io"
+      return 0
+    fi
     say "installing Kubernetes"
     rm -rf "$prefix"
     micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge \

@@ -145,7 +145,7 @@ def missing() -> list[str]:
 @contextmanager
 def images() -> Iterator[None]:
     """Build the images of this checkout if necessary. No other test run can replace them within this context."""
-    needs(not missing(), f"{', '.join(missing())}: dist/test-deploy.sh installs them")
+    needs(not missing(), f"{', '.join(missing())}: dist/test.sh installs them")
     for directory in (CACHE, NAMES):
         directory.mkdir(parents=True, exist_ok=True)
     wanted = hashlib.sha256(read_files(*SOURCES, "dist/container") + repr(_list_builds()).encode()).hexdigest()

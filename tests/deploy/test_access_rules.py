@@ -18,7 +18,7 @@ from tests.lab import Lab, Node, until
 from tests.lab.ci import skip_but_in_ci
 from tests.lab.owner import Owner
 
-pytestmark = [pytest.mark.root, pytest.mark.nightly, needs_lasting_tables]
+pytestmark = [pytest.mark.root, needs_lasting_tables]
 
 MAKE_ROOT: Final = "mkdir -p /run/root/usr; cd /run/root; ln -s usr/lib usr/lib64 usr/bin ."
 NETWORK: Final = """

@@ -15,7 +15,6 @@ from tests.lab import bound
 
 pytestmark = [
     pytest.mark.root,
-    pytest.mark.nightly,
     pytest.mark.needs(
         all(map(shutil.which, ("qemu-system-aarch64", "cpio", "depmod"))), "qemu-system-arm, cpio or kmod"
     ),

@@ -25,7 +25,7 @@ from wesher.faults import Fault
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
 ANSIBLE: Final = Path("/var/cache/wesher/ansible/bin/ansible-playbook")
-"""dist/test-deploy.sh installs it."""
+"""dist/test.sh installs it."""
 
 NAMES: Final = ("db1", "web1", "web2")
 
@@ -70,7 +70,7 @@ def fleet(factory: MachineFactory, releases: Path, tmp_path: Path) -> Iterator[M
 def playbook(tmp_path: Path) -> str:
     """The guide's playbook, which is also in `tmp_path` as site.yml, next to an inventory."""
     if not ANSIBLE.exists():
-        skip_but_in_ci("Ansible is not there; run: sudo dist/test-deploy.sh")
+        skip_but_in_ci("Ansible is not there; run: sudo dist/test.sh tests/deploy/test_fleets.py")
     playbook = pages.FLEETS.find("- hosts:")
     (tmp_path / "site.yml").write_text(playbook)
     (tmp_path / "inventory").write_text("[servers]\n" + "\n".join(NAMES))

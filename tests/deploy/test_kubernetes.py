@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.needs(
         not find_missing_programs(),
-        f"{', '.join(find_missing_programs())}: dist/test-deploy.sh installs them if there is micromamba",
+        f"{', '.join(find_missing_programs())}: dist/test.sh installs them if there is micromamba",
     ),
 ]
 

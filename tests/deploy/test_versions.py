@@ -32,7 +32,7 @@ def test_a_version_that_would_sort_wrongly_is_not_built(tmp_path: Path, capfd: p
     assert "the version must look like" in capfd.readouterr().err
 
 
-@pytest.mark.needs(ANSIBLE.exists(), "Ansible; run: sudo dist/test-deploy.sh")
+@pytest.mark.needs(ANSIBLE.exists(), "Ansible; run: sudo dist/test.sh tests/deploy/test_versions.py")
 def test_the_role_chooses_the_newest_file(tmp_path: Path) -> None:
     plays = []
     for count, newest in enumerate(ASCENDING, start=1):

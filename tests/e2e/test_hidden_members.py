@@ -68,7 +68,7 @@ def test_servers_in_clouds_and_machines_in_homes_and_offices_are_one_mesh(make_l
     assert way(neighbour, first) == cloud.local_address(first)
 
 
-@pytest.mark.smoke
+@pytest.mark.quick
 @with_and_without_owner
 def test_hidden_members_use_their_own_network_or_a_relay(make_lab: MakeLab, begin: Begin) -> None:
     """Two homes have the same private addresses. A packet of full size passes the relay."""

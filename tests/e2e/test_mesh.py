@@ -67,7 +67,7 @@ def test_a_killed_node_that_returns_replaces_its_old_key(lab: Lab) -> None:
 
 
 @pytest.mark.guards("C-61", "C-75")
-@pytest.mark.smoke
+@pytest.mark.quick
 def test_a_node_leaves_the_mesh_after_sigterm_and_cleans_up(lab: Lab) -> None:
     """All others know it within 2 s. The hosts file of the node is the same as before its start."""
     before = [node.hosts() for node in lab.nodes]

@@ -83,7 +83,7 @@ def measure_cpu_s(daemon: Daemon, action: Callable[[], object], repeats: int) ->
     return read() - before
 
 
-@pytest.mark.smoke
+@pytest.mark.quick
 def test_a_revoked_node_neither_reads_nor_forges_gossip_whatever_certificate_it_shows(lab: Lab) -> None:
     db1, db2, stolen = lab.nodes
     start_signed(lab.nodes)

@@ -13,7 +13,6 @@ CORPUS = Path(__file__).parents[2] / "security" / "fuzz" / "corpus"
 
 @pytest.mark.guards("T-55")
 @pytest.mark.parametrize("target", TARGETS)
-@pytest.mark.smoke
 def test_each_input_of_the_corpus_passes_the_check_of_its_target(target):
     """The empty input is tested too, because libFuzzer always begins with it."""
     check = importlib.import_module(TARGETS[target]).check
@@ -28,7 +27,7 @@ def test_each_input_of_the_corpus_passes_the_check_of_its_target(target):
             raise
 
 
-@pytest.mark.smoke
+@pytest.mark.quick
 def test_the_helper_corpus_has_the_current_protocol_version():
     """After a version change, each old input would be refused at its first byte, and would test nothing else."""
     first_bytes = [path.read_bytes()[:1] for path in (CORPUS / "helper_protocol").iterdir()]

@@ -67,6 +67,7 @@ def test_the_decompression_gives_the_input_again(entry):
     assert decompress(compressed, len(data)) == data
 
 
+@pytest.mark.full
 def test_sixteen_megabytes_of_zeros_are_compressed_to_the_same_size_as_in_go():
     """This is the highest ratio of the format: 1243 to 1."""
     entry = next(entry for entry in VECTORS["lzw"] if entry.get("inlen", 0) > HUGE)

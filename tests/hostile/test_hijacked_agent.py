@@ -18,6 +18,8 @@ pytestmark = [pytest.mark.root, pytest.mark.needs(get_abi_version() > 0, "landlo
 
 FATAL = [attempt for attempt in ATTEMPTS.values() if attempt.expected == KILLED]
 NOT_FATAL = [attempt for attempt in ATTEMPTS.values() if attempt.expected != KILLED]
+SAMPLE = NOT_FATAL[::8]
+"""For dist/test.sh, because inspecting the host after every action is slow."""
 
 
 needs_tcp_rules = pytest.mark.needs(get_abi_version() >= 4, "landlock for TCP (Linux 6.7)")
@@ -27,7 +29,9 @@ def parametrize_attempts(attempts: list[Attempt], *marks: pytest.MarkDecorator) 
     """Make one test of each action, with its name. Those that Debian 12's own kernel can stop get `marks`."""
 
     def choose_marks(attempt: Attempt) -> Sequence[pytest.MarkDecorator]:
-        return [needs_tcp_rules] if attempt.name.startswith("TCP") and attempt.expected == "EACCES" else marks
+        if attempt.name.startswith("TCP") and attempt.expected == "EACCES":
+            return [needs_tcp_rules]
+        return [pytest.mark.quick] if attempt in SAMPLE else marks
 
     rows = [pytest.param(attempt, id=attempt.name, marks=choose_marks(attempt)) for attempt in attempts]
     return pytest.mark.parametrize("attempt", rows)

@@ -33,7 +33,7 @@ _COREFILE: Final = f""". {{
 
 @pytest.fixture(scope="session")
 def workshop() -> Iterator[Workshop]:
-    needs((TOOLS / "complete").exists(), "Kubernetes: dist/test-kubernetes.sh installs it")
+    needs((TOOLS / "complete").exists(), "Kubernetes: dist/test.sh installs it if there is micromamba")
     with MachineFactory(SUITES[0]) as factory:
         yield Workshop(factory)
 

@@ -1,4 +1,4 @@
-"""The parts of the installation under test, which is a virtual environment or a release (dist/test-release.sh)."""
+"""The parts of the installation under test, which is a virtual environment or a release (.ci/with-release)."""
 
 from __future__ import annotations
 

@@ -4,5 +4,5 @@
     events.py    what happens to a machine: a reboot, a power cut, a new address
     checks.py    what must hold afterwards: it heals, it fails closed, it tells the truth
 
-The other modules are the stage for these three. `sudo dist/test-matrix.sh` runs the rows.
+The other modules are the stage for these three. `sudo dist/test.sh --matrix` runs the rows.
 """

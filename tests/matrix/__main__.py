@@ -21,7 +21,7 @@ from tests.matrix.runner import run_guide
 
 def main() -> int:
     """Return the exit status."""
-    parser = argparse.ArgumentParser(prog="sudo dist/test-matrix.sh", description=__doc__)
+    parser = argparse.ArgumentParser(prog="sudo dist/test.sh --matrix", description=__doc__)
     parser.add_argument("patterns", nargs="*", metavar="ROWS", help="such as office, '*/reboot' or owner/upgrade/db1")
     parser.add_argument("--list", action="store_true", help="only print the names of the rows")
     parser.add_argument("--again", action="store_true", help="also run the rows that have passed")
@@ -35,6 +35,8 @@ def main() -> int:
     if options.list:
         print(*rows, sep="\n")
         return 0
+    if os.geteuid() != 0:
+        parser.error("the matrix boots machines, so run this with sudo")
 
     results = Results()
     pending = [row for row in rows if options.again or not results.has_passed(row)]

@@ -17,12 +17,20 @@ one."""
 
 NIGHTLY_SEEDS = 20
 
-MARKS = {"slow_second_day": pytest.mark.full}  # too slow for a smoke test
+FIRST_SEED_MARKS = {
+    **dict.fromkeys(SCENARIOS, pytest.mark.smoke),
+    **dict.fromkeys(("chaos", "half_is_cut_off", "one_moves", "any_fault_with_an_owner"), pytest.mark.quick),
+    "slow_second_day": (),
+}
+RUNS = [
+    pytest.param(scenario, seed, marks=() if seed else marks)
+    for scenario, marks in FIRST_SEED_MARKS.items()
+    for seed in range(SEEDS)
+]
 
 
 @pytest.mark.guards("T-39")
-@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.smoke), *range(1, SEEDS)])
-@pytest.mark.parametrize("scenario", [pytest.param(name, marks=MARKS.get(name, ())) for name in SCENARIOS])
+@pytest.mark.parametrize(("scenario", "seed"), RUNS)
 def test_the_mesh_keeps_all_rules_and_is_complete_in_time(scenario, seed):
     """The output of a failed run names the command that repeats it."""
     result = run(scenario, seed)

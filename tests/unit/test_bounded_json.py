@@ -29,6 +29,7 @@ def test_each_output_of_json_dumps_is_within_the_limits(value):
     check_limits(json.dumps(value).encode())
 
 
+@pytest.mark.full
 def test_the_status_of_the_largest_mesh_with_the_longest_names_is_read():
     """It has 8000 peers and 8000 refused members. Each name has 255 bytes that are no valid text."""
     name = "\udcff" * 255
@@ -41,6 +42,7 @@ def test_the_status_of_the_largest_mesh_with_the_longest_names_is_read():
     assert status | {"refused": None} == shown | {"refused": None}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("piece", [b"[],", b"1,", b'"",', b'""', b'{"":1},', b"[", b"[[[[]]]],"])
 def test_too_many_values_or_brackets_are_not_parsed(piece):
     """In memory, each of them is many times as large as in the text."""
@@ -48,6 +50,7 @@ def test_too_many_values_or_brackets_are_not_parsed(piece):
         parse_json(b"[" + piece * MAX_TOKENS, int)
 
 
+@pytest.mark.full
 def test_the_highest_allowed_number_of_values_is_parsed():
     assert len(parse_json(b"[" + b"1," * (MAX_TOKENS - 2) + b"1]", tuple[int, ...])) == MAX_TOKENS - 1
     with pytest.raises(ValueError, match=r"^more than"):

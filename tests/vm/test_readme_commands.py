@@ -1,6 +1,7 @@
 """The README's demo and live tests, on a machine whose kernel has WireGuard. The scripts in dist/ would install
 packages, and the guest has no network, so this runs what they run."""
 
+import re
 import shlex
 
 import pytest
@@ -28,9 +29,9 @@ def test_the_demo_passes_on_the_kernels_wireguard() -> None:
     assert "wireguard-go" not in run_in_guest("python3 -B -m tests.lab.demo")
 
 
-def test_the_live_tests_of_the_readmes_command_pass_on_the_kernels_wireguard() -> None:
+def test_the_main_paths_of_the_live_tests_pass_on_the_kernels_wireguard() -> None:
     """The guest is slow to collect tests, and lacks some of their libraries, so it is only given the right files."""
     files = [path for tier in LIVE_TIERS for path in sorted((CHECKOUT / "tests" / tier).glob("test_*.py"))]
-    chosen = [str(path.relative_to(CHECKOUT)) for path in files if "mark.smoke" in path.read_text()]
+    chosen = [str(path.relative_to(CHECKOUT)) for path in files if re.search("mark.(quick|smoke)", path.read_text())]
     assert chosen
-    run_in_guest(f"{PYTEST} --level smoke {shlex.join(chosen)}")
+    run_in_guest(f"{PYTEST} -m '(quick or smoke) and not (full or nightly)' {shlex.join(chosen)}")

@@ -36,6 +36,7 @@ print(*sys.modules)
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("owners", "loaded"), [(0, set()), (1, OWNERS_ONLY)])
 def test_the_agent_loads_pynacl_and_the_door_only_with_an_owner(owners: int, loaded: set[str], pytestconfig) -> None:
     """That holds even if its state file or another node has an owner's statements."""

@@ -195,6 +195,7 @@ def is_system_function(function: object) -> bool:
     return isinstance(owner, io.IOBase) or getattr(owner, "__name__", None) in {"posix", "io", "_io"}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("former", [render_state(OLD), NEWER, DAMAGED, None], ids=["ours", "newer", "damaged", "none"])
 def test_a_kill_at_any_step_of_a_start_keeps_a_complete_file_and_loses_nothing(path, former):
     """The file is the old one or the new one. The new one appears only after a necessary backup is complete."""
@@ -232,6 +233,7 @@ def test_a_kill_at_any_step_of_a_start_keeps_a_complete_file_and_loses_nothing(p
 ROUNDS = 150
 
 
+@pytest.mark.full
 def test_a_writer_killed_at_random_moments_keeps_a_complete_file_with_the_key(path):
     """The process does nothing but write long and short states. Each round begins with the files that the last one has
     left."""

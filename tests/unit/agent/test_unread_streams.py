@@ -73,6 +73,7 @@ def test_a_closed_stream_that_the_other_end_does_not_read_is_aborted(monkeypatch
     assert asyncio.run(bounded()) < SIZE
 
 
+@pytest.mark.full
 def test_a_closed_stream_that_was_read_to_its_end_causes_no_error_later(monkeypatch):
     """asyncio reports an error in the log if a stream is aborted after its end."""
     monkeypatch.setattr(gossip, "_LINGER_TIMEOUT_S", bound(0.3))

@@ -80,6 +80,7 @@ def test_each_line_has_a_level_a_subject_and_a_text(run, directory, helper):
     assert code == (4 if "\nerror" in out else 0)
 
 
+@pytest.mark.full
 def test_a_cluster_key_on_the_command_line_is_not_shown(directory):
     """The output only says that there is one. The process hides it from other users, as the daemon does."""
     private = ("--state-dir", f"{directory}/state", "--runtime-dir", f"{directory}/run")
@@ -218,6 +219,7 @@ def own_options(directory: Path) -> Iterator[tuple[str, ...]]:
         yield ("--bind-addr", "127.0.0.1", "--cluster-port", gossip_port, "--wireguard-port", wireguard_port)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("settings", "level", "text"),
     [
@@ -357,6 +359,7 @@ def test_a_closed_wireguard_port_is_named(get_findings, own_options):
     assert str(Fault.WIREGUARD_CLOSED(name="127.0.0.1", wireguard_port=port)) in text
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("max_datagram_bytes", "mtu", "fitting_mtu"),
     [
@@ -381,6 +384,7 @@ def test_a_path_that_drops_large_packets_is_named(get_findings, own_options, max
         assert text.endswith(f"; on both nodes, restart wesher with --mtu {fitting_mtu}")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("has_tcp", [True, False], ids=["only TCP answers", "nothing answers"])
 def test_the_path_mtu_is_not_called_fine_if_no_packet_has_arrived(get_findings, own_options, has_tcp):
     with FakeMember(KEY, tcp=has_tcp, udp=False) as member:

@@ -246,6 +246,7 @@ def run_with_output(output: int, directory: Path, *arguments: str) -> tuple[int,
     return done.returncode, done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("command", COMMANDS_WITH_OUTPUT, ids=" ".join)
 def test_a_full_disk_is_an_error_of_one_line(daemon_answers, tmp_path, command):
     """The status is 1, also for `--check`, which normally reports problems by status 4."""
@@ -277,6 +278,7 @@ def test_a_pipe_without_a_reader_causes_no_message(daemon_answers, tmp_path):
         os.close(writer)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("command", "status", "expected_error"),
     [
@@ -313,6 +315,7 @@ def test_the_check_of_a_healthy_mesh_prints_nothing(run, daemon_answers):
     assert (code, json.loads(out), err) == (0, {"degraded": []}, "")
 
 
+@pytest.mark.full
 def test_the_check_of_a_degraded_mesh_prints_a_line_for_each_problem(run, daemon_answers):
     """The status is 4. The lines are on stdout, and have no control characters."""
     daemon_answers["/status"] = DEGRADED
@@ -345,6 +348,7 @@ def watcher(tmp_path: Path, daemon_answers: dict[str, Any]) -> Iterator[Terminal
     watcher.close()
 
 
+@pytest.mark.full
 def test_watch_draws_each_change_until_it_is_interrupted(watcher, daemon_answers):
     """It clears the screen each time. Ctrl-C is its normal end, and no error."""
     cleared = b"\x1b[2J"
@@ -355,6 +359,7 @@ def test_watch_draws_each_change_until_it_is_interrupted(watcher, daemon_answers
     assert watcher.process.wait(20) == 0
 
 
+@pytest.mark.full
 def test_watch_continues_while_the_daemon_restarts(tmp_path, request):
     """It shows the error, and ends because of it only at its own start."""
     prepared = {"/status": GOOD}

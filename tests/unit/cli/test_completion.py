@@ -38,6 +38,7 @@ def complete(line: str, runtime_dir: Path = Path("/nonexistent")) -> set[str]:
     return {answer.partition(",")[2] for answer in done.stdout.splitlines() if answer}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("line", "expected"),
     [

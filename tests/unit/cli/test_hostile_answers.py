@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
@@ -63,6 +64,8 @@ COMMAND_PATHS = (
 SETTINGS = {"cluster_port": 7946, "wireguard_port": 51820, "overlay_net": "10.0.0.0/8", "hosts_suffix": "", "owner": ""}
 """The settings of the administrator. Another test lies about them."""
 
+get_hints = cache(get_type_hints)
+
 
 def make_value(kind: Any, text: str, name: str = "") -> Any:
     """Return JSON for a declared type. Each field that accepts `text` has it."""
@@ -70,7 +73,7 @@ def make_value(kind: Any, text: str, name: str = "") -> Any:
     if name in SETTINGS:
         return SETTINGS[name]
     if is_dataclass(kind):
-        hints = get_type_hints(kind, include_extras=True)
+        hints = get_hints(kind, include_extras=True)
         names = [field.name for field in fields(kind)]
         return {name.rstrip("_"): make_value(hints[name], text, name) for name in names}
     match get_origin(kind):
@@ -85,6 +88,7 @@ def make_value(kind: Any, text: str, name: str = "") -> Any:
     return make_value(arguments[0], text)  # of a union
 
 
+@cache
 def accepts(check: Any, text: str) -> bool:
     """Return whether a field with this check accepts `text`."""
     with suppress(ValueError):
@@ -123,7 +127,7 @@ COMMANDS = list(list_commands(cli))
 
 
 @pytest.mark.guards("F-75", "F-79", "F-97")
-@pytest.mark.parametrize("text", TRAPS)
+@pytest.mark.parametrize("text", [*TRAPS[:3], *(pytest.param(text, marks=pytest.mark.full) for text in TRAPS[3:])])
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
 def test_no_command_prints_a_command_of_the_attacker(
     ask_daemon: Run, tmp_path: Path, command: list[str], text: str

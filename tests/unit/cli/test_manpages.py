@@ -26,6 +26,7 @@ def make_pages(directory: Path, epoch: int = 86400) -> dict[str, str]:
     return {path.name: path.read_text("ascii") for path in directory.iterdir()}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("page", "options"), [("wesher.1", DAEMON_OPTIONS), ("wesher-privhelper.1", (*HELPER_OPTIONS, *LOG_OPTIONS))]
 )

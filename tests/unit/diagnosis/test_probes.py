@@ -72,6 +72,7 @@ def answering(reply: Callable[[bytes], bytes | None]) -> Iterator[int]:
         thread.join()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("reply", "fault", "failure"),
     [

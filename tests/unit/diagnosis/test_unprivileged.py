@@ -32,6 +32,7 @@ def probe_in_both_processes(
     return probe_contacts_as_agent(AGENT, contacts, settings), probe_contacts(contacts, settings)
 
 
+@pytest.mark.full
 def test_both_processes_find_the_same() -> None:
     """The contacts are a member, a host with another key, a closed port, an invalid name, and this node itself."""
     with FakeMember(KEY) as member, FakeMember(KEY[::-1]) as stranger:

@@ -31,6 +31,7 @@ def test_the_bytes_are_those_of_the_specification() -> None:
     assert encode_subnets(networks) == bytes.fromhex("02  10 0a2a  19 c0a80780")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("version", [4, 6])
 @given(data=st.data())
 def test_a_cut_anywhere_leaves_the_networks_before_it(data: st.DataObject, version: int) -> None:

@@ -520,6 +520,7 @@ RECORDS = st.builds(
 )
 
 
+@pytest.mark.full
 @settings(max_examples=300)
 @given(st.lists(RECORDS, max_size=8), st.randoms(use_true_random=False))
 def test_the_order_of_the_records_does_not_matter(records, rng):

@@ -8,7 +8,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from wesher.mesh import gob
@@ -218,7 +218,6 @@ def check_work_and_exception(data: bytes) -> None:
     assert reads <= 3 * len(data) + 2
 
 
-@settings(deadline=None)
 @given(st.binary(max_size=300))
 @example(b"\xff" * 4096)
 @example(b"\1" * 4096)
@@ -227,7 +226,6 @@ def test_arbitrary_bytes_cost_bounded_work_and_raise_only_gob_error(data: bytes)
     check_work_and_exception(data)
 
 
-@settings(deadline=None)
 @given(st.sampled_from([*VECTORS.values(), *FACTS.values(), *BOMBS.values(), *CYCLES.values()]), edits)
 def test_mutated_streams_cost_bounded_work_and_raise_only_gob_error(data: bytes, changes: list[Edit]) -> None:
     """Streams that are almost valid reach more code than random bytes."""

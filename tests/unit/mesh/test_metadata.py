@@ -9,7 +9,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from pathlib import Path
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from privhelper.addressing import Address
@@ -131,7 +131,6 @@ def test_a_claim_is_one_more_field_after_pubkey() -> None:
     assert encode(NodeMeta(V4, KEY, MetaFormat.V03, AddressClaim(3, 0x01020304, 0x80))) == expected
 
 
-@settings(deadline=None)
 @given(metas)
 def test_decoding_undoes_encoding(meta: NodeMeta) -> None:
     """This holds for every possible node."""
@@ -158,7 +157,6 @@ def test_the_longest_metadata_of_a_node_without_an_owner_are_the_expected_bytes(
     assert encode(NodeMeta(*own, keys, "1.2.3+sixteen.ch")).hex() == entry["hex"]
 
 
-@settings(deadline=None)
 @given(metas)
 def test_metadata_without_subnets_fit_with_any_certificate(meta: NodeMeta) -> None:
     """Go nodes refuse more than 512 bytes."""
@@ -309,7 +307,6 @@ def test_a_key_must_be_the_canonical_text_of_32_bytes(key: str) -> None:
     assert refusal(with_key(key)) == "bad_key"
 
 
-@settings(deadline=None)
 @given(st.binary(min_size=32, max_size=32))
 def test_a_canonical_key_is_accepted(key: bytes) -> None:
     """The policy decides later whether the key is weak, or this node's own."""
@@ -535,7 +532,6 @@ def check_outcome(outcome: NodeMeta | MetaError) -> None:
         assert decode(encode(outcome)) == outcome
 
 
-@settings(deadline=None)
 @given(st.binary(max_size=600))
 @example(b"\xff" * 4096)
 def test_arbitrary_bytes_raise_only_meta_error(data: bytes) -> None:
@@ -548,7 +544,6 @@ edits = st.lists(st.tuples(st.floats(0, 1), st.integers(0, 3), st.binary(max_siz
 corpus = st.sampled_from([*VECTORS.values(), *(bytes.fromhex(fact["hex"]) for fact in FACTS.values())])
 
 
-@settings(deadline=None)
 @given(corpus | metas.map(encode), edits)
 def test_mutated_metadata_are_refused_or_can_be_encoded_again(data: bytes, changes: list[Edit]) -> None:
     """Bytes that are almost valid reach more code than random bytes."""

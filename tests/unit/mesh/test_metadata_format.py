@@ -4,7 +4,7 @@ the right form at once, and later changes are rare."""
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.mesh.members import member
@@ -149,7 +149,6 @@ def test_a_configured_form_never_changes(setting, remembered):
 a_history = st.lists(st.tuples(st.floats(0.0, 40.0), st.lists(st.sampled_from(MetaFormat), max_size=3)), max_size=40)
 
 
-@settings(deadline=None)
 @given(a_history, st.none() | st.sampled_from(MetaFormat))
 def test_a_form_is_kept_for_a_minute_after_go_members_needed_it(history, remembered):
     """This holds in every history. The minute begins when the form is outvoted."""
@@ -165,7 +164,6 @@ def test_a_form_is_kept_for_a_minute_after_go_members_needed_it(history, remembe
             backed_at = now
 
 
-@settings(deadline=None)
 @given(a_history, st.none() | st.sampled_from(MetaFormat), st.lists(st.sampled_from(MetaFormat), max_size=3))
 def test_members_that_stay_get_their_form_at_the_announced_time(history, remembered, last):
     """One call at the time of `next_change` is enough. This time is never more than a minute away."""

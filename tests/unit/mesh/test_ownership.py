@@ -6,7 +6,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.owner import is_signed
@@ -73,7 +73,6 @@ some_statements = st.lists(
 # --- how statements merge
 
 
-@settings(deadline=None)
 @given(some_statements, st.data())
 def test_the_set_and_its_digest_do_not_depend_on_the_order_of_arrival(statements, data):
     one, other = start(*statements), start()
@@ -85,14 +84,12 @@ def test_the_set_and_its_digest_do_not_depend_on_the_order_of_arrival(statements
     assert not one.merge(statements)
 
 
-@settings(deadline=None)
 @given(some_statements, some_statements)
 def test_digests_are_equal_exactly_if_the_approvals_are(ours, theirs):
     one, other = start(*ours).statements, start(*theirs).statements
     assert (one.digest == other.digest) is (one.approvals.keys() == other.approvals.keys())
 
 
-@settings(deadline=None)
 @given(some_statements, some_statements)
 def test_a_revoked_key_stays_revoked(before, after):
     """No certificate brings it back, whoever has signed it and whenever it comes."""
@@ -102,7 +99,6 @@ def test_a_revoked_key_stays_revoked(before, after):
     assert ownership.authenticate(A.chain) is None
 
 
-@settings(deadline=None)
 @given(some_statements)
 def test_a_restart_forgets_no_statement(statements):
     before = start(*statements)

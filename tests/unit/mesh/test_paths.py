@@ -7,7 +7,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.protocol import LEARNED, Peer
@@ -62,6 +62,7 @@ def test_a_silent_tunnel_moves_to_a_relay_although_gossip_works(key: bytes, dela
     assert node.resets == [VIA_R1]
 
 
+@pytest.mark.full
 def test_a_relayed_tunnel_retries_the_direct_path_briefly_and_ever_more_rarely() -> None:
     node = Node(ANSWERING)
     node.working.remove(PUBLIC)
@@ -360,7 +361,7 @@ def run_with_watchdog(node: Node, seconds: float) -> None:
             node.end_punch(keeps_session=False)
 
 
-@settings(deadline=None)
+@pytest.mark.full
 @given(
     st.sampled_from([ANSWERING, HIDDEN, HIDDEN._replace(addresses=[])]),
     st.sampled_from([LOWER, HIGHER]),

@@ -8,7 +8,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 import pytest
-from hypothesis import assume, given, settings
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from privhelper.addressing import derive
@@ -306,7 +306,7 @@ def test_a_name_that_an_active_peer_loses_with_its_address_is_free_in_the_next_s
     assert [p.name for (p,) in selections[:3]] == ["B", "A", "A"]
 
 
-@settings(deadline=None)
+@pytest.mark.full
 @given(rivals, rivals)
 def test_an_active_peer_with_a_working_tunnel_stays_and_the_selection_settles(before, members):
     """The claims of others do not matter. Unless an active peer is refused, the first selection is already final."""
@@ -322,7 +322,7 @@ def test_an_active_peer_with_a_working_tunnel_stays_and_the_selection_settles(be
             assert last == first
 
 
-@settings(deadline=None)
+@pytest.mark.full
 @given(rivals, rivals, rivals)
 def test_without_handshakes_every_node_gives_an_address_to_the_same_member(members, one, other):
     """The active peers of a node matter only if keys or names are claimed twice, too."""
@@ -458,7 +458,7 @@ def test_of_two_retained_peers_the_active_one_is_kept():
     assert select_peers([], POLICY, {"z": peer("z")}, [older, peer("z")]).peers == (peer("z"),)
 
 
-@settings(deadline=None)
+@pytest.mark.full
 @given(rivals, rivals, rivals, st.integers(1, 4))
 def test_no_retained_peer_takes_anything_from_a_live_member(before, members, gone, max_peers):
     """With and without it, the same live members are wanted and refused, and the helper has room for them all."""
@@ -505,7 +505,6 @@ def test_a_member_that_the_helper_refuses_takes_no_place():
     assert [r.name for r in found.refused] == ["d", "e"]
 
 
-@settings(deadline=None)
 @given(st.permutations([*"abcdef"]))
 def test_the_result_does_not_depend_on_the_order_of_the_members(names):
     """Equal sets give equal tuples, so no set is sent again without a reason."""
@@ -515,7 +514,7 @@ def test_the_result_does_not_depend_on_the_order_of_the_members(names):
 # --- random members
 
 
-@settings(deadline=None)
+@pytest.mark.full
 @given(
     st.lists(a_member(), max_size=10, unique_by=lambda m: m.name),
     st.lists(a_member(), max_size=5, unique_by=lambda m: m.name),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -17,7 +18,8 @@ from wesher.swim.member import Member
 some_names = st.sets(st.sampled_from(RIVALS))
 
 
-@settings(deadline=None, max_examples=200)
+@pytest.mark.full
+@settings(max_examples=200)
 @given(st.sampled_from([2, 4, 1000]), st.data())
 def test_no_history_of_changes_leads_to_other_peers_than_a_fresh_start(max_peers: int, data: st.DataObject) -> None:
     policy = Policy(replace(POLICY.pinned, overlay_net=TINY, max_peers=max_peers), None, POLICY.own_key)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.addressing import derive
@@ -328,7 +328,7 @@ a_step = st.tuples(
 )
 
 
-@settings(deadline=None)
+@pytest.mark.full
 @given(st.lists(a_rival_record(), max_size=5, unique_by=lambda m: m.name), st.lists(a_step, max_size=15))
 def test_retained_peers_never_contradict_gossip_and_end_in_time(before, steps):
     """In every history, no peer of a live member is retained, none stays longer than its time, and in the end there is

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from wesher.mesh import metadata as node_meta
@@ -377,6 +377,7 @@ def test_sixteen_mebibytes_are_read_and_one_byte_more_is_refused() -> None:
     assert refusal(padded + b" ") == "larger than 16 MiB"
 
 
+@pytest.mark.full
 @pytest.mark.guards("F-46")
 @pytest.mark.parametrize("piece", [b"[],", b"{},", b'"":1,', b'[[[["",0]]]],'])
 def test_a_file_with_too_many_json_values_is_not_parsed(piece: bytes) -> None:
@@ -443,7 +444,6 @@ def test_undecodable_bytes_in_a_name_become_escaped_surrogates() -> None:
     assert parse_state(render_state(state)) == state
 
 
-@settings(deadline=None)
 @given(states)
 def test_parsing_undoes_rendering(state: SavedState) -> None:
     """This holds for names of any bytes and for both address families, with and without key, metadata and claim."""
@@ -451,7 +451,6 @@ def test_parsing_undoes_rendering(state: SavedState) -> None:
     assert parse_state(render_state(state)).remark is None
 
 
-@settings(deadline=None)
 @given(states)
 def test_a_rendered_file_is_ascii_with_one_line_for_the_key(state: SavedState) -> None:
     """So `grep ClusterKey` prints only the key, whatever names the nodes have."""
@@ -497,7 +496,6 @@ def parse_or_refuse(data: bytes) -> SavedState | StateError:
         return error
 
 
-@settings(deadline=None)
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_raise_only_state_error(data: bytes) -> None:
     """A damaged disk can return any bytes."""
@@ -506,7 +504,6 @@ def test_arbitrary_bytes_raise_only_state_error(data: bytes) -> None:
     assert isinstance(outcome, StateError) or outcome.nodes == ()
 
 
-@settings(deadline=None)
 @given(json_values, json_values, json_values)
 def test_a_value_of_a_wrong_type_never_costs_the_key(nodes: object, node: object, value: object) -> None:
     """The type of each value is checked before it is used."""
@@ -522,7 +519,6 @@ Edit = tuple[float, int, bytes]
 edits = st.lists(st.tuples(st.floats(0, 1), st.integers(0, 3), st.binary(max_size=4)), min_size=1, max_size=4)
 
 
-@settings(deadline=None)
 @given(st.sampled_from([GO_026, GO_MASTER, render_state(FULL)]), edits)
 def test_mutated_files_raise_only_state_error_and_never_quote_the_key(data: bytes, changes: list[Edit]) -> None:
     """A file that is accepted can be written and read again."""

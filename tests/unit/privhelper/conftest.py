@@ -1,14 +1,10 @@
-"""Fixtures for the tests of the helper. A server ends with its test, and examples of hypothesis have no time limit."""
+"""Fixtures for the tests of the helper. A server ends with its test."""
 
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import settings
 
 from tests.unit.privhelper.server_in_thread import Serving, Start
-
-settings.register_profile("untimed", deadline=None)
-settings.load_profile("untimed")
 
 
 @pytest.fixture

@@ -496,10 +496,11 @@ class PromisesWithAnOwner(Promises):
     pinned = OWNED
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("machine", [Promises, PromisesWithAnOwner])
 @pytest.mark.parametrize("count", [50, pytest.param(1000, marks=pytest.mark.nightly)])
 def test_the_promises_hold_in_random_histories(machine: type[Promises], count: int) -> None:
-    run_state_machine_as_test(machine, settings=settings(max_examples=count, stateful_step_count=40, deadline=None))
+    run_state_machine_as_test(machine, settings=settings(max_examples=count, stateful_step_count=40))
 
 
 @pytest.mark.parametrize(("key", "names"), [(TOKEN.public_key, {"web-1"}), (KEYS[0], {"web-2"})], ids=["token", "node"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ipaddress import ip_network
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -42,6 +43,7 @@ starts = st.builds(
 )
 
 
+@pytest.mark.full
 @given(starts)
 def test_the_helper_reads_the_data_that_the_launcher_wrote(start: Configuration) -> None:
     """This holds for all values that the options can have."""

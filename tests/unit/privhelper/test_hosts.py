@@ -156,7 +156,7 @@ MEGABYTE = b"".join(b"192.168.%d.%d host-%d # a comment\n" % (i >> 8 & 255, i & 
 INTERLEAVED = b"127.0.0.1 localhost\n" + LINES[0] + b"192.168.1.1 git\n" + LINES[1] + b"192.168.1.2 wiki"
 
 
-@settings(deadline=None)  # disks can be slow
+@pytest.mark.full
 @given(files(), st.lists(line_sets, max_size=4))
 @example(CRLF, [[A]])
 @example(b"127.0.0.1 localhost", [[A]])
@@ -184,7 +184,6 @@ edits = st.one_of(
 )
 
 
-@settings(deadline=None)  # disks can be slow
 @given(files(), st.lists(edits, max_size=12))
 @example(b"a", [("set", [A]), ("append", b"b"), ("set", [B]), ("restart", None), ("append", b"c"), ("set", [])])
 def test_lines_that_the_operator_appends_meanwhile_stay_to_the_byte(
@@ -244,7 +243,6 @@ def test_a_line_that_the_operator_appends_while_others_move_is_kept(how: str) ->
 
 
 @pytest.mark.guards("C-92")
-@settings(deadline=None)  # disks can be slow
 @given(files(), st.lists(line_sets, max_size=4))
 def test_only_managed_lines_are_written_before_the_end(content: bytes, sets: list[list[Line]]) -> None:
     """Each byte of the operator's keeps its offset, and is not even written again."""
@@ -262,7 +260,6 @@ def test_only_managed_lines_are_written_before_the_end(content: bytes, sets: lis
                 offset += len(piece)
 
 
-@settings(deadline=None)  # disks can be slow
 @given(files(), line_sets)
 def test_writing_the_same_lines_again_changes_nothing(content: bytes, lines: list[Line]) -> None:
     """This holds even if the operator's last line had no end."""
@@ -273,7 +270,6 @@ def test_writing_the_same_lines_again_changes_nothing(content: bytes, lines: lis
         assert once == path.read_bytes()
 
 
-@settings(deadline=None)  # disks can be slow
 @given(files(), line_sets)
 def test_the_lines_of_other_instances_stay_in_their_order(content: bytes, lines: list[Line]) -> None:
     """Lines with the old banner stay, too, because they may belong to the other instance."""
@@ -438,6 +434,7 @@ def test_only_lines_from_the_first_changed_one_are_written() -> None:
         assert {True} == {offset >= kept for verb, offset, _ in disk.steps if verb != "sync"}
 
 
+@pytest.mark.full
 @pytest.mark.guards("F-174")
 @given(st.lists(st.sets(st.integers(1, 40), max_size=20), min_size=1, max_size=8))
 def test_no_line_moves_in_a_file_that_a_resolver_reads_in_pieces(changes: list[set[int]]) -> None:
@@ -494,7 +491,6 @@ def test_the_names_in_the_operators_lines_are_taken(content: bytes, expected: se
     assert expected == parse_names(content)
 
 
-@settings(deadline=None)  # disks can be slow
 @given(files())
 def test_every_name_that_a_resolver_finds_is_taken(content: bytes) -> None:
     """This concerns only the operator's lines."""
@@ -821,6 +817,7 @@ KILLED = [
 ]
 
 
+@pytest.mark.full
 @pytest.mark.guards("F-10", "T-15", "T-49")
 @pytest.mark.parametrize(("content", "first", "second"), KILLED)
 def test_a_write_can_be_killed_after_any_byte(content: bytes, first: list[Line], second: list[Line]) -> None:
@@ -828,7 +825,7 @@ def test_a_write_can_be_killed_after_any_byte(content: bytes, first: list[Line],
     check_every_end(content, first, second)
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25)
 @given(files(), line_sets, st.booleans())
 def test_a_reader_finds_valid_lines_after_any_byte_of_a_write(content: bytes, lines: list[Line], is_long: bool) -> None:
     """Readers do not lock the file."""
@@ -839,7 +836,7 @@ def test_a_reader_finds_valid_lines_after_any_byte_of_a_write(content: bytes, li
 
 
 @pytest.mark.guards("T-15")
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(files(), line_sets, line_sets)
 def test_the_operators_bytes_are_restored_after_a_kill(content: bytes, first: list[Line], second: list[Line]) -> None:
     """The helper was killed between any two system calls. The next one stops properly."""

@@ -83,6 +83,7 @@ def test_each_row_of_the_table(linger: float | None, causes: tuple[Cause, ...], 
 HISTORIES = [causes for length in range(6) for causes in product(Cause, repeat=length)]
 
 
+@pytest.mark.full
 @pytest.mark.guards("F-85", "F-86")
 @pytest.mark.parametrize("linger", [LAUNCHED, LISTENING])
 def test_only_a_stop_by_the_administrator_opens_addresses(linger: float | None) -> None:
@@ -100,6 +101,7 @@ def test_nothing_opens_addresses_under_a_service_manager() -> None:
         assert not lifetime.unblocks
 
 
+@pytest.mark.full
 def test_an_agent_can_neither_keep_a_stopped_helper_nor_end_a_listening_one_all_the_time() -> None:
     """After the first signal, the helper ends within ten seconds. Without one, it runs for two seconds at least."""
     for causes in HISTORIES:
@@ -110,6 +112,7 @@ def test_an_agent_can_neither_keep_a_stopped_helper_nor_end_a_listening_one_all_
             assert live(LISTENING, *causes).end_at >= START + SHORTEST_LIFE_S
 
 
+@pytest.mark.full
 def test_a_restart_leaves_the_tunnels_only_to_a_next_helper_and_never_after_a_stop_or_bye() -> None:
     """The helper then ends at once. Nothing that comes later lets it continue, or changes the exit status."""
     for causes in HISTORIES:

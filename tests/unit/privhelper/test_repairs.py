@@ -192,6 +192,7 @@ def test_the_regular_check_finds_what_the_kernel_does_not_report(start: Start, m
     assert serving.helper.device.port == 51820
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("no_pauses")
 def test_a_failed_repair_is_logged_and_tried_again(start: Start, capfd: pytest.CaptureFixture[str]) -> None:
     serving = start()

@@ -16,7 +16,7 @@ from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper import wireguard
@@ -266,7 +266,6 @@ uapi_lines = st.one_of(
 )
 
 
-@settings(deadline=None)
 @given(answer=st.lists(uapi_lines, max_size=6).map("\n".join))
 def test_every_answer_gives_a_reading_that_fits_into_a_reply_or_os_error(answer: str) -> None:
     """There is no other exception."""

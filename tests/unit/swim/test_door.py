@@ -8,7 +8,7 @@ from ipaddress import IPv6Address
 from itertools import product
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from security.fuzz.targets import door as attack
@@ -64,6 +64,7 @@ def read_packet(plain: bytes, receiver: Keys) -> tuple[object, ...]:
 # --- the door changes nothing
 
 
+@pytest.mark.full
 @pytest.mark.guards("T-62")
 @pytest.mark.guards("F-113")
 @pytest.mark.parametrize("is_waiting", [False, True])
@@ -74,7 +75,6 @@ def test_no_message_in_any_disguise_changes_a_node(is_waiting, move):
         attack.check(bytes([is_waiting, move, kind, wrapping, kind, wrapping]))
 
 
-@settings(deadline=None)
 @given(st.lists(st.integers(0, len(attack.MESSAGES)), max_size=60).map(bytes), st.binary(max_size=40))
 def test_no_sequence_of_them_does_either(choices, rest):
     attack.check(choices + rest)

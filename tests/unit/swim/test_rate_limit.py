@@ -180,6 +180,7 @@ def test_received_bytes_count_only_on_streams_that_other_nodes_opened():
     assert node.counters["asked too often"] == 1
 
 
+@pytest.mark.full
 @pytest.mark.guards("T-56")
 def test_a_hundred_nodes_behind_one_address_join_at_once():
     """After a power cut, they may all join through the same member, which sees only one source address."""

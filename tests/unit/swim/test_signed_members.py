@@ -215,6 +215,7 @@ def test_a_node_that_accepts_unsigned_ones_announces_itself_on_the_link_in_their
     assert call.plain != encode_knock(A.public_key)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("keys", "is_taken", "asks_soon"), [(WEB, True, True), (WEB, False, False), (C, True, False)], ids=range(3)
 )

@@ -114,6 +114,7 @@ def test_a_hidden_node_knows_a_member_that_has_joined_before_its_tunnels_worked(
     network.until(lambda: "other" in hidden.live(), within=1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(5))
 def test_hidden_nodes_learn_the_new_key_of_their_only_relay(seed):
     """The relay has started again, and their tunnels to it fail. One of them has informed it about the others. So it
@@ -176,6 +177,7 @@ def test_a_deferred_answer_has_the_latest_metadata(is_reported):
     assert (answered_at - reported_at < DEFERRED_REPLY_DELAY_S / 2) is is_reported
 
 
+@pytest.mark.full
 def test_all_members_learn_of_a_joining_node():
     """It joins through one member. The others learn of it by gossip, or with the next push/pulls.
 
@@ -219,6 +221,7 @@ def test_clusters_with_different_keys_stay_apart():
     assert ours.node.counters == {"undecryptable": 1}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(3))
 def test_twenty_nodes_that_start_together_all_know_each_other(seed):
     """All join through the first one at the same time. These push/pulls take 0.1 s, and gossip does the rest.
@@ -521,6 +524,7 @@ def test_the_same_seed_gives_the_same_bytes():
     assert first != other
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("streams", ["with stream pings", "without"])
 def test_packet_loss_does_not_make_members_die(streams):
     """Ten nodes lose every tenth datagram for two minutes.

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.lab.captured_gossip import dissect_line
@@ -175,7 +175,6 @@ def test_hex_digits_can_be_in_upper_case_and_have_spaces():
     assert dissect_line(f"  udp   {data}\n", KEYRING) == udp(encode(Nack(1)))
 
 
-@settings(deadline=None)
 @given(
     st.sampled_from(["udp", "tcp"]),
     st.binary(max_size=200).map(lambda plain: KEYRING.encrypt(plain, b"", NONCE))

@@ -44,6 +44,7 @@ def make_stream(plain: bytes) -> bytes:
     return header + RING.encrypt(plain, header, NONCE)
 
 
+@pytest.mark.full
 @pytest.mark.guards("F-18", "T-52")
 @pytest.mark.parametrize("bomb", PACKETS)
 def test_a_datagram_stays_within_its_limits_for_memory_and_work(bomb):
@@ -55,6 +56,7 @@ def test_a_datagram_stays_within_its_limits_for_memory_and_work(bomb):
     assert work <= LINES_PER_BYTE * (len(datagram) + MAX_DECOMPRESSED_PACKET_BYTES) + LINES_PER_PART * MAX_PACKET_PARTS
 
 
+@pytest.mark.full
 @pytest.mark.guards("T-52")
 @pytest.mark.parametrize("bomb", STREAMS)
 def test_a_stream_stays_within_its_limits_for_memory_and_work(bomb):

@@ -4,7 +4,7 @@ import contextlib
 
 import msgpack
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.lab.stream_messages import encode_for_stream
@@ -129,14 +129,12 @@ BAD_VALUES = [
 BAD_NAMES = [None, "", "n" * 256]
 
 
-@settings(deadline=None)
 @given(packet_messages)
 def test_a_packet_message_is_the_same_after_encoding_and_decoding(message):
     """This holds for all fields of all types."""
     assert decode_packet_message(encode(message)) == message
 
 
-@settings(deadline=None)
 @given(stream_messages)
 def test_a_stream_message_is_the_same_after_encoding_and_decoding(message):
     """This holds for all fields of all types. No entry is rejected."""
@@ -152,7 +150,6 @@ def test_a_user_message_on_a_stream_is_the_same_after_encoding_and_decoding(payl
     assert decode_stream_message(encode_for_stream(message) + trailing) == message
 
 
-@settings(deadline=None)
 @given(stream_messages, st.binary(max_size=20))
 def test_bytes_after_a_stream_message_are_ignored(message, trailing):
     """Go's decoders do the same."""

@@ -4,7 +4,7 @@ import contextlib
 import tracemalloc
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from security.fuzz.targets import lzw as lzw_target
@@ -33,21 +33,18 @@ def get_error_code(data: bytes, limit: int = 1000) -> str:
     return caught.value.code
 
 
-@settings(deadline=None)
 @given(st.binary(max_size=6000) | st.lists(st.sampled_from(b"ab"), max_size=9000).map(bytes))
 def test_compressed_data_can_be_decompressed(data):
     """The limit is exactly their size."""
     assert decompress(compress(data), len(data)) == data
 
 
-@settings(deadline=None)
 @given(st.binary(max_size=300), st.integers(0, 1000))
 def test_any_bytes_decompress_within_the_limit_or_raise_wire_error(data, limit):
     with contextlib.suppress(WireError):
         assert len(decompress(data, limit)) <= limit
 
 
-@settings(deadline=None)
 @given(st.lists(st.sampled_from([65, 66, CLEAR]) | st.integers(0, 300), max_size=1200), st.integers(0, 3000))
 def test_a_simple_decoder_gives_the_same_results(numbers, limit):
     """It was written from the description of the format. The codes include some that no encoder writes."""

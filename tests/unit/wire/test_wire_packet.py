@@ -4,7 +4,7 @@ import contextlib
 import zlib
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.lab.compression import compress_message
@@ -56,7 +56,6 @@ messages = st.builds(Suspect, st.integers(0, 99), st.text(max_size=5), st.text(m
 )
 
 
-@settings(deadline=None)
 @given(st.lists(messages, min_size=1, max_size=127), st.binary(min_size=12, max_size=12))
 def test_encrypted_messages_are_decrypted_in_their_order(sent, nonce):
     """A single message is sent alone, and several are sent as a compound."""
@@ -82,7 +81,6 @@ def layered(draw: st.DrawFn, depth: int = 3) -> tuple[bytes, list[object]]:
     return plain, [message for _, found in inside for message in found]
 
 
-@settings(deadline=None)
 @given(layered(), st.booleans())
 def test_messages_in_any_layers_are_read_in_their_order(wrapped, crc):
     """Other senders may nest the layers like this, with a CRC around all of them."""
@@ -96,7 +94,6 @@ def test_any_unencrypted_datagram_raises_wire_error(data):
     assert get_error_code(data)
 
 
-@settings(deadline=None)
 @given(
     st.binary(max_size=300)
     | st.lists(st.binary(max_size=60), max_size=20).map(lambda parts: compound(*parts))

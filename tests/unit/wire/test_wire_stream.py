@@ -3,7 +3,7 @@
 import contextlib
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.lab.compression import compress_message
@@ -43,7 +43,6 @@ def get_error_code(data: bytes, **options: int) -> str:
     return caught.value.code
 
 
-@settings(deadline=None)
 @given(messages, st.booleans(), st.lists(st.integers(0, 400)), st.binary(max_size=9))
 def test_a_stream_that_arrives_in_any_pieces_gives_its_message_once(message, compress, sizes, trailing):
     """Pieces can be empty, and other bytes can follow the message."""
@@ -78,7 +77,6 @@ def test_any_bytes_give_no_message_or_raise_wire_error(data):
         assert reader.buffered_bytes == 0
 
 
-@settings(deadline=None)
 @given(st.binary(max_size=300) | st.binary(max_size=300).map(compress_message))
 def test_any_plaintext_gives_a_message_or_raises_wire_error(plain):
     """Here the sender has the key."""

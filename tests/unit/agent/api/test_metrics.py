@@ -153,6 +153,7 @@ def test_a_member_without_a_tunnel_has_only_its_state():
     assert {name for name, labels in found if "peer" in dict(labels)} == {"wesher_peer_state"}
 
 
+@pytest.mark.full
 @given(st.sets(st.text(min_size=1, max_size=70) | st.text("\\\"'{}=,n ~", min_size=1)))
 def test_no_name_breaks_the_format(names):
     """The names of possible peers arrive as they are. All others are left out."""

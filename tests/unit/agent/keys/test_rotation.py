@@ -162,6 +162,7 @@ def test_an_invalid_cluster_key_is_refused(monkeypatch, text):
     run_with_rotation(monkeypatch, run)
 
 
+@pytest.mark.full
 @pytest.mark.guards("F-55")
 def test_many_changes_of_the_keys_are_announced_slowly(monkeypatch):
     """Each announcement raises the incarnation. If it is too far ahead of the clock, the members ignore this

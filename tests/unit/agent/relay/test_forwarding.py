@@ -206,6 +206,7 @@ def test_data_packets_have_no_rate_limit() -> None:
     assert all(mesh.send(packet, b) for _ in range(10_000))
 
 
+@pytest.mark.full
 def test_a_flood_of_handshakes_needs_little_memory_and_leaves_room_for_the_others() -> None:
     """Each index is remembered for some minutes."""
     mesh = Fixture()

@@ -494,7 +494,8 @@ class Run:
         return [peer for peer in peers if not peer.relay_port or peer.endpoint in relays]
 
 
-@settings(deadline=None, max_examples=200)
+@pytest.mark.full
+@settings(max_examples=200)
 @given(st.lists(an_event, max_size=12))
 def test_after_any_events_the_helper_has_the_acceptable_peers_and_the_unchanged_were_left_alone(events) -> None:
     async def play() -> None:

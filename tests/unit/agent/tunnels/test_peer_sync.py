@@ -177,7 +177,8 @@ def a_change(draw: st.DrawFn) -> Member:
     return draw(st.sampled_from([public, hide(public), replace(public, addr=bytes((192, 0, 2, 251)))]))
 
 
-@settings(deadline=None, max_examples=40)
+@pytest.mark.full
+@settings(max_examples=40)
 @given(st.lists(st.tuples(a_change(), st.sampled_from([0.5, 0.5, 10.0])), min_size=3, max_size=8))
 def test_passing_on_only_the_changes_has_the_same_effect_as_passing_on_everything(
     history: list[tuple[Member, float]],

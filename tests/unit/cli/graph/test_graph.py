@@ -144,6 +144,7 @@ def test_the_text_of_a_large_mesh_has_no_matrix():
     ]
 
 
+@pytest.mark.full
 def test_a_mesh_in_two_halves_is_one_line():
     """A line for each member would be too much."""
     size = 300
@@ -155,6 +156,7 @@ def test_a_mesh_in_two_halves_is_one_line():
     ]
 
 
+@pytest.mark.full
 def test_there_are_never_more_than_a_hundred_differences():
     """Members can lie, so that each has other differences."""
     answer = break_links(300, *((number, number + 1) for number in range(299)))
