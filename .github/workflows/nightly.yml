@@ -9,29 +9,38 @@ permissions:
   contents: read
 
 jobs:
-  nightly:
+  test:
+    uses: ./.github/workflows/parts.yml
+    with:
+      group: nightly
+
+  outdated:
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Download the newest release, to check its bundled packages for updates
+      - name: Check the newest release's bundled packages for updates
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
           tag=$(gh release list --exclude-drafts --limit 1 --json tagName --jq '.[].tagName')
-          if [ -n "$tag" ]; then gh release download "$tag" --pattern '*.run' --dir dist/out; fi
-      - name: Run the slow tests, and seeds that no earlier run has tried
-        run: .ci/in-debian dist/test-nightly.sh --seeds 20 --first-seed $((GITHUB_RUN_NUMBER * 20))
+          [ -n "$tag" ] || exit 0
+          gh release download "$tag" --pattern '*.run' --dir dist/out
+          .ci/in-debian sh -c 'printf "%s\n" dist/out/*.run | xargs -n 1 dist/dev/outdated.sh'
 
   # Most bugs in the choice of paths have taken thousands of seeds to show up.
   seeds:
-    name: 500 seeds of ${{ matrix.scenario }}
+    name: ${{ matrix.seeds }} seeds of ${{ matrix.scenario || 'every scenario' }}
     strategy:
       fail-fast: false
       matrix:
-        scenario: [second_day, owned_second_day, slow_second_day]
+        include:
+          - { seeds: 20, from: 0 }
+          - { seeds: 500, from: 1000000, scenario: second_day }
+          - { seeds: 500, from: 1000000, scenario: owned_second_day }
+          - { seeds: 500, from: 1000000, scenario: slow_second_day }
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
@@ -39,23 +48,10 @@ jobs:
         with:
           persist-credentials: false
       - name: Run seeds that no earlier run has tried
-        # The unit tests create the environment. The first million seeds are left to the job above, and to developers.
+        # The unit tests create the environment.
         run: |
-          first=$((1000000 + GITHUB_RUN_NUMBER * 500))
+          first=$((${{ matrix.from }} + GITHUB_RUN_NUMBER * ${{ matrix.seeds }}))
           .ci/in-debian sh -ec "
             dist/test.sh tests/unit/mesh/test_paths.py
-            /var/cache/wesher/dev/bin/python -m tests.sim ${{ matrix.scenario }} --seeds 500 --first-seed $first --jobs $(nproc)"
-
-  systemd:
-    name: ${{ matrix.script }}
-    strategy:
-      fail-fast: false
-      matrix:
-        script: [dist/test-deploy.sh, dist/test-matrix.sh]
-    runs-on: ubuntu-24.04
-    timeout-minutes: 300
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - run: .ci/in-debian ${{ matrix.script }}
+            /var/cache/wesher/dev/bin/python -m tests.sim ${{ matrix.scenario }} \
+              --seeds ${{ matrix.seeds }} --first-seed $first --jobs $(nproc)"

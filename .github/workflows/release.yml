@@ -1,4 +1,6 @@
-# Pushing a tag such as v1.0.0 builds the release files and attaches them to a draft, which you then publish by hand.
+# Pushing a tag such as v1.0.0 builds the release files and, once all parts of CI have passed, attaches them to a draft,
+# which you then publish by hand.
+#
 # To pick up Debian's fixes later, run this workflow on the same tag with a higher build number. The files are then only
 # kept as the run's artifact, for you to put in place of the published ones.
 #
@@ -21,6 +23,12 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    if: github.event_name == 'push'
+    uses: ./.github/workflows/parts.yml
+    with:
+      group: all
+
   build:
     if: github.event_name != 'release'
     runs-on: ubuntu-24.04
@@ -46,7 +54,7 @@ jobs:
 
   draft:
     if: github.event_name == 'push'
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
