@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from tests.e2e.diagnosis import why
-from tests.e2e.mesh import start, status
+from tests.e2e.mesh import USERS, start, status
 from tests.e2e.owned_mesh import start_approved
 from tests.e2e.test_tokens import SETTINGS, assert_refused, join
 from tests.lab import Daemon, Lab, Node, Router, make_public, pages, until
@@ -28,7 +28,7 @@ STREAM_MODULE: Final = Path("/var/cache/wesher/libnginx-mod-stream/usr/lib/nginx
 
 def redirect_port(server: Node) -> None:
     """Load the rule of wesher-443.service."""
-    server.run("sh", "-c", (pages.ROOT / "dist/systemd/redirect-443").read_text())
+    server.run("env", f"WESHER_USER={USERS}", "sh", "-c", (pages.ROOT / "dist/systemd/redirect-443").read_text())
 
 
 def set_up(lab: Lab) -> tuple[Node, Node, Router]:

@@ -47,6 +47,7 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
             raise UserError(f"cannot write {error.filename or 'to /etc or /usr'}: {error.strerror}") from None
         if can_run_services():
             _restart_services(outdated, release, say, can_roll_back=not is_packaged)
+            _renew_one_shot_services()
             if take_over or not go_files:
                 _provide_wireguard(start=not go_files)
         if not is_packaged:
@@ -68,6 +69,7 @@ def install_on_trial(release: str) -> None:
     _load_system_files()
     if failed := services.restart([*outdated]):
         raise UserError(f"{failed[0]} failed to start; see: sudo journalctl -u {failed[0]}")
+    _renew_one_shot_services()
 
 
 def list_next_steps() -> list[str]:
@@ -174,6 +176,11 @@ def _restart_services(
     systemctl("daemon-reload")
     outcome = "was restored, but failed to start too" if services.restart(units) else "is running again"
     raise UserError(f"{problem}. {os.path.basename(previous)} {outcome}; see: sudo journalctl -u {failed[0]}")
+
+
+def _renew_one_shot_services() -> None:
+    """These run no Python that would show them to be outdated, but what they have set up lasts."""
+    run_program("systemctl", "try-restart", "wesher-443.service")
 
 
 def _provide_wireguard(*, start: bool) -> None:
