@@ -10,7 +10,8 @@ import pytest
 
 from tests.deploy.lan import ADDRESS, await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.releases import RUN, Layers
+from tests.deploy.mesh import start_pair
+from tests.deploy.releases import LATER, ROOT, RUN, Layers
 from tests.e2e.guests import FILE, LINK, connect
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, overlay_addresses, start
 from tests.lab import Lab, until
@@ -70,3 +71,23 @@ def test_guests_have_access_after_each_boot(
             assert machine.run("systemctl", "is-active", SERVICE).out == "inactive\n"
             assert not has_file(machine)
             assert "wesher gateway" not in machine.run_ok("systemctl", "cat", SERVICE)
+
+
+@pytest.mark.guards("F-199")
+def test_a_wireguard_go_that_serves_guests_as_root_is_reported_and_ends_with_an_upgrade(machine: Machine) -> None:
+    def is_served_by_root() -> bool:
+        sockets = machine.run_ok("ss", "-lunpe", "sport = 51821")
+        assert ":51821" in sockets
+        return "pid=" in sockets and "uid:" not in sockets  # ss leaves out uid 0
+
+    start_pair(machine)
+    machine.run_ok(*ADD, "laptop")
+    unconfined = f"s|IMPLEMENTATION=.*|IMPLEMENTATION={ROOT}/current/bin/wireguard-go|"
+    machine.run_ok("sed", "-i", unconfined, f"/etc/systemd/system/{SERVICE}.service.d/wesher.conf")
+    machine.run_ok("sh", "-ec", f"systemctl daemon-reload; systemctl restart {SERVICE}")
+    assert is_served_by_root() or LINK in machine.run_ok("ip", "link", "show", "type", "wireguard")
+    assert ("runs as root" in machine.run("wesher", "status", "--check").out) == is_served_by_root()
+
+    assert RUN.install(machine, LATER).status == 0
+    assert not is_served_by_root()
+    assert "runs as root" not in machine.run("wesher", "status", "--check").out

@@ -184,3 +184,22 @@ def test_a_member_that_phones_cannot_reach_asks_for_an_endpoint(make_lab: Callab
         f"phones cannot reach {node.address}; run this on a public node, or pass --endpoint"
         in node.wesher("guest", "add", "phone", check=False).stderr
     )
+
+
+@pytest.mark.guards("F-199")
+@pytest.mark.parametrize(("port", "capabilities"), [(51821, 0), (443, 1 << 10)], ids=["none", "CAP_NET_BIND_SERVICE"])
+def test_the_guests_port_is_served_by_the_kernel_or_from_a_sandbox(
+    make_lab: Callable[[int], Lab], port: int, capabilities: int
+) -> None:
+    server, laptop = make_lab(2).nodes
+    start(server)
+    until(lambda: status(server), 10, "the server is up")
+    connect(laptop, server.wesher("guest", "add", "laptop", "--endpoint", f"{server.address}:{port}").stdout)
+    until(lambda: laptop.ping(overlay_address(server)), 10, "the laptop reaches the server")
+
+    pids = set(re.findall(r"pid=(\d+)", server.run("ss", "-lunp", f"sport = {port}").stdout))
+    assert pids or LINK in server.run("ip", "link", "show", "type", "wireguard").stdout
+    for pid in pids:
+        process = dict(re.findall(r"(\w+):\t(.*)", server.run("cat", f"/proc/{pid}/status").stdout))
+        assert "0" not in process["Uid"].split()
+        assert (int(process["CapPrm"], 16), process["NoNewPrivs"], process["Seccomp"]) == (capabilities, "1", "2")

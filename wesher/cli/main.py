@@ -101,6 +101,7 @@ _COMMANDS: Final = {
     "rpc": _Entry("internal.rpc", ""),
     "service": _Entry("internal.service", ""),
     "upgrade": _Entry("internal.upgrade", ""),
+    "wesher-guests": _Entry("internal.guests", ""),
 }
 
 
@@ -138,7 +139,7 @@ class DefaultAgentGroup(click.Group):
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands from the table, without importing any of them."""
-        width = max(map(len, _COMMANDS))
+        width = max(len(name) for section in _SECTIONS.values() for name in section)
         for heading, section in _SECTIONS.items():
             with formatter.section(heading):
                 formatter.write_dl([(name.ljust(width), entry.summary) for name, entry in section.items()])

@@ -33,7 +33,6 @@ from wesher.gateway.rules import NAMES_PORT
 from wesher.gateway.settings import adopt_running_rules, read_forwarding, read_overlays
 from wesher.host.files import prepare_file, read_text
 from wesher.host.programs import find_own_command, run_program
-from wesher.host.release import ROOT, find_release
 from wesher.host.systemd import has_systemd
 from wesher.messages import CommandError, UserError
 from wesher.options import GUESTS_FILE, parse_accepted_routes
@@ -42,6 +41,10 @@ from wesher.swim.io import is_private
 SERVICE: Final = f"wg-quick@{GUESTS_INTERFACE}"
 _DROP_IN_DIR: Final = f"/etc/systemd/system/{SERVICE}.service.d"
 _DROP_IN: Final = f"{_DROP_IN_DIR}/wesher.conf"
+_UAPI_SOCKET: Final = f"/run/wireguard/{GUESTS_INTERFACE}.sock"
+
+_USERSPACE_VARIABLE: Final = "WG_QUICK_USERSPACE_IMPLEMENTATION"
+"""Names the program that wg-quick runs, as root, if the kernel has no WireGuard; see cli/internal/guests.py."""
 
 _DEFAULT_NETS: Final = {
     4: ("172.31.87.0/24", "192.168.187.0/24", "10.187.187.0/24"),
@@ -151,16 +154,37 @@ def _update_link() -> None:
         _run("wg-quick", "up", GUESTS_INTERFACE)
 
 
+def renew_service() -> None:
+    """Bring the service's drop-in up to date after an installation, and restart the link only if root is serving it.
+    Raises UserError."""
+    if os.path.exists(_DROP_IN):
+        _write_drop_in("wesher")  # the installer itself runs from a directory that won't last
+        _run("systemctl", "daemon-reload")
+        if _is_served_by_root():
+            _run("systemctl", "try-restart", SERVICE)
+
+
+def _is_served_by_root() -> bool:
+    """Return whether wg-quick has started wireguard-go without us. Its control socket belongs to its user."""
+    with suppress(OSError):
+        return os.lstat(_UAPI_SOCKET).st_uid == 0
+    return False
+
+
 def _enable_service() -> None:
-    lines = ["[Service]", *(f"ExecStart{when}={find_own_command()} gateway" for when in ("Pre", "Post"))]
-    lines += [f"Environment={name}={value}" for name, value in _list_wg_quick_variables().items()]
+    _write_drop_in(find_own_command())
+    _run("systemctl", "enable", "--quiet", SERVICE)  # this also makes systemd read the drop-in
+
+
+def _write_drop_in(wesher: str) -> None:
+    lines = ["[Service]", *(f"ExecStart{when}={wesher} gateway" for when in ("Pre", "Post"))]
+    lines.append(f"Environment={_USERSPACE_VARIABLE}={wesher}")
     try:
         os.makedirs(_DROP_IN_DIR, exist_ok=True)
         with prepare_file(_DROP_IN, "\n".join([*lines, ""])) as commit:
             commit()
     except OSError as error:
         raise UserError(f"{_DROP_IN} cannot be written: {error.strerror}; fix that and try again") from None
-    _run("systemctl", "enable", "--quiet", SERVICE)  # this also makes systemd read the drop-in
 
 
 def _disable_service(*options: str) -> None:
@@ -171,15 +195,9 @@ def _disable_service(*options: str) -> None:
     _run("systemctl", "daemon-reload")
 
 
-def _list_wg_quick_variables() -> dict[str, str]:
-    """Point wg-quick to a release's wireguard-go, which it uses if the kernel has no WireGuard."""
-    return {"WG_QUICK_USERSPACE_IMPLEMENTATION": f"{ROOT}/current/bin/wireguard-go"} if find_release() else {}
-
-
 def describe_manual_start() -> str:
     """Return the command that brings the link up without systemd."""
-    variables = "".join(f"{name}={value} " for name, value in _list_wg_quick_variables().items())
-    return f"{variables}wg-quick up {GUESTS_INTERFACE}"
+    return f"{_USERSPACE_VARIABLE}={find_own_command()} wg-quick up {GUESTS_INTERFACE}"
 
 
 def is_up() -> bool:
@@ -197,6 +215,9 @@ def find_problems(text: str) -> Iterator[str]:
         if not is_up():
             yield describe_link_down()
             return
+        if _is_served_by_root():
+            start = f"systemctl restart {SERVICE}" if has_systemd() else describe_manual_start()
+            yield f"the guests' wireguard-go runs as root; run: sudo wg-quick down {GUESTS_INTERFACE} && sudo {start}"
         if any(guest.names for guest in read_guests(text)) and not names.is_answering(
             read_link(text).address.ip, _NAMES_TIMEOUT_S
         ):
@@ -305,7 +326,7 @@ def _make_missing_error(program: str) -> CommandError:
 def _run(*command: str, given: str = "") -> str:
     """Run a program and return its output. Raises CommandError."""
     try:
-        done = run_program(*command, given=given, variables=_list_wg_quick_variables())
+        done = run_program(*command, given=given, variables={_USERSPACE_VARIABLE: find_own_command()})
     except FileNotFoundError:
         raise _make_missing_error(command[0]) from None
     if done.returncode != 0:

@@ -28,12 +28,17 @@ DAC_OVERRIDE: Final = 1  # CAP_DAC_OVERRIDE: bypass file permissions
 SETGID: Final = 6  # CAP_SETGID
 SETUID: Final = 7  # CAP_SETUID
 SETPCAP: Final = 8  # CAP_SETPCAP
+NET_BIND_SERVICE: Final = 10  # CAP_NET_BIND_SERVICE
 
 _NOBODY: Final = 65534  # the kernel's overflow uid and gid, which need no entry in /etc/passwd
 
 READER_ID: Final = 65520
 """The uid and gid of a reader (reader.py). Debian and systemd both leave it unassigned, so no other process can signal
 a reader, or be signalled or traced by one. Neither the agent's user nor `nobody` would ensure that."""
+
+_GUESTS_ID: Final = 65521
+"""The uid and gid of the guests' wireguard-go, which is unassigned too. Guests belong to the host and not to one mesh,
+so no mesh's --user applies."""
 
 # python-prctl has no ambient capabilities, no securebits for them, and no MDWE.
 _PR_SET_SECUREBITS: Final = 28
@@ -105,12 +110,16 @@ def leave_root() -> None:
 
 
 def choose_reader() -> Credentials:
-    return Credentials(_choose_reader_id("uid_map"), _choose_reader_id("gid_map"))
+    return Credentials(_choose_id(READER_ID, "uid_map"), _choose_id(READER_ID, "gid_map"))
 
 
-def _choose_reader_id(map_name: str) -> int:
-    """Return READER_ID or, in a user namespace that lacks it, the nearest lower id."""
-    mapped = (min(READER_ID, ids[-1]) for ids in _read_mapped_ids(map_name) if ids[0] <= READER_ID)
+def choose_guests_user() -> Credentials:
+    return Credentials(_choose_id(_GUESTS_ID, "uid_map"), _choose_id(_GUESTS_ID, "gid_map"))
+
+
+def _choose_id(wanted: int, map_name: str) -> int:
+    """Return `wanted` or, in a user namespace that lacks it, the nearest lower id."""
+    mapped = (min(wanted, ids[-1]) for ids in _read_mapped_ids(map_name) if ids[0] <= wanted)
     return max(mapped, default=0)
 
 

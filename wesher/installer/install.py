@@ -22,6 +22,7 @@ from wesher.installer.take_over import run_take_over
 from wesher.launcher.sandbox import landlock
 from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
 from wesher.messages import UserError, warn
+from wesher.options import GUESTS_FILE
 
 _WIREGUARD_GO: Final = "wesher-wireguard-go"
 
@@ -181,6 +182,13 @@ def _restart_services(
 def _renew_one_shot_services() -> None:
     """These run no Python that would show them to be outdated, but what they have set up lasts."""
     run_program("systemctl", "try-restart", "wesher-443.service")
+    if os.path.exists(GUESTS_FILE):
+        from wesher.gateway.guest_link import renew_service  # noqa: PLC0415 - most hosts have no guests
+
+        try:
+            renew_service()
+        except UserError as error:
+            warn(str(error))
 
 
 def _provide_wireguard(*, start: bool) -> None:

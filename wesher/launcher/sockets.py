@@ -129,7 +129,7 @@ def open_gossip_sockets(
     address: IPv4Address | IPv6Address, port: int, restored_sockets: Sequence[socket.socket] = ()
 ) -> Sequence[socket.socket]:
     """Return gossip's UDP and TCP sockets, as `bind` does. Raises LaunchError, also for a privileged port as root."""
-    lowest = _read_lowest_unprivileged_port()
+    lowest = read_lowest_unprivileged_port()
     if os.getuid() == 0 and port < lowest:
         raise LaunchError(f"cannot bind port {port}: the agent is not root; set --cluster-port to {lowest} or higher")
     try:
@@ -140,7 +140,7 @@ def open_gossip_sockets(
         raise LaunchError(str(fault(address=address, port=port, error=error.strerror))) from None
 
 
-def _read_lowest_unprivileged_port() -> int:
+def read_lowest_unprivileged_port() -> int:
     try:
         with open("/proc/sys/net/ipv4/ip_unprivileged_port_start", encoding="ascii") as file:
             return int(file.read())

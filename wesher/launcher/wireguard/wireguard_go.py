@@ -15,6 +15,7 @@ import shutil
 import socket
 import stat
 import struct
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
@@ -26,7 +27,13 @@ from wesher.host.files import umask
 from wesher.host.processes import list_processes
 from wesher.host.programs import BASE_ENVIRONMENT, run_program
 from wesher.host.release import find_release
-from wesher.host.users import Credentials, set_no_new_privs, set_parent_death_signal, set_resource_limits
+from wesher.host.users import (
+    NET_BIND_SERVICE,
+    Credentials,
+    set_no_new_privs,
+    set_parent_death_signal,
+    set_resource_limits,
+)
 from wesher.launcher.sandbox import seccomp
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import (
@@ -34,6 +41,7 @@ from wesher.launcher.sandbox.prepare import (
     prepare_sandbox,
 )
 from wesher.launcher.sandbox.profiles import WIREGUARD_GO_PROFILE
+from wesher.launcher.sockets import read_lowest_unprivileged_port
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, spawn
 from wesher.launcher.wireguard.link import UAPI_DIRECTORY, locate_uapi_socket
 from wesher.options import SANDBOX_OFF
@@ -86,6 +94,24 @@ def start(
     return pid, socket.socket(fileno=connection)
 
 
+def start_detached(interface: str, user: Credentials, port: int, sandbox_mode: str) -> None:
+    """Start a wireguard-go that can bind `port`, and runs until its link is deleted. Raises LaunchError."""
+    program = find_program()
+    tun = _create_tun(interface, _choose_tun_flags(program))
+    listener, connection = _open_uapi(interface, user)
+    os.close(connection)
+    capabilities = (NET_BIND_SERVICE,) if port < read_lowest_unprivileged_port() else ()
+
+    def before_exec() -> None:
+        os.setsid()
+        os.chdir("/")
+        _confine(program, user, sandbox_mode, capabilities=capabilities)
+
+    nothing = open_dev_null()  # our own streams may be root's terminal, or a pipe that our caller reads to its end
+    fds = [nothing, nothing, nothing, tun, listener]
+    spawn([program, "--foreground", interface], _build_environment(logs=False), fds, before_exec)
+
+
 def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> NoReturn:
     """Become wireguard-go for `interface`, for a helper that is a separate service. Raises LaunchError, NoSandbox. The
     service manager gets READY=1 before the exec, because the link exists and the UAPI listens by then."""
@@ -99,14 +125,16 @@ def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> N
     os.execve(program, [program, "--foreground", interface], _build_environment(logs=True))  # noqa: S606 - a clean environment
 
 
-def _confine(program: str, user: Credentials, mode: str, *, with_parent: int | None = None) -> None:
+def _confine(
+    program: str, user: Credentials, mode: str, *, with_parent: int | None = None, capabilities: Collection[int] = ()
+) -> None:
     """Become `user`, and allow only what `program` needs after the exec. Raises NoSandbox, OSError.
 
     `with_parent` is the parent's pid, if the process must die along with it. At startup, wireguard-go sets the MTU of
     its link, and exits if that fails. The seccomp filter fakes success; without one, wireguard-go needs CAP_NET_ADMIN.
     """
     is_filtered = mode != SANDBOX_OFF and seccomp.is_available()
-    user.assume(() if is_filtered else (NET_ADMIN,))
+    user.assume(capabilities if is_filtered else (NET_ADMIN, *capabilities))
     if with_parent is not None:
         set_parent_death_signal()
         if os.getppid() != with_parent:
@@ -116,7 +144,10 @@ def _confine(program: str, user: Credentials, mode: str, *, with_parent: int | N
         return
     libraries = (f"{release}/lib",) if (release := find_release()) else _LIBRARIES
     prepared = prepare_sandbox(mode, WIREGUARD_GO_PROFILE, Grants(read=_READ_AT_START, execute=(program, *libraries)))
-    drop_privileges()
+    if capabilities:  # `drop_privileges` lets none survive the exec
+        set_no_new_privs()
+    else:
+        drop_privileges()
     set_resource_limits(_MAX_OPEN_FDS, allow_threads=True)
     enter_sandbox(prepared)
 

@@ -1,0 +1,33 @@
+"""`wesher wesher-guests` starts the guests' wireguard-go in its sandbox.
+
+If the kernel has no WireGuard, wg-quick runs a program of our choice with the interface as its only argument. That
+program is wesher, which explains this command's name.
+"""
+
+from __future__ import annotations
+
+import os
+
+import click
+
+from wesher.gateway.guests import GUESTS_INTERFACE, read_link
+from wesher.host.files import read_text
+from wesher.host.instance import Instance
+from wesher.host.users import choose_guests_user
+from wesher.launcher.wireguard.wireguard_go import start_detached
+from wesher.messages import UserError
+from wesher.options import GUESTS_FILE, SANDBOX_AVAILABLE
+
+
+@click.command(hidden=True)
+def wesher_guests() -> None:
+    """Create the guests' interface for wg-quick, with wireguard-go."""
+    if os.geteuid() != 0:
+        raise UserError("this needs root; use sudo")
+    try:
+        port = read_link(read_text(GUESTS_FILE)).port
+    except ValueError as error:
+        raise UserError(str(error)) from None
+    # Not `strict` by default, because a daemon that is run by hand may have got another mode on its command line.
+    sandbox_mode = Instance().read_settings().get_explicit("sandbox") or SANDBOX_AVAILABLE
+    start_detached(GUESTS_INTERFACE, choose_guests_user(), port, sandbox_mode)
