@@ -4,6 +4,8 @@ plan.json   what the latest run was asked to forward, which the watcher maintain
 ip, ip6     the interfaces that didn't forward before; the file exists as long as the table should
 names       see gateway/names/service.py
 verdicts    see gateway/verdicts.py
+
+The watcher's service isn't root, but writes here through root's group, so never follow a symbolic link.
 """
 
 from __future__ import annotations
@@ -28,10 +30,10 @@ PLAN_FILE: Final = f"{GATEWAY_DIR}/plan.json"
 
 @contextmanager
 def locked() -> Iterator[None]:
-    """Keep other runs and the watcher out. Only root can open the lock file, so no user can stall them."""
+    """Keep other runs and the watcher out. Only they can open the lock file, so no user can stall them."""
     with _convert_write_errors(), umask(0o022):
         os.makedirs(GATEWAY_DIR, exist_ok=True)
-        lock = os.open(f"{GATEWAY_DIR}/lock", os.O_WRONLY | os.O_CREAT, 0o600)
+        lock = os.open(f"{GATEWAY_DIR}/lock", os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
@@ -40,8 +42,9 @@ def locked() -> Iterator[None]:
 
 
 def read(path: str) -> str | None:
+    """Return the file's text, or None if it is missing. Raises OSError."""
     try:
-        with open(path, encoding="utf-8") as file:
+        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), encoding="utf-8") as file:
             return file.read()
     except FileNotFoundError:
         return None
@@ -60,7 +63,7 @@ def remove(path: str) -> None:
 
 def write_plan(plan: Forwarding) -> None:
     write(
-        PLAN_FILE, json.dumps([plan.overlays, plan.guests, plan.guests_port, plan.guests_address], default=str), 0o600
+        PLAN_FILE, json.dumps([plan.overlays, plan.guests, plan.guests_port, plan.guests_address], default=str), 0o640
     )
 
 

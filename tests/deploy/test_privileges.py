@@ -1,0 +1,117 @@
+"""Who listens and who can become root, on an installed node that has every feature turned on."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import pytest
+
+from tests.deploy.machine import CHECKOUT, Machine
+from tests.deploy.mesh import connect
+from tests.deploy.releases import on_each_debian
+from tests.lab import until
+from tests.lab.owner import Owner
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+
+EVERY_FEATURE: Final = """
+wesher set "owner=$0" 'allow=web*:5432' overlay-net=10.70.0.0/16 metrics=overlay:9586 \
+  routes=192.168.77.0/24 accept-routes=192.168.9.0/24
+systemd-sysusers --inline 'u wesher-lab' 'u wesher-priv-lab'
+wesher set --unit wesher@lab cluster-port=7947 wireguard-port=51822 overlay-net=10.71.0.0/16 hosts-suffix=lab
+systemctl enable --now wesher wesher@lab wesher-443
+wesher guest add phone --exit --endpoint 192.168.77.1
+"""
+PORTS: Final = {653, 7946, 7947, 9586, 51820, 51821, 51822}
+
+PROBE: Final = """
+systemd-run --quiet --no-ask-password /bin/true 2>/dev/null && echo systemd
+[ "$(id -u)" != 0 ] || echo uid-0
+for path in /etc /run/systemd/system /run/initctl /proc/sys/kernel/core_pattern /proc/1/root/etc; do
+  [ ! -w $path ] || echo $path
+done
+[ ! -r /etc/shadow ] || echo /etc/shadow
+echo done
+"""
+
+_NOT_SANDBOX: Final = re.compile(r"Exec(?!Paths)|Type|Restart|Remain|Standard|Watchdog|RuntimeDirectory")
+
+
+def list_services(machine: Machine) -> set[str]:
+    """Return the installed services, with templates as the second mesh's, and those that were made at run time."""
+    listed = machine.run_ok("systemctl", "list-unit-files", "--no-legend", "--full", "wesher*.service")
+    return {line.split()[0].replace("@.", "@lab.") for line in listed.splitlines()}
+
+
+def find_ways_to_root(machine: Machine, unit: str) -> list[str]:
+    """Run the probe with the unit's user and sandbox, and return what has worked."""
+    sections = re.findall(r"(?ms)^\[Service\]$(.*?)(?=^\[|\Z)", machine.run_ok("systemctl", "cat", unit))
+    lines = [line for line in re.findall(r"(?m)^\w+=.*", "".join(sections)) if not _NOT_SANDBOX.match(line)]
+    lines += ["Type=oneshot", "ExecStart=/bin/sh /usr/lib/probe", f"StandardOutput=file:/run/{unit}.out"]
+    machine.write(f"/run/systemd/system/probe-{unit}", "\n".join(["[Service]", *lines, ""]))
+    machine.run_ok("systemctl", "start", f"probe-{unit}")
+    *ways, last = machine.run_ok("cat", f"/run/{unit}.out").split()
+    assert last == "done"
+    return ways
+
+
+def list_documented_root_units() -> set[str]:
+    section = (CHECKOUT / "security/sandboxes.md").read_text().partition("\n### Units that are root\n")[2]
+    return set(re.findall(r"(?m)^\| `(wesher\S*\.service)`", section.partition("\n#")[0]))
+
+
+def find_privileged_listeners(machine: Machine) -> set[str]:
+    """The kernel's WireGuard has no process, and systemd only keeps the agent's sockets without reading them."""
+    sockets = machine.run_ok("ss", "--no-header", "--listening", "--numeric", "--processes", "--tcp", "--udp", "--raw")
+    assert {int(line.split()[4].rpartition(":")[2]) for line in sockets.splitlines()} >= PORTS, sockets
+    found = set()
+    for pid in set(re.findall(r"pid=(\d+)", sockets)) - {"1"}:
+        process = dict(re.findall(r"(\w+):\t(.*)", machine.run_ok("cat", f"/proc/{pid}/status")))
+        ids = " ".join(process[name] for name in ("Uid", "Gid", "Groups")).split()
+        if "0" in ids or int(process["CapPrm"], 16) or process["NoNewPrivs"] != "1":
+            found.add(machine.run_ok("cat", f"/proc/{pid}/cmdline").replace("\0", " "))
+    return found
+
+
+@on_each_debian
+@pytest.mark.guards("F-199", "F-200")
+def test_no_listener_is_root_and_only_the_units_that_are_documented_as_root_can_become_it(machine: Machine) -> None:
+    connect(machine)
+    machine.run_ok("sh", "-ec", EVERY_FEATURE, Owner().option)
+    machine.write("/usr/lib/probe", PROBE)
+    listeners = find_privileged_listeners(machine)
+    ways = {unit: find_ways_to_root(machine, unit) for unit in list_services(machine)}
+    print(ways)
+
+    assert "systemd" in ways["wesher-mounts.service"], "the probe finds a way where there is one"
+    root_units = {unit.replace("@lab", "") for unit, found in ways.items() if found}
+    assert (listeners, root_units) == (set(), list_documented_root_units())
+
+
+@on_each_debian
+@pytest.mark.guards("F-200")
+def test_the_watcher_does_its_work_without_root(machine: Machine) -> None:
+    connect(machine)
+    machine.run_ok("sh", "-ec", EVERY_FEATURE, Owner().option)
+    forwarding = "/proc/sys/net/ipv4/ip_forward"
+    machine.run_ok("sh", "-ec", f"nft delete table ip wesher; echo 0 >{forwarding}")
+    until(lambda: machine.run("nft", "list", "table", "ip", "wesher").status == 0, 10, "the table is back")
+    until(lambda: machine.run_ok("cat", forwarding) == "1\n", 10, "forwarding is on again")
+    owner = ("stat", "--format=%U", "/run/wesher.gateway/verdicts")
+    until(lambda: machine.run_ok(*owner) == "wesher-priv\n", 10, "the watcher has renewed the verdicts")
+
+    machine.run_ok("systemctl", "start", "wesher-gateway")
+    until(lambda: machine.run_ok(*owner) == "wesher-priv\n", 10, "it has taken over from root again")
+
+
+@pytest.mark.guards("F-200")
+@pytest.mark.parametrize(("name", "target"), [("lock", "/etc/planted"), ("ip", "/etc/secret")])
+def test_root_follows_no_link_that_the_watcher_has_planted(machine: Machine, name: str, target: str) -> None:
+    connect(machine)
+    machine.write("/etc/secret", "password", "600")
+    machine.run_ok("sh", "-ec", f"mkdir -p /run/wesher.gateway; ln -s {target} /run/wesher.gateway/{name}")
+    done = machine.run("wesher", "gateway", "--routes", "192.168.77.0/24")
+    assert "password" not in machine.run_ok("nft", "list", "ruleset")
+    assert machine.run("test", "-e", "/etc/planted").status == 1
+    assert "symbolic link" in done.err
