@@ -56,7 +56,8 @@ services:
       - state:/var/lib/wesher
       - { type: bind, source: /etc/hosts, target: /etc/hosts, read_only: true, bind: { create_host_path: false } }
 
-  # If the kernel has no WireGuard, set COMPOSE_PROFILES=wireguard-go. It drops NET_ADMIN once it has its interface.
+  # If the kernel has no WireGuard, set COMPOSE_PROFILES=wireguard-go. Once it has its interface, it drops uid 0 and
+  # every capability.
   wireguard-go:
     <<: *confined
     profiles: [wireguard-go]
@@ -64,7 +65,7 @@ services:
     image: localhost/wesher-wireguard-go
     container_name: wesher-wireguard-go
     user: "0:0"
-    cap_add: [NET_ADMIN]
+    cap_add: [NET_ADMIN, SETGID, SETPCAP, SETUID]
     devices: [/dev/net/tun]
     volumes: [wireguard:/run/wireguard]
 

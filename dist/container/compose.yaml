@@ -91,7 +91,8 @@ services:
   #   depends_on: [helper] # so that it stops before the mesh does
   #   volumes: ["/etc/wesher/hosts:/etc/hosts:ro"]
 
-  # If the kernel has no WireGuard, set COMPOSE_PROFILES=wireguard-go. It drops NET_ADMIN once it has its interface.
+  # If the kernel has no WireGuard, set COMPOSE_PROFILES=wireguard-go. Once it has its interface, it drops uid 0 and
+  # every capability.
   wireguard-go:
     <<: *confined
     profiles: [wireguard-go]
@@ -99,7 +100,7 @@ services:
     image: localhost/wesher-wireguard-go
     network_mode: service:node
     user: "0:0"
-    cap_add: [NET_ADMIN]
+    cap_add: [NET_ADMIN, SETGID, SETPCAP, SETUID]
     devices: [/dev/net/tun]
     volumes: [wireguard:/run/wireguard]
 

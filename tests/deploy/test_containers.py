@@ -392,6 +392,14 @@ def wesher(machine: Machine, *words: str) -> subprocess.CompletedProcess[str]:
     return machine.inside("wesher-agent", "wesher", *words)
 
 
+@pytest.mark.guards("F-201")
+def test_the_documented_wireguard_go_does_not_keep_uid_0(machines: Callable[[int], list[Machine]]) -> None:
+    (machine,) = machines(1)
+    start_as_documented(machine)
+    process = machine.proc_status("wesher-wireguard-go")
+    assert (set(process["Uid"].split()), int(process["CapPrm"], 16)) == ({str(HELPER_UID)}, 0)
+
+
 def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[int], list[Machine]]) -> None:
     """They are used as they are, except for wireguard-go. The second machine joins with a token."""
     first, second = machines(2)

@@ -186,6 +186,8 @@ def launch_wireguard_go(interface: str, users: str, sandbox_mode: str) -> NoRetu
     try:
         check_kernel_support(sandbox_mode)
         user = resolve_users(users)[1] if has_capability(SETUID) else Credentials(os.getuid(), os.getgid())
+        if user.uid == 0:
+            messages.warn("wireguard-go keeps uid 0; to let it change, add the capabilities SETGID, SETPCAP and SETUID")
         wireguard_go.exec_wireguard_go(interface, user, sandbox_mode)
     except (BadUsers, NoSandbox) as error:
         raise LaunchError(str(error)) from None

@@ -26,7 +26,7 @@ from wesher.faults import Fault
 from wesher.host.files import umask
 from wesher.host.processes import list_processes
 from wesher.host.programs import BASE_ENVIRONMENT, run_program
-from wesher.host.release import find_release
+from wesher.host.release import find_release, is_in_container
 from wesher.host.users import (
     NET_BIND_SERVICE,
     Credentials,
@@ -117,7 +117,9 @@ def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> N
     service manager gets READY=1 before the exec, because the link exists and the UAPI listens by then."""
     program = find_program()
     tun = _create_tun(interface, _choose_tun_flags(program))
-    listener, connection = _open_uapi(interface, user)
+    # A container starts as the same user as the helper's, which is uid 0 if the engine gives no other a capability.
+    helper = Credentials(os.getuid(), os.getgid()) if is_in_container() else user
+    listener, connection = _open_uapi(interface, helper, is_readable=helper != user)
     os.close(connection)
     ServiceManager(os.environ).ready(f"serving {interface}")
     install_fds([open_dev_null(), os.dup(1), os.dup(2), tun, listener])
@@ -255,10 +257,13 @@ def make_taken_error(interface: str) -> LaunchError:
     return LaunchError(str(Fault.INTERFACE_OF_SERVICE(name=interface, unit=unit, provider=provider)))
 
 
-def _open_uapi(interface: str, helper: Credentials) -> tuple[int, int]:
+def _open_uapi(interface: str, helper: Credentials, *, is_readable: bool = False) -> tuple[int, int]:
     """Return a UAPI listener and a connection to it. Only the helper's uid may connect, because a client can read the
     private key. wg(8) looks for the socket at this path, and wireguard-go exits if the path disappears. The socket has
-    a temporary name until it listens, because wg(8) removes a socket that refuses a connection."""
+    a temporary name until it listens, because wg(8) removes a socket that refuses a connection.
+
+    `is_readable` lets a wireguard-go with another uid watch the path. Connecting would take write permission.
+    """
     path = locate_uapi_socket(interface)
     unready = f"{path}.new"
     if os.geteuid() == 0:
@@ -273,7 +278,7 @@ def _open_uapi(interface: str, helper: Credentials) -> tuple[int, int]:
         with suppress(FileNotFoundError):
             os.unlink(unready)
         # The directory may belong to another user. Unlike chmod, bind doesn't follow a symbolic link.
-        with umask(0o177):
+        with umask(0o133 if is_readable else 0o177):
             listener.bind(unready)
         listener.listen(4)
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -25,7 +25,8 @@ spec:
             runAsNonRoot: false
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL], add: [NET_ADMIN] } # until it has created the interface
+            # It drops these and uid 0 once it has created the interface.
+            capabilities: { drop: [ALL], add: [NET_ADMIN, SETGID, SETPCAP, SETUID] }
             seccompProfile: { type: RuntimeDefault }
           volumeMounts:
             - { name: wesher-wireguard, mountPath: /run/wireguard }
