@@ -125,32 +125,23 @@ def list_allowed_ips(pinned: Pinned, peer: Peer) -> list[Network]:
     if peer.subnets >> len(pinned.accept_routes):
         raise Violation("subnet not accepted")
     subnets = [subnet for bit, subnet in enumerate(pinned.accept_routes) if peer.subnets & (1 << bit)]
-    if not all(matches_name(subnet.gateways, peer.name, get_prefix_length(peer)) for subnet in subnets):
+    if not all(matches_name(subnet.gateways, peer.name) for subnet in subnets):
         raise Violation("subnet not accepted")
     return [ip_network(peer.overlay_addr.packed), *(subnet.network for subnet in subnets)]
 
 
 def list_access_patterns(pinned: Pinned, peer: Peer) -> set[str]:
     """Return the patterns of --allow whose rights the accepted `peer` has."""
-    return {rule.pattern for rule in pinned.allow if matches_name(rule.names, peer.name, get_prefix_length(peer))}
+    return {rule.pattern for rule in pinned.allow if matches_name(rule.names, peer.name)}
 
 
-def matches_name(patterns: Collection[str], name: str, prefix_length: int = 0) -> bool:
-    """Return whether `name` matches one of `patterns`, or there are none. Case is ignored, and `*` matches any text.
-
-    A token-admitted node chooses all but the first `prefix_length` characters of its name. The chosen part counts only
-    for patterns that start with the token's prefix; otherwise a token for `web-*` could obtain whatever `*-admin`
-    allows.
-    """
+def matches_name(patterns: Collection[str], name: str) -> bool:
+    """Return whether `name` matches one of `patterns`, or there are none. Case is ignored, and a `*` at the end of a
+    pattern matches the rest of the name."""
     if not patterns:
         return True
-    prefix = name[:prefix_length].lower()
-    for pattern in patterns:
-        expression = ".*".join(re.escape(literal) for literal in pattern.split("*"))
-        vouched = name if pattern.lower().startswith(prefix) else prefix + "\0"  # only a * matches the NUL
-        if re.fullmatch(expression, vouched, re.IGNORECASE):
-            return True
-    return False
+    name = name.lower()
+    return any(name.startswith(one[:-1]) if one.endswith("*") else name == one for one in map(str.lower, patterns))
 
 
 # --- overlay addresses -----------------------------------------------------------------------------------------------

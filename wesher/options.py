@@ -45,10 +45,9 @@ MAX_UNSIGNED: Final = 100  # names
 MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each
 MAX_GATEWAYS: Final = 8  # names per subnet
 MAX_ACCESS_RULES: Final = 16
-MAX_ACCESS_NAMES: Final = 400  # in all of a node's groups; `re` caches 512 patterns, and the helper tries each per peer
+MAX_ACCESS_NAMES: Final = 400  # in all of a node's groups; the helper tries each for every peer
 _MAX_ACCESS_CHARS: Final = 1 << 16  # Linux passes at most twice that in one variable
 MAX_PORT_RANGES: Final = 8  # per rule; with these limits, all rules fit into one netlink datagram
-MAX_WILDCARDS: Final = 3  # per pattern; each one multiplies the time that matching a long name can take
 
 NO_RULES: Final = "none"
 """The value of --allow that turns filtering on without allowing anything."""
@@ -433,7 +432,7 @@ def parse_accepted_routes(text: str) -> tuple[AcceptedSubnet, ...]:
     accepted = []
     for part in text.split(","):
         network, equals, names = part.strip().partition("=")
-        gateways = tuple(map(_parse_name_pattern, names.split("+"))) if equals else ()
+        gateways = tuple(map(parse_name_pattern, names.split("+"))) if equals else ()
         if len(gateways) > MAX_GATEWAYS:
             raise ValueError(f"{network} has {len(gateways)} gateways; list at most {MAX_GATEWAYS}")
         accepted.append(AcceptedSubnet(parse_subnet(network), gateways))
@@ -460,10 +459,14 @@ def _refuse_overlaps(networks: Sequence[Network]) -> None:
             raise ValueError(f"{first} and {second} overlap; list only one of them")
 
 
-def _parse_name_pattern(text: str) -> str:
-    """Return a node name in which `*` matches any run of characters, even an empty one (`matches_name`)."""
-    if text.count("*") > MAX_WILDCARDS:
-        raise ValueError(f"'{text}' has more than {MAX_WILDCARDS} *; use a simpler pattern")
+def parse_name_pattern(text: str) -> str:
+    """Return a node's name, or the start of one followed by `*` (`matches_name`).
+
+    Two such patterns either nest or are disjoint, which lets plans and assertions be exact. And since a token only
+    vouches for the start of a name, any of its nodes could claim the rights of a pattern such as `*-admin`.
+    """
+    if "*" in text[:-1]:
+        raise ValueError(f"'{text}' has a * before its end; list the names instead, or use a group in the mesh file")
     return parse_node_name(text)
 
 
@@ -499,7 +502,7 @@ def parse_access_rule(text: str) -> AccessRule:
     ranges = () if ports is None else tuple(map(_parse_port_range, ports.split("+")))
     if len(ranges) > MAX_PORT_RANGES:
         raise ValueError(f"'{text}' has more than {MAX_PORT_RANGES} ports; use ranges, or a second rule for that name")
-    pattern = "+".join(dict.fromkeys(_parse_name_pattern(name).lower() for name in names))
+    pattern = "+".join(dict.fromkeys(parse_name_pattern(name).lower() for name in names))
     return AccessRule(pattern, ranges, None if destination is None else parse_subnet(destination))
 
 

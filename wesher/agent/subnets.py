@@ -32,7 +32,7 @@ from wesher.host.clock import monotonic
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.gateways import SubnetHealth
 from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import decode_or_none, read_prefix_length
+from wesher.mesh.metadata import decode_or_none
 from wesher.mesh.saved_state import LastState
 from wesher.options import Route
 from wesher.swim.node import Node
@@ -231,11 +231,10 @@ class SubnetReport:
 
     def _explain_missing(self, accepted: AcceptedSubnet) -> str:
         """Return the encoded fault that explains why this subnet has no gateway."""
-        live = {member.name: member.meta for member in self._node.get_live_others()}
-        metas = {name: decode_or_none(meta) for name, meta in live.items()}
+        metas = {member.name: decode_or_none(member.meta) for member in self._node.get_live_others()}
         advertised = {name: [one.network for one in meta.networks] for name, meta in metas.items() if meta is not None}
         network, there = accepted.network, [name for name, found in advertised.items() if accepted.network in found]
-        trusted = [name for name in there if matches_name(accepted.gateways, name, read_prefix_length(live[name]))]
+        trusted = [name for name in there if matches_name(accepted.gateways, name)]
         if trusted:
             return Fault.NETWORK_WITHOUT_TUNNEL.encode(network, escape_name(trusted[0]))
         if there:
@@ -257,6 +256,6 @@ class SubnetReport:
             if node.name not in live and node.last_state is not LastState.REVOKED
             if node.meta and (meta := decode_or_none(node.meta)) is not None
             if any(one.network == accepted.network for one in meta.networks)
-            if matches_name(accepted.gateways, node.name, read_prefix_length(node.meta))
+            if matches_name(accepted.gateways, node.name)
         ]
         return max(absent, key=lambda node: node.last_alive_at or 0).name if absent else None

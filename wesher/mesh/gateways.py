@@ -34,7 +34,6 @@ class Gateway(NamedTuple):
     advertised: Sequence[AdvertisedSubnet]
     is_alive: bool = True
     networks_in_use: int = 0
-    prefix_length: int = 0  # of the token that has admitted it
 
     def is_silent(self, network: Network) -> bool:
         """Return whether the gateway reports a failing health check for this subnet."""
@@ -64,7 +63,7 @@ def _rank_for_subnet(accepted: AcceptedSubnet, bit: int, candidates: Sequence[Ga
         candidate
         for candidate in candidates
         if accepted.network in [one.network for one in candidate.advertised]
-        and matches_name(accepted.gateways, candidate.name, candidate.prefix_length)
+        and matches_name(accepted.gateways, candidate.name)
     ]
     return sorted(found, key=sort_key)
 

@@ -21,7 +21,7 @@ from privhelper.addressing import MAX_NAME, Network
 from privhelper.owner import revocation_statement, token_statement, wrap_statement
 from wesher.host.clock import seconds_since_2020
 from wesher.messages import CommandError
-from wesher.options import parse_seconds
+from wesher.options import parse_name_pattern, parse_seconds
 from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.wire.extensions import SignedStatement
 from wesher.wire.limits import SIGNATURE_SIZE
@@ -69,7 +69,7 @@ class Grant:
 
 def parse_pattern(text: str) -> str:
     """Return the prefix in a pattern such as `web-*`. Raises ValueError."""
-    if not text.endswith("*") or not _PREFIX.fullmatch(text[:-1]):
+    if not parse_name_pattern(text).endswith("*") or not _PREFIX.fullmatch(text[:-1]):
         raise ValueError(f"{text!r} is not the start of a host name followed by *; write it like 'web-*', in quotes")
     return text[:-1]
 

@@ -73,4 +73,4 @@ def _is_subject_to_rules(client: Client, guest: Guest, overlay_addr: Address) ->
 
 
 def is_named(rule: AccessRule, member: ListedMember) -> bool:
-    return matches_name(rule.names, member.name.raw, len(member.token.raw) - 1 if member.token else 0)
+    return matches_name(rule.names, member.name.raw)

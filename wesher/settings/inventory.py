@@ -20,7 +20,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from difflib import get_close_matches
@@ -28,7 +28,14 @@ from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Address, Network, is_edge
 from privhelper.rules import HostsVerdict, judge_host_name, matches_name
-from wesher.options import describe_value, parse_access_rule, parse_overlay_addr, parse_overlay_net, parse_owners
+from wesher.options import (
+    describe_value,
+    parse_access_rule,
+    parse_name_pattern,
+    parse_overlay_addr,
+    parse_overlay_net,
+    parse_owners,
+)
 from wesher.settings.mistakes import NAME_PATTERN
 from wesher.text import replace_unprintable, shorten
 
@@ -126,14 +133,17 @@ class Inventory:
 
     def expand(self, word: str) -> Sequence[str]:
         """Return the patterns that a group or a pattern stands for. Raises ValueError."""
-        if word.startswith("@") and word not in self.groups:
+        if not word.startswith("@"):
+            return [parse_name_pattern(word)]
+        if word not in self.groups:
             raise ValueError(f"there is no group {word}{suggest(word, self.groups)}")
-        return self.groups.get(word, [word])
+        return self.groups[word]
 
 
-def matches(patterns: Iterable[str], name: str) -> bool:
-    """Like `matches_name`, except that no pattern matches no name, and that it is fast for a file of plain names."""
-    return any(matches_name([one], name) if "*" in one else one.lower() == name.lower() for one in patterns)
+def matches(patterns: Collection[str], name: str) -> bool:
+    """Like `matches_name`, except that an empty group matches nothing. `name` may itself be a pattern, and then
+    matches if all of its names do."""
+    return bool(patterns) and matches_name(patterns, name)
 
 
 def suggest(word: str, known: Iterable[str]) -> str:

@@ -156,8 +156,8 @@ def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) 
             raise ValueError(f"{title} is outside any section" + (suggest(title, HEAD_KEYS) or '; put ["*"] above it'))
     with locate(title):
         if not NAME_PATTERN.fullmatch(title.removeprefix("@")):
-            raise ValueError('a section is one name, in which * matches any text, such as ["db*"]')
-        parse_access_rule(title.replace("@", "group") + "x")  # for its limit on wildcards
+            raise ValueError('a section is one name, or the start of one followed by *, as in ["db*"]')
+        patterns = inventory.expand(title)
     values, assertions = {}, []
     for key, value in table.items():
         with locate(title, key):
@@ -169,7 +169,7 @@ def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) 
                 assertions += [(key, parse_access_rule(one)) for one in _expand(require_list(key, value), inventory)]
             else:
                 values[key] = _format_value(key, value, inventory)
-    return Section(title, inventory.expand(title), values, assertions)
+    return Section(title, patterns, values, assertions)
 
 
 def _format_value(name: str, value: object, inventory: Inventory) -> str:

@@ -34,10 +34,8 @@ def turns_filtering_off(old: Rules, new: Rules) -> bool:
 
 
 def allows_all(rules: Rules, source: str, wanted: AccessRule) -> bool:
-    """Return whether `source` reaches all of the ports and the destination in `wanted`. A token may admit the nodes of
-    a pattern, and then only vouches for its beginning."""
-    prefix_length = max(source.find("*"), 0)
-    own = [rule for rule in rules if matches_name(rule.names, source, prefix_length) and _contains(rule, wanted)]
+    """Return whether `source` reaches all of the ports and the destination in `wanted`."""
+    own = [rule for rule in rules if matches_name(rule.names, source) and _contains(rule, wanted)]
     if not rules or any(not rule.ports for rule in own):
         return True
     ranges = sorted(ports for rule in own for ports in rule.ports)

@@ -64,7 +64,7 @@ class Reporting:
 )
 def test_a_network_without_a_gateway_is_a_problem_after_some_seconds(monkeypatch, members, problem):
     """A start, and a short absence of the only gateway, are none. --accept-routes can name gateways by a pattern."""
-    reporting = Reporting(monkeypatch, *members, trusted=("GW*1",))
+    reporting = Reporting(monkeypatch, *members, trusted=("GW1*",))
     assert reporting.get_problems() == []
     reporting.clock += MISSING_AFTER_S
     assert reporting.get_problems() == [f"{OFFICE}: {problem}"]

@@ -124,6 +124,20 @@ def test_ci_needs_neither_a_terminal_nor_a_key(desk: Desk) -> None:
     )
 
 
+@pytest.mark.parametrize("pattern", ["*-prod", "db*1", "db**"])
+def test_a_wildcard_before_the_end_is_refused_everywhere_in_favour_of_a_group(desk: Desk, pattern: str) -> None:
+    desk.own("db1")
+    commands = ("status {}", "plan {}", "apply {}", "access {}", "run {} version", "revoke {}", "invite --for {}")
+    runs, text = [desk.run(words.format(pattern)) for words in commands], desk.file.read_text()
+    lists = (f'{key} = ["{{}}"]' for key in ("allow", "must-allow", "must-deny", '["@ops"]\nmembers'))
+    for line in (*lists, '["{}"]', 'accept-routes = ["192.168.7.0/24={}"]'):
+        desk.file.write_text(text + line.format(pattern))
+        runs.append(desk.run("plan"))
+    for done in runs:
+        (error,) = done.screen.splitlines()
+        assert (done.status in (1, 2), pattern in error, "use a group" in error) == (True, True, True), error
+
+
 def test_a_bad_file_gets_one_error_with_its_line_and_no_login(desk: Desk) -> None:
     desk.own("db1")
     desk.append('["db*"]\nallow = ["web*:5432"]\nmust-deny = ["web1"]')

@@ -106,7 +106,7 @@ def test_a_member_without_a_login_is_listed_and_fails_the_checks_unless_that_is_
     assert (desk.run("plan").status, desk.succeed("status").out.count("no login")) == (0, 2)
 
 
-@pytest.mark.parametrize("rules", ["", 'allow = ""', 'allow = ["*"]', 'allow = ["web*:80", "**:1-65535"]'])
+@pytest.mark.parametrize("rules", ["", 'allow = ""', 'allow = ["*"]', 'allow = ["web*:80", "*:1-65535"]'])
 def test_turning_filtering_off_needs_consent_that_yes_does_not_give(desk: Desk, rules: str) -> None:
     (db1,) = desk.own("db1")
     text = desk.file.read_text()
@@ -206,9 +206,7 @@ def test_access_combines_each_nodes_rules_with_the_others_guests(desk: Desk) -> 
     ]
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "effect"), [('["*-admin"]', '["*-admin", "web-*-admin"]', "opens"), ('["*"]', '""', "TURNS")]
-)
+@pytest.mark.parametrize(("old", "new", "effect"), [('["db1"]', '["db*"]', "opens"), ('["*"]', '""', "TURNS")])
 def test_a_plan_notices_what_only_a_token_or_an_outsider_gains(desk: Desk, old: str, new: str, effect: str) -> None:
     desk.own("db1")
     desk.append(f'["db*"]\nallow = {old}')

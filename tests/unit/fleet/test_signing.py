@@ -240,10 +240,3 @@ def test_a_member_cannot_choose_the_ports_that_a_new_node_leaves_unfiltered(desk
     assert (desk.run("add web1").status, web1.is_joined) == (1, False)
     desk.append('["*"]\ncluster-port = 5432')
     desk.succeed("add web1")
-
-
-def test_no_name_is_approved_for_which_an_assertion_would_fail(desk: Desk) -> None:
-    desk.own("db1")
-    desk.append('["db*"]\nallow = ["*-prod:22"]\nmust-deny = ["web*"]')
-    node = desk.add_host("web-prod", settings=dict(desk.network.hosts["db1"].settings))
-    assert desk.run(f"approve web-prod {get_fingerprint(node)}")[::3] == (1, [])

@@ -10,7 +10,7 @@ import pytest
 from privhelper.options import AcceptedSubnet
 from privhelper.protocol import Op, Peer, Topic, Violation
 from privhelper.rules import PeerVerdict, matches_name
-from tests.unit.privhelper.helper_with_fakes import OWNED, OWNER, PINNED, A, B, C, Helper, by_token, peer, signed
+from tests.unit.privhelper.helper_with_fakes import OWNED, OWNER, PINNED, A, B, C, Helper, signed
 from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.options import MAX_ACCEPTED_ROUTES, MAX_GATEWAYS, MAX_OWNERS, MAX_UNSIGNED
 
@@ -56,10 +56,8 @@ def test_a_subnet_goes_to_the_last_gateway_that_is_accepted() -> None:
         ((), ("db1", "x"), ()),
         (("db1",), ("db1", "DB1"), ("db", "db11", "xdb1", "db1\n")),
         (("DB1", "web*"), ("db1", "web", "web-2", "WEB-2"), ("we", "db2", "a-web")),
-        (("*.lab", "a*z"), ("x.lab", ".lab", "az", "a-z", "A.Z"), ("xlab", "lab", "a-z-b")),
         (("*",), ("db1",), ()),
         (("db[12]", "a.c"), ("db[12]", "A.C"), ("db1", "abc")),
-        (("*-*-*-x",), ("a-b-c-x",), ("-" * 64,)),
     ],
 )
 def test_a_pattern_fits_whole_names(
@@ -70,31 +68,12 @@ def test_a_pattern_fits_whole_names(
     assert not any(matches_name(patterns, name) for name in others)
 
 
-@pytest.mark.parametrize(
-    ("pattern", "matches"),
-    [
-        *((pattern, True) for pattern in ("*", "w*", "WEB-*", "WEB-admin", "web-admin", "web-*min")),
-        *((pattern, False) for pattern in ("*-admin", "*admin*", "w*n", "web-", "web-x*")),
-    ],
-)
-def test_the_part_of_a_name_that_a_node_chooses_satisfies_only_rules_for_its_token(pattern: str, matches: bool) -> None:
-    for name in ("web-admin", "WEB-admin"):
-        assert matches_name([pattern], name, len("web-")) is matches
-
-
 def test_only_named_gateways_route_to_their_subnet() -> None:
     """The names are signed. Other subnets can still have any gateway."""
     helper = Helper(CHOOSY).configured(leads(signed(A), 1), leads(signed(B), 0b11), leads(signed(C), 2))
     for bits in (1, 0b11):
         with pytest.raises(Violation):
             helper.set(leads(signed(C), bits))
-
-
-def test_a_token_makes_no_gateway_by_the_end_of_a_name() -> None:
-    helper = Helper(replace(OWNED, accept_routes=(AcceptedSubnet(OFFICE, ("*-gw",)),)))
-    helper.configured(leads(signed(peer("web-gw")), 1))
-    with pytest.raises(Violation):
-        helper.set(leads(by_token(peer("web-gw"), "web-"), 1))
 
 
 def test_the_agent_learns_even_the_longest_lists_of_names() -> None:

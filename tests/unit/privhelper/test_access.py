@@ -72,8 +72,8 @@ def test_the_rules_stay_unless_the_tunnels_are_gone(works: int) -> None:
     assert helper.machine.access.is_deleted is helper.is_down() is (works == 2)
 
 
-def test_a_token_vouches_only_for_its_prefix() -> None:
-    pinned = replace(OWNED, allow=parse_access_rules("*-admin,WEB*,web-*:80,db*"))
+def test_a_tokens_node_has_the_rights_of_its_name() -> None:
+    pinned = replace(OWNED, allow=parse_access_rules("WEB*,web-*:80,db*"))
     assert list_access_patterns(pinned, by_token(peer("web-admin"), "web-")) == {"web*", "web-*"}
 
 

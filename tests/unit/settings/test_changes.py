@@ -67,7 +67,7 @@ def test_a_value_that_cannot_work_is_refused(word: str) -> None:
     [
         *("node-name=", "node-name=Web_1.example.org", "node-name=192.0.2.1", "hosts-suffix=home.arpa", "join="),
         *("join=db1,db2.example.org.:7000,localhost:7947,[fe80::1%eth0]:7946,192.0.2.1", "bind-addr=0.0.0.0"),
-        *("bind-iface=eth0.7", "metrics=overlay:17946", "unsigned=all", "unsigned=go1,go2", "allow=*:22,web-*.dc1"),
+        *("bind-iface=eth0.7", "metrics=overlay:17946", "unsigned=all", "unsigned=go1,go2", "allow=*:22,web.dc1-*"),
     ],
 )
 def test_an_unusual_value_that_works_is_accepted(word: str) -> None:

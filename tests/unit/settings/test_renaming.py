@@ -33,7 +33,7 @@ def list_cuts(losses: Iterable[Loss]) -> list[bool]:
     ("rules", "lost"),
     [
         ("laptop:22,web*:80,lap*:443", ["laptop:22", "lap*:443"]),
-        ("*:22,*a*", []),
+        ("*:22,a*", []),
         ("laptop:22-23,admin*:22,*:23", []),
         ("laptop:22-24,admin*:22+24", ["laptop:22-24"]),
         ("laptop,admin1:1-65535", ["laptop"]),

@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from privhelper.addressing import Network
 from privhelper.options import AcceptedSubnet
-from privhelper.owner import get_prefix_length
 from privhelper.protocol import Peer
 from wesher.host.clock import monotonic
 from wesher.mesh.gateways import SUSPICION_DELAY_S, Gateway, GatewayLiveness, get_network_bits, rank_gateways
@@ -77,7 +76,4 @@ class SubnetGateways:
         is_connected = now - self._node.heard_at <= longest_silence
         is_alive = self._liveness.update(gossip_view, now, is_connected=is_connected)
         in_use = {name: peer.subnets for name, peer in active_peers.items()}
-        return [
-            Gateway(name, networks, is_alive[name], in_use.get(name, 0), get_prefix_length(peers[name]))
-            for name, networks in advertised.items()
-        ]
+        return [Gateway(name, networks, is_alive[name], in_use.get(name, 0)) for name, networks in advertised.items()]

@@ -25,7 +25,7 @@ from wesher.fleet.local.key import OwnerKey
 from wesher.fleet.local.project import Project
 from wesher.fleet.remote.session import STOP_SIGNALS
 from wesher.messages import UserError
-from wesher.options import parse_address_range, parse_overlay_addr, parse_overlay_net
+from wesher.options import parse_address_range, parse_name_pattern, parse_overlay_addr, parse_overlay_net
 from wesher.owner.grants import parse_expiry, parse_pattern
 from wesher.owner.record import OWNER_KEY_IN_HOME
 from wesher.version import VERSION
@@ -56,9 +56,11 @@ class _Group(click.Group):
 
 
 def _parsing(parse: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, str | None], Any]:
-    def callback(_ctx: click.Context, _param: click.Parameter, text: str | None) -> Any:
+    def callback(_ctx: click.Context, _param: click.Parameter, value: str | tuple[str, ...] | None) -> Any:
         try:
-            return None if text is None else parse(text)
+            if isinstance(value, tuple):
+                return [*map(parse, value)]
+            return None if value is None else parse(value)
         except ValueError as error:
             raise click.BadParameter(str(error)) from None
 
@@ -349,7 +351,7 @@ def remove(project: Project, node: str, yes: bool) -> None:
 
 
 @cli.command()
-@click.argument("names", nargs=-1, required=True, shell_complete=_complete_node)
+@click.argument("names", nargs=-1, required=True, callback=_parsing(parse_name_pattern), shell_complete=_complete_node)
 @_yes
 @click.pass_obj
 def revoke(project: Project, names: Sequence[str], yes: bool) -> None:

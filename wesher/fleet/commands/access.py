@@ -91,7 +91,7 @@ def _list_permissions(
 
 
 def _is_named(rule: AccessRule, member: Member) -> bool:
-    return matches_name(rule.names, member.name.raw, len(member.token.raw) - 1 if member.token else 0)
+    return matches_name(rule.names, member.name.raw)
 
 
 def _reaches(guest: Guest, target: Network) -> bool:
