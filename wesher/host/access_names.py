@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
+from hashlib import sha256
 
-from privhelper.addressing import fnv1a_128
 from privhelper.options import Pinned
 
 
@@ -19,7 +19,9 @@ def name_table(interface: str) -> str:
 
 def name_set(pinned: Pinned, pattern: str) -> str:
     """Return the name of the set for `pattern`, such as `ipv4_web_2a` for `web*`. nft can read it back."""
-    if "+" in pattern:  # a group's names wouldn't fit into the 255 bytes that the kernel allows
-        return f"ipv{pinned.overlay_net.version}_group_{fnv1a_128(pattern.encode()):032x}"
+    if "+" in pattern:
+        # A group's names wouldn't fit into the 255 bytes that the kernel allows. Two groups with the same hash would
+        # have each other's rights, and so would a node whose name reads like one, but no escaped name contains `_g`.
+        return f"ipv{pinned.overlay_net.version}_names_group_{sha256(pattern.encode()).hexdigest()}"
     escaped = re.sub(r"[^a-z0-9]", lambda found: f"_{ord(found[0]):02x}", pattern.lower())
     return f"ipv{pinned.overlay_net.version}_{escaped}"
