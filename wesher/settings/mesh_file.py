@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from privhelper.options import AccessRule
+from wesher.mesh.access_rules import Rules
 from wesher.options import NO_RULES, NOBODY, parse_access_rule
 from wesher.settings.changes import SETTABLE, add_items, check_settings, check_value, find_setting, is_list
 from wesher.settings.inventory import (
@@ -32,11 +33,12 @@ from wesher.settings.inventory import (
     take_inventory,
 )
 from wesher.settings.mistakes import NAME_PATTERN
-from wesher.settings.policy import Rules, allows_all, allows_any, describe_target, parse_rules
+from wesher.settings.policy import allows_all, allows_any, describe_target, parse_rules
 
 MAX_FILE_BYTES: Final = 1 << 20
 
 ALLOW: Final = SETTABLE["allow"].env_var
+SHARED_PORTS: Final = ("cluster-port", "wireguard-port")
 
 _REFUSALS: Final = {
     **dict.fromkeys(("owner", "owners", "overlay-net", "publisher"), "it belongs above the first section"),
@@ -46,7 +48,6 @@ _REFUSALS: Final = {
 }
 
 _ASSERTIONS: Final = ("must-allow", "must-deny")
-_SHARED: Final = ("cluster-port", "wireguard-port")
 _RELAY_VARIABLES: Final = ("WESHER_NO_RELAY", "WESHER_BIND_ADDR", "WESHER_BIND_IFACE")
 
 
@@ -68,6 +69,12 @@ class MeshFile:
     def has_rules(self) -> bool:
         return any(one.values.get("allow") for one in self.sections)
 
+    @property
+    def patterns(self) -> list[str]:
+        """The names and patterns that the file tells apart. Any node has the settings of the narrowest that matches."""
+        named = (pattern for one in self.sections if one.values for pattern in one.patterns)
+        return [*dict.fromkeys(map(str.lower, (*self.inventory.nodes, *named, "*")))]
+
     def select(self, node_name: str) -> dict[str, str]:
         """Return the settings that the file has for this node, by variable. An empty value means the default."""
         selected: dict[str, str] = {}
@@ -78,7 +85,6 @@ class MeshFile:
         return selected
 
     def select_rules(self, node_name: str) -> Rules:
-        """Raises ValueError if they are too many, which can't happen for a node that the file lists."""
         return parse_rules(self.select(node_name).get(ALLOW, ""))
 
     def overlooks(self, node_name: str) -> bool:
@@ -140,9 +146,10 @@ def parse_mesh_file(content: bytes) -> MeshFile:
     locate = partial(_locating, text)
     inventory = take_inventory(tables, locate)
     file = MeshFile(inventory, [_read_section(title, table, inventory, locate) for title, table in tables.items()])
-    for name in inventory.nodes:
-        with locate(name):
-            file.select_rules(name)
+    for section in (one for one in file.sections if "allow" in one.values):
+        with locate(section.title, "allow"):
+            for pattern in section.patterns:
+                file.select_rules(pattern)  # together with those of other sections, they may be too many
     for section in file.sections:
         for kind, assertion in section.assertions:
             with locate(section.title, kind):
@@ -163,7 +170,7 @@ def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) 
         with locate(title, key):
             if isinstance(value, dict):
                 raise ValueError(f'a name with a dot needs quotes, as in ["{title}.{key}"]')
-            if key in _SHARED and title != "*":
+            if key in SHARED_PORTS and title != "*":
                 raise ValueError(f'{key} must be the same on every node, so it can only be in ["*"]')
             if key in _ASSERTIONS:
                 assertions += [(key, parse_access_rule(one)) for one in _expand(require_list(key, value), inventory)]
@@ -209,28 +216,28 @@ def _expand(rules: Sequence[str], inventory: Inventory) -> Iterator[str]:
 
 
 def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *, is_allowed: bool) -> None:
-    """A pattern stands for the nodes that the file lists, or else for itself, as for those that a token admits.
-    A narrower section with rules of its own stands for nodes too, even before they are listed."""
-
-    def list_nodes(patterns: Sequence[str]) -> list[str]:
-        listed = ([name for name in file.inventory.nodes if matches([one], name)] or [one] for one in patterns)
-        return [name for names in listed for name in names]
-
+    """A pattern stands for every name that it matches, because a token may admit nodes that the file doesn't list.
+    Patterns nest, so it is enough to try the assertion's own, and the narrower ones of sections and rules."""
     ruled = (pattern for one in file.sections if "allow" in one.values for pattern in one.patterns)
-    narrower = (one for one in ruled if matches(section.patterns, one) and one not in section.patterns)
-    for node in dict.fromkeys((*list_nodes(section.patterns), *narrower)):
+    for node in _narrow(section.patterns, ruled):
         rules = file.select_rules(node)
-        sources = [name for name in list_nodes(assertion.names) if name.lower() != node.lower()]
+        named = (name for rule in rules if rule != NOBODY for name in rule.names)
+        sources = [one for one in _narrow(assertion.names, named) if one != node or one.endswith("*")]
         if is_allowed:
             wrong = [source for source in sources if not allows_all(rules, source, assertion)]
         else:
-            named = (name for rule in rules if rule != NOBODY for name in rule.names if matches(assertion.names, name))
-            wrong = [source for source in (*sources, *named) if allows_any(rules, source, assertion)]
+            wrong = [source for source in sources if allows_any(rules, source, assertion)]
         if wrong:
             verb, target = "cannot" if is_allowed else "can", describe_target(assertion)
             target = target if is_allowed else target.replace("every port", "a port")
             cause = "" if rules else ", which has no access rules"
-            raise ValueError(f"the assertion fails: {wrong[0]} {verb} reach {target} on {node}{cause}")
+            hint = "; a pattern includes the nodes that may join later" if "*" in wrong[0] + node else ""
+            raise ValueError(f"the assertion fails: {wrong[0]} {verb} reach {target} on {node}{cause}{hint}")
+
+
+def _narrow(patterns: Sequence[str], others: Iterable[str]) -> list[str]:
+    """Return the `others` that lie within `patterns`, and then those themselves, in lower case."""
+    return [*dict.fromkeys(one.lower() for one in (*others, *patterns) if matches(patterns, one))]
 
 
 def find_line(text: str, title: str, key: str = "") -> int | None:

@@ -133,9 +133,10 @@ def test_a_plan_says_in_words_what_it_opens(desk: Desk) -> None:
     (node,) = json.loads(desk.run("plan --json").out)["nodes"]
     assert node["effects"] == [
         "opens port 22 to web* (web1)",
-        "opens every port of 192.168.7.0/24 to anna (no node yet)",
         "no longer allows port 80 from old",
-        "opens the subnet 192.168.7.0/24 to the mesh, as far as its access rules allow",
+        "opens the subnet 192.168.7.0/24:",
+        "port 22 of 192.168.7.0/24 to anna (no node yet), bob (no node yet), web* (web1)",
+        "every port of 192.168.7.0/24 to anna (no node yet)",
     ]
     assert "@ops:22" in desk.run("plan").out
 

@@ -27,7 +27,6 @@ from wesher.fleet.terminal import noting
 from wesher.joining.token import Invitation, encode_token
 from wesher.messages import CommandError
 from wesher.options import describe_value
-from wesher.settings.changes import BY_VARIABLE, Change
 from wesher.settings.inventory import Inventory
 from wesher.settings.mesh_file import ALLOW, MeshFile
 from wesher.settings.policy import parse_rules
@@ -154,13 +153,10 @@ class Adding:
                     f"{name} has other owners. If it belongs to this mesh, run this on it first: "
                     f"sudo wesher set --force owner={describe_value(owners)}"
                 )
-        changes = {
-            name: [Change(BY_VARIABLE[variable], "", value) for variable, value in file.select(name).items() if value]
-            for name in new
-        }
-        if any(changes.values()):
+        updates = {name: effects.Update.between({}, file.select(name)) for name in new}
+        if any(one.changes for one in updates.values()):
             shown = effects.describe_changes(
-                changes, file.inventory, census.list_names(signing.nodes.values(), file.inventory)
+                updates, file.inventory, census.list_names(signing.nodes.values(), file.inventory)
             )
             question = f"Set up {abbreviate_list([*new])} with these settings?"
             terminal.confirm(question, *shown, is_given=self.choices.yes, no="nothing was changed")

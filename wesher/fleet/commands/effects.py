@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
+from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from wesher.fleet import terminal
+from wesher.host.instance import Settings
+from wesher.mesh.access_rules import Rules
 from wesher.messages import CommandError
-from wesher.options import describe_value
+from wesher.options import NOBODY, describe_value
 from wesher.settings import policy
-from wesher.settings.changes import Change
+from wesher.settings.changes import Change, list_changes
 from wesher.settings.inventory import Inventory, matches, suggest
-from wesher.settings.policy import Rules, describe_target, list_gains, parse_rules
+from wesher.settings.mesh_file import ALLOW, SHARED_PORTS
+from wesher.settings.policy import describe_target, list_gains, parse_rules
 from wesher.text import Colour, Span, abbreviate_list, shorten
 
 WIDE_OPEN: Final = "every node can reach every port"
@@ -22,48 +26,87 @@ _MAX_PRESENT_CHARS: Final = 2000  # a node chooses this text
 _T = TypeVar("_T")
 
 
-def find_rules(changes: Iterable[Change]) -> tuple[Rules, Rules] | None:
-    """Return the old access rules and the new ones, if they change. Raises ValueError."""
-    found = (one for one in changes if one.option.name == "allow" and one.old != one.new)
-    return next(((parse_rules(one.old), parse_rules(one.new)) for one in found), None)
+class Exposure(NamedTuple):
+    """A node's access rules, and the subnets that they cover along with it."""
+
+    rules: Rules
+    subnets: Sequence[Network]
+
+    @classmethod
+    def read(cls, settings: Mapping[str, str]) -> Exposure:
+        """Raises ValueError if the rules are invalid."""
+        routes = Settings(settings).parse_if_valid("routes") or ()
+        return cls(parse_rules(settings.get(ALLOW, "")), [one.network for one in routes])
 
 
-def turns_filtering_off(changes: Iterable[Change]) -> bool:
-    rules = find_rules(changes)
-    return rules is not None and policy.turns_filtering_off(*rules)
+class Update(NamedTuple):
+    """What would change on one node."""
+
+    changes: Sequence[Change]
+    old: Exposure
+    new: Exposure
+
+    @classmethod
+    def of(cls, settings: Mapping[str, str], changes: Sequence[Change]) -> Update:
+        """`settings` supply the values that stay. Raises ValueError."""
+        old = {**settings, **{one.option.env_var: one.old for one in changes}}
+        new = {**settings, **{one.option.env_var: one.new for one in changes}}
+        return cls(changes, Exposure.read(old), Exposure.read(new))
+
+    @classmethod
+    def between(cls, old: Mapping[str, str], new: Mapping[str, str]) -> Update:
+        """Both are what a mesh file has for the node."""
+        return cls.of(old, list_changes(old, {**dict.fromkeys(old, ""), **new}))
+
+    @property
+    def turns_filtering_off(self) -> bool:
+        return policy.turns_filtering_off(self.old.rules, self.new.rules)
+
+    def to_json(self, inventory: Inventory, names: Collection[str]) -> dict[str, object]:
+        return {
+            "changes": [{"setting": one.option.name, "old": one.old, "new": one.new} for one in self.changes],
+            "effects": [one.strip() for one in list_effects(self, inventory, names)],
+            "turns_filtering_off": self.turns_filtering_off,
+        }
 
 
-def list_effects(changes: Sequence[Change], inventory: Inventory, names: Collection[str]) -> Iterator[str]:
+def list_effects(update: Update, inventory: Inventory, names: Collection[str]) -> Iterator[str]:
     """`names` are those of the nodes in the mesh."""
-    if (rules := find_rules(changes)) is not None:
-        old, new = rules
-        if turns_filtering_off(changes):
-            yield f"TURNS FILTERING OFF: {WIDE_OPEN}"
-        elif not old:
-            yield "turns filtering on, and accepts only:" if any(one.pattern for one in new) else "closes every port"
-            yield from (
-                f"  {describe_target(one)} from {_list_sources(one, names, inventory)}" for one in new if one.pattern
-            )
-        else:
-            yield from (
-                f"opens {describe_target(one)} to {_list_sources(one, names, inventory)}"
-                for one in list_gains(old, new)
-            )
-            for lost in list_gains(new, old):
-                yield f"no longer allows {describe_target(lost)} from {describe_sources(lost, inventory)}"
-    for change in (one for one in changes if one.option.name == "routes"):
-        for route in (one for one in change.new.split(",") if one and one not in change.old.split(",")):
-            yield f"opens the subnet {route.partition('=')[0]} to the mesh, as far as its access rules allow"
+    old, new = update.old.rules, update.new.rules
+    kept = [one for one in update.new.subnets if one in update.old.subnets]
+    added = [one for one in update.new.subnets if one not in kept]
+    also = f", also in {', '.join(map(str, kept))}" if kept else ""
+
+    def describe(rule: AccessRule, preposition: str, before: Rules = (NOBODY,)) -> str:
+        sources = ", ".join(_describe_source(one, rule, before, names, inventory) for one in rule.names)
+        return f"{describe_target(rule)} {preposition} {sources}{'' if rule.destination else also}"
+
+    if update.turns_filtering_off:
+        yield f"TURNS FILTERING OFF: {WIDE_OPEN}{also}"
+    elif new and not old:
+        yield "closes every port" if NOBODY in new else "turns filtering on, and accepts only:"
+        yield from (f"  {describe(one, 'from')}" for one in new if one != NOBODY)
+    else:
+        for gain in list_gains(old, new):
+            if gain.destination not in added:  # those follow in full
+                yield f"opens {describe(gain, 'to', old)}"
+        for lost in list_gains(new, old):
+            yield f"no longer allows {describe_target(lost)} from {describe_sources(lost, inventory)}"
+    for subnet in added:
+        rules = policy.restrict_to_subnet(new, subnet)
+        yield f"opens the subnet {subnet}:" if rules else f"advertises the subnet {subnet}, which no rule opens"
+        yield from (f"  {describe(one, 'to')}" for one in rules)
+    for option, before, after in update.changes:
+        if option.name in SHARED_PORTS and (port := after or option.default) != (before or option.default):
+            yield f"opens port {port} to every node, because no rule applies to wesher's own ports"
 
 
-def _list_sources(rule: AccessRule, names: Collection[str], inventory: Inventory) -> str:
-    """No pattern is left out, or a long group could hide one."""
-    words, known = [], [*inventory.nodes, *inventory.groups]
-    for pattern in rule.names:
-        matching = abbreviate_list([name for name in names if matches([pattern], name)])
-        is_plain = "*" not in pattern and matching
-        words.append(pattern if is_plain else f"{pattern} ({matching or f'no node yet{suggest(pattern, known)}'})")
-    return ", ".join(words)
+def _describe_source(pattern: str, rule: AccessRule, old: Rules, names: Collection[str], inventory: Inventory) -> str:
+    """Return one of the rule's names or patterns, with the nodes that lacked its rights under the `old` rules."""
+    if not (matching := [name for name in names if matches([pattern], name)]):
+        return f"{pattern} (no node yet{suggest(pattern, [*inventory.nodes, *inventory.groups])})"
+    gaining = abbreviate_list([name for name in matching if not policy.allows_all(old, name, rule)])
+    return f"{pattern} ({gaining or 'no other node yet'})" if pattern.endswith("*") else pattern
 
 
 def describe_sources(rule: AccessRule, inventory: Inventory) -> str:
@@ -80,7 +123,7 @@ def _describe_value(change: Change, text: str, inventory: Inventory) -> str:
 
 
 def describe_changes(
-    changes: Mapping[str, Sequence[Change]], inventory: Inventory, names: Collection[str]
+    updates: Mapping[str, Update], inventory: Inventory, names: Collection[str]
 ) -> list[terminal.Shown]:
     """Return a table of the settings, and one of their effects. Nodes share a row if they have the same."""
 
@@ -90,8 +133,8 @@ def describe_changes(
             kept = "the same, but from the file" if one.new else "the same, but no longer from the file"
             yield one.option.name, shorten(old, _MAX_PRESENT_CHARS), new if one.old != one.new else kept
 
-    rows = _group({name: list_rows(own) for name, own in changes.items()})
-    effects = _group({name: [tuple(list_effects(own, inventory, names))] for name, own in changes.items()})
+    rows = _group({name: list_rows(own.changes) for name, own in updates.items()})
+    effects = _group({name: [tuple(list_effects(own, inventory, names))] for name, own in updates.items()})
     lines = [
         (nodes if number == 0 else "", Span(text, Colour.WRONG if text.startswith("TURNS") else None))
         for texts, nodes in effects.items()

@@ -177,7 +177,7 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
         if inventory.find_node(name) is None:
             editor.set_value(name, "ssh", False)
 
-    project.read_trusted(list_node)  # the assertions must hold for this name too
+    project.read_trusted(list_node)  # a file that can't be edited stops us before we sign
     with project.open_session() as session:
         signing = Signing.open(project.key, inventory, census.list_running(survey_mesh(session, inventory)))
         own = address or derive(signing.ledger.net, name.encode(), 0)

@@ -13,7 +13,7 @@ from wesher.fleet.commands import census, effects
 from wesher.fleet.commands.status import find_deviations
 from wesher.fleet.commands.tunnels import TunnelWatch, quote_losses
 from wesher.fleet.local.project import Project, list_logins, select_logins
-from wesher.fleet.protocol import Apply, Done, GetPlan, Plan, Running
+from wesher.fleet.protocol import Apply, Done, Facts, GetPlan, Plan, Running
 from wesher.fleet.remote.session import Session
 from wesher.fleet.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, Unreachable
 from wesher.fleet.terminal import noting
@@ -30,7 +30,7 @@ NODES_PER_TURN: Final = 8
 class NodePlan(NamedTuple):
     request: GetPlan
     answer: Plan
-    changes: Sequence[Change]
+    update: effects.Update
 
 
 @dataclass(eq=False)
@@ -51,19 +51,21 @@ class Rollout:
         return [name for name, plan in self.plans.items() if plan.answer.digest is None]
 
     def plan(self, chosen: Collection[str]) -> None:
-        self.nodes = census.list_running(self.session.survey(chosen))
+        self.nodes = census.list_running(facts := self.session.survey(chosen))
         names = self.names
         self._check_assertions(names)
         plain = filter(NAME_PATTERN.fullmatch, names)  # no node may choose what the others have to parse
         non_relays = tuple(Name(name) for name in plain if not self.file.may_relay(name))
-        plans = self.session.each("planning", lambda host: self._ask_for_plan(host, non_relays), chosen)
-        self.plans = {name: plan for name, plan in plans.items() if plan.changes}
+        plans = self.session.each(
+            "planning", lambda host: self._ask_for_plan(host, facts[host.name], non_relays), chosen
+        )
+        self.plans = {name: plan for name, plan in plans.items() if plan.update.changes}
         for doubt in dict.fromkeys(self.file.list_doubts(names)):
             terminal.warn(doubt)
         for name, plan in plans.items():
             terminal.quote(name, plan.answer.warnings)
         for name in self.containers:
-            variables = " ".join(f"{one.option.env_var}={one.new}" for one in self.plans[name].changes)
+            variables = " ".join(f"{one.option.env_var}={one.new}" for one in self.plans[name].update.changes)
             terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")
 
     def _check_assertions(self, names: Collection[str]) -> None:
@@ -81,21 +83,20 @@ class Rollout:
             terminal.warn(text)
         return [name for name, own in found.items() if own]
 
-    def _ask_for_plan(self, host: Host, non_relays: tuple[Name, ...]) -> NodePlan:
+    def _ask_for_plan(self, host: Host, facts: Facts, non_relays: tuple[Name, ...]) -> NodePlan:
         """The new values that are shown are those in the file, whatever the node says."""
         values = self.file.select(host.name)
         request = GetPlan(values=tuple(values.items()), non_relays=non_relays, cut_off=tuple(self.cut_off))
         answer = host.ask(request, Plan, TEST_TIMEOUT_S)
         try:
             changes = [Change(BY_VARIABLE[one], old, values.get(one, "")) for one, old in dict(answer.present).items()]
-            effects.find_rules(changes)
+            return NodePlan(request, answer, effects.Update.of(dict(facts.settings), changes))
         except (KeyError, ValueError):
             raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
-        return NodePlan(request, answer, changes)
 
     def describe(self) -> list[terminal.Shown]:
-        changes = {name: plan.changes for name, plan in self.plans.items()}
-        return effects.describe_changes(changes, self.file.inventory, self.names)
+        updates = {name: plan.update for name, plan in self.plans.items()}
+        return effects.describe_changes(updates, self.file.inventory, self.names)
 
     def roll_out(self, chosen: Sequence[str], may_open: Collection[str]) -> None:
         """One node goes first, and the others follow in turns. This computer may be the way to them, so it is last."""
@@ -146,9 +147,7 @@ class Rollout:
     def _to_json(self, name: str, plan: NodePlan) -> dict[str, object]:
         return {
             "name": name,
-            "changes": [{"setting": one.option.name, "old": one.old, "new": one.new} for one in plan.changes],
-            "effects": [one.strip() for one in effects.list_effects(plan.changes, self.file.inventory, self.names)],
-            "turns_filtering_off": effects.turns_filtering_off(plan.changes),
+            **plan.update.to_json(self.file.inventory, self.names),
             "warnings": plan.answer.warnings,
             "applied": name in self.applied,
         }
@@ -189,7 +188,7 @@ def apply(
         if changing := [name for name in rollout.plans if name not in rollout.containers]:
             question = f"Apply this to {abbreviate_list(changing)}?"
             terminal.confirm(question, *rollout.describe(), is_given=yes, no="nothing was changed")
-            opened = [name for name in changing if effects.turns_filtering_off(rollout.plans[name].changes)]
+            opened = [name for name in changing if rollout.plans[name].update.turns_filtering_off]
             effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
             rollout.roll_out(changing, opened)
         deviating = rollout.warn_of_deviations()

@@ -12,12 +12,13 @@ from wesher.fleet.commands import census
 from wesher.fleet.local.project import Project, select_logins
 from wesher.fleet.protocol import Facts, GetHealth, Health, Member, Running
 from wesher.fleet.remote.ssh import TEST_TIMEOUT_S
+from wesher.mesh.access_rules import is_wide_open
 from wesher.messages import ProblemFound
 from wesher.options import describe_value
 from wesher.settings.changes import BY_VARIABLE, list_differences
 from wesher.settings.inventory import Inventory
 from wesher.settings.mesh_file import ALLOW, MeshFile
-from wesher.settings.policy import is_wide_open, parse_rules
+from wesher.settings.policy import parse_rules
 from wesher.text import Colour, Span
 
 
