@@ -10,7 +10,7 @@ from typing import BinaryIO
 
 
 def write_installer(release: str, token: str, output: BinaryIO) -> None:
-    """Write a script that installs `release` and joins with `token`. Raises OSError.
+    """Write a script that installs `release` and joins with `token`, unless that is empty. Raises OSError.
 
     If the reader goes away, such as an ssh that can't connect, it has said why, and click exits quietly on the EPIPE.
     """

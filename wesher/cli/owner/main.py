@@ -104,7 +104,7 @@ def _pass_choices(command: Callable[..., None]) -> Callable[..., None]:
         metavar="FILE",
         multiple=True,
         type=click.Path(),
-        help="The release to install where wesher is missing. Pass one for each architecture.",
+        help="The release to install where wesher is missing, one for each architecture. Defaults to this computer's.",
     )
     @click.option("--installer-from", metavar="NODE", default="", help="Run this node's copy as root there instead.")
     @_at
@@ -154,8 +154,10 @@ def cli(context: click.Context, path: str, key: str | None) -> None:
     NODES are names, patterns such as 'web*', or groups such as @admins, and default to all. A HOST is an ssh
     destination where you can become root, `local` for this computer, or NAME=DESTINATION.
     """
-    key = os.path.abspath(key.removesuffix(".pub")) if key else os.path.expanduser(f"~/{OWNER_KEY_IN_HOME}")
-    context.obj = Project(path, OwnerKey(key))
+    key_path = os.path.abspath(key.removesuffix(".pub")) if key else os.path.expanduser(f"~/{OWNER_KEY_IN_HOME}")
+    project = context.obj = Project(path, OwnerKey(key_path))
+    for suffix in ("", ".pub", ".trusted", ".signed", ".sudo") if key else ():
+        project.refuse_in_repository(key_path + suffix, "keep your key, and the files next to it, somewhere else")
 
 
 @cli.command()
@@ -239,7 +241,8 @@ def upgrade(project: Project, files: Sequence[str]) -> None:
     """Upgrade one node at a time, with the relays last.
 
     Pass one release file for each architecture and format in your mesh. If the mesh file names a publisher, SHA256SUMS
-    and SHA256SUMS.sig must be next to them. A node that fails goes back to its previous release, and the run stops.
+    and SHA256SUMS.sig must be next to them, and otherwise they must be outside its git repository. A node that fails
+    goes back to its previous release, and the run stops.
     """
     upgrading.upgrade(project, files)
 
@@ -395,12 +398,15 @@ def keygen(project: Project) -> None:
 
 
 @owners.command("add")
-@click.argument("file", type=click.Path())
+@click.argument("key")
 @_yes
 @click.pass_obj
-def add_owner(project: Project, file: str, yes: bool) -> None:
-    """Make the holder of this .pub file an owner too. A mesh can have four."""
-    ownership.add_owner(project, file, yes=yes)
+def add_owner(project: Project, key: str, yes: bool) -> None:
+    """Make the holder of this key an owner too. A mesh can have four.
+
+    KEY is the line from their `owners keygen`, in quotes, or a file with that line outside the git repository.
+    """
+    ownership.add_owner(project, key, yes=yes)
 
 
 @owners.command("remove")
@@ -409,7 +415,7 @@ def add_owner(project: Project, file: str, yes: bool) -> None:
 @click.option("--cut-off", is_flag=True, help="With --yes, agree that the members that are named may be cut off.")
 @click.pass_obj
 def remove_owner(project: Project, owner: str, yes: bool, cut_off: bool) -> None:
-    """Remove an owner, by their fingerprint, comment or .pub file.
+    """Remove an owner, by their name or fingerprint in `owners list`.
 
     You sign their approvals and revocations again. Their tokens stop working, along with the nodes that these admitted.
     """

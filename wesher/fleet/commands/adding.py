@@ -48,32 +48,35 @@ class Choices:
     may_open: Sequence[str] = ()
     yes: bool = False
 
-    def read_release(self, inventory: Inventory) -> Release | None:
+    def read_release(self, project: Project, inventory: Inventory) -> Release | None:
         if self.installer_from and (inventory.publisher or self.releases):
             reason = "the mesh file names a publisher" if inventory.publisher else "you have passed --release"
             raise CommandError(f"{reason}, so no node's copy is installed; leave out --installer-from")
-        return Release.read(self.releases, inventory.publisher) if self.releases else None
+        return Release.read(project, self.releases, inventory.publisher) if self.releases else None
 
-    def check_can_install(self, found: Mapping[str, Facts | None]) -> None:
-        if (bare := [name for name, facts in found.items() if not facts]) and not (
-            self.releases or self.installer_from
-        ):
+    def find_default_release(self, found: Mapping[str, Facts | None]) -> Release | None:
+        """Return this computer's own if any host needs one. Raises CommandError if there is none."""
+        bare = [name for name, facts in found.items() if not facts]
+        if not bare or self.installer_from:
+            return None
+        if (release := Release.pack_own()) is None:
             raise CommandError(
                 f"wesher is not installed on {abbreviate_list(bare)}; pass a release file, as in --release "
-                "wesher-1.0.0-1-amd64.run, or run a node's own copy there as root, with --installer-from NODE"
+                "~/Downloads/wesher-*.run, or run a node's own copy there as root, with --installer-from NODE"
             )
+        return release
 
 
 def add(project: Project, words: Sequence[str], choices: Choices) -> None:
     hosts = parse_hosts(project.read_trusted().inventory, words)
     file = project.read_trusted(write_logins(hosts))
     check_is_owner(project.key, file.inventory)
-    release = choices.read_release(file.inventory)
+    release = choices.read_release(project, file.inventory)
     with project.open_session() as session:
         session.log_in(hosts)
         found = session.each("looking for wesher", inspect_host, hosts)
         session.require(hosts, "nothing was changed")
-        choices.check_can_install(found)
+        release = release or choices.find_default_release(found)
         with noting("add did not finish. Run the same command again."):
             Adding(project, session, file, choices, release).run(found)
 

@@ -35,7 +35,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
     listed = project.read_trusted().inventory
     typed = parse_hosts(listed, words)
     inventory = project.read_trusted(write_logins(typed)).inventory
-    hosts, release = typed | list_logins(inventory), choices.read_release(inventory)
+    hosts, release = typed | list_logins(inventory), choices.read_release(project, inventory)
     if not hosts:
         raise CommandError("name the hosts, as in: wesher-owner init db1 web1")
     if net is not None and inventory.net not in (None, net):
@@ -54,7 +54,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
         else:
             net, unsigned = net or inventory.net or _choose_net(founder, found), ""
         new = {name: facts for name, facts in found.items() if name not in nodes}
-        choices.check_can_install(new)
+        release = release or choices.find_default_release(new)
         owners = _add_own_key(project, inventory, owners, net)
 
         def write_mesh(editor: Editor) -> None:

@@ -29,7 +29,7 @@ from wesher.messages import CommandError
 from wesher.options import describe_value
 from wesher.owner.encoding import encode_key
 from wesher.settings.inventory import Inventory, OwnerEntry
-from wesher.text import Name, abbreviate_list
+from wesher.text import Name, abbreviate_list, shorten
 
 _REVOKED_BEFORE: Final = "a key that was revoked before"
 
@@ -38,15 +38,19 @@ def list_owners(project: Project) -> None:
     own = project.key.read_public().key if project.key.exists else None
     owners = project.read().inventory.owners
     rows = [(one.fingerprint, one.comment, "yes" * (one.key == own)) for one in owners]
-    terminal.show(terminal.Table(("FINGERPRINT", "COMMENT", "YOURS"), rows) if rows else "the mesh file has no owners")
+    terminal.show(terminal.Table(("FINGERPRINT", "NAME", "YOURS"), rows) if rows else "the mesh file has no owners")
 
 
-def _read_public_file(path: str) -> OwnerEntry:
+def _read_key(project: Project, word: str) -> OwnerEntry:
+    """What looks like a key is never taken for a path, because a commit could add a file of that name."""
     try:
-        with open(path, encoding="utf-8", errors="replace") as file:
+        if word.lstrip().startswith(("ssh-ed25519 ", "ssh-rsa ", "AAAA")):
+            return OwnerEntry.parse(word)
+        project.refuse_in_repository(word, "get the key from its holder, and pass its text in quotes")
+        with open(word, encoding="utf-8", errors="replace") as file:
             return OwnerEntry.parse(file.readline(1 << 12))
     except ValueError as error:
-        raise CommandError(f"{path}: {error}") from None
+        raise CommandError(f"{shorten(word, 60)}: {error}") from None
 
 
 def _list_out_of_reach(nodes: Mapping[str, Running], inventory: Inventory) -> list[str]:
@@ -54,8 +58,8 @@ def _list_out_of_reach(nodes: Mapping[str, Running], inventory: Inventory) -> li
     return sorted({*seen, *inventory.nodes} - {*nodes})
 
 
-def add_owner(project: Project, path: str, *, yes: bool) -> None:
-    new, inventory = _read_public_file(path), project.read_trusted().inventory
+def add_owner(project: Project, word: str, *, yes: bool) -> None:
+    new, inventory = _read_key(project, word), project.read_trusted().inventory
     require_net(inventory)
     write = partial(Editor.set_owners, owners=[*inventory.owners, *[new] * (new.key not in inventory.owner_keys)])
     wanted = project.read_trusted(write).inventory.owner_keys
@@ -100,18 +104,21 @@ def _check_owners(session: Session, lists: Mapping[str, tuple[bytes, ...]]) -> d
     return nodes
 
 
-def _find_owner(inventory: Inventory, word: str) -> OwnerEntry:
-    found = [one for one in inventory.owners if word in (one.fingerprint, one.comment)]
-    if len(found) == 1:
-        return found[0]
-    if not found and word.endswith(".pub"):
-        return _read_public_file(word)
-    raise CommandError(f"{word} is not exactly one of the owners; pass a fingerprint from: wesher-owner owners list")
+def _find_owner(owners: Sequence[OwnerEntry], word: str) -> OwnerEntry:
+    """Owners choose their own names, so a name never counts as a fingerprint. `bob` is short for `bob@laptop`."""
+    if word.startswith("SHA256:"):
+        found = [one for one in owners if word == one.fingerprint]
+    else:
+        found = [one for one in owners if word and word in (one.comment, one.comment.partition("@")[0])]
+    if len(found) != 1:
+        problem = "is the name of several owners" if found else "is not the name or fingerprint of an owner"
+        raise CommandError(f"{word} {problem}; pass a fingerprint from: wesher-owner owners list")
+    return found[0]
 
 
 def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> None:
     inventory = project.read_trusted().inventory
-    leaver, net = _find_owner(inventory, word), require_net(inventory)
+    leaver, net = _find_owner(inventory.owners, word), require_net(inventory)
     staying = replace(inventory, owners=[one for one in inventory.owners if one.key != leaver.key])
     if project.key.read_public().key == leaver.key:
         raise CommandError("this is your own key; an owner who stays has to remove it, and sign in your place")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -11,8 +12,12 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Final
 
+from wesher.fleet import terminal
+from wesher.fleet.local.project import Project
 from wesher.fleet.process import exchange
 from wesher.fleet.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError
+from wesher.host.release import find_release
+from wesher.installer.repack import write_installer
 from wesher.messages import CommandError
 
 UPLOAD_TIMEOUT_S: Final = 1800.0
@@ -38,10 +43,13 @@ class Release:
     files: Mapping[str, bytes] = field(repr=False)
 
     @classmethod
-    def read(cls, paths: Sequence[str], publisher: str) -> Release:
-        """With a `publisher`, each file must be in the signed checksums next to it. Raises CommandError or OSError."""
+    def read(cls, project: Project, paths: Sequence[str], publisher: str) -> Release:
+        """With a `publisher`, each file must be in the signed checksums next to it, and otherwise outside the project's
+        repository. Raises CommandError or OSError."""
         versions, files = set(), {}
         for path in (Path(one) for one in paths if not _COMPANION.fullmatch(os.path.basename(one))):
+            if not publisher:
+                project.refuse_in_repository(str(path), "download it again, to a directory such as ~/Downloads")
             content = path.read_bytes()
             if (found := _FILE_NAME.fullmatch(path.name)) is None:
                 raise CommandError(f"{path} is not a release file; their names look like wesher-1.0.0-1-amd64.run")
@@ -56,6 +64,16 @@ class Release:
                 f"these files are from {' and '.join(sorted(versions)) or 'no release'}; pick one release"
             )
         return cls(versions.pop(), files)
+
+    @classmethod
+    def pack_own(cls) -> Release | None:
+        """Return the release that this program runs from, or None if it came from a wheel. Raises OSError."""
+        if (directory := find_release()) is None:
+            return None
+        with terminal.step("this computer", "packing its wesher"):
+            write_installer(directory, "", content := io.BytesIO())
+        architecture = _ARCHITECTURES[os.uname().machine.encode()]
+        return cls(os.path.basename(directory), {f"{architecture}.run": content.getvalue()})
 
     def install(self, host: Host) -> None:
         """Use the host's own kind of package if there is one, and otherwise the .run file. Raises HostError."""

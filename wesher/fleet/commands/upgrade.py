@@ -43,7 +43,7 @@ class NodePlan(NamedTuple):
 
 def upgrade(project: Project, paths: Sequence[str]) -> None:
     inventory = project.read_trusted().inventory
-    release, logins = Release.read(paths, inventory.publisher), select_logins(inventory, ())
+    release, logins = Release.read(project, paths, inventory.publisher), select_logins(inventory, ())
     with project.open_session() as session:
         session.log_in(logins)
         if session.failures:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from wesher.fleet import terminal
 from wesher.fleet.local.editor import Edit, Editor, edit_text
 from wesher.fleet.local.key import OwnerKey
+from wesher.fleet.local.repository import is_in_repository
 from wesher.fleet.local.this_node import find_local_name
 from wesher.fleet.local.trust import TrustFile, follow_edit, list_untrusted
 from wesher.fleet.remote.session import Session, open_session, uninterrupted
@@ -34,6 +35,10 @@ class Project:
 
     def open_session(self) -> AbstractContextManager[Session]:
         return open_session(f"{self.key.path}.sudo")
+
+    def refuse_in_repository(self, path: str, fix: str) -> None:
+        if is_in_repository(path, self.path):
+            raise CommandError(f"{path} is in the repository of {self.path}, where any commit can replace it; {fix}")
 
     def read(self) -> MeshFile:
         """Return the file, whether or not it is trusted."""
