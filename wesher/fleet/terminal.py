@@ -205,8 +205,18 @@ def ask(question: str, *parts: Shown) -> bool:
         return keyboard.readline().strip().lower() in ("y", "yes")
 
 
-def confirm(question: str, *parts: Shown, is_given: bool = False, option: str = "--yes", no: str = "cancelled") -> None:
-    """Raise CommandError with the text `no` unless the user agrees, or has done so by passing `option`."""
+def confirm(
+    question: str,
+    *parts: Shown,
+    warnings: Sequence[str] = (),
+    is_given: bool = False,
+    option: str = "--yes",
+    no: str = "cancelled",
+) -> None:
+    """Raise CommandError with the text `no` unless the user agrees, or has done so by passing `option`. That doesn't
+    count if there are `warnings`, which nobody can have agreed to in advance."""
+    if warnings:
+        parts, is_given, option = (*parts, *(f"WARNING: {text}" for text in warnings)), False, ""
     if is_given:
         say(*parts)
     elif not has_terminal():

@@ -78,7 +78,7 @@ def _complete_node(ctx: click.Context, _param: click.Parameter, incomplete: str)
 
 _nodes: Final = click.argument("nodes", nargs=-1, shell_complete=_complete_node)
 _node: Final = click.argument("node", shell_complete=_complete_node)
-_yes: Final = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+_yes: Final = click.option("--yes", is_flag=True, help="Do not ask, unless there is a warning about a signature.")
 _json: Final = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 _cut_off: Final = click.option(
     "--cut-off", multiple=True, metavar="SOURCE", help="Let the rules end open connections from this name or address."

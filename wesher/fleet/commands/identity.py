@@ -250,7 +250,7 @@ class IdentityChange:
             yield f"{new_name} is no gateway for {abbreviate_list(routing)}, whose accept-routes name {name}."
         unchecked += [str(one.name) for one in census.list_others(others.values(), session.hosts) if one.is_expected]
         if unchecked:
-            yield f"WARNING: could not ask {abbreviate_list(unchecked)} whether a rule allows {name} but not {new_name}"
+            yield f"Could not ask {abbreviate_list(unchecked)} whether a rule allows {name} but not {new_name}."
 
     def _is_on_the_way_to(self, other: Host) -> bool:
         words = re.split(r"[^\w.-]+", other.proxy)

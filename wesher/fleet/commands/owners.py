@@ -195,9 +195,9 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
         dropped = _list_out_of_reach(nodes, inventory)
         shown = [f"A new key will become the only owner of: {', '.join(nodes)}", "All tokens will stop working."]
         shown += [f"These nodes will be locked out until you add them again: {', '.join(dropped)}"] * bool(dropped)
-        if gap := census.find_gap(nodes):
-            shown.append(f"WARNING: {gap}. Either they have lost contact, or they belong to different meshes.")
-        terminal.confirm("Replace the owner?", *shown, is_given=yes, no="nothing was changed")
+        gap = census.find_gap(nodes)
+        warnings = [f"{gap}. Either they have lost contact, or they belong to different meshes."] if gap else []
+        terminal.confirm("Replace the owner?", *shown, warnings=warnings, is_given=yes, no="nothing was changed")
         key = project.key.successor
         new = _make_successor(key)
         former = Statements(pool_statements(nodes.values(), inventory.owner_keys, net))
@@ -285,7 +285,7 @@ def _approve_anew(signing: Signing, old_key: OwnerKey, former: Statements) -> No
             ledger.record.add(line := f"signed {record.names[key]} {key}")
             signing.key.add_to_record(ledger.net, [line])
         signing.revoke(key, unknown=_REVOKED_BEFORE)
-    known = {one.address: one.name for one in former.certificates}
-    known |= {address: record.names[key] for address, key in record.keys.items() if key not in revoked}
+    recorded = {address: record.names[key] for address, key in record.keys.items() if key not in revoked}
     for name, node in signing.nodes.items():
-        signing.approve_in_place(name, node, known)
+        others = {one.address: one.name for one in former.certificates if one.name != name}
+        signing.approve_in_place(name, node, others | recorded)

@@ -194,8 +194,9 @@ class Signing:
         self.check_is_obeyed(self.nodes.values())
         net = self.ledger.net
         table = terminal.Table(("ACTION", "NODE", "ADDRESS", "FINGERPRINT"), [one.row for one in self.decisions])
-        warnings = (f"WARNING: {text}" for text in self.warnings)
-        terminal.confirm(f"Sign this for {net}?", table, *notes, *warnings, is_given=yes, no="nothing was signed")
+        terminal.confirm(
+            f"Sign this for {net}?", table, *notes, warnings=self.warnings, is_given=yes, no="nothing was signed"
+        )
         signed = self.key.sign(net, [one.statement for one in self.decisions])
         self.key.add_to_record(net, filter(None, (*(one.line for one in self.decisions), *lines)))
         return signed
