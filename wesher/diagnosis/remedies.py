@@ -42,6 +42,12 @@ def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> 
         return Fault.KEY_REVOKED_IN_FILE(file=shlex.quote(file))
     if problem.fault is not Fault.NOT_SIGNED_HERE:
         return problem
+    return explain_approval(status, daemon)
+
+
+def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
+    """Return how an owner approves this node. The values include a short `approval` if the helper confirms the keys."""
+    settings, interface = daemon.settings, daemon.interface
     node, net = status.node, parse_overlay_net(settings.get_text("overlay-net"))
     name, key, gossip_key = (settings.find(one) for one in ("node-name", "public-key", "gossip-key"))
     if name is None or key is None or gossip_key is None:

@@ -297,8 +297,8 @@ def add(project: Project, hosts: Sequence[str], choices: adding.Choices) -> None
 def approve(project: Project, name: str, fingerprint: str, address: Address | None, yes: bool) -> None:
     """Approve a machine that you can't log in to.
 
-    Its `wesher join` prints the arguments. Take them from the machine itself, or from someone you trust to read them
-    out, because anyone with a token can wait under any name.
+    Its `wesher join` and `wesher status` print the arguments. Take them from the machine itself, or from someone you
+    trust to read them out, because anyone with a token can wait under any name.
     """
     invitations.approve(project, name, fingerprint, address, yes=yes)
 
@@ -417,7 +417,8 @@ def add_owner(project: Project, key: str, yes: bool) -> None:
 def remove_owner(project: Project, owner: str, yes: bool, cut_off: bool) -> None:
     """Remove an owner, by their name or fingerprint in `owners list`.
 
-    You sign their approvals and revocations again. Their tokens stop working, along with the nodes that these admitted.
+    You sign their revocations again, and their approvals of the nodes that you can log in to. The others are named, so
+    that you can `approve` them first. Their tokens stop working, along with the nodes that these admitted.
     """
     ownership.remove_owner(project, owner, yes=yes, cut_off=cut_off)
 

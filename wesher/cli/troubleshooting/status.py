@@ -119,7 +119,21 @@ def _render_status(status: NodeStatus | PublicStatus, daemon: Daemon) -> str:
     rules = None if status.node.approved is None else daemon.settings.find("allow")
     if not isinstance(status, NodeStatus):
         return render(status, partial(format_status, access_rules=rules or ""))
-    return render(status, partial(_format_status_with_guests, access_rules=rules or ""))
+    approval = _describe_approval(status, daemon)
+    return render(status, partial(_format_status_with_guests, access_rules=rules or "", approval=approval))
+
+
+def _describe_approval(status: NodeStatus, daemon: Daemon) -> str:
+    """A node needs a second approval to outlast the owner who has approved it."""
+    if (
+        not status.node.approved
+        or "," not in (daemon.settings.find("owner") or "")
+        or daemon.settings.find("address-range")
+    ):
+        return ""
+    from wesher.diagnosis.remedies import explain_approval  # noqa: PLC0415 - most meshes have at most one owner
+
+    return str(explain_approval(status, daemon).values.get("approval", ""))
 
 
 def _find_local_overlaps(status: NodeStatus) -> Iterator[Diagnosis]:
@@ -146,8 +160,12 @@ def _format_waiting(status: NodeStatus, max_width: int | None) -> Iterator[Line]
     yield from fold(_split_words(hint), max_width)
 
 
-def _format_status_with_guests(status: NodeStatus, max_width: int | None, *, access_rules: str) -> Iterator[Line]:
+def _format_status_with_guests(
+    status: NodeStatus, max_width: int | None, *, access_rules: str, approval: str
+) -> Iterator[Line]:
     yield from format_status(status, max_width, access_rules=access_rules)
+    if approval:
+        yield f"another owner can approve this node too, with: wesher-owner {approval}"
     yield from _format_waiting(status, max_width)
     for overlap in _find_local_overlaps(status):
         yield from fold(_split_words(f"warning: {overlap}"), max_width)

@@ -127,6 +127,7 @@ class Adding:
         # These only get a login. Anything else would be a change without a trial.
         joined = [name for name, node in present.items() if signing.find_certificate(name, node.public_key)]
         members |= {name: present[name] for name in joined}
+        census.require_current_owners(members, inventory)
         if not founder:
             signing.check_is_obeyed(members.values())
         if new := {name: facts for name, facts in found.items() if name not in joined}:

@@ -1,13 +1,13 @@
-"""The nodes that the mesh has, but that wesher-owner can't log in to. This is hearsay from the others."""
+"""What the nodes say about the mesh, compared with the file: its owners, and the members that have no login."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 from wesher.fleet.protocol import Facts, Member, Running
 from wesher.messages import CommandError
-from wesher.settings.inventory import Inventory
+from wesher.settings.inventory import Inventory, OwnerEntry
 from wesher.text import abbreviate_list
 
 _BY_LIVENESS: Final = ("alive", "suspect", "failed", "absent", "left", "revoked")
@@ -56,6 +56,46 @@ def require_all_listed(nodes: Iterable[Running], inventory: Inventory) -> None:
 def list_names(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
     """Return the names of all nodes, safe to show."""
     return [*inventory.nodes, *(str(one.name) for one in list_others(nodes, inventory.nodes))]
+
+
+def list_other_owners(nodes: Iterable[Running], inventory: Inventory) -> list[OwnerEntry]:
+    """Return the owners that some node has and the file lacks."""
+    keys = dict.fromkeys(key for node in nodes for key in node.owners)
+    return [OwnerEntry(key) for key in keys if key not in inventory.owner_keys]
+
+
+def compare_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterator[str]:
+    """Describe each owner on whom the nodes and the file disagree. Either may be out of date, so no fix copies the
+    file's whole list."""
+    yield from _describe_missing_owners(nodes, inventory)
+    for owner in list_other_owners(nodes.values(), inventory) if inventory.owners else ():
+        obeying = abbreviate_list([name for name, node in nodes.items() if owner.key in node.owners])
+        yield (
+            f"{owner} is an owner of {obeying}, but is not in the mesh file; if your copy is up to date, run: "
+            f"wesher-owner owners remove {owner.fingerprint}"
+        )
+
+
+def _describe_missing_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterator[str]:
+    for owner in inventory.owners:
+        if lacking := [name for name, node in nodes.items() if owner.key not in node.owners]:
+            yield (
+                f"{owner} is in the mesh file, but is not an owner of {abbreviate_list(lacking)}, and may have been "
+                "removed; update your copy or, if they should be one, pass their key to `wesher-owner owners add`"
+            )
+
+
+def require_current_owners(nodes: Mapping[str, Running], inventory: Inventory) -> None:
+    """Raise CommandError unless the file's owners are fit to give to a new node.
+
+    An old checkout or a reverted commit needs no `trust`, and would bring back an owner who has left. One node that
+    lacks an owner is enough, since the others may have missed the removal. It takes all of them to claim a further one.
+    """
+    owned = {name: node for name, node in nodes.items() if node.owners}
+    others = list_other_owners(owned.values(), inventory)
+    is_behind = any(all(one.key in node.owners for node in owned.values()) for one in others)
+    for difference in (compare_owners if is_behind else _describe_missing_owners)(owned, inventory):
+        raise CommandError(difference)
 
 
 def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = None) -> str:

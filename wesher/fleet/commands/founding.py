@@ -47,6 +47,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
         running = census.list_running({name: facts for name, facts in found.items() if facts})
         nodes = {name: node for name, node in running.items() if _is_in_mesh(node)}
         owners = _find_other_owners(project, inventory, running)
+        census.require_current_owners(nodes, replace(inventory, owners=owners) if inventory.owners else inventory)
         founder = "" if nodes else next(iter(running or hosts))
         if nodes:
             net = _find_common_net(nodes, net or inventory.net)

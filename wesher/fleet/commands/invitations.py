@@ -48,6 +48,7 @@ class Inviter:
         """A node supplies the cluster key and the contacts. It has no say about the owners, the net, or the ports,
         which no access rule filters."""
         inventory = file.inventory
+        census.require_current_owners(nodes, inventory)
         names = sorted(nodes, key=lambda name: (not nodes[name].is_approved, nodes[name].is_hidden))
         for name in (one for one in names if self.via in ("", one)):
             for found in session.each(
@@ -183,7 +184,7 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
         own = address or derive(signing.ledger.net, name.encode(), 0)
         (keys,) = typed or [_find_keys(signing, name, fingerprint or "", own)]
         address = address or inventory.addresses.get(name.lower()) or own
-        signing.approve(name, *keys, address)
+        signing.approve(name, *keys, address, countersign=True)
         needs_address = address != own and not is_derived(signing.ledger.net, name.encode(), address)
         signed = signing.sign(*_describe_preparations(file, name, address if needs_address else None), yes=yes)
         project.edit(list_node)

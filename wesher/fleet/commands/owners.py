@@ -3,13 +3,16 @@
 A node shows the certificate from the first of its owners that has signed one. So it lists those who stay first, and all
 nodes show such a certificate before any drops an owner. Those changes are forced, because the holder of the old key
 could otherwise provoke `wesher set` into rolling back.
+
+The file may be out of date, so `add` and `remove` change one entry of each node's own list, and never copy the file's.
 """
 
 from __future__ import annotations
 
 import os
+import shlex
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -20,11 +23,11 @@ from wesher.fleet.commands.invitations import survey_mesh
 from wesher.fleet.commands.signing import Signing, check_is_owner, pool_statements, require_net
 from wesher.fleet.local.editor import Editor
 from wesher.fleet.local.key import OwnerKey
-from wesher.fleet.local.project import Project, select_logins
+from wesher.fleet.local.project import Project, list_logins, select_logins
 from wesher.fleet.protocol import Running
 from wesher.fleet.remote.session import Session, uninterrupted
 from wesher.fleet.terminal import noting
-from wesher.mesh.statements import Statements
+from wesher.mesh.statements import Certificate, Statements
 from wesher.messages import CommandError
 from wesher.options import describe_value
 from wesher.owner.encoding import encode_key
@@ -61,8 +64,8 @@ def _list_out_of_reach(nodes: Mapping[str, Running], inventory: Inventory) -> li
 def add_owner(project: Project, word: str, *, yes: bool) -> None:
     new, inventory = _read_key(project, word), project.read_trusted().inventory
     require_net(inventory)
-    write = partial(Editor.set_owners, owners=[*inventory.owners, *[new] * (new.key not in inventory.owner_keys)])
-    wanted = project.read_trusted(write).inventory.owner_keys
+    write = partial(Editor.add_owner, owner=new)
+    inventory = project.read_trusted(write).inventory
     with project.open_session() as session:
         nodes = census.list_running(survey_mesh(session, inventory))
         if ownerless := [name for name, node in nodes.items() if not node.owners]:
@@ -75,13 +78,26 @@ def add_owner(project: Project, word: str, *, yes: bool) -> None:
             ]
         terminal.confirm("Add this owner?", *shown, is_given=yes, no="nothing was changed")
         project.edit(write)
-        lists = {name: tuple(dict.fromkeys((*node.owners, *wanted))) for name, node in nodes.items()}
+        lists = {name: tuple(dict.fromkeys((*node.owners, new.key))) for name, node in nodes.items()}
         with noting("Not all nodes have the new owner yet. Run the same command again."):
             _set_owners(session, "adding the owner", nodes, lists, force=False)
-            _check_owners(session, lists)
+            nodes = _check_owners(session, lists)
     terminal.show(f"{new} is an owner of {abbreviate_list([*nodes])}.")
-    if missed:
-        terminal.show(f"On each of the others, run: sudo wesher set owner={describe_value(wanted)}")
+    _report_rest(nodes, inventory, f"owner+={describe_value((new.key,))}", f"add {shlex.quote(new.line)}")
+
+
+def _report_rest(nodes: Mapping[str, Running], inventory: Inventory, change: str, command: str) -> None:
+    """Say what is left to do once the `nodes` have made a `change`. Raises CommandError if one with a login hasn't."""
+    for difference in census.compare_owners(nodes, inventory):
+        terminal.warn(difference)
+    logins = list_logins(inventory)
+    if others := [name for name in _list_out_of_reach(nodes, inventory) if name not in logins]:
+        terminal.show(f"To finish this on {abbreviate_list(others)}, run there: sudo wesher set {change}")
+    if missed := [name for name in logins if name not in nodes]:
+        raise CommandError(
+            f"the owners of {abbreviate_list(missed)} are unchanged; once wesher answers there, run: "
+            f"wesher-owner owners {command}"
+        )
 
 
 def _set_owners(
@@ -117,26 +133,18 @@ def _find_owner(owners: Sequence[OwnerEntry], word: str) -> OwnerEntry:
 
 
 def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> None:
+    """The owner may be gone from the file already, but not from every node."""
     inventory = project.read_trusted().inventory
-    leaver, net = _find_owner(inventory.owners, word), require_net(inventory)
-    staying = replace(inventory, owners=[one for one in inventory.owners if one.key != leaver.key])
-    if project.key.read_public().key == leaver.key:
-        raise CommandError("this is your own key; an owner who stays has to remove it, and sign in your place")
-    check_is_owner(project.key, staying)
+    check_is_owner(project.key, inventory)
     with project.open_session() as session:
         nodes = census.list_running(survey_mesh(session, inventory))
-        signing = Signing.open(project.key, staying, nodes)
-        if unaware := [name for name, node in nodes.items() if not {*staying.owner_keys} <= {*node.owners}]:
-            raise CommandError(
-                f"{abbreviate_list(unaware)} lacks an owner who stays; first run `wesher-owner owners add`"
-            )
-        lost = _sign_again(signing, Statements(pool_statements(nodes.values(), [leaver.key], net)))
-        shown = [f"These lose their place in the mesh: {', '.join(lost)}"] * bool(lost)
-        if missed := _list_out_of_reach(nodes, inventory):
-            shown += [
-                f"These members cannot be updated: {', '.join(missed)}",
-                "They keep obeying the removed key, and are cut off unless they also have yours.",
-            ]
+        leaver = _find_owner([*inventory.owners, *census.list_other_owners(nodes.values(), inventory)], word)
+        write = partial(Editor.drop_owner, key=leaver.key)
+        staying = project.read_trusted(write).inventory
+        signing = _open_succession(project.key, leaver, staying, nodes)
+        theirs = Statements(pool_statements(nodes.values(), [leaver.key], signing.ledger.net))
+        _revoke_again(signing, leaver, theirs)
+        shown = [*_describe_losses(signing, leaver, theirs, _approve_again(signing, theirs), staying)]
         terminal.confirm(f"Remove the owner {leaver}?", *shown, is_given=yes, no="nothing was changed")
         if shown and yes and not cut_off:
             raise CommandError(
@@ -145,36 +153,86 @@ def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> No
         signed = signing.sign(yes=yes)
         with noting("The removed key may still be an owner. Run the same command again."):
             signing.deliver(session, signed)
-            lists = dict.fromkeys(nodes, staying.owner_keys)
+            session.require(nodes, "stopped")
+            lists = {name: tuple(key for key in node.owners if key != leaver.key) for name, node in nodes.items()}
             last = {name: (*lists[name], leaver.key) for name, node in nodes.items() if leaver.key in node.owners[:-1]}
             _set_owners(session, "switching its certificate", nodes, last, force=True)
             nodes = _hand_over(session, lists)
-    project.edit(partial(Editor.set_owners, owners=staying.owners))
+    project.edit(write)
     terminal.show(f"{leaver} is no longer an owner of {abbreviate_list([*nodes])}. Remove their ssh access too.")
-    if missed:
-        terminal.show(f"On each of the others, run: sudo wesher set --force owner={describe_value(staying.owner_keys)}")
+    _report_rest(nodes, staying, describe_removal(leaver.key), f"remove {leaver.fingerprint}")
 
 
-def _sign_again(signing: Signing, theirs: Statements) -> list[str]:
-    """Repeat what a leaving owner has signed, and return what isn't: their tokens, whose secrets they know, and any
-    certificate for a name that the file lacks or for a key that the node doesn't use."""
-    ledger = signing.ledger
-    for key in (one for one in theirs.revoked if one not in ledger.statements.revoked):
-        signing.revoke(encode_key(key), unknown=_REVOKED_BEFORE)
-    ended = {*ledger.statements.revoked, *(one.public_key for one in ledger.statements.approvals.values())}
-    lost = {f"the token for {Name(one.prefix)}* and its nodes" for one in theirs.tokens if one.public_key not in ended}
-    certificates = [one for one in theirs.certificates if one.public_key not in ended]
-    for one in certificates:
-        if (node := signing.nodes.get(one.name)) is not None:
-            is_used = node.public_key == one.public_key
-        else:  # with two keys for its name, there is no telling which is genuine
-            namesakes = (other for other in (*certificates, *ledger.statements.certificates) if other.name == one.name)
-            is_used = all(other.public_key == one.public_key for other in namesakes)
-        if one.name in signing.inventory.nodes and is_used:
-            signing.approve(one.name, one.public_key, one.gossip_key, one.address, formerly=one.name)
-        else:
-            lost.add(f"{Name(one.name)} (key {encode_key(one.public_key)})")
-    return sorted(lost)
+def describe_removal(owner: bytes) -> str:
+    """Return the arguments with which `wesher set` drops this owner, and no other."""
+    return f"--force owner-={describe_value((owner,))}"
+
+
+def _open_succession(key: OwnerKey, leaver: OwnerEntry, staying: Inventory, nodes: Mapping[str, Running]) -> Signing:
+    """Another owner's signature only makes up for the leaver's if every node accepts it."""
+    own = key.read_public().key
+    if own == leaver.key:
+        raise CommandError("this is your own key; an owner who stays has to remove it, and sign in your place")
+    if unaware := [name for name, node in nodes.items() if own not in node.owners]:
+        raise CommandError(
+            f"your key is not an owner of {abbreviate_list(unaware)}; first pass it to `wesher-owner owners add`, or "
+            "revoke a node that you don't trust"
+        )
+    obeyed = [one for one in staying.owners if all(one.key in node.owners for node in nodes.values())]
+    return Signing.open(key, replace(staying, owners=obeyed), nodes)
+
+
+def _revoke_again(signing: Signing, leaver: OwnerEntry, theirs: Statements) -> None:
+    """The nodes forget a revocation along with its signer, and a stolen machine still has its certificate.
+
+    A node that accepts a revocation drops the approval. So if one is left, the leaver may have planted the revocation
+    on a node that missed their removal, for us to make it count everywhere.
+    """
+    statements, nodes = signing.ledger.statements, signing.nodes.values()
+    names = {one.public_key: f"{one.name}, as the nodes call it" for node in nodes for one in node.members}
+    in_use = {*(one.public_key for one in statements.approvals.values()), *(node.public_key for node in nodes)}
+    for key in (one for one in theirs.revoked if one not in statements.revoked):
+        signing.revoke(encode_key(key), unknown=names.get(key, _REVOKED_BEFORE))
+        if key in in_use:
+            signing.warnings.append(
+                f"the key {encode_key(key)} is still in use, and this locks it out for good. To drop the owner from a "
+                f"node without signing anything, run: wesher-owner run NODE set {describe_removal(leaver.key)}"
+            )
+
+
+def _approve_again(signing: Signing, theirs: Statements) -> list[Certificate]:
+    """Approve the nodes that the leaver has approved, and return the certificates that lapse. Any of them may be
+    planted, so only what a node reports at its own login is signed."""
+    lapsing, replaced = [], set()
+    for one in theirs.certificates:
+        node = signing.nodes.get(one.name)
+        if one.public_key in signing.ledger.statements.revoked or signing.find_certificate(one.name, one.public_key):
+            continue
+        if node is None or node.public_key != one.public_key:
+            lapsing.append(one)
+        elif one.name not in replaced:
+            signing.approve_in_place(one.name, node)
+            replaced.add(one.name)
+    return lapsing
+
+
+def _describe_losses(
+    signing: Signing, leaver: OwnerEntry, theirs: Statements, lapsing: Sequence[Certificate], inventory: Inventory
+) -> Iterator[str]:
+    """No fingerprint is shown, because one that was copied from here would approve whatever the leaver has planted."""
+    if names := sorted({str(Name(one.name)) for one in lapsing}):
+        yield f"Only this owner has approved these, and no login confirms their keys, so they lapse: {', '.join(names)}"
+        yield "To keep one, stop here. Get its fingerprint from `sudo wesher status` on the machine itself, and run:"
+        yield "    wesher-owner approve NAME FINGERPRINT"
+    tokens = (one for one in theirs.tokens if one.public_key not in signing.ledger.statements.revoked)
+    if patterns := sorted({f"{Name(one.prefix)}*" for one in tokens}):
+        yield f"Their tokens stop working, along with the nodes that these have admitted: {', '.join(patterns)}"
+    if missed := _list_out_of_reach(signing.nodes, inventory):
+        yield f"These members cannot be updated, and keep obeying the removed key: {', '.join(missed)}"
+    members = census.list_others(signing.nodes.values(), signing.nodes)
+    if showing := [str(one.name) for one in members if one.signer == leaver.key and not one.token]:
+        yield f"These use that owner's certificate, and are cut off unless they switch to yours: {', '.join(showing)}"
+        yield f"Once you have approved one, that takes: sudo wesher set {describe_removal(leaver.key)}"
 
 
 def _hand_over(session: Session, lists: Mapping[str, tuple[bytes, ...]]) -> dict[str, Running]:

@@ -123,8 +123,18 @@ class Signing:
         )
         return {one.address: f"{host} says that {one.name} has it" for host, one in others if one.address}
 
-    def approve(self, name: str, public_key: bytes, gossip_key: bytes, address: Address, formerly: str = "") -> None:
-        """Also revoke the name's other keys, unless this is a change of the node that was `formerly` so named."""
+    def approve(
+        self,
+        name: str,
+        public_key: bytes,
+        gossip_key: bytes,
+        address: Address,
+        formerly: str = "",
+        *,
+        countersign: bool = False,
+    ) -> None:
+        """Also revoke the name's other keys, unless this is a change of the node that was `formerly` so named. Another
+        owner's signature will do, unless the user wants to `countersign`."""
         ledger, key = self.ledger, encode_key(public_key)
         try:
             ledger.check_keys(name, public_key, gossip_key)
@@ -141,7 +151,8 @@ class Signing:
         statement = certificate_statement(name, public_key, gossip_key, address)
         if (known := self.find_certificate(name, public_key)) and known.gossip_key != gossip_key:
             raise CommandError(f"{name} reports another gossip key than the one in its certificate; nothing was signed")
-        if signed := [one for one in ledger.statements.approvals if one.statement == statement]:
+        same = (one for one in ledger.statements.approvals if one.statement == statement)
+        if signed := [one for one in same if not countersign or ledger.has_signed(one)]:
             self._repeated += signed
             return
         self.check_address(formerly or name, address)
@@ -207,10 +218,13 @@ class Signing:
         """Return the nodes that have accepted them. Each also gets the revocations that only others had."""
 
         def send(host: Host) -> Done:
-            if self.ledger.signer not in self.nodes[host.name].owners:
+            node = self.nodes[host.name]
+            if self.ledger.signer not in node.owners:
                 raise HostError("your key is not one of its owners; see: wesher-owner status")
-            held = {*self.nodes[host.name].statements}
-            missing = (one for one in (*self.ledger.statements.revocations, *self._repeated) if one not in held)
+            held = {*node.statements}
+            others = (one for one in (*self.ledger.statements.revocations, *self._repeated) if one not in held)
+            # It would refuse the whole batch over one signature by an owner that it doesn't have.
+            missing = (one for one in others if is_signed(node.owners, self.ledger.net, one.statement, one.signature))
             return host.ask(Deliver(statements=(*signed, *missing)), Done, TEST_TIMEOUT_S)
 
         if not (told := session.each("delivering the signatures", send, self.nodes if names is None else names)):

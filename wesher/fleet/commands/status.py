@@ -14,7 +14,6 @@ from wesher.fleet.protocol import Facts, GetHealth, Health, Member, Running
 from wesher.fleet.remote.ssh import TEST_TIMEOUT_S
 from wesher.mesh.access_rules import is_wide_open
 from wesher.messages import ProblemFound
-from wesher.options import describe_value
 from wesher.settings.changes import BY_VARIABLE, list_differences
 from wesher.settings.inventory import Inventory
 from wesher.settings.mesh_file import ALLOW, MeshFile
@@ -117,9 +116,8 @@ def _report_node(file: MeshFile, facts: Facts, owners: Collection[bytes], health
 def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str, str]:
     """Return the differences that `apply` never touches, by the name of the setting. No text is the node's choice."""
     found = {}
-    if inventory.owners and {*node.owners} != {*inventory.owner_keys}:
-        fix = f"wesher-owner run {name} set --force owner={describe_value(inventory.owner_keys)}"
-        found["owner"] = f"{name} has other owners than the file; if that is up to date, run: {fix}"
+    if differences := [*census.compare_owners({name: node}, inventory)]:
+        found["owner"] = differences[0]
     if inventory.net not in (None, node.net):
         found["overlay-net"] = f"{name} has the overlay net {node.net}, and the file has {inventory.net}"
     if (fixed := inventory.addresses.get(name.lower(), node.address)) != node.address:

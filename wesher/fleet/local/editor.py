@@ -60,6 +60,12 @@ class Editor:
         listed.extend(one.line for one in owners if one.key not in present)
         self.set_head("owners", listed)
 
+    def add_owner(self, owner: OwnerEntry) -> None:
+        self.set_owners([*map(OwnerEntry.parse, self._meant.get("owners", ())), owner])
+
+    def drop_owner(self, key: bytes) -> None:
+        self.set_owners([one for one in map(OwnerEntry.parse, self._meant.get("owners", ())) if one.key != key])
+
     def set_value(self, name: str, key: str, value: str | bool) -> None:
         """Add the node's section if it has none."""
         title = self._find_title(name)

@@ -60,7 +60,7 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
 
 def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[tuple[str, str, str]]:
     """Yield what has changed, with its trusted value and its new one. A login that is gone counts too, because a
-    revocation would no longer reach that node, and so does a node without one, which `owners remove` would approve."""
+    revocation would no longer reach that node, and so does a node without one, which `plan` would stop reporting."""
     if found.net != trusted.net:
         yield "overlay net", str(trusted.net or "-"), str(found.net or "-")
     yield from (("owner", str(one), "-") for one in trusted.owners if one.key not in found.owner_keys)
