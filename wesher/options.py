@@ -22,7 +22,7 @@ from privhelper.options import AcceptedSubnet, AccessRule
 from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.swim.config import PROFILES
 from wesher.swim.endpoint import Endpoint
-from wesher.wire.limits import CLUSTER_KEY_SIZE
+from wesher.wire.limits import CLUSTER_KEY_SIZE, MAX_OWNERS
 
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
 """The Go wesher's levels, minus those that make no difference here."""
@@ -39,7 +39,6 @@ FALSE_VALUES: Final = ("", "0", "false", "f", "no", "n", "off")
 MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ without the NUL
 MAX_PEERS_LIMIT: Final = 4000  # the highest --max-peers
 
-MAX_OWNERS: Final = 4
 MAX_UNSIGNED: Final = 100  # names
 
 MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each

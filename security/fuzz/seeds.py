@@ -40,6 +40,8 @@ from wesher.wire.extensions import (
     HandshakeReport,
     HandshakeRequest,
     MemberDigest,
+    RulesReport,
+    RulesRequest,
     StatementList,
     TunnelReport,
     TunnelRequest,
@@ -142,6 +144,7 @@ def _extensions() -> Iterator[bytes]:
     yield encode_extensions([ForgetMessage("\udc80", 0), ForgetMessage("n" * 255, 0xFFFF_FFFF)])
     yield encode_extensions(ForgetMessage(f"n{number}", number) for number in range(MAX_EXTENSION_MESSAGES))
     yield encode_extensions([HandshakeRequest()])
+    yield encode_extensions([RulesRequest("node-b"), RulesReport(bytes(32), False, (bytes(32),))])
     yield encode_extensions([TunnelRequest("node-b"), TunnelReport(5, 1, 2, 3, True, IPv4Address("192.0.2.1"), "weak")])
     yield encode_extensions(
         [HandshakeReport((Handshake("node-b", 42), Handshake("\udc80", None))), HandshakeReport(())]

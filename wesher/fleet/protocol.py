@@ -26,6 +26,9 @@ from wesher.wire.extensions import SignedStatement
 MAX_BYTES: Final = 1 << 23
 """The facts about a mesh of 4,000 nodes take a quarter of this."""
 
+MAX_ASKED_MEMBERS: Final = 30
+"""The agent asks these all at once, and even the longest names fit into one request to it."""
+
 _PREFIX: Final = b"wesher-rpc/1 "
 
 
@@ -75,6 +78,7 @@ class Member:
     token: MemberName | None = None  # the pattern of the one that has admitted it
     token_key: Key | None = None
     signer: Key | None = None
+    subnets: tuple[Subnet, ...] = ()
 
     @property
     def is_go(self) -> bool:
@@ -144,6 +148,13 @@ class Health:
     """The findings of `wesher status --check`."""
 
     problems: tuple[Text, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AskMembers:
+    """Have the node ask up to MAX_ASKED_MEMBERS for their access rules. It passes on its agent's `RulesReports`."""
+
+    names: tuple[MemberName, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

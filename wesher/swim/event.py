@@ -8,7 +8,15 @@ from enum import StrEnum
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Member
 from wesher.swim.view_query import ReportRequest
-from wesher.wire.extensions import AddressReport, Chain, Handshake, KeyRecord, SignedStatement, TunnelReport
+from wesher.wire.extensions import (
+    AddressReport,
+    Chain,
+    Handshake,
+    KeyRecord,
+    RulesReport,
+    SignedStatement,
+    TunnelReport,
+)
 from wesher.wire.messages import PushNodeState
 
 
@@ -174,6 +182,8 @@ class ViewQueryFinished:
     """The report that this node has asked for."""
     address: AddressReport | None = None
     """The answer to an address request. None if the other side does not answer it."""
+    rules: RulesReport | None = None
+    """Likewise for a rules request."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,6 +63,8 @@ from wesher.wire.extensions import (
     HandshakeRequest,
     KeyRecord,
     MemberDigest,
+    RulesReport,
+    RulesRequest,
     SignedStatement,
     StatementList,
     TunnelReport,
@@ -630,6 +632,8 @@ class Node:
                     | TunnelReport()
                     | AddressRequest()
                     | AddressReport()
+                    | RulesRequest()
+                    | RulesReport()
                 ):
                     pass  # the others are for streams.py, and have no meaning in a packet
                 case UnknownExtension():

@@ -38,6 +38,7 @@ from wesher.wire.extensions import (
     ExtensionMessage,
     KeyRecord,
     MemberDigest,
+    RulesRequest,
     encode_extensions,
 )
 from wesher.wire.knock import decode_short_message, read_knock, read_request
@@ -237,12 +238,12 @@ class StreamServer:
         self._answer_report_requests(own, [report])
 
     def _answer_report_requests(self, streams: list[int], report: Sequence[ExtensionMessage]) -> None:
-        """Answer and close those of `streams` that await a report. All but an address report go with the members."""
+        """Answer and close those of `streams` that await a report. Those about tunnels go with the members."""
         for stream in streams:
             exchange = self._stream_table[stream]
             if exchange.purpose is StreamPurpose.SERVE and exchange.report_request is not None:
                 user_state = encode_extensions(report)
-                if isinstance(exchange.report_request, AddressRequest):
+                if isinstance(exchange.report_request, AddressRequest | RulesRequest):
                     self._reply(stream, exchange, encode(PushPull(False, (), user_state)))
                 else:
                     self._reply(stream, exchange, self._outbox.encode_push_pull(join=False, user_state=user_state))

@@ -40,6 +40,7 @@ from wesher.swim.view_query import (
     read_address_report,
     read_member_digest,
     read_reports,
+    read_rules_report,
 )
 from wesher.wire.codec import encode
 from wesher.wire.errors import Reason, WireError
@@ -352,9 +353,9 @@ class Streams:
         is_unreadable |= exchange.is_request_sent and not is_understood
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
             view = ((), None, None) if answer is None else (answer.nodes, *read_reports(answer))
-            address = None if answer is None else read_address_report(answer)
+            others = (None, None) if answer is None else (read_address_report(answer), read_rules_report(answer))
             return [
-                ViewQueryFinished(exchange.endpoint, failure, *view, is_unreadable, exchange.report_request, address)
+                ViewQueryFinished(exchange.endpoint, failure, *view, is_unreadable, exchange.report_request, *others)
             ]
         namesake = None if answer is None else self._find_namesake(answer)
         is_join = exchange.purpose is StreamPurpose.JOIN

@@ -23,6 +23,8 @@ from wesher.wire.extensions import (
     HandshakeReport,
     HandshakeRequest,
     MemberDigest,
+    RulesReport,
+    RulesRequest,
     TunnelReport,
     TunnelRequest,
     decode_extensions,
@@ -32,12 +34,12 @@ from wesher.wire.extensions import (
 from wesher.wire.limits import MAX_HANDSHAKES
 from wesher.wire.messages import PushPull
 
-ReportRequest = HandshakeRequest | TunnelRequest | AddressRequest
+ReportRequest = HandshakeRequest | TunnelRequest | RulesRequest | AddressRequest
 """A request that only the agent can answer."""
 
 HANDSHAKE_REQUEST: Final = HandshakeRequest()
 
-CONNECT_TIMEOUT_S: Final = {HandshakeRequest: 4.0, TunnelRequest: 4.0, AddressRequest: 2.4}
+CONNECT_TIMEOUT_S: Final = {HandshakeRequest: 4.0, TunnelRequest: 4.0, RulesRequest: 4.0, AddressRequest: 2.4}
 """How long a request for a report waits for its connection, in seconds. This is all that a dead member costs, so the
 answer of a live one can be given enough time for a slow link."""
 
@@ -45,7 +47,7 @@ CALLBACK_TIMEOUT_S: Final = 3.6
 """How long to wait for an AddressRequest's answer once connected. Asking takes one round trip and calling back two,
 which may be 1.2 s each."""
 
-REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, AddressRequest: 2.5}
+REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, RulesRequest: 1.0, AddressRequest: 2.5}
 """How long an answer waits for its report, in seconds. The helper needs a few hundredths of a second, but for a tunnel
 report or an address report the agent also has to open a connection.
 """
@@ -88,6 +90,10 @@ def read_member_digest(message: PushPull) -> bytes | None:
 
 def read_address_report(answer: PushPull) -> AddressReport | None:
     return next((one for one in decode_user_state(answer.user_state) if isinstance(one, AddressReport)), None)
+
+
+def read_rules_report(answer: PushPull) -> RulesReport | None:
+    return next((one for one in decode_user_state(answer.user_state) if isinstance(one, RulesReport)), None)
 
 
 def decode_user_state(state: bytes) -> tuple[ExtensionMessage, ...]:

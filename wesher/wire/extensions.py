@@ -27,10 +27,13 @@ They travel in user messages and in a push/pull's user state, which the Go weshe
                                                                    1 reached, 2 refused, 0 otherwise
     access request      kind 13: 16 bytes | name                   a tunnel request, whose report has the ports that are
                                                                    open at this address in a subnet
+    rules request       kind 14: name                              if you are `name`, report your access rules
+    rules report        kind 15: 32 bytes | u8 | 32 bytes …        their digest (mesh/access_rules.py), 1 if they leave
+                                                                   every port open and else 0, and the sender's owners
 
 A node with more than MAX_HANDSHAKES tunnels sends several reports. Addresses are 16 bytes, with IPv4 in mapped form.
 
-Kinds 5 and 6 are used only in a mesh with an owner. docs/internals/compatibility.md has all kinds that are taken.
+Only a mesh with an owner uses kinds 5, 6, 14 and 15. docs/internals/compatibility.md has all kinds that are taken.
 
 An unknown kind comes from a later version, and becomes an UnknownExtension rather than an error. All other checks are
 strict, because only wesher writes this format. A payload that does not begin with "wesher" belongs to another
@@ -52,6 +55,7 @@ from wesher.wire.limits import (
     MAX_EXTENSION_MESSAGES,
     MAX_HANDSHAKES,
     MAX_NAME_BYTES,
+    MAX_OWNERS,
     MAX_STATEMENTS,
     SIGNATURE_SIZE,
 )
@@ -70,6 +74,8 @@ _TUNNEL_REPORT: Final = 10
 _ADDRESS_REQUEST: Final = 11
 _ADDRESS_REPORT: Final = 12
 _ACCESS_REQUEST: Final = 13
+_RULES_REQUEST: Final = 14
+_RULES_REPORT: Final = 15
 _HEADER: Final = struct.Struct(">BH")
 _INCARNATION: Final = struct.Struct(">I")
 _KEY_RECORD: Final = struct.Struct(">IIB32s")
@@ -80,6 +86,8 @@ _PORT_RANGE: Final = struct.Struct(">HH")
 _UNFILTERED: Final = 0xFF  # in place of the number of port ranges
 _TCP_RESULTS: Final = (False, True, None)
 _ADDRESS_REPORT_BODY: Final = struct.Struct(">16sB")
+_RULES: Final = struct.Struct(">32sB")
+_OWNER: Final = struct.Struct("32s")
 MAX_REFUSAL_BYTES: Final = 100  # bytes of the fault that explains why a member has no tunnel
 
 
@@ -231,6 +239,22 @@ class AddressReport:
 
 
 @dataclass(frozen=True, slots=True)
+class RulesRequest:
+    """A request for a RulesReport from the member `name`, and not from whoever has taken over its address."""
+
+    name: str  # 1 to 255 bytes; those that are not UTF-8 are surrogates
+
+
+@dataclass(frozen=True, slots=True)
+class RulesReport:
+    """What the sender's helper enforces, for wesher-owner. The `owners` decide whom a name in a rule stands for."""
+
+    digest: bytes
+    is_wide_open: bool
+    owners: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class UnknownExtension:
     """An extension message of a later version, with its kind (u8) and its body."""
 
@@ -250,6 +274,8 @@ ExtensionMessage = (
     | TunnelReport
     | AddressRequest
     | AddressReport
+    | RulesRequest
+    | RulesReport
     | UnknownExtension
 )
 
@@ -332,6 +358,10 @@ def _encode(message: ExtensionMessage) -> bytes:
             kind, body = _ADDRESS_REQUEST, encode_ip(dialled) + _encode_name(name)
         case AddressReport(ip, is_reached, is_refused):
             kind, body = _ADDRESS_REPORT, _ADDRESS_REPORT_BODY.pack(encode_ip(ip), 2 if is_refused else is_reached)
+        case RulesRequest(name):
+            kind, body = _RULES_REQUEST, _encode_name(name)
+        case RulesReport(digest, is_wide_open, owners):
+            kind, body = _RULES_REPORT, _RULES.pack(digest, is_wide_open) + b"".join(owners)
         case UnknownExtension(kind, body):
             pass
     return _HEADER.pack(kind, len(body)) + body
@@ -367,6 +397,8 @@ def _decode(kind: int, body: bytes) -> ExtensionMessage:
             return KeyRecord(key, epoch, grace, _decode_phase(phase))
         if kind == _TUNNEL_REPORT:
             return _decode_tunnel_report(body)
+        if kind == _RULES_REPORT:
+            return _decode_rules_report(body)
         if kind == _ADDRESS_REPORT:
             ip, result = _ADDRESS_REPORT_BODY.unpack(body)
             if result > 2:
@@ -389,6 +421,8 @@ def _decode(kind: int, body: bytes) -> ExtensionMessage:
         return TunnelRequest(_decode_name(body[16:]), decode_ip(body[:16]))
     if kind == _ADDRESS_REQUEST:
         return AddressRequest(decode_ip(body[:16]), _decode_name(body[16:]))
+    if kind == _RULES_REQUEST:
+        return RulesRequest(_decode_name(body))
     if kind != _HANDSHAKE_REQUEST:
         return UnknownExtension(kind, body)
     if body:
@@ -438,6 +472,13 @@ def _decode_tunnel_report(body: bytes) -> TunnelReport:
         refusal.decode("ascii"),
         None if count == _UNFILTERED else open_ports,
     )
+
+
+def _decode_rules_report(body: bytes) -> RulesReport:
+    digest, flag = _RULES.unpack_from(body)
+    if flag > 1 or len(body) > _RULES.size + MAX_OWNERS * _OWNER.size:
+        raise WireError(Reason.MALFORMED, "a rules report with invalid values")
+    return RulesReport(digest, bool(flag), tuple(key for (key,) in _OWNER.iter_unpack(body[_RULES.size :])))
 
 
 def encode_ip(ip: IPv4Address | IPv6Address) -> bytes:

@@ -121,6 +121,8 @@ two digests and 24 lists of statements."""
 MAX_FORGET_MESSAGES: Final = 64
 """Forget messages that this node keeps and sends. Each comes from a `wesher forget`, and is at most a day old."""
 
+MAX_OWNERS: Final = 4
+
 MAX_STATEMENTS: Final = 204
 """Statements of owners in one extension message. With the longest ones, they fill the 65535 bytes of a message."""
 

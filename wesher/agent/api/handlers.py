@@ -2,7 +2,7 @@
 
     GET   /status /members /graph /key /keys /invitation /signed /metrics
           /events /events/old /events/new, which are streams
-    POST  /leave /forget /key/rotate /key/use /key/replace /statements /tunnel /direct
+    POST  /leave /forget /key/rotate /key/use /key/replace /statements /tunnel /rules /direct
 
 Anyone who can connect to the socket may send all of them. Reading the cluster key needs no further permission, because
 such a user can already take the node out of the mesh.
@@ -23,7 +23,7 @@ from wesher.agent.api.metrics import MetricsPage, format_metrics
 from wesher.agent.api.public import build_public_view
 from wesher.agent.api.server import CommandHandler, QueryHandler
 from wesher.agent.api.status import build_members, build_status, build_waiting
-from wesher.agent.api.topology import TopologyQuery, build_graph
+from wesher.agent.api.topology import MAX_CONCURRENT_QUERIES, TopologyQuery, build_graph
 from wesher.agent.core import Core
 from wesher.agent.discovery.join import list_endpoints
 from wesher.agent.events import EventHistory
@@ -102,6 +102,7 @@ class ControlApi:
             "/key/replace": self._keys.rotation.replace_keys,
             "/statements": self._keys.statements.add_statements,
             "/tunnel": self.query_tunnel_ends,
+            "/rules": self.query_rules,
             "/direct": self.try_direct_path,
         }
 
@@ -210,6 +211,18 @@ class ControlApi:
         except ValueError:
             raise CommandRefused(Fault.BAD_REQUEST.encode()) from None
         return await self._topology.query_ends(other, name, destination)
+
+    async def query_rules(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Ask the members `names` for their access rules. Raise CommandRefused if they are too many for one round, or
+        if the mesh has no owner, and so no rules."""
+        names = arguments.get("names")
+        if (
+            not isinstance(names, list)
+            or len(names) > MAX_CONCURRENT_QUERIES
+            or not self._local_node.ownership.has_owner
+        ):
+            raise CommandRefused(Fault.BAD_REQUEST.encode())
+        return await self._topology.query_rules(map(str, names))
 
     async def try_direct_path(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Attempt NAT traversal to the peer `name` if that is due, and answer with the status once it is over."""

@@ -1,4 +1,4 @@
-"""The mesh as other members see it: all of them for `wesher graph`, and two for `wesher why`.
+"""The mesh as other members see it: all of them for `wesher graph`, two for `wesher why`, and some for wesher-owner.
 
 The queries go over gossip rather than through the tunnels, and only when an operator asks. Failed members are asked
 too, since they may be alive and see this node. In a large mesh, `wesher graph` asks a different sample each time.
@@ -9,6 +9,7 @@ Names, states and ages can't be verified, so they are passed on as received. Onl
 from __future__ import annotations
 
 import asyncio
+import base64
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from random import Random
@@ -22,7 +23,7 @@ from wesher.faults import Fault
 from wesher.swim.event import ViewQueryFinished
 from wesher.swim.member import Member
 from wesher.swim.node import Node
-from wesher.wire.extensions import Handshake, TunnelReport, TunnelRequest
+from wesher.wire.extensions import Handshake, RulesReport, RulesRequest, TunnelReport, TunnelRequest
 from wesher.wire.messages import NodeState
 
 MAX_CONCURRENT_QUERIES: Final = 32
@@ -122,6 +123,20 @@ class TopologyQuery:
             "tunnel": report and _tunnel_report_to_json(report),
         }
 
+    async def query_rules(self, names: Iterable[str]) -> dict[str, Any]:
+        """Ask these members for their access rules, all at once. The answer is a `RulesReports`."""
+        return {"members": list(await asyncio.gather(*map(self._query_rules, names)))}
+
+    async def _query_rules(self, name: str) -> dict[str, Any]:
+        report = None
+        if (member := self._node.get_member(name)) is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(QUERY_TIMEOUT_S):
+                    report = (await self._gossip.query_view(member.endpoint, RulesRequest(name))).rules
+        member = self._node.get_member(name)  # it may have failed meanwhile
+        is_live = member is not None and member.is_live
+        return {"name": name, "is_live": is_live, "rules": report and _rules_report_to_json(report)}
+
 
 def build_graph(
     *,
@@ -183,6 +198,11 @@ def _tunnel_report_to_json(report: TunnelReport) -> dict[str, Any]:
         "refusal": report.refusal,
         "open_ports": None if report.open_ports is None else [*map(list, report.open_ports)],
     }
+
+
+def _rules_report_to_json(report: RulesReport) -> dict[str, Any]:
+    digest, *owners = (base64.b64encode(one).decode("ascii") for one in (report.digest, *report.owners))
+    return {"digest": digest, "is_wide_open": report.is_wide_open, "owners": owners}
 
 
 def _encode_failure(view: ViewQueryFinished) -> str:

@@ -1,6 +1,8 @@
 """Reports on this node's tunnels, for commands that run here or on any other member.
 
-`wesher why` asks how this node reaches one member, and `wesher graph` asks for the last handshake of every tunnel."""
+`wesher why` asks how this node reaches one member, and `wesher graph` asks for the last handshake of every tunnel.
+wesher-owner asks for the access rules of a node that it can't log in to.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +25,21 @@ from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.faults import Fault
 from wesher.host.clock import monotonic
+from wesher.mesh.access_rules import digest_rules, is_wide_open
 from wesher.mesh.peer_status import PeerStatus
 from wesher.options import is_open_to
 from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.swim.view_query import make_handshake_reports
-from wesher.wire.extensions import ExtensionMessage, Handshake, HandshakeRequest, TunnelReport, TunnelRequest
+from wesher.wire.extensions import (
+    ExtensionMessage,
+    Handshake,
+    HandshakeRequest,
+    RulesReport,
+    RulesRequest,
+    TunnelReport,
+    TunnelRequest,
+)
 
 MIN_READ_INTERVAL_S: Final = 1.0
 """Keeps members from tying up the helper with requests for reports."""
@@ -43,6 +54,8 @@ MAX_RUNNING_REPORTS: Final = 8
 
 TEST_INTERVAL_S: Final = 8.0
 """Two reports on a member that are less than this far apart belong to the same tunnel test (diagnosis/proof.py)."""
+
+_Request = HandshakeRequest | TunnelRequest | RulesRequest
 
 
 @dataclass(eq=False)
@@ -86,22 +99,24 @@ class TunnelReporter:
     _tunnels: TunnelStatusCache
     _explain_absence: Callable[[str], str]
     """Given a name, returns the encoded fault that makes this node ignore that node's gossip, or an empty string."""
-    _running: dict[HandshakeRequest | TunnelRequest, asyncio.Task[None]] = field(default_factory=dict, init=False)
+    _running: dict[_Request, asyncio.Task[None]] = field(default_factory=dict, init=False)
     _received: dict[str, tuple[float, int]] = field(default_factory=dict, init=False)
     """The time of the last report on each member, and the bytes received from it by then."""
 
-    def on_report_requested(self, request: HandshakeRequest | TunnelRequest) -> None:
+    def on_report_requested(self, request: _Request) -> None:
         """Start building a report, unless too many are running. Members that ask for the same report share one."""
         has_room = isinstance(request, HandshakeRequest) or len(self._running) < MAX_RUNNING_REPORTS
         if has_room and request not in self._running:
             task = self._running[request] = asyncio.create_task(self._send_report(request))
             task.add_done_callback(lambda _: self._running.pop(request))
 
-    async def _send_report(self, request: HandshakeRequest | TunnelRequest) -> None:
+    async def _send_report(self, request: _Request) -> None:
         report: Sequence[ExtensionMessage]
         try:
             if isinstance(request, HandshakeRequest):
                 report = make_handshake_reports(await self._tunnels.read_handshakes())
+            elif isinstance(request, RulesRequest):
+                report = _report_rules(self._local_node.session.pinned, request)
             else:
                 report = [await self.build_report(request.peer, request.destination)]
         except HelperGone:
@@ -162,6 +177,12 @@ class TunnelReporter:
         if name in self._local_node.members_unable_to_read:
             return Fault.METADATA_UNREAD.encode()
         return "" if is_active else Fault.NO_TUNNEL_YET.encode()
+
+
+def _report_rules(pinned: Pinned, request: RulesRequest) -> list[RulesReport]:
+    if not pinned.owners or request.name != pinned.node_name:
+        return []
+    return [RulesReport(digest_rules(pinned.allow), is_wide_open(pinned.allow), pinned.owners)]
 
 
 def _list_open_ports(pinned: Pinned, peer: Peer, destination: Address | None) -> tuple[tuple[int, int], ...] | None:

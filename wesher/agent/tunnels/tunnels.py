@@ -38,7 +38,7 @@ from wesher.swim.event import (
     ReportRequested,
 )
 from wesher.swim.io import Endpoint
-from wesher.wire.extensions import HandshakeRequest, TunnelRequest
+from wesher.wire.extensions import HandshakeRequest, RulesRequest, TunnelRequest
 from wesher.wire.traversal import SizeProbe, TraversalMessage
 
 
@@ -138,7 +138,7 @@ class Tunnels:
                     path_monitor.doubt(event.responder)
                 self._retained.on_push_pull(monotonic())
                 peer_sync.request_sync()
-            case ReportRequested(HandshakeRequest() | TunnelRequest() as request):
+            case ReportRequested(HandshakeRequest() | TunnelRequest() | RulesRequest() as request):
                 self.reporter.on_report_requested(request)
 
     def _on_traversal_message(self, message: TraversalMessage, source: Endpoint) -> None:

@@ -94,4 +94,5 @@ def _describe_member(member: ListedMember, owners: tuple[bytes, ...], net: Netwo
         token=member.token,
         token_key=read_token_key(member) or None,
         signer=next((owner for owner in owners if is_signed_by((owner,), net, member)), None),
+        subnets=member.subnets,
     )

@@ -16,6 +16,7 @@ from wesher.cli.internal import identity
 from wesher.cli.internal.facts import UNIT, gather_facts, read_own_settings
 from wesher.cli.setup.set import update_forwarding
 from wesher.cli.troubleshooting.status import find_problems
+from wesher.control.command_answers import RulesReports
 from wesher.fleet import protocol
 from wesher.fleet.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
 from wesher.host.reader import keep_root
@@ -56,6 +57,10 @@ def rpc() -> None:
 
 def _check_health(_request: GetHealth) -> Health:
     return Health(problems=tuple(find_problems(get_daemon(read_own_settings()))))
+
+
+def _ask_members(request: protocol.AskMembers) -> RulesReports:
+    return get_daemon(read_own_settings()).post(RulesReports, {"names": [name.raw for name in request.names]})
 
 
 def _deliver(request: Deliver) -> Done:
@@ -137,6 +142,7 @@ class _Handler(NamedTuple):
 _HANDLERS: Final[Mapping[type, _Handler]] = {
     protocol.GetFacts: _Handler(gather_facts),
     GetHealth: _Handler(_check_health),
+    protocol.AskMembers: _Handler(_ask_members),
     Deliver: _Handler(_deliver),
     GetPlan: _Handler(_plan, needs_root=True),
     Apply: _Handler(_apply, needs_root=True),
