@@ -85,6 +85,10 @@ class Member:
         return (self.version or "").startswith("go ")
 
     @property
+    def is_live(self) -> bool:
+        return self.state in ("alive", "suspect")
+
+    @property
     def is_expected(self) -> bool:
         """Whether it is in the mesh, or may come back by itself."""
         return self.state in ("alive", "suspect", "failed")

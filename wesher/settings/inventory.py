@@ -146,6 +146,11 @@ def matches(patterns: Collection[str], name: str) -> bool:
     return bool(patterns) and matches_name(patterns, name)
 
 
+def overlaps(patterns: Collection[str], other: str) -> bool:
+    """Return whether any name matches both one of `patterns` and the pattern `other`."""
+    return matches(patterns, other) or any(matches([other], one) for one in patterns)
+
+
 def suggest(word: str, known: Iterable[str]) -> str:
     return "".join(f"; did you mean {one}?" for one in get_close_matches(word, [*known], 1))
 

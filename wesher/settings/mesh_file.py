@@ -28,6 +28,7 @@ from wesher.settings.inventory import (
     Inventory,
     Locate,
     matches,
+    overlaps,
     require_list,
     suggest,
     take_inventory,
@@ -111,7 +112,7 @@ class MeshFile:
         known = [*self.inventory.nodes, *names]
 
         def is_known(patterns: Sequence[str]) -> bool:
-            return any(matches(patterns, name) or any(matches([name], one) for one in patterns) for name in known)
+            return any(overlaps(patterns, name) for name in known)
 
         for title, patterns, _, assertions in (one for one in self.sections if one.assertions and one.patterns):
             if not is_known(patterns):

@@ -1,4 +1,4 @@
-"""The entry point of `wesher-owner`. The verb always comes first, and the exit statuses are those of `wesher`."""
+"""The entry point of `wesher-owner`. The verb always comes first, and the exit statuses extend those of `wesher`."""
 
 from __future__ import annotations
 
@@ -91,6 +91,14 @@ _open: Final = click.option(
     shell_complete=_complete_node,
     help="Agree that every node can reach every port of NODE. --yes never implies this.",
 )
+_allow_drift: Final = click.option(
+    "--allow-drift",
+    "waived",
+    metavar="PATTERN",
+    multiple=True,
+    shell_complete=_complete_node,
+    help="Do not fail if these members without a login differ from the file.",
+)
 _at: Final = click.option("--at", metavar="HOST[:PORT]", default="", help="The public address or DNS name of a node.")
 _via: Final = click.option(
     "--via", metavar="NODE", default="", shell_complete=_complete_node, help="The node that supplies the token."
@@ -162,29 +170,31 @@ def cli(context: click.Context, path: str, key: str | None) -> None:
 
 @cli.command()
 @_nodes
+@_allow_drift
 @_json
 @click.pass_obj
-def status(project: Project, nodes: Sequence[str], as_json: bool) -> None:
+def status(project: Project, nodes: Sequence[str], waived: Sequence[str], as_json: bool) -> None:
     """Show each node's health, version and drift from the file.
 
-    Members that have no login are listed as the others see them. Exits with status 4 if a node has a problem, differs
-    from the file, or is missing from it.
+    Members without a login are asked for their access rules through another node, and those that wait for approval are
+    named. Exits with status 4 if a node has a problem, differs from the file, or is missing from it.
     """
-    reporting.status(project, nodes, as_json=as_json)
+    reporting.status(project, nodes, waived, as_json=as_json)
 
 
 @cli.command()
 @_nodes
 @_cut_off
+@_allow_drift
 @_json
 @click.pass_obj
-def plan(project: Project, nodes: Sequence[str], cut_off: Sequence[str], as_json: bool) -> None:
+def plan(project: Project, nodes: Sequence[str], cut_off: Sequence[str], waived: Sequence[str], as_json: bool) -> None:
     """Show what apply would change, and what that opens.
 
-    The file and its assertions are checked before any login. Exits with status 4 if anything would change, and with 1
-    if a node can't be checked. Needs no owner key.
+    The file and its assertions are checked before any login. Exits with status 4 if anything would change, with 6 if
+    a member without a login differs from the file, and with 1 if a node can't be checked. Needs no owner key.
     """
-    rollout.plan(project, nodes, cut_off, as_json=as_json)
+    rollout.plan(project, nodes, cut_off, waived, as_json=as_json)
 
 
 @cli.command()
@@ -201,17 +211,25 @@ def access(project: Project, nodes: Sequence[str], as_json: bool) -> None:
 @_yes
 @_open
 @_cut_off
+@_allow_drift
 @_json
 @click.pass_obj
 def apply(
-    project: Project, nodes: Sequence[str], yes: bool, may_open: Sequence[str], cut_off: Sequence[str], as_json: bool
+    project: Project,
+    nodes: Sequence[str],
+    yes: bool,
+    may_open: Sequence[str],
+    cut_off: Sequence[str],
+    waived: Sequence[str],
+    as_json: bool,
 ) -> None:
     """Give the nodes their settings and access rules from the file.
 
     One node goes first, and a node that loses a tunnel rolls back by itself, which stops the run. A node's owners,
-    name, address and overlay net never change. Needs no owner key.
+    name, address and overlay net never change. Exits with status 6 if a member without a login still differs from the
+    file, and prints its fix. Needs no owner key.
     """
-    rollout.apply(project, nodes, may_open, cut_off, yes=yes, as_json=as_json)
+    rollout.apply(project, nodes, may_open, cut_off, waived, yes=yes, as_json=as_json)
 
 
 @cli.command()

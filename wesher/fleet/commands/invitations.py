@@ -154,7 +154,7 @@ def list_tokens(project: Project) -> None:
     with project.open_session() as session:
         nodes = census.list_running(survey_mesh(session, inventory))
     tokens = Statements(pool_statements(nodes.values(), inventory.owner_keys, require_net(inventory))).tokens
-    live = (one for one in census.list_others(nodes.values(), ()) if one.state in ("alive", "suspect"))
+    live = (one for one in census.list_others(nodes.values(), ()) if one.is_live)
     counts, rows = Counter(one.token_key for one in live), {}
     for one in sorted(tokens, key=lambda token: token.prefix):
         key, expiry = encode_key(one.public_key), format_date(one.expires_at) if one.expires_at else "never"

@@ -10,14 +10,14 @@ from typing import Final, NamedTuple
 
 from wesher.fleet import terminal
 from wesher.fleet.commands import census, effects
-from wesher.fleet.commands.status import find_deviations
+from wesher.fleet.commands.members import MemberCheck, check_members, list_tokens
+from wesher.fleet.commands.status import find_deviations, list_drift
 from wesher.fleet.commands.tunnels import TunnelWatch, quote_losses
-from wesher.fleet.local.project import Project, list_logins, select_logins
+from wesher.fleet.local.project import Project, Selection, list_logins
 from wesher.fleet.protocol import Apply, Done, Facts, GetPlan, Plan, Running
 from wesher.fleet.remote.session import Session
 from wesher.fleet.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, Unreachable
 from wesher.fleet.terminal import noting
-from wesher.mesh.statements import Statements
 from wesher.messages import CommandError, ProblemFound
 from wesher.settings.changes import BY_VARIABLE, Change
 from wesher.settings.mesh_file import MeshFile
@@ -37,10 +37,19 @@ class NodePlan(NamedTuple):
 class Rollout:
     session: Session
     file: MeshFile
+    selection: Selection
     cut_off: Sequence[str]
-    nodes: Mapping[str, Running] = field(default_factory=dict)
+    facts: dict[str, Facts] = field(default_factory=dict)
     plans: Mapping[str, NodePlan] = field(default_factory=dict)  # of the nodes that differ from the file
     applied: list[str] = field(default_factory=list)
+    members: MemberCheck = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.members = MemberCheck(self.file)
+
+    @property
+    def nodes(self) -> dict[str, Running]:
+        return census.list_running(self.facts)
 
     @property
     def names(self) -> list[str]:
@@ -51,16 +60,16 @@ class Rollout:
         return [name for name, plan in self.plans.items() if plan.answer.digest is None]
 
     def plan(self, chosen: Collection[str]) -> None:
-        self.nodes = census.list_running(facts := self.session.survey(chosen))
-        names = self.names
-        self._check_assertions(names)
+        self.facts = self.session.survey(self.selection.logins, with_statements=True)
+        names, tokens = self.names, list_tokens(self.nodes.values(), self.file.inventory)
+        self.selection.check([*names, *tokens])
+        for mistake in self.file.list_idle_assertions([*names, *tokens]):
+            raise CommandError(mistake)
         plain = filter(NAME_PATTERN.fullmatch, names)  # no node may choose what the others have to parse
         non_relays = tuple(Name(name) for name in plain if not self.file.may_relay(name))
-        plans = self.session.each(
-            "planning", lambda host: self._ask_for_plan(host, facts[host.name], non_relays), chosen
-        )
+        plans = self.session.each("planning", lambda host: self._ask_for_plan(host, non_relays), chosen)
         self.plans = {name: plan for name, plan in plans.items() if plan.update.changes}
-        for doubt in dict.fromkeys(self.file.list_doubts(names)):
+        for doubt in dict.fromkeys(self.file.list_doubts([*names, *tokens])):
             terminal.warn(doubt)
         for name, plan in plans.items():
             terminal.quote(name, plan.answer.warnings)
@@ -68,29 +77,38 @@ class Rollout:
             variables = " ".join(f"{one.option.env_var}={one.new}" for one in self.plans[name].update.changes)
             terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")
 
-    def _check_assertions(self, names: Collection[str]) -> None:
-        """One that is about no node would hold whatever the rules are. A token's nodes may all be gone for now."""
-        if any(self.file.list_idle_assertions(names)):
-            nodes = census.list_running(self.session.survey(self.nodes, with_statements=True)).values()
-            tokens = Statements(one for node in nodes for one in node.statements).tokens
-            for mistake in self.file.list_idle_assertions([*names, *(f"{Name(one.prefix)}*" for one in tokens)]):
-                raise CommandError(mistake)
+    def check_members(self, *, as_json: bool) -> None:
+        self.members = check_members(self.session, self.file, self.nodes, self.selection)
+        (terminal.say if as_json else terminal.show)(*self.members.describe())
 
     def warn_of_deviations(self) -> list[str]:
-        """Return the nodes that differ from the file in what `apply` never changes."""
-        found = {name: find_deviations(self.file.inventory, name, node) for name, node in self.nodes.items()}
-        for text in (text for own in found.values() for text in own.values()):
-            terminal.warn(text)
-        return [name for name, own in found.items() if own]
+        """Return the nodes that differ from the file in what `apply` can't change."""
+        deviating = []
+        for name in (one for one in self.selection.chosen if one in self.facts and one not in self.session.failures):
+            if (node := self.facts[name].running) is None:
+                terminal.warn(f"wesher is not running on {name}, so only its saved settings were checked")
+                continue
+            texts = [*find_deviations(self.file.inventory, name, node).values()]
+            is_saved = name not in self.plans or name in self.applied
+            if is_saved and "allow" in list_drift(self.file, self.facts[name]):
+                texts.append(f"{name} has saved its access rules, but still runs with others; restart wesher there")
+            for text in texts:
+                terminal.warn(text)
+            deviating += [name] * bool(texts)
+        return deviating
 
-    def _ask_for_plan(self, host: Host, facts: Facts, non_relays: tuple[Name, ...]) -> NodePlan:
+    def report_success(self, path: str) -> None:
+        if chosen := self.selection.chosen:
+            terminal.say(f"These nodes match {path}: {abbreviate_list(chosen, 20)}")
+
+    def _ask_for_plan(self, host: Host, non_relays: tuple[Name, ...]) -> NodePlan:
         """The new values that are shown are those in the file, whatever the node says."""
         values = self.file.select(host.name)
         request = GetPlan(values=tuple(values.items()), non_relays=non_relays, cut_off=tuple(self.cut_off))
         answer = host.ask(request, Plan, TEST_TIMEOUT_S)
         try:
             changes = [Change(BY_VARIABLE[one], old, values.get(one, "")) for one, old in dict(answer.present).items()]
-            return NodePlan(request, answer, effects.Update.of(dict(facts.settings), changes))
+            return NodePlan(request, answer, effects.Update.of(dict(self.facts[host.name].settings), changes))
         except (KeyError, ValueError):
             raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
 
@@ -132,6 +150,7 @@ class Rollout:
                     f"stopped after changing {abbreviate_list(turn)}; if the new settings are the cause, apply the "
                     "previous file again"
                 )
+        self.facts |= session.survey(chosen, with_statements=True)
 
     @contextmanager
     def reporting(self, *, as_json: bool) -> Iterator[None]:
@@ -142,7 +161,7 @@ class Rollout:
             if as_json:
                 nodes = [self._to_json(name, plan) for name, plan in self.plans.items()]
                 errors = {name: str(error) for name, error in self.session.failures.items()}
-                terminal.show(json.dumps({"nodes": nodes, "errors": errors}))
+                terminal.show(json.dumps({"nodes": nodes, "members": self.members.to_json(), "errors": errors}))
 
     def _to_json(self, name: str, plan: NodePlan) -> dict[str, object]:
         return {
@@ -153,29 +172,48 @@ class Rollout:
         }
 
 
-def plan(project: Project, words: Sequence[str], cut_off: Sequence[str], *, as_json: bool) -> None:
+def plan(
+    project: Project, words: Sequence[str], cut_off: Sequence[str], waived: Sequence[str], *, as_json: bool
+) -> None:
     file = project.read_trusted()
-    chosen = select_logins(file.inventory, words)
-    with project.open_session() as session, (rollout := Rollout(session, file, cut_off)).reporting(as_json=as_json):
-        session.log_in(chosen)
+    selection = Selection.parse(file.inventory, words, waived)
+    chosen = selection.chosen
+    with (
+        project.open_session() as session,
+        (rollout := Rollout(session, file, selection, cut_off)).reporting(as_json=as_json),
+    ):
+        session.log_in(selection.logins)
         rollout.plan(chosen)
         if not as_json:
             terminal.show(*rollout.describe())
+        rollout.check_members(as_json=as_json)
         deviating = rollout.warn_of_deviations()
-        session.require(chosen, "the plan is incomplete")
+        session.require(selection.logins, "the plan is incomplete")
         if not words:
             census.require_all_listed(rollout.nodes.values(), file.inventory)
+        rollout.members.require()
         if rollout.plans or deviating:
             raise ProblemFound
-        terminal.say(f"These nodes match {project.path}: {abbreviate_list([*chosen], 20)}")
+        rollout.report_success(project.path)
 
 
 def apply(
-    project: Project, words: Sequence[str], may_open: Sequence[str], cut_off: Sequence[str], *, yes: bool, as_json: bool
+    project: Project,
+    words: Sequence[str],
+    may_open: Sequence[str],
+    cut_off: Sequence[str],
+    waived: Sequence[str],
+    *,
+    yes: bool,
+    as_json: bool,
 ) -> None:
     file = project.read_trusted()
-    chosen = select_logins(file.inventory, words)
-    with project.open_session() as session, (rollout := Rollout(session, file, cut_off)).reporting(as_json=as_json):
+    selection = Selection.parse(file.inventory, words, waived)
+    chosen = selection.chosen
+    with (
+        project.open_session() as session,
+        (rollout := Rollout(session, file, selection, cut_off)).reporting(as_json=as_json),
+    ):
         session.log_in(list_logins(file.inventory))  # the others' tunnels are at stake too
         reached = [name for name in chosen if name in session.working]
         if missed := [name for name in chosen if name not in reached]:
@@ -191,12 +229,14 @@ def apply(
             opened = [name for name in changing if rollout.plans[name].update.turns_filtering_off]
             effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
             rollout.roll_out(changing, opened)
+        rollout.check_members(as_json=as_json)
         deviating = rollout.warn_of_deviations()
-        session.require(missed, "not all nodes match the file")
+        session.require(selection.logins, "not all nodes match the file")
         if deviating:
             raise CommandError(
                 f"the settings are applied, but that is not all that differs on {abbreviate_list(deviating)}"
             )
         if rollout.containers:
             raise CommandError(f"recreate the containers of {abbreviate_list(rollout.containers)}, as shown above")
-        terminal.say(f"These nodes match {project.path}: {abbreviate_list([*chosen], 20)}")
+        rollout.members.require()
+        rollout.report_success(project.path)

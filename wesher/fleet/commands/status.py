@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass
 
 from wesher.fleet import terminal
 from wesher.fleet.commands import census
-from wesher.fleet.local.project import Project, select_logins
+from wesher.fleet.commands.members import Finding, MemberCheck, Verdict, check_members
+from wesher.fleet.local.project import Project, Selection
 from wesher.fleet.protocol import Facts, GetHealth, Health, Member, Running
 from wesher.fleet.remote.ssh import TEST_TIMEOUT_S
 from wesher.mesh.access_rules import is_wide_open
@@ -18,7 +19,7 @@ from wesher.settings.changes import BY_VARIABLE, list_differences
 from wesher.settings.inventory import Inventory
 from wesher.settings.mesh_file import ALLOW, MeshFile
 from wesher.settings.policy import parse_rules
-from wesher.text import Colour, Span
+from wesher.text import Colour, Span, abbreviate_list
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,42 +44,67 @@ class NodeReport:
         peers = "" if self.peers is None else f"{self.peers_alive}/{self.peers}"
         rules = Span("wide open", Colour.DOUBTFUL) if self.wide_open else "" if self.rules is None else self.rules
         drift = Span(f"differs: {', '.join(self.drift)}", Colour.DOUBTFUL) if self.drift else "matches"
-        file = "no login" if not self.login else "" if self.drift is None else drift
+        file = "" if self.drift is None else drift
         return self.name, state, self.address or "", self.version or "", peers, rules, file
 
 
-def status(project: Project, words: Sequence[str], *, as_json: bool) -> None:
+def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_json: bool) -> None:
     file = project.read_trusted()
-    chosen, inventory = select_logins(file.inventory, words), file.inventory
+    selection, inventory = Selection.parse(file.inventory, words, waived), file.inventory
     with project.open_session() as session:
-        session.log_in(chosen)
-        facts = session.survey()
+        session.log_in(selection.logins)
+        facts = session.survey(with_statements=True)
         nodes = census.list_running(facts)
-        health = session.each("checking its health", lambda host: host.ask(GetHealth(), Health, TEST_TIMEOUT_S), nodes)
+        members = check_members(session, file, nodes, selection)
+        health = session.each(
+            "checking its health",
+            lambda host: host.ask(GetHealth(), Health, TEST_TIMEOUT_S),
+            [name for name in selection.chosen if name in nodes],
+        )
         usual = Counter(frozenset(node.owners) for node in nodes.values()).most_common(1)
         owners = {*inventory.owner_keys} or {*(usual[0][0] if usual else ())}
         reports = [
             NodeReport(name, "no answer", problems=session.failures.pop(name).lines)
             if name in session.failures
             else _report_node(file, facts[name], owners, health.get(name))
-            for name in chosen
+            for name in selection.chosen
         ]
-    if not words:
-        unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
-        others = {one.name.raw: one for one in census.list_others(nodes.values(), chosen)}
-        reports += [_report_member(one, is_unlisted=one.name in unlisted) for one in others.values()]
-        reports += [NodeReport(name, "unknown", False) for name in inventory.nodes if name not in (*chosen, *others)]
+        session.require(selection.logins, "the status is incomplete")  # those that were only needed to ask a member
+    unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
+    others = [_report_member(one, is_unlisted=one.member.name in unlisted) for one in members.findings]
+    waiting = sorted({str(one.name) for node in nodes.values() for one in node.applicants})
     if as_json:
-        terminal.show(json.dumps({"nodes": [*map(asdict, reports)]}))
+        listed = [*map(asdict, (*reports, *others))]
+        terminal.show(json.dumps({"nodes": listed, "members": members.to_json(), "waiting": waiting}))
     else:
         headings = "NODE", "STATE", "ADDRESS", "VERSION", "PEERS", "RULES", "FILE"
-        terminal.show(terminal.Table(headings, [one.row for one in reports]))
-        for report in reports:
+        terminal.show(terminal.Table(headings, [one.row for one in reports]), *_describe_members(members))
+        terminal.show(*_describe_waiting(waiting))
+        for report in (*reports, *others):
             terminal.quote(report.name, report.problems)
         for text in (one for name, node in nodes.items() for one in find_deviations(inventory, name, node).values()):
             terminal.warn(text)
-    if any(one.problems or one.drift for one in reports):
+    has_drift = any(one.drift for one in reports) or any(one.is_failure for one in members.findings)
+    if has_drift or any(one.problems for one in (*reports, *others)):
         raise ProblemFound
+
+
+def _describe_members(members: MemberCheck) -> list[terminal.Shown]:
+    def list_cells(label: str, own: Sequence[Member]) -> tuple[object, ...]:
+        versions = abbreviate_list(sorted({one.version for one in own if one.version}), 2)
+        if label.endswith("*"):
+            return f"{sum(one.is_live for one in own)} alive", "", versions
+        return own[0].state, own[0].address or "", versions
+
+    return members.describe(("STATE", "ADDRESS", "VERSION"), list_cells)
+
+
+def _describe_waiting(names: Sequence[str]) -> Iterator[str]:
+    """The fingerprints are left out on purpose. One that was copied from here would approve whoever has asked."""
+    if names:
+        yield from ("", f"Waiting for approval: {abbreviate_list(names, 32)}")
+        yield "Anyone with a token can ask, so get the fingerprint from the machine itself, and run:"
+        yield "    wesher-owner approve NAME FINGERPRINT"
 
 
 def list_drift(file: MeshFile, facts: Facts) -> list[str]:
@@ -125,9 +151,18 @@ def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str,
     return found
 
 
-def _report_member(member: Member, *, is_unlisted: bool) -> NodeReport:
+def _report_member(finding: Finding, *, is_unlisted: bool) -> NodeReport:
     problems = [
         "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
     ] * is_unlisted
-    address = None if member.address is None else str(member.address)
-    return NodeReport(str(member.name), member.state, False, address, member.version, problems=problems)
+    member = finding.member
+    return NodeReport(
+        name=str(member.name),
+        state=member.state,
+        login=False,
+        address=None if member.address is None else str(member.address),
+        version=member.version,
+        wide_open=None if finding.silence else finding.verdict is Verdict.WIDE_OPEN,
+        drift=None if finding.silence else finding.drift,
+        problems=problems,
+    )

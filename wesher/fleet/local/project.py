@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
@@ -17,8 +17,17 @@ from wesher.fleet.local.trust import TrustFile, follow_edit, list_untrusted
 from wesher.fleet.remote.session import Session, open_session, uninterrupted
 from wesher.host.files import write_file
 from wesher.messages import CommandError
-from wesher.settings.inventory import LOCAL, Inventory, Login, check_destination, check_node_name, matches, suggest
+from wesher.settings.inventory import (
+    LOCAL,
+    Inventory,
+    Login,
+    check_destination,
+    check_node_name,
+    matches,
+    suggest,
+)
 from wesher.settings.mesh_file import MAX_FILE_BYTES, MeshFile, decode_mesh_file, parse_mesh_file
+from wesher.text import Name
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,15 +142,46 @@ def select_logins(inventory: Inventory, words: Sequence[str]) -> dict[str, Login
     """Return the logins for names, patterns and groups, or all if there are no `words`."""
     logins, selected = list_logins(inventory), dict[str, Login]()
     for word in words or ["*"]:
-        try:
-            found = {name: login for name, login in logins.items() if matches(inventory.expand(word), name)}
-        except ValueError as error:
-            raise CommandError(str(error)) from None
+        patterns = _expand(inventory, word)
+        found = {name: login for name, login in logins.items() if matches(patterns, name)}
         if not found:
             fix = suggest(word, logins) or '; add one to its section, as in ssh = "admin@192.0.2.7"'
             raise CommandError(f"the mesh file has no login for {word if words else 'any node'}{fix}")
         selected |= found
     return selected
+
+
+def _expand(inventory: Inventory, word: str) -> Sequence[str]:
+    try:
+        return inventory.expand(word)
+    except ValueError as error:
+        raise CommandError(str(error)) from None
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The NODES of a command that also covers members without a login. The methods raise CommandError."""
+
+    words: Mapping[str, Sequence[str]]  # with the patterns that each stands for
+    chosen: Sequence[str]  # those with a login
+    logins: Mapping[str, Login]  # theirs, or all if it takes another node to ask a member
+    waived: Sequence[str]  # the patterns of --allow-drift
+
+    @classmethod
+    def parse(cls, inventory: Inventory, words: Sequence[str], waived: Sequence[str] = ()) -> Selection:
+        expanded, logins = {word: _expand(inventory, word) for word in words or ["*"]}, select_logins(inventory, ())
+        chosen = {name: logins[name] for own in expanded.values() for name in logins if matches(own, name)}
+        return cls(expanded, [*chosen], chosen or logins, [one for word in waived for one in _expand(inventory, word)])
+
+    @property
+    def patterns(self) -> list[str]:
+        return [pattern for own in self.words.values() for pattern in own]
+
+    def check(self, known: Collection[str]) -> None:
+        """Refuse a word that matches none of the `known` names and tokens."""
+        for word, own in self.words.items():
+            if not any(matches(own, name) for name in known):
+                raise CommandError(f"no node matches {word}{suggest(word, (str(Name(name)) for name in known))}")
 
 
 def parse_hosts(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
