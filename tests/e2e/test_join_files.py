@@ -127,3 +127,11 @@ def test_a_terminal_passes_on_a_long_paste_and_leaves_nothing_for_the_shell(tmp_
 def test_the_agent_gets_the_port_of_a_contact(tmp_path: Path) -> None:
     assert join(tmp_path, replace(TOKEN, contacts=(TokenContact("web1", "2001:db8::1", 443),))).returncode == 0
     assert "WESHER_JOIN=[2001:db8::1]:443" in read_lines(tmp_path / "agent.env")
+
+
+@pytest.mark.parametrize("rules", ["", "anna:22"])
+def test_a_token_for_a_mesh_with_access_rules_needs_them_to_be_set_or_left_empty(tmp_path: Path, rules: str) -> None:
+    token = replace(TOKEN, owners=(Owner().public_key,), needs_rules=True)
+    assert (join(tmp_path, token).returncode, read(tmp_path)) == (1, {})
+    (tmp_path / "helper.env").write_text(f"WESHER_ALLOW={rules}\n")
+    assert join(tmp_path, token).returncode == 0

@@ -34,6 +34,11 @@ def write_container_files(directory: str, invitation: Invitation) -> None:
     try:
         if (read_text(key_file) or key).strip() != key:
             raise CommandError(f"{key_file} holds the key of another mesh; move it away")
+        if invitation.needs_rules and "WESHER_ALLOW" not in read_variables(read_text(f"{directory}/helper.env")):
+            raise CommandError(
+                "this mesh uses access rules, so nothing was written; first put this node's into helper.env, as in "
+                "WESHER_ALLOW=anna:22, or leave the value empty if it may accept every node"
+            )
         with ExitStack() as files:
             changes = [files.enter_context(prepare_file(key_file, f"{key}\n", mode=0o400, owner=AGENT_UID_IN_IMAGES))]
             for path, values in ((f"{directory}/agent.env", agent), (f"{directory}/helper.env", helper)):

@@ -6,7 +6,8 @@ overlay net, cluster port, WireGuard port and hosts suffix.
 
 Prefix, seed and signature are empty, except in a token with which machines admit themselves (owner/grants.py). Such a
 token also has its range of addresses at the end of the array, followed by the time at which it expires, if it does. A
-contact is an array of a name, an address and, unless it is the cluster port, a port.
+contact is an array of a name, an address and, unless it is the cluster port, a port. If the mesh file has access
+rules, the last item of all is `true`.
 """
 
 from __future__ import annotations
@@ -66,6 +67,7 @@ class Invitation:
     hosts_suffix: str = ""
     owners: tuple[bytes, ...] = ()
     grant: Grant | None = None
+    needs_rules: bool = False
 
     @property
     def lasting_contacts(self) -> list[Contact]:
@@ -87,7 +89,8 @@ def encode_token(invitation: Invitation) -> str:
     prefix, seed, signature = ("", b"", b"") if grant is None else (grant.prefix, grant.seed, grant.signature)
     keys = [prefix, seed, invitation.cluster_key, signature, list(invitation.owners)]
     ranges = [] if grant is None else [str(grant.addresses), *([grant.expires_at] if grant.expires_at else [])]
-    content: bytes = msgpack.packb([VERSION, *keys, contacts, *shared, *ranges])
+    flags = [True] if invitation.needs_rules else []
+    content: bytes = msgpack.packb([VERSION, *keys, contacts, *shared, *ranges, *flags])
     return _PREFIX + base64.urlsafe_b64encode(content + _checksum(content)).decode("ascii").rstrip("=")
 
 
@@ -135,6 +138,8 @@ def _parse_invitation(fields: Any) -> Invitation:
     _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix, *ranges = fields
     if not contacts:
         raise ValueError
+    if needs_rules := fields[-1] is True:
+        ranges = ranges[:-1]
     grant = None
     if prefix or ranges:
         addresses, *expiry = ranges
@@ -154,6 +159,7 @@ def _parse_invitation(fields: Any) -> Invitation:
         hosts_suffix=_parse_text(suffix, parse_hosts_suffix) if suffix else "",
         owners=parse_owners(describe_value(tuple(owners))) if owners else (),
         grant=grant,
+        needs_rules=needs_rules,
     )
 
 

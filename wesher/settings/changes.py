@@ -196,7 +196,7 @@ def apply_changes(text: str, changes: Mapping[str, str]) -> str:
     All other lines stay. A line of `wesher join` loses its mark, because it is now the administrator's own."""
     for variable, value in changes.items():
         text = re.sub(rf"(?m)^(?:{JOIN_MARK}{variable}=|[ \t]*{variable}[ \t]*=(?:.*\\\n)*).*\n?", "", text)
-        if value:
+        if value or variable == "WESHER_ALLOW":  # `wesher join` asks whether the node is open on purpose
             ending = "" if not text or text.endswith("\n") else "\n"
             gap = "\n" if f"{text}{ending}".endswith("\\\n") else ""  # or the last line would swallow ours
             text += f"{ending}{gap}{variable}={value}\n"

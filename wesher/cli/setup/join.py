@@ -54,7 +54,7 @@ from wesher.launcher.wireguard.blocking import has_record
 from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.saved_state import SavedNode, SavedState
 from wesher.messages import CommandError, UserError, tell_progress, warn
-from wesher.options import Contact, parse_cluster_key, parse_join, parse_owners
+from wesher.options import Contact, describe_value, parse_cluster_key, parse_join, parse_owners
 from wesher.settings.service import settle_trial
 from wesher.text import Name, replace_unprintable
 from wesher.wire.extensions import KeyPhase, KeyRecord
@@ -97,6 +97,9 @@ def join(target: str | None, unit: str, files: str | None, pod: bool, owner: str
     and exits with status 0 without waiting. A token from `wesher invite --for` needs no approval: the command signs
     this node with it, and stores nothing that could sign another. The node then obeys only the owner who signed the
     token, or those in --owner, one of whom must have signed it.
+
+    If the token is for a mesh with access rules, first give the host its own with `sudo wesher set`, or leave it open
+    on purpose with `sudo wesher set allow=`.
 
     An approved node keeps its name and key, even if its host has been renamed. But if `wesher status` reports that this
     host is a copy of another node, it gets a new key and joins under its own name.
@@ -157,6 +160,7 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
         key, variables = read_secret("Cluster key: ", parse_cluster_key), {"WESHER_JOIN": host}
     else:
         invitation = _add_configured_owners(service, settle_owners(_read_invitation(token), owners))
+        _require_access_rules(service, invitation)
         contacts = MeshContacts(
             [Contact(one.address, one.port) for one in invitation.contacts], invitation.cluster_port
         )
@@ -172,6 +176,17 @@ def _add_configured_owners(service: InstalledService, invitation: Invitation) ->
     configured = parse_owners(text) if (text := service.get_option("WESHER_OWNER")) else ()
     is_among = invitation.grant is not None and {*invitation.owners} <= {*configured}
     return replace(invitation, owners=configured) if is_among else invitation
+
+
+def _require_access_rules(service: InstalledService, invitation: Invitation) -> None:
+    """An empty variable says that the node is meant to be open. Rules can't be set without an owner."""
+    if invitation.needs_rules and "WESHER_ALLOW" not in service.unit.options.variables:
+        command = "sudo wesher set" + ("" if service.name == "wesher" else f" --unit {service.name}")
+        raise CommandError(
+            f"this mesh uses access rules, and this host has none, so nothing was changed; first run `{command} --file "
+            f"mesh.toml` with the mesh file, or `{command} owner={describe_value(invitation.owners)} allow=none` to "
+            f"accept no connections, or `{command} allow=` to accept all"
+        )
 
 
 def _join_mesh(

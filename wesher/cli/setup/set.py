@@ -14,7 +14,7 @@ import click
 from wesher.cli.daemon.gateway import gateway
 from wesher.cli.options import complete_service
 from wesher.control.command_answers import MemberList
-from wesher.host.instance import Settings
+from wesher.host.instance import Settings, read_variables
 from wesher.host.release import is_in_container
 from wesher.host.systemd import NoUnit
 from wesher.messages import CommandError, UserError, tell_progress, warn
@@ -30,7 +30,7 @@ from wesher.settings.changes import (
 )
 from wesher.settings.container import read_container_settings, require_settings
 from wesher.settings.file import SettingsFile
-from wesher.settings.mesh_file import MAX_FILE_BYTES, MeshFile, parse_mesh_file
+from wesher.settings.mesh_file import ALLOW, MAX_FILE_BYTES, MeshFile, parse_mesh_file
 from wesher.settings.planning import (
     Plan,
     find_own_name,
@@ -147,7 +147,10 @@ def _plan_mesh_file(unit: str, file: SettingsFile, settings: Settings, mesh: Mes
     for option, old, new in () if is_new else list_differences(settings.variables, identity):
         if sorted(old.split(",")) != sorted(new.split(",")):  # each node may list its owners in its own order
             warn(f"this node's {option.name} differs from the file's, and stays as it is; see: wesher-owner status")
-    plan = plan_changes(unit, file, identity if is_new else {}, _select(mesh, settings))
+    values = _select(mesh, settings)
+    if may_open and not settings.get_explicit("allow"):
+        values.setdefault(ALLOW, "")
+    plan = plan_changes(unit, file, identity if is_new else {}, values)
     if not may_open and plan.turns_filtering_off:
         raise CommandError(f"the file would let every node reach every port of {name}; if you want that, add --open")
     if not may_open and is_new and not plan.options.allow and mesh.overlooks(name):
@@ -159,6 +162,8 @@ def _carry_out(
     unit: str, file: SettingsFile, plan: Plan, may_relay: Callable[[str], bool], *, check: bool, force: bool
 ) -> None:
     lines = [*_describe(plan)]
+    if not check and ALLOW not in plan.settings.variables and read_variables(plan.text).get(ALLOW) == "":
+        lines.append("allow: stays empty on purpose, so every node can reach every port")
     if check or not lines:
         click.echo("\n".join(lines) or _UNCHANGED)
     for warning in review(plan, may_relay, force=force):

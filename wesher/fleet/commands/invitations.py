@@ -55,7 +55,7 @@ class Inviter:
                 "creating a token", partial(self._ask, values=file.select(name)), [name]
             ).values():
                 net = str(inventory.net or found.overlay_net)
-                return replace(found, overlay_net=net, owners=inventory.owner_keys, grant=None)
+                return replace(found, overlay_net=net, owners=inventory.owner_keys, grant=None, needs_rules=False)
         raise CommandError(f"cannot get a token from {self.via or 'any node'}; see: wesher-owner status")
 
     def _ask(self, host: Host, values: Mapping[str, str]) -> Invitation:
@@ -93,7 +93,7 @@ def invite(project: Project, inviter: Inviter) -> None:
     require_net(file.inventory)
     with project.open_session() as session:
         invitation = inviter.fetch(session, file, census.list_running(survey_mesh(session, file.inventory)))
-    _show_token(invitation)
+    _show_token(invitation, file)
     terminal.say(
         "On the new host, run `sudo wesher set --file` with the mesh file, then `sudo wesher join` with the token.",
         "It prints the fingerprint for `wesher-owner approve`. Treat the token like a password.",
@@ -122,16 +122,19 @@ def invite_machines(
         signing.add(Decision(grant.signed.statement, f"signed {prefix}* {grant.addresses} {key}", row))
         (signed,) = signing.sign(yes=yes)
         signing.deliver(session, [signed])
-    _show_token(replace(invitation, grant=replace(grant, signature=signed.signature)))
+    _show_token(replace(invitation, grant=replace(grant, signature=signed.signature)), file)
     terminal.say(
         f"Anyone who has this token can join as any {prefix}*{until}. Treat it like a password.",
         "Give each instance the mesh file first, with `wesher set --file`. That sets its access rules and its owners.",
-        f"Without the file, pin the owners with: wesher join --owner {describe_value(inventory.owner_keys)}",
     )
+    if not file.has_rules:
+        terminal.say(
+            f"Without the file, pin the owners with: wesher join --owner {describe_value(inventory.owner_keys)}"
+        )
 
 
-def _show_token(invitation: Invitation) -> None:
-    terminal.show(encode_token(invitation))
+def _show_token(invitation: Invitation, file: MeshFile) -> None:
+    terminal.show(encode_token(replace(invitation, needs_rules=file.has_rules)))
     if is_output_exposed():
         terminal.warn("other users can read the file that the token went to; run `chmod 600` on it")
 
