@@ -133,7 +133,7 @@ def decode_mesh_file(content: bytes) -> str:
         raise ValueError(f"line {number}: this is not UTF-8 text") from None
 
 
-def parse_mesh_file(content: bytes) -> MeshFile:
+def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFile:
     """Raises ValueError, whose message has the line. A failed assertion is such an error."""
     text = decode_mesh_file(content)
     try:
@@ -151,7 +151,7 @@ def parse_mesh_file(content: bytes) -> MeshFile:
         with locate(section.title, "allow"):
             for pattern in section.patterns:
                 file.select_rules(pattern)  # together with those of other sections, they may be too many
-    for section in file.sections:
+    for section in file.sections if check_assertions else ():
         for kind, assertion in section.assertions:
             with locate(section.title, kind):
                 _check_assertion(file, section, assertion, is_allowed=kind == "must-allow")

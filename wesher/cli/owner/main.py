@@ -15,7 +15,7 @@ import click
 from privhelper.addressing import Address, Network
 from wesher.fleet import terminal
 from wesher.fleet.commands import access as auditing
-from wesher.fleet.commands import adding, founding, identity, invitations, removal, rollout
+from wesher.fleet.commands import adding, comparison, founding, identity, invitations, removal, rollout
 from wesher.fleet.commands import owners as ownership
 from wesher.fleet.commands import run as running
 from wesher.fleet.commands import status as reporting
@@ -184,17 +184,38 @@ def status(project: Project, nodes: Sequence[str], waived: Sequence[str], as_jso
 
 @cli.command()
 @_nodes
+@click.option(
+    "--against",
+    metavar="OLD",
+    type=click.Path(exists=True, dir_okay=False),
+    help="Compare with this earlier mesh file instead of the nodes.",
+)
 @_cut_off
 @_allow_drift
 @_json
 @click.pass_obj
-def plan(project: Project, nodes: Sequence[str], cut_off: Sequence[str], waived: Sequence[str], as_json: bool) -> None:
+def plan(
+    project: Project,
+    nodes: Sequence[str],
+    against: str | None,
+    cut_off: Sequence[str],
+    waived: Sequence[str],
+    as_json: bool,
+) -> None:
     """Show what apply would change, and what that opens.
 
     The file and its assertions are checked before any login. Exits with status 4 if anything would change, with 6 if
     a member without a login differs from the file, and with 1 if a node can't be checked. Needs no owner key.
+
+    With --against, it needs no login or `trust` either, and runs nothing, which makes it safe for a pull request. It
+    then also shows changed owners and logins, and deleted assertions.
     """
-    rollout.plan(project, nodes, cut_off, waived, as_json=as_json)
+    if against is None:
+        rollout.plan(project, nodes, cut_off, waived, as_json=as_json)
+    elif nodes or cut_off or waived:
+        raise click.UsageError("--against compares whole files; leave out NODES, --cut-off and --allow-drift")
+    else:
+        comparison.compare(project, against, as_json=as_json)
 
 
 @cli.command()

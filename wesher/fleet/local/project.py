@@ -49,9 +49,9 @@ class Project:
         if is_in_repository(path, self.path):
             raise CommandError(f"{path} is in the repository of {self.path}, where any commit can replace it; {fix}")
 
-    def read(self) -> MeshFile:
+    def read(self, *, check_assertions: bool = True) -> MeshFile:
         """Return the file, whether or not it is trusted."""
-        return self._parse(self._read_text())
+        return self._parse(self._read_text(), check_assertions=check_assertions)
 
     def read_trusted(self, edit: Edit | None = None) -> MeshFile:
         """With an `edit`, return the file as that would leave it."""
@@ -124,9 +124,9 @@ class Project:
         except ValueError as error:
             raise CommandError(f"{self.path}: {error}") from None
 
-    def _parse(self, text: str, when: str = "") -> MeshFile:
+    def _parse(self, text: str, when: str = "", *, check_assertions: bool = True) -> MeshFile:
         try:
-            return parse_mesh_file(text.encode())
+            return parse_mesh_file(text.encode(), check_assertions=check_assertions)
         except ValueError as error:
             raise CommandError(f"{self.path}{when}: {error}") from None
 
