@@ -16,6 +16,8 @@ from wesher.cli.owner.main import run_command
 from wesher.fleet import terminal
 from wesher.fleet.local.key import OwnerKey
 from wesher.mesh.statements import Statements
+from wesher.owner.fingerprint import make_fingerprint
+from wesher.settings.inventory import OwnerEntry
 from wesher.wire.extensions import SignedStatement
 
 
@@ -26,6 +28,10 @@ class Run(NamedTuple):
     out: str
     screen: str
     asked: list[str]
+
+    def paste_fix(self, host: FakeHost) -> None:
+        """Run the first `wesher set` that the command has printed."""
+        host.run(shlex.split(re.findall(r"(?m)sudo (wesher set .*)$", self.screen)[0]), b"")
 
 
 @dataclass(eq=False)
@@ -91,6 +97,27 @@ class Desk:
         hosts = [self.network.hosts.get(name) or self.add_host(name) for name in names]
         self.succeed(f"init {' '.join(names)}")
         return hosts
+
+    def add_owner(self, name: str) -> OwnerEntry:
+        user, self.user = self.user, name
+        key, self.user = self.key, user
+        self.succeed(f"owners add {key.path}.pub")
+        return key.read_public()
+
+    def become(self, user: str) -> None:
+        self.user = user
+        self.succeed("trust")
+
+    def add_member(self, name: str, allow: str = "", token: str = "") -> FakeHost:
+        """Add a member without a login to the mesh of db1. The user approves it, unless a `token` has."""
+        settings = self.network.hosts["db1"].settings | {"WESHER_ALLOW": allow}
+        host = self.add_host(name, settings=settings, has_login=False, token=token)
+        if not token:
+            self.approve(host)
+        return host
+
+    def approve(self, host: FakeHost) -> None:
+        self.succeed(f"approve {host.name} {make_fingerprint(host.name, host.key, host.gossip_key, host.address)}")
 
     def append(self, text: str) -> None:
         self.file.write_text(f"{self.file.read_text()}\n{text}\n")

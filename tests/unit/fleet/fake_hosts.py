@@ -1,9 +1,14 @@
-"""Hosts for wesher-owner to log in to, behind a stand-in for ssh. The signatures are real."""
+"""Hosts for wesher-owner to log in to, behind a stand-in for ssh. The signatures are real.
+
+Like an agent, a host forgets revoked approvals and whatever a former owner has signed, refuses a batch with a foreign
+signature, and shows only one certificate. Gossip only carries statements to those that have no login.
+"""
 
 from __future__ import annotations
 
 import secrets
 import shlex
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
@@ -15,14 +20,17 @@ from nacl.public import PrivateKey
 
 from privhelper.addressing import Address, Network, derive
 from privhelper.owner import is_signed
+from wesher.control import command_answers
 from wesher.fleet import protocol
 from wesher.fleet.key_proof import prove_possession
 from wesher.fleet.process import Outcome
 from wesher.fleet.protocol import Applicant, Done, Facts, Guest, Member, Refusal, Running
 from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
+from wesher.mesh import access_rules
 from wesher.mesh.statements import Certificate, Statements
 from wesher.options import describe_value, parse_owners
 from wesher.settings.changes import parse_changes
+from wesher.settings.policy import parse_rules
 from wesher.text import Name
 from wesher.wire.extensions import SignedStatement
 
@@ -30,6 +38,7 @@ NET: Final = ip_network("10.70.0.0/16")
 OK: Final = Outcome(0, b"", "")
 TIMED_OUT: Final = Outcome(255, b"", "ssh: connect to host 192.0.2.1 port 22: Connection timed out\r\n")
 
+_MERGING: Final = threading.Lock()
 _REQUESTS: Final = [kind for kind in vars(protocol).values() if isinstance(kind, type)]
 
 
@@ -48,6 +57,8 @@ class FakeHost:
     is_joined: bool = True
     is_container: bool = False
     is_hidden: bool = False
+    has_login: bool = True
+    token: str = ""
     root: int = 10
     password: str = ""
     release: str = "1.0.0-1"
@@ -97,14 +108,35 @@ class FakeHost:
         certificate = self.find_certificate(self.owners)
         return certificate.address if certificate else derive(self.net, self.name.encode(), 0)
 
+    @property
+    def signer(self) -> bytes | None:
+        """The owner whose certificate or token it shows."""
+        return next((owner for owner in self.owners if self.token or self.find_certificate([owner])), None)
+
+    def merge(self, statements: Sequence[SignedStatement] = ()) -> None:
+        with _MERGING:
+            self.statements = {*self.statements, *statements}
+            self.statements = {*self.verify(self.owners)}
+
     def _list_members(self) -> Iterator[Member]:
         for other in (one for one in self.network.hosts.values() if one is not self and one.is_joined):
-            signer = next((owner for owner in self.owners if other.find_certificate([owner])), None)
+            member = Member(name=Name(other.name), state="alive", address=other.address, public_key=other.key)
             if other.key in self.verify(self.owners).revoked:
-                yield Member(name=Name(other.name), state="revoked", address=other.address)
-            elif signer or not self.owners or self.settings.get("WESHER_UNSIGNED") == "all":
-                yield Member(name=Name(other.name), state="alive", address=other.address, signer=signer)
+                yield replace(member, state="revoked")
+            elif (signer := other.signer) in self.owners:
+                yield replace(member, signer=signer, token=Name(other.token) if other.token else None)
+            elif not self.owners or self.settings.get("WESHER_UNSIGNED") == "all":
+                yield member
         yield from self.others
+
+    def _ask_member(self, name: Name) -> command_answers.AskedMember:
+        report = None
+        if (other := self.network.hosts.get(name.raw)) and name.raw not in self.lost:
+            rules = tuple(parse_rules(other.settings.get("WESHER_ALLOW", "")))
+            digest, is_wide_open = access_rules.digest_rules(rules), access_rules.is_wide_open(rules)
+            report = command_answers.ReportedRules(digest=digest, is_wide_open=is_wide_open, owners=other.owners)
+        is_live = any(one.name == name and one.is_live for one in self._list_members())
+        return command_answers.AskedMember(name=name, is_live=is_live, rules=report)
 
     def run(self, words: list[str], data: bytes) -> Outcome:
         self.received.append(data)
@@ -141,7 +173,8 @@ class FakeHost:
             case ["wesher", "set", *_] if self.is_container:
                 return Outcome(5, b"", "wesher: error: recreate both of wesher's\n")
             case ["wesher", "set", *changes]:
-                self.settings |= parse_changes([word for word in changes if word != "--force"])
+                self.settings |= parse_changes([word for word in changes if word != "--force"], self.settings)
+                self.merge()
             case ["wesher", "invite", "--installer"]:
                 output = "Welcome!\n#!/bin/sh\ntoken=wesher1_x # the member's\n"
             case ["wesher", "invite", *_]:
@@ -184,7 +217,12 @@ class FakeHost:
             case protocol.GetHealth():
                 return protocol.Health(problems=())
             case protocol.Deliver():
-                self.statements |= {*request.statements}
+                if not all(
+                    is_signed(self.owners, self.net, one.statement, one.signature) for one in request.statements
+                ):
+                    return Refusal(text="the signature is not an owner's")
+                for host in (one for one in self.network.hosts.values() if one is self or not one.has_login):
+                    host.merge(request.statements)
                 if self.rules_at_approval is None and self.find_certificate(self.owners):
                     self.rules_at_approval = self.settings.get("WESHER_ALLOW", "")
             case protocol.Apply() if request.digest != self._digest:
@@ -205,7 +243,7 @@ class FakeHost:
             case protocol.ChangeIdentity():
                 self.settings |= {"WESHER_NODE_NAME": request.name.raw, "WESHER_ADDRESS": str(request.address or "")}
                 self.key, self.next_key = bytes(self.next_key.public_key), PrivateKey.generate()
-                self.statements |= {*request.statements[:2]}
+                self.merge(request.statements[:2])
                 return protocol.Trying()
             case protocol.PrepareIdentity():
                 proof = prove_possession(bytes(self.next_key), request.challenge)
@@ -216,6 +254,8 @@ class FakeHost:
                 return protocol.Identity(
                     name=Name(self.name), address=self.address, public_key=self.key if self.owners else None
                 )
+            case protocol.AskMembers():
+                return command_answers.RulesReports(members=(*map(self._ask_member, request.names),))
         return Done()
 
     @property
@@ -223,9 +263,7 @@ class FakeHost:
         return sha256(repr(self.settings).encode()).hexdigest()
 
     def _describe(self) -> Facts:
-        waiting = (
-            one for one in self.network.hosts.values() if one.is_joined and not one.find_certificate(self.owners)
-        )
+        waiting = (one for one in self.network.hosts.values() if one.is_joined and one.signer not in self.owners)
         running = Running(
             net=self.net,
             owners=self.owners,

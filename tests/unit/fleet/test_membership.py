@@ -28,11 +28,8 @@ def write_release(desk: Desk, name: str = "wesher-1.0.1-1-amd64.run") -> Path:
 
 
 def add_bob(desk: Desk) -> None:
-    desk.user = "bob"
-    path, desk.user = f"{desk.key.path}.pub", "anna"
-    desk.succeed(f"owners add {path}")
-    desk.user = "bob"
-    desk.succeed("trust")
+    desk.add_owner("bob")
+    desk.become("bob")
 
 
 def test_one_command_makes_a_mesh_of_bare_hosts_in_a_narrow_net(desk: Desk) -> None:

@@ -141,7 +141,7 @@ def test_a_revocation_mentions_guests_only_if_there_are_any(desk: Desk) -> None:
 
 @pytest.mark.guards("F-121")
 def test_a_token_has_the_files_owners_and_a_secret_that_no_node_has_seen(desk: Desk) -> None:
-    (db1,) = desk.own("db1")
+    db1, _ = desk.own("db1", "db2")
     db1.settings["WESHER_OWNER"] += f",{describe_value((make_key(),))}"
     done = desk.succeed("invite --for 'web-*' --expires 90d")
     token = decode_token(done.out)
