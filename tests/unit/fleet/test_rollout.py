@@ -98,12 +98,12 @@ def test_a_member_without_a_login_is_listed_and_fails_the_checks_unless_that_is_
     (db1,) = desk.own("db1")
     db1.others = [
         Member(name=Name("anna"), state="failed"),
-        Member(name=Name("ci-1"), state="alive", token=Name("ci-*")),
+        Member(name=Name("ci-1"), state="left", token=Name("ci-*")),
     ]
     assert [desk.run(words).status for words in ("plan", "access", "status")] == [1, 1, 4]
     desk.append("[anna]\nssh = false")
     desk.succeed("trust")
-    assert (desk.run("plan").status, desk.succeed("status").out.count("no login")) == (0, 2)
+    assert (desk.run("plan").status, desk.succeed("status").out.count("offline")) == (0, 2)
 
 
 @pytest.mark.parametrize("rules", ["", 'allow = ""', 'allow = ["*"]', 'allow = ["web*:80", "*:1-65535"]'])
@@ -200,7 +200,7 @@ def test_access_combines_each_nodes_rules_with_the_others_guests(desk: Desk) -> 
     gw1.settings["WESHER_ALLOW"] = "web*:80,web1+tv:192.168.7.0/24:443"
     gw1.guests = [Guest(name=Name("tv"), reach=(ip_network("192.168.7.5"),))]
     web1.guests = [Guest(name=Name("phone"), reach=(NET,))]
-    assert [(*one.values(),) for one in json.loads(desk.succeed("access --json").out)["rules"]] == [
+    assert [(*one.values(),)[:5] for one in json.loads(desk.succeed("access --json").out)["rules"]] == [
         ("gw1", None, "80", "web*", ["web1", "phone (guest of web1)"]),
         ("gw1", "192.168.7.0/24", "443", "web1+tv", ["web1", "tv (its own guest)"]),
         ("web1", None, None, None, ["gw1", "phone (its own guest)"]),
@@ -238,3 +238,41 @@ def test_a_node_that_missed_an_owners_removal_fails_the_checks_until_the_fix_is_
     assert [desk.run(words).status for words in ("plan", "apply --yes", "status")] == [4, 1, 4]
     desk.succeed(desk.run("plan").screen.split("run: wesher-owner ")[1].splitlines()[0])
     desk.succeed("plan")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "effects"),
+    [
+        ("web1:22", "web1:22+443", ["opens port 443 to web1"]),
+        (
+            "web*:80-89",
+            "web*:85-99",
+            ["opens ports 90-99 to web* (web1, web2)", "no longer allows ports 80-84 from web*"],
+        ),
+        ("web1:22", "web*:22", ["opens port 22 to web* (web2)"]),
+        ("web1:22", "web1+web2:22+80", ["opens port 80 to web1", "opens ports 22, 80 to web2"]),
+        ("web1:22", "web1", ["opens every port except 22 to web1"]),
+        ("web1:1-65535", "web1", ["opens the protocols other than TCP and UDP to web1"]),
+        ("web1:192.168.7.0/25,web1:192.168.7.128/25", "web1:192.168.7.0/24", []),
+    ],
+)
+def test_a_plan_names_only_what_is_new(desk: Desk, old: str, new: str, effects: list[str]) -> None:
+    desk.own("web1", "web2", "db1")[2].settings["WESHER_ALLOW"] = old
+    desk.append(f'allow = "{new}"')
+    assert json.loads(desk.run("plan --json").out)["nodes"][0]["effects"] == effects
+
+
+def test_plan_and_access_say_that_a_gateways_rule_opens_its_subnets(desk: Desk) -> None:
+    """The routes were set by hand, and the guest may only reach one host there."""
+    mon1, gw1 = desk.own("mon1", "gw1")
+    gw1.settings |= {"WESHER_ROUTES": "192.168.7.0/24=192.168.7.1", "WESHER_ALLOW": "none"}
+    mon1.guests = [Guest(name=Name("phone"), reach=(ip_network("192.168.7.5"),))]
+    desk.append('allow = ["mon1:9100"]')
+    assert re.search(r"opens port 9100 .*192\.168\.7\.0/24", desk.succeed("apply").screen)
+    assert re.search(r"192\.168\.7\.0/24 +9100 .*phone", desk.succeed("access gw1").out)
+
+
+def test_rules_that_are_saved_but_not_in_force_are_no_success(desk: Desk) -> None:
+    desk.own("db1")[0].lie_about_itself(allow="")
+    desk.append("allow = []")
+    assert [desk.run(words).status for words in ("apply", "plan", "apply")] == [1, 4, 1]

@@ -129,6 +129,23 @@ def test_an_assertion_covers_a_narrower_section_whose_nodes_are_not_listed(secti
         parse_mesh_file((text + section).encode())
 
 
+@pytest.mark.guards("F-206")
+@pytest.mark.parametrize(
+    "text",
+    [
+        '["web-*"]\nallow = ""\nmust-deny = ["web-*:22"]',
+        '["web-*"]\nallow = ["*:22"]\nmust-deny = ["web-*:22"]',
+        '["web-*"]\nallow = []\nmust-allow = ["web-*:22"]',
+        '["web*"]\nmust-deny = ["ci"]\n[web1]\nssh = false\nallow = []',
+        '[db1]\nssh = false\nallow = ["*:22"]\nmust-deny = ["db*"]',
+        '[db1]\nallow = ["web1"]\nmust-allow = ["web*:80"]\n[web1]\nssh = false',
+    ],
+)
+def test_an_assertion_covers_the_nodes_that_a_token_may_admit(text: str) -> None:
+    with pytest.raises(ValueError, match="the assertion fails"):
+        parse_mesh_file(text.encode())
+
+
 def test_a_setting_needs_a_section() -> None:
     with pytest.raises(ValueError, match=r"line 2\b"):
         parse_mesh_file(b"\nmtu = 1380")

@@ -1,0 +1,173 @@
+"""Plans and assertions, compared with what the real kernel lets through.
+
+The launcher's code loads a gateway's rules, the helper's fills the sets, and each node then sends TCP and UDP to each
+address and port. A TUN device stands in for the tunnels, and a later chain records which packets have survived.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import socket
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from ipaddress import ip_network
+from itertools import product
+from random import Random
+from typing import NamedTuple
+
+import pytest
+
+from privhelper.access import AccessSets
+from privhelper.addressing import Address, Network
+from privhelper.netlink import Netlink
+from privhelper.options import AccessRule, Pinned
+from privhelper.protocol import Peer
+from privhelper.rules import list_access_patterns
+from privhelper.service_manager import ServiceManager
+from tests.lab import Lab, Node
+from tests.lab.namespaces import inside
+from wesher.host.access_names import name_set, name_table
+from wesher.launcher.wireguard import access_table
+from wesher.launcher.wireguard.access_table import open_access_table
+from wesher.options import is_open_to
+from wesher.settings.inventory import matches
+from wesher.settings.mesh_file import MeshFile, parse_mesh_file
+from wesher.settings.policy import list_gains
+
+pytestmark = pytest.mark.root
+
+TWIN_OF_ADMINS = (
+    "ci1+ci-vcgv77rqswxi0izi4wvnlunzik9ie8opcdb0b2b8+ci-3xh8mo553jewv31dzc5l35p3cz5r1rkohwyq6kxr+"
+    "ci-zupja416reioj53wzhkn9z7mer2hzx449hkp6w7j+ci-mlnn3e40zmoqby3setrh1ckanmzkempxnoyx8dn0+"
+    "ci-lxeri4hsmbslwmmfwe7yximvjj9t03velcf3r270+ci-h3oce74gma1qi168sjclo5kzg1jee3u4894bguec+"
+    "ci-3nmfdtzj33bm6ly2ua0zm6218qot6p7i0jdr7333+ci-cm9p3tcyjprwtlmc4lxqrep2m3u0pf5wrptqa259"
+)
+"""These names have the same 128-bit FNV-1a hash as `anna+bob`."""
+
+# There is a probe for every case that these rules can tell apart, so the comparison works in both directions.
+LISTED = ("anna", "bob", "ci1", "Web1")
+UNLISTED = ("web2", "web-7", "web-api", "web-admin", "other")
+SOURCES = (*LISTED, "*", "web*", "web-*", "WEB-a*", "web-admin", "@admins")
+PORT_LISTS = ("", ":22", ":443+23", ":255-512", ":1-22+256-65535")
+PORTS = (1, 22, 23, 24, 255, 256, 443, 513, 65535)
+HEAD = '["@admins"]\nmembers = ["anna", "bob"]\n' + "".join(f"[{name}]\nssh = false\n" for name in LISTED)
+
+FIRST_SOURCE_PORT = 40000
+TUNSETIFF, TUN_WITHOUT_HEADER = 0x400454CA, 0x1001  # <linux/if_tun.h>
+WITNESS = """table inet witness {
+    set passed { type inet_service; flags dynamic; size 4096; }
+    chain after { type filter hook prerouting priority 0; meta l4proto { tcp, udp } add @passed { th sport } drop; }
+}"""
+
+
+class Probe(NamedTuple):
+    name: str
+    address: Address
+    port: int
+    protocol: int
+
+    def is_within(self, rule: AccessRule) -> bool:
+        return matches(rule.names, self.name) and is_open_to(rule, self.address, self.port)
+
+    def encode(self, source: Address, source_port: int) -> bytes:
+        syn, datagram = struct.pack("!8xHH4x", 0x5002, 999), struct.pack("!H6x", 12)
+        body = struct.pack("!HH", source_port, self.port) + (syn if self.protocol == socket.IPPROTO_TCP else datagram)
+        ends = source.packed + self.address.packed
+        if source.version == 6:
+            return struct.pack("!IHBB", 6 << 28, len(body), self.protocol, 64) + ends + body
+        head = struct.pack("!HH4xBB", 0x4500, 20 + len(body), 64, self.protocol)
+        return head + (-sum(struct.unpack("!9H", head + ends)) % 0xFFFF).to_bytes(2) + ends + body
+
+
+class Gateway:
+    def __init__(self, node: Node, stack: ExitStack, overlay: Network, subnet: Network) -> None:
+        self._node, self._stack, self._subnet = node, stack, subnet
+        self._owner: socket.socket | None = None
+        self._pinned = Pinned("gw", overlay, "wgoverlay", 51820, 1420, 99, 0, False, address=overlay[1])
+        self._sources = {name: overlay[number] for number, name in enumerate((*LISTED, *UNLISTED), 10)}
+        targets, protocols = (overlay[1], subnet[5], subnet[127], subnet[128]), (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
+        self.probes = [Probe(*one) for one in product(self._sources, targets, PORTS, protocols)]
+        with inside(node.inside):
+            self._tunnel = stack.enter_context(open("/dev/net/tun", "r+b", buffering=0))  # noqa: SIM115
+        fcntl.ioctl(self._tunnel, TUNSETIFF, struct.pack("16sH22x", b"wgoverlay", TUN_WITHOUT_HEADER))
+        node.inside.ip("link set wgoverlay up", f"address add {overlay[1]} dev wgoverlay")
+        node.run("nft", WITNESS)
+
+    def draw_rule(self, rng: Random) -> str:
+        part = rng.choice((self._subnet, *self._subnet.subnets(), self._subnet[5]))
+        destination = rng.choice(("", f":[{part}]" if part.version == 6 else f":{part}"))
+        return "+".join(rng.sample(SOURCES, rng.choice((1, 1, 2)))) + destination + rng.choice(PORT_LISTS)
+
+    def list_passing(self, rules: Sequence[AccessRule]) -> set[Probe]:
+        """Replace the rules as a restart does, and send every probe."""
+        pinned = replace(self._pinned, allow=tuple(rules))
+        with inside(self._node.inside):
+            self._owner = open_access_table(pinned, 7946, self._owner, has_successor=True)
+        assert self._owner is not None
+        names = {one.pattern: name_set(pinned, one.pattern) for one in rules}
+        sets = AccessSets(Netlink(self._stack.enter_context(self._owner)), name_table("wgoverlay"), names)
+        for name, address in self._sources.items():
+            patterns = list_access_patterns(pinned, Peer(bytes(32), address, address, name))
+            sets.withdraw(address, except_for=patterns)
+            sets.grant(address, patterns)
+        self._node.run(
+            "sh", "-ec", "nft flush set inet witness passed; echo 0 >/proc/sys/net/netfilter/nf_conntrack_checksum"
+        )
+        for port, probe in enumerate(self.probes, FIRST_SOURCE_PORT):
+            self._tunnel.write(probe.encode(self._sources[probe.name], port))
+        listed = json.loads(self._node.run("nft", "--json", "list set inet witness passed").stdout)["nftables"][1][
+            "set"
+        ]
+        return {self.probes[port - FIRST_SOURCE_PORT] for port in listed.get("elem", ())}
+
+
+@pytest.fixture(params=[("10.70.0.0/16", "192.168.7.0/24"), ("fd70::/64", "fd07::/120")], ids=["ipv4", "ipv6"])
+def gateway(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gateway]:
+    monkeypatch.setenv("NOTIFY_SOCKET", "@none")
+    monkeypatch.setattr(access_table, "ServiceManager", lambda _: ServiceManager({}))
+    with Lab(1) as lab, ExitStack() as stack:
+        yield Gateway(lab.nodes[0], stack, *map(ip_network, request.param))
+
+
+def parse(allow: Sequence[str], assertion: str = "") -> MeshFile:
+    return parse_mesh_file(f"{HEAD}[gw]\nallow = {json.dumps(allow)}\n{assertion}".encode())
+
+
+def holds(allow: Sequence[str], assertion: str) -> bool:
+    try:
+        parse(allow, assertion)
+    except ValueError as error:
+        if "assertion fails" not in str(error):
+            raise
+        return False
+    return True
+
+
+def test_plans_and_assertions_say_exactly_what_the_kernel_does(gateway: Gateway) -> None:
+    rng, allow, outcomes = Random(1), list[str](), set()
+    rules, passing = parse(allow).select_rules("gw"), set[Probe]()
+    for _ in range(60):
+        old_rules, passed = rules, passing
+        allow = rng.sample(allow, min(len(allow), 3)) + [gateway.draw_rule(rng) for _ in range(rng.choice((1, 2, 12)))]
+        passing = gateway.list_passing(rules := parse(allow).select_rules("gw"))
+        gains, opened = [*list_gains(old_rules, rules)], passing - passed
+        assert opened <= {one for gain in gains for one in gateway.probes if one.is_within(gain)} <= passing, allow
+        for gain in gains:
+            for name in gain.names:
+                new_ports = {one.port for one in opened if one.is_within(gain._replace(pattern=name))}
+                assert new_ports == {*filter(gain.covers, PORTS)}, (old_rules, gain)
+        for text in (gateway.draw_rule(rng) for _ in range(4)):
+            (assertion,) = parse([text]).select_rules("gw")
+            results = [one in passing for one in gateway.probes if one.is_within(assertion)]
+            outcomes.add(outcome := tuple(holds(allow, f'must-{kind} = ["{text}"]') for kind in ("allow", "deny")))
+            assert outcome == (all(results), not any(results)), (allow, text)
+    assert len(outcomes) == 3
+
+
+@pytest.mark.guards("F-207")
+def test_two_groups_never_share_their_rights(gateway: Gateway) -> None:
+    passing = gateway.list_passing(parse(["@admins:22", f"{TWIN_OF_ADMINS}:443"]).select_rules("gw"))
+    assert {(one.name, one.port) for one in passing} == {("anna", 22), ("bob", 22), ("ci1", 443)}
