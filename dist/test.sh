@@ -63,6 +63,7 @@ if ((EUID == 0)); then
   if [[ $mode == matrix ]] || has_chosen tests/kubernetes; then packages+=("${for_machines[@]}"); fi
   if has_chosen tests/deploy; then packages+=("${for_machines[@]}" "${for_go_nodes[@]}" "${for_containers[@]}" rpm); fi
   if has_chosen tests/deploy/test_arm64.py; then packages+=(qemu-system-arm kmod cpio); fi
+  if has_chosen tests/deploy/test_workflow.py; then packages+=(git pipx); fi
   if has_chosen tests/vm; then packages+=(qemu-system-x86 mmdebstrap e2fsprogs kmod cpio); fi
   if has_chosen tests/interop; then packages+=("${for_go_nodes[@]}" serf); fi
   if has_chosen tests/e2e/test_state_file.py; then packages+=(golang-go); fi
@@ -73,6 +74,7 @@ if ((EUID == 0)); then
   if has_chosen tests/e2e/test_port_443.py; then unpack nginx; unpack libnginx-mod-stream; fi
   if has_chosen tests/e2e/test_other_distributions.py; then unpack busybox; unpack rust-coreutils; fi
   if has_chosen tests/deploy; then install_ansible; fi
+  if has_chosen tests/deploy/test_workflow.py; then install_from_conda actionlint actionlint shellcheck; fi
   if has_chosen tests/kubernetes || has_chosen tests/deploy/test_kubernetes.py; then install_kubernetes; fi
 fi
 make_venv "${WESHER_TEST_ENVIRONMENT:-dev}" # the nightly run also uses `lowest`

@@ -56,16 +56,21 @@ install_packages() {
 # Install Kubernetes and Compose into the cache, and add them to PATH. That takes micromamba. Kubernetes 1.35 no longer
 # starts with cgroups v1, and Compose 5 refuses Debian 13's buildx.
 install_kubernetes() {
-  local prefix=$cache/cluster
+  install_from_conda cluster kubernetes-{server,node,client}=1.34 etcd coredns docker-compose=2.39
+}
+
+# Install the packages $2... into the directory $1 of the cache, and add their programs to the PATH.
+install_from_conda() {
+  local prefix=$cache/$1
+  shift
   if [[ ! -e $prefix/complete ]]; then
     if ! command -v micromamba >/dev/null; then
-      say "Kubernetes comes from conda-forge, so its tests can't run without micromamba: https://mamba.readthedocs.io"
+      say "$1 comes from conda-forge, so its tests can't run without micromamba: https://mamba.readthedocs.io"
       return 0
     fi
-    say "installing Kubernetes"
+    say "installing $*"
     rm -rf "$prefix"
-    micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge \
-      kubernetes-{server,node,client}=1.34 etcd coredns docker-compose=2.39
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$@"
     touch "$prefix/complete"
   fi
   export PATH=$PATH:$prefix/bin
