@@ -15,7 +15,8 @@ from tests.deploy.mesh import status
 from tests.deploy.quick_start import join, pings
 from tests.deploy.releases import LATER, RUN
 from tests.deploy.test_owner import ANSWERS, MakeSite, Site, make_site  # noqa: F401 - a fixture
-from tests.lab import pages
+from tests.deploy.workflow import list_commands
+from tests.lab import pages, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
@@ -52,6 +53,10 @@ def connects(source: Machine, target: str, port: int) -> bool:
     return source.run("/opt/wesher/current/bin/python", "-c", program).status == 0
 
 
+def paste_fix(machine: Machine, screen: str) -> None:
+    machine.run_ok("sh", "-ec", re.findall(r"sudo (wesher set .*)", screen)[0])
+
+
 @contextmanager
 def never_answering(source: Machine, address: str) -> Iterator[None]:
     """Keep knocking on the forbidden port 6000."""
@@ -65,7 +70,7 @@ def never_answering(source: Machine, address: str) -> Iterator[None]:
 def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noqa: F811
     site = make_site([], ("db1", "web1", "laptop1"))
     db1, web1, laptop1 = site.servers.values()
-    site.follow(pages.OWNER.find("wesher-owner init").replace("db2 ", "").replace("web2 ", "") + "ls ~/.ssh/wesher.d")
+    site.follow(pages.OWNER.find("wesher-owner init").replace("db2 ", "").replace(" web2", "") + "ls ~/.ssh/wesher.d")
     site.await_mesh("db1", "web1")
     (net,) = re.findall(r'overlay-net = "(10\.\d+)\.0\.0/16"', site.laptop.run_ok("cat", "/root/mesh.toml"))
     db1.run_ok("systemd-run", "/opt/wesher/current/bin/python", "-c", LISTEN)
@@ -74,7 +79,8 @@ def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noq
     planned = site.type(pages.MANAGE.find("wesher-owner plan"))
     assert (planned.status, "port 5432 from web* (web1)" in planned.screen) == (4, True)
     assert (run_in_ci(site, "wesher-owner apply --yes"), connects(web1, "db1", 6000)) == (1, True)
-    assert run_in_ci(site, pages.MANAGE.find("wesher-owner trust --yes") + "wesher-owner plan") == 0
+    secrets = "SSH_KEY=$(cat .ssh/id_ed25519) KNOWN_HOSTS=$(cat .ssh/known_hosts); rm .ssh/id_ed25519 .ssh/known_hosts"
+    assert run_in_ci(site, f"{secrets}\n{list_commands('apply')[-1]}wesher-owner plan") == 0
     assert [connects(web1, "db1", port) for port in (5432, 6000)] == [True, False]
     assert "5432" not in web1.run_ok("cat", "/etc/default/wesher")
     assert site.follow(pages.MANAGE.find("wesher-owner apply\n")).asked == []
@@ -97,8 +103,8 @@ def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noq
     web1.run_ok("systemctl", "stop", "pool")
     site.follow("mv good.toml mesh.toml; wesher-owner apply")
 
-    site.follow(BOB + pages.OWNER.find("wesher-owner owners keygen"))
-    site.follow(pages.OWNER.find("wesher-owner owners add"))
+    (key,) = re.findall(r"AAAA\S+", site.follow(BOB + pages.OWNER.find("wesher-owner owners keygen")).screen)
+    site.follow(pages.OWNER.find("wesher-owner owners add").replace("AAAA...", key))
     site.follow(BOB + pages.OWNER.find("wesher-owner trust"))
 
     assert RUN.install(laptop1).status == 0
@@ -114,12 +120,14 @@ def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noq
     assert "shop1 loses port 5432 on db1" in renamed.screen
     assert db1.run_ok("getent", "hosts", "shop1").split()[0] == f"{net}.0.5"
 
-    site.follow(f"rm wesher-*.run; cp {RUN.locate(LATER)} .; wesher-owner trust")
+    site.follow(f"mkdir Downloads; cp {RUN.locate(LATER)} Downloads; wesher-owner trust")
     site.follow(pages.MANAGE.find("wesher-owner upgrade"))
     assert [str(status(one)["version"]).startswith(LATER) for one in (db1, web1, laptop1)] == [True, True, False]
 
     assert site.type(f"{pages.OWNER.find('wesher-owner owners remove').strip()} --yes").status == 1, "laptop1"
-    site.follow(pages.OWNER.find("wesher-owner owners remove"))
+    site.follow(*re.findall(r"wesher-owner approve .*", laptop1.run_ok("wesher", "status")))
+    paste_fix(laptop1, site.follow(pages.OWNER.find("wesher-owner owners remove")).screen)
+    until(lambda: " matching\n" in site.follow("wesher-owner access laptop1").screen, 30, "the laptop is back")
     assert all(pings(db1, name) for name in ("shop1", "laptop1"))
     refused = site.type(BOB + "wesher-owner revoke shop1")
     assert (refused.status, refused.asked) == (1, [])
@@ -148,3 +156,48 @@ def test_a_rebuilt_node_has_its_rules_and_its_address_before_its_first_tunnel(ma
 
     spare.run_ok("wesher", "uninstall", "--purge")
     assert spare.run("test", "-e", "/etc/default/wesher").status == 1
+
+
+@pytest.mark.guards("F-206")
+def test_a_deleted_rule_fails_the_run_until_the_instances_port_is_closed(make_site: MakeSite) -> None:  # noqa: F811
+    site = make_site(("db1", "web-1"), [])
+    db1, instance = site.servers.values()
+    append(site, '["*"]\nallow = ["db1:5432", "db1:6000"]')
+    (token,) = re.findall(
+        r"wesher1_\S+", site.follow("wesher-owner init db1; wesher-owner invite --for 'web-*'").screen
+    )
+    instance.run_ok("systemd-run", "/opt/wesher/current/bin/python", "-c", LISTEN)
+    instance.run_ok("wesher", "set", "--file=-", stdin=site.laptop.run_ok("cat", "/root/mesh.toml"))
+    assert join(instance, token).status == 0
+    assert "1 matching" in site.follow("wesher-owner plan").screen
+
+    applied = site.type("""sed -i 's/, "db1:6000"//' mesh.toml; wesher-owner apply""")
+    assert (applied.status, connects(db1, "web-1", 6000), "6000" in db1.run_ok("wesher", "set")) == (6, True, False)
+    paste_fix(instance, applied.screen)
+    assert (site.type("wesher-owner plan").status, connects(db1, "web-1", 6000)) == (0, False)
+
+    instance.kill()
+    assert "offline" in site.follow("wesher-owner plan").screen
+
+
+def test_a_host_joins_only_with_rules_or_open_on_purpose(make_site: MakeSite) -> None:  # noqa: F811
+    """Each host follows another of the printed fixes."""
+    site = make_site(("db1", "web-1", "web-2", "web-3"), [])
+    _, *instances = site.servers.values()
+    append(site, '["*"]\nallow = []\n[web-1]\nallow = ""')
+    (token,) = re.findall(
+        r"wesher1_\S+", site.follow("wesher-owner init db1; wesher-owner invite --for 'web-*'").screen
+    )
+    for number, instance in enumerate(instances):
+        instance.write("/root/mesh.toml", site.laptop.run_ok("cat", "/root/mesh.toml"))
+        files = "sh", "-c", "cat /etc/default/wesher /var/lib/wesher/*; systemctl is-enabled wesher"
+        before, refused = instance.run(*files).out, join(instance, token)
+        assert (refused.status, instance.run(*files).out) == (1, before)
+        instance.run_ok("sh", "-ec", f"cd; {re.findall('`sudo (.*?)`', refused.err)[number]}")
+        assert join(instance, token).status == 0
+    members = json.loads(site.laptop.run("sh", "-c", "cd; wesher-owner plan db1 'web*' --json").out)["members"]
+    assert [(one["rules"], one["drift"]) for one in members] == [
+        ("wide open", []),
+        ("matching", []),
+        ("wide open", ["allow"]),
+    ]

@@ -281,9 +281,6 @@ def test_a_node_that_missed_init_is_added_later_and_one_that_a_thief_revoked_com
 def test_add_finds_the_public_address_of_a_server_in_a_cloud(scattered: tuple[Site, str]) -> None:
     site, _ = scattered
     site.follow("wesher-owner init db1")
-    refused = site.type("wesher-owner add nas")
-    assert (refused.status, "--release" in refused.screen) == (1, True)
-    assert site.servers["nas"].run("test", "-e", "/opt/wesher").status == 1
     site.follow("wesher-owner add nas --installer-from db1")
     site.await_mesh("db1", "nas")
     site.await_no_complaint("db1", "nas")

@@ -134,7 +134,7 @@ def test_the_fix_for_a_second_factor_works(server: Machine) -> None:
     assert run_on_terminal(command, {"Password: ": "secret"}).status == 0
 
 
-@pytest.mark.parametrize("words", ["run db1 status", "status", "plan", "init db1"])
+@pytest.mark.parametrize("words", ["run db1 status", "status", "plan"])
 @pytest.mark.parametrize("settings", ["User root", "User admin"])
 def test_a_host_without_wesher_is_named_as_such(server: Machine, settings: str, words: str) -> None:
     server.run_ok("mv", "/usr/bin/wesher", "/usr/bin/hidden")

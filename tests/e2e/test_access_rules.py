@@ -13,17 +13,20 @@ import pytest
 
 from tests.e2e.checks import last_words
 from tests.e2e.diagnosis import findings, why
-from tests.e2e.mesh import managed_names, rename, start
-from tests.e2e.owned_mesh import OWNED, approve, start_approved
+from tests.e2e.mesh import managed_names, rename, send, start, status
+from tests.e2e.owned_mesh import OWNED, OWNER, approve, start_approved, start_signed
 from tests.lab import Lab, Node, until
 from tests.lab.datagrams import stream_datagrams
 from tests.lab.faults import expect_cause
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import inside
+from wesher.control.command_answers import RulesReports
 from wesher.faults import Fault
 from wesher.fleet import protocol
 from wesher.fleet.protocol import CheckRename, Losses
 from wesher.launcher.nftables import NETLINK_NETFILTER
+from wesher.mesh.access_rules import digest_rules
+from wesher.messages import CommandError
 from wesher.text import Name
 
 pytestmark = pytest.mark.root
@@ -125,3 +128,21 @@ def test_a_start_by_hand_is_refused_unless_the_rules_would_survive_a_crash(make_
         assert (status, line.partition(",")[0]) == (1, "--allow needs nftables in Linux 6.9")
         assert "wgoverlay" not in node.run("ip", "link").stdout
     assert "wesher-wgoverlay" not in node.run("nft", "list", "tables").stdout
+
+
+def test_a_member_reports_its_rules_and_owners_only_in_a_mesh_with_an_owner(lab: Lab) -> None:
+    witness, member, unowned = lab.nodes
+    start(unowned)
+    start_signed([witness, member])
+    request = protocol.encode(protocol.AskMembers(names=(Name(member.name), Name("stranger"))))
+    output = subprocess.check_output(witness.inside.enter(wesher_command(), "rpc"), input=request)
+    known, stranger = protocol.decode(output, RulesReports).members
+    assert (known.rules.digest, known.rules.is_wide_open, known.rules.owners) == (
+        digest_rules(()),
+        True,
+        (OWNER.public_key,),
+    )
+    assert (stranger.is_live, stranger.rules) == (False, None)
+    until(lambda: status(unowned), 10, "the third node is up")
+    with pytest.raises(CommandError):
+        send(unowned, RulesReports, names=[unowned.name])

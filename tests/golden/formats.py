@@ -16,11 +16,13 @@ from privhelper.owner import PROOF
 from tests.lab.owner import NET, Owner
 from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
 from wesher.mesh import metadata
+from wesher.mesh.access_rules import digest_rules
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.revocation_sources import RevocationSource
 from wesher.mesh.saved_state import LastState, SavedLocalNode, SavedNode, SavedState, parse_state, render_state
+from wesher.options import parse_access_rules
 from wesher.owner.tokens import Grant
 from wesher.swim.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
 from wesher.swim.io import Endpoint
@@ -67,6 +69,7 @@ _TOKENS: Final = {
     "plain": _INVITATION,
     "with a port": replace(_INVITATION, contacts=(TokenContact("db1", str(IPV4), 443),)),
     "owned": _OWNED,
+    "needs rules": replace(_OWNED, needs_rules=True),
     "autoscaling": replace(_OWNED, grant=Grant("web-", RANGE, TOKEN_SEED, GRANT.signature)),
     "expiring": replace(_OWNED, grant=Grant("web-", RANGE, TOKEN_SEED, EXPIRING_GRANT.signature, EXPIRES_AT)),
 }
@@ -143,6 +146,10 @@ _EXTENSIONS: Final = {
     "access request": extensions.TunnelRequest("db1", IPv4Address("192.168.7.9")),
     "tunnel report": extensions.TunnelReport(5, 1, 2, 3, True, IPV4, "PEER_WEAK_KEY", ((22, 22), (8000, 8080))),
     "address request": extensions.AddressRequest(IPV6, "db1"),
+    "rules request": extensions.RulesRequest("web1"),
+    "rules report": extensions.RulesReport(
+        digest_rules(parse_access_rules("web*:80,ci:192.168.7.0/24")), False, (bytes(32),)
+    ),
     "address report": extensions.AddressReport(IPV4, is_reached=False, is_refused=True),
 }
 _TRAVERSAL: Final = {
