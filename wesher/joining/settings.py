@@ -100,7 +100,7 @@ def check_owner(place: str, text: str, invited: str) -> None:
     if text and not _parse_to_same_value("WESHER_OWNER", text, invited):
         raise CommandError(
             f"the token has {'a different' if invited else 'no'} owner, but {place} has WESHER_OWNER={text}; nothing "
-            "was changed. If you trust the token, remove that setting and try again"
+            "was changed. Get a new token or, if this one is up to date, remove that setting"
         )
 
 

@@ -118,3 +118,25 @@ def test_a_token_says_whether_the_file_has_rules(desk: Desk, options: str) -> No
     assert (token.needs_rules, bool(token.grant and token.grant.expires_at)) == (True, "expires" in options)
     desk.file.write_text(desk.file.read_text().partition('["*"]')[0])
     assert not decode_token(desk.succeed(f"invite {options}").out).needs_rules
+
+
+def test_a_member_that_ignores_a_new_owners_revocations_is_reported(desk: Desk) -> None:
+    instance = desk.add_member("web-1", "db1:22+80", "web-*")
+    desk.add_member("stolen")
+    desk.add_owner("carol")
+    desk.become("carol")
+    assert re.search("warning: .*web-1", desk.succeed("revoke stolen").screen)
+    planned = desk.run("plan")
+    planned.paste_fix(instance)
+    assert (planned.status, desk.run("plan").status) == (6, 0)
+
+
+def test_a_former_owner_is_never_waived_and_no_fix_brings_them_back(desk: Desk) -> None:
+    desk.add_owner("bob")
+    instance, old = desk.add_member("web-1", "db1:22+80", "web-*"), desk.file.read_text()
+    desk.succeed("owners remove bob")
+    planned = desk.run("plan --allow-drift '*'")
+    planned.paste_fix(instance)
+    desk.file.write_text(old)
+    desk.succeed("trust")
+    assert (planned.status, len(instance.owners), "owner+=" in desk.run("plan").screen) == (6, 1, False)

@@ -159,8 +159,11 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
         contacts = MeshContacts(parse_join(host), service.unit.options.parse("cluster-port"))
         key, variables = read_secret("Cluster key: ", parse_cluster_key), {"WESHER_JOIN": host}
     else:
-        invitation = _add_configured_owners(service, settle_owners(_read_invitation(token), owners))
+        original = _read_invitation(token)
+        invitation = _add_configured_owners(service, settle_owners(original, owners))
         _require_access_rules(service, invitation)
+        if not {*invitation.owners} <= {*original.owners}:
+            warn("this host has an owner that the token lacks; if they have left the mesh, its mesh file is too old")
         contacts = MeshContacts(
             [Contact(one.address, one.port) for one in invitation.contacts], invitation.cluster_port
         )

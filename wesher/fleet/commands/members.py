@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
@@ -62,6 +62,7 @@ class Finding:
     silence: Silence | None = None
     drift: Sequence[str] = ()
     other_owners: Sequence[bytes] = ()
+    missing_owners: Sequence[OwnerEntry] = ()
     is_waived: bool = False
 
     @property
@@ -80,7 +81,8 @@ class Finding:
 
     def __str__(self) -> str:
         is_meant = self.verdict is Verdict.WIDE_OPEN and not self.drift
-        notes = self.silence, "as in the file" * is_meant, "waived" * (self.is_doubtful and self.is_waived)
+        owners = "other owners" * ("owner" in self.drift)
+        notes = self.silence, "as in the file" * is_meant, owners, "waived" * (self.is_doubtful and self.is_waived)
         return f"{self.verdict} ({'; '.join(filter(None, notes))})" if any(notes) else self.verdict
 
 
@@ -141,10 +143,9 @@ class MemberCheck:
     def require(self) -> None:
         if labels := sorted({one.label for one in self.findings if one.is_failure}):
             verb = "is not" if all(one.drift for one in self.findings if one.is_failure) else "may not be"
-            raise NotInForce(
-                f"the file {verb} in force on {abbreviate_list(labels)}, where this command cannot log in; fix that, "
-                f"or accept it for now, as in --allow-drift {shlex.quote(labels[0])}"
-            )
+            waivable = [one.label for one in self.findings if one.is_failure and not one.other_owners]
+            waiver = f", or accept it for now, as in --allow-drift {shlex.quote(waivable[0])}" if waivable else ""
+            raise NotInForce(f"the file {verb} in force on {abbreviate_list(labels)}; fix that as shown above{waiver}")
 
 
 def list_tokens(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
@@ -165,6 +166,8 @@ def check_members(session: Session, file: MeshFile, nodes: Mapping[str, Running]
     has_owner = bool(inventory.owners) or any(node.owners for node in nodes.values())
     asked = {one.name for one in members if has_owner and one.is_live and not one.is_go}
     answers = _ask(session, nodes, asked, {name for name in asked if not matches(selection.waived, name.raw)})
+    # An owner that any node lacks may have been removed, so no fix must bring them back.
+    current = [one for one in inventory.owners if all(one.key in node.owners for node in nodes.values())]
 
     def judge(member: Member) -> Finding:
         name, answer = member.name.raw, answers.get(member.name)
@@ -176,11 +179,22 @@ def check_members(session: Session, file: MeshFile, nodes: Mapping[str, Running]
             silence = Silence.GO if member.is_go else Silence.NO_ANSWER if is_live else Silence.OFFLINE
             return Finding(member, Verdict.UNKNOWN, silence, is_waived=is_waived)
         others = [key for key in rules.owners if inventory.owners and key not in inventory.owner_keys]
-        drift = ["allow"] * (rules.digest != digest_rules(wanted)) + ["owner"] * bool(others)
+        missing = [one for one in current if one.key not in rules.owners]
+        drift = ["allow"] * (rules.digest != digest_rules(wanted)) + ["owner"] * bool(others or missing)
         verdict = Verdict.WIDE_OPEN if rules.is_wide_open else Verdict.DIFFERING if drift else Verdict.MATCHING
-        return Finding(member, verdict, None, drift, others, is_waived)
+        return Finding(member, verdict, None, drift, others, missing, is_waived and not others)
 
     return MemberCheck(file, [*map(judge, members)], [one for one in tokens if overlaps(selection.patterns, one)])
+
+
+def list_ignoring(session: Session, nodes: Mapping[str, Running], owner: bytes, skipped: Collection[str]) -> list[Name]:
+    """Return the other members that say they don't have this `owner`. Each is asked only once."""
+    others = {
+        one.name for one in census.list_others(nodes.values(), {*nodes, *skipped}) if one.is_live and not one.is_go
+    }
+    return [
+        name for name, one in _ask(session, nodes, others, set()).items() if one.rules and owner not in one.rules.owners
+    ]
 
 
 def _ask(
@@ -234,9 +248,14 @@ def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[tuple[str, ...]]:
                 "ConfigMap instead, and restart them:",
                 f"{ALLOW}={rules}",
             )
-    for key in finding.other_owners:
-        source = "take it out of the user data or ConfigMap, and " * is_replaceable
+    action = "update the user data or ConfigMap, and run this there:" if is_replaceable else "run this there:"
+    for owner in finding.missing_owners:
         yield (
-            f"the owner {OwnerEntry(key)} is not in the file; if your copy is up to date, {source}run this there:",
+            f"the revocations and approvals of {owner} are ignored; {action}",
+            f"sudo wesher set owner+={describe_value((owner.key,))}",
+        )
+    for key in finding.other_owners:
+        yield (
+            f"the owner {OwnerEntry(key)} is not in the file; if your copy is up to date, {action}",
             f"sudo wesher set --force owner-={describe_value((key,))}",
         )

@@ -20,6 +20,7 @@ from typing import Final
 from wesher.fleet import terminal
 from wesher.fleet.commands import census, stepwise
 from wesher.fleet.commands.invitations import survey_mesh
+from wesher.fleet.commands.members import list_tokens
 from wesher.fleet.commands.signing import Signing, check_is_owner, pool_statements, require_net
 from wesher.fleet.local.editor import Editor
 from wesher.fleet.local.key import OwnerKey
@@ -93,6 +94,9 @@ def _report_rest(nodes: Mapping[str, Running], inventory: Inventory, change: str
     logins = list_logins(inventory)
     if others := [name for name in _list_out_of_reach(nodes, inventory) if name not in logins]:
         terminal.show(f"To finish this on {abbreviate_list(others)}, run there: sudo wesher set {change}")
+        terminal.show("`wesher-owner plan` shows which of them still need it.")
+    if list_tokens(nodes.values(), inventory):
+        terminal.show("New instances take their owners from the mesh file in their user data, so update that too.")
     if missed := [name for name in logins if name not in nodes]:
         raise CommandError(
             f"the owners of {abbreviate_list(missed)} are unchanged; once wesher answers there, run: "
@@ -228,7 +232,7 @@ def _describe_losses(
     if patterns := sorted({f"{Name(one.prefix)}*" for one in tokens}):
         yield f"Their tokens stop working, along with the nodes that these have admitted: {', '.join(patterns)}"
     if missed := _list_out_of_reach(signing.nodes, inventory):
-        yield f"These members cannot be updated, and keep obeying the removed key: {', '.join(missed)}"
+        yield f"These members cannot be updated, and keep obeying the removed key if they have it: {', '.join(missed)}"
     members = census.list_others(signing.nodes.values(), signing.nodes)
     if showing := [str(one.name) for one in members if one.signer == leaver.key and not one.token]:
         yield f"These use that owner's certificate, and are cut off unless they switch to yours: {', '.join(showing)}"

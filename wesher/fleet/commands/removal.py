@@ -9,6 +9,7 @@ from functools import partial
 
 from wesher.fleet import terminal
 from wesher.fleet.commands import census
+from wesher.fleet.commands.members import list_ignoring
 from wesher.fleet.commands.signing import Signing, check_is_owner, require_net
 from wesher.fleet.local.editor import Editor
 from wesher.fleet.local.project import Project, list_logins
@@ -91,6 +92,11 @@ def _revoke(project: Project, session: Session, inventory: Inventory, words: Seq
     revoked = {*keys, *signing.ledger.find_revoked()}
     ledger = signing.ledger
     ended = [name for key, name in ledger.list_names() if key in keys and ledger.find_keys(name) <= revoked]
+    if len(inventory.owners) > 1 and (ignoring := list_ignoring(session, signing.nodes, ledger.signer, ended)):
+        terminal.warn(
+            f"the revocation does NOT count on {abbreviate_list(ignoring)}, where your key is not an owner; have "
+            "another owner repeat it, or see the fix in: wesher-owner status"
+        )
     return [name for name in inventory.nodes if matches(ended, name) and ledger.find_keys(name) <= revoked]
 
 
