@@ -174,3 +174,18 @@ def test_yes_accepts_no_warning_about_a_signature(desk: Desk, command: str, has_
     desk.has_terminal, desk.refused = has_terminal, "Sign"
     done = desk.run(f"{command} --yes")
     assert (done.status, "WARNING" in done.screen, desk.network.list_hosts_that_ran("Deliver")) == (1, True, [])
+
+
+@pytest.mark.guards("F-203")
+@pytest.mark.parametrize("is_joined", [True, False])
+@pytest.mark.parametrize("command", ["init", "init db1", "owners replace"])
+def test_an_old_file_gets_a_stolen_nodes_new_key_no_approval(desk: Desk, command: str, is_joined: bool) -> None:
+    stolen, old = desk.network.hosts["db2"], desk.file.read_text()
+    desk.succeed("revoke db2")
+    desk.file.write_text(old)
+    desk.succeed("trust")
+    stolen.key = make_key()
+    assert desk.run("apply").status == 1
+    stolen.is_joined, desk.refused = is_joined, "Sign"
+    stolen.lie_about_itself(is_approved=True)
+    assert (desk.run(f"{command} --yes").status, desk.network.list_hosts_that_ran("Deliver")) == (1, [])

@@ -14,13 +14,14 @@ from privhelper.addressing import Network
 from wesher.fleet import terminal
 from wesher.fleet.commands import census, stepwise
 from wesher.fleet.commands.adding import START_TIMEOUT_S, Adding, Choices, inspect_host
-from wesher.fleet.commands.signing import Signing
+from wesher.fleet.commands.signing import Signing, pool_statements
 from wesher.fleet.local.editor import Editor
 from wesher.fleet.local.project import Project, list_logins, parse_hosts, write_logins
 from wesher.fleet.protocol import Facts, Running
 from wesher.fleet.remote.session import Session, check_name
 from wesher.fleet.remote.ssh import Host
 from wesher.fleet.terminal import noting
+from wesher.mesh.statements import Statements
 from wesher.messages import CommandError
 from wesher.options import describe_value, parse_overlay_net
 from wesher.settings.inventory import Inventory, OwnerEntry
@@ -48,6 +49,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
         nodes = {name: node for name, node in running.items() if _is_in_mesh(node)}
         owners = _find_other_owners(project, inventory, running)
         census.require_current_owners(nodes, replace(inventory, owners=owners) if inventory.owners else inventory)
+        _refuse_unnamed_newcomers(inventory, running, [name for name in hosts if name not in typed])
         founder = "" if nodes else next(iter(running or hosts))
         if nodes:
             net = _find_common_net(nodes, net or inventory.net)
@@ -105,6 +107,18 @@ def _find_other_owners(project: Project, inventory: Inventory, nodes: Mapping[st
         lines = (f"According to {name}, the mesh has another owner: {owner}" for owner, name in others.items())
         terminal.confirm("Trust these owners to approve and revoke nodes?", *lines, option="", no="nothing was changed")
     return [*inventory.owners, *others]
+
+
+def _refuse_unnamed_newcomers(inventory: Inventory, nodes: Mapping[str, Running], unnamed: Sequence[str]) -> None:
+    """An old copy of the file still has the login of a stolen machine, whose thief can give it a new key."""
+    signed = pool_statements(nodes.values(), inventory.owner_keys, inventory.net) if inventory.net else []
+    approved = {(one.name, one.public_key) for one in Statements(signed).certificates}
+    new = [name for name in unnamed if name not in nodes or (name, nodes[name].public_key) not in approved]
+    if signed and new:
+        raise CommandError(
+            f"the mesh file has a login for {abbreviate_list(new)}, which is not approved, and may have been revoked; "
+            "update your copy or, if it should join, name it in this command"
+        )
 
 
 def _add_own_key(

@@ -349,5 +349,8 @@ def _approve_anew(signing: Signing, old_key: OwnerKey, former: Statements) -> No
         signing.revoke(key, unknown=_REVOKED_BEFORE)
     recorded = {address: record.names[key] for address, key in record.keys.items() if key not in revoked}
     for name, node in signing.nodes.items():
+        is_known = any((one.name, one.public_key) == (name, node.public_key) for one in former.certificates)
+        if not (is_known or signing.find_certificate(name, node.public_key)):
+            signing.warnings.append(f"no approval is known for the key of {name}; make sure that it was not revoked")
         others = {one.address: one.name for one in former.certificates if one.name != name}
         signing.approve_in_place(name, node, others | recorded)

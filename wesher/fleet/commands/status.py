@@ -144,6 +144,8 @@ def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str,
     found = {}
     if differences := [*census.compare_owners({name: node}, inventory)]:
         found["owner"] = differences[0]
+    if node.owners and not node.is_approved:
+        found["approval"] = f"{name} is not approved, and may have been revoked; check that your file is up to date"
     if inventory.net not in (None, node.net):
         found["overlay-net"] = f"{name} has the overlay net {node.net}, and the file has {inventory.net}"
     if (fixed := inventory.addresses.get(name.lower(), node.address)) != node.address:
