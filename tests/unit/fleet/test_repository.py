@@ -39,17 +39,26 @@ def repository(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.guards("F-202")
 @pytest.mark.parametrize("layout", ["plain", "submodule", "linked file"])
-def test_no_key_or_release_is_read_from_the_work_tree_or_through_it(desk: Desk, layout: str) -> None:
+def test_no_key_or_release_is_read_from_the_work_tree_or_through_it(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, layout: str
+) -> None:
     if layout == "submodule":
         Path(".git").write_text("gitdir: ../.git/modules/mesh")
     elif layout == "linked file":
-        desk.file.symlink_to(desk.file.rename(desk.directory / "elsewhere.toml"))
+        (link := desk.directory / "link.toml").symlink_to(desk.file.absolute())
+        monkeypatch.setattr(Desk, "file", link)
+        desk.succeed("trust")
     installing = (f"{command} {{}}/{RELEASE}" for command in ("upgrade", "add web1 --release", "init web1 --release"))
     for command in (*installing, "owners add {}/bob.pub", "--key {}/bob.pub trust"):
         for place in INSIDE:
             done = desk.run(command.format(place))
             assert (done.status, len(done.screen.splitlines()), desk.network.log) == (1, 1, []), (command, place)
         desk.succeed(command.format("../../downloads"))
+
+
+def test_a_commit_cannot_swap_the_mesh_file_for_a_link(desk: Desk) -> None:
+    desk.file.symlink_to(desk.file.rename("unreviewed"))
+    assert [desk.run(words).status for words in ("plan --against unreviewed", "trust --yes", "apply")] == [1, 1, 1]
 
 
 def test_a_release_in_the_work_tree_counts_once_the_trusted_publisher_has_signed_it(desk: Desk) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from wesher.fleet import terminal
 from wesher.fleet.local.editor import Edit, Editor, edit_text
 from wesher.fleet.local.key import OwnerKey
-from wesher.fleet.local.repository import is_in_repository
+from wesher.fleet.local.repository import is_in_repository, is_linked_in_repository
 from wesher.fleet.local.this_node import find_local_name
 from wesher.fleet.local.trust import TrustFile, follow_edit, list_untrusted
 from wesher.fleet.remote.session import Session, open_session, uninterrupted
@@ -113,6 +113,8 @@ class Project:
         return new_text, self._parse(new_text, " after this change")
 
     def _read_text(self) -> str:
+        if is_linked_in_repository(self.path):  # git would show the reviewers one text, and we would read another
+            raise CommandError(f"{self.path} leads through a link that a commit can change; put the file itself there")
         try:
             with open(self.path, "rb") as file:
                 return decode_mesh_file(file.read(MAX_FILE_BYTES + 1))

@@ -24,6 +24,12 @@ def is_in_repository(path: str, mesh_file: str) -> bool:
     return any(identify_file(str(one)) in trees for holder in _list_holders(path) for one in (holder, *holder.parents))
 
 
+def is_linked_in_repository(path: str) -> bool:
+    """Return whether `path` leads through a symbolic link in any git work tree."""
+    *holders, _ = _list_holders(path)
+    return any(any(_list_work_trees(one)) for one in holders)
+
+
 def _list_holders(path: str) -> Iterator[Path]:
     """Yield the real directory of each link that `path` leads through, and finally that of the file."""
     reached, rest, links = Path.cwd(), [*Path(path).parts], 0
