@@ -189,3 +189,11 @@ def test_an_old_file_gets_a_stolen_nodes_new_key_no_approval(desk: Desk, command
     stolen.is_joined, desk.refused = is_joined, "Sign"
     stolen.lie_about_itself(is_approved=True)
     assert (desk.run(f"{command} --yes").status, desk.network.list_hosts_that_ran("Deliver")) == (1, [])
+
+
+def test_names_that_need_no_approval_are_pointed_out(desk: Desk) -> None:
+    db1 = desk.network.hosts["db1"]
+    db1.settings["WESHER_UNSIGNED"] = "adm9"
+    assert all("adm9" in desk.succeed(words).screen for words in ("plan", "status", "access", "owners remove bob"))
+    db1.settings["WESHER_UNSIGNED"] = "all"
+    assert [desk.run(words).status for words in ("plan", "init", "plan")] == [4, 0, 0]

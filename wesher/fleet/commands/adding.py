@@ -280,7 +280,7 @@ class Adding:
             node = require_running(facts[name])
             rules = "" if node.allow else f"; it has no access rules, so {effects.WIDE_OPEN} of it"
             terminal.show(f"{name} is in the mesh, at {self._addresses.get(name, node.address)}{rules}")
-            terminal.quote(name, [f"it accepts these names without approval: {node.unsigned}"] * bool(node.unsigned))
+            census.quote_unsigned({name: node})
             if list_drift(self.file, facts[name]):
                 terminal.warn(f"the settings of {name} differ from the file; run: wesher-owner apply {name}")
         self.session.require(facts, "the approval is out, but the command has failed")

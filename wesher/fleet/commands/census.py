@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
+from wesher.fleet import terminal
 from wesher.fleet.protocol import Facts, Member, Running
 from wesher.messages import CommandError
 from wesher.settings.inventory import Inventory, OwnerEntry
@@ -96,6 +97,13 @@ def require_current_owners(nodes: Mapping[str, Running], inventory: Inventory) -
     is_behind = any(all(one.key in node.owners for node in owned.values()) for one in others)
     for difference in (compare_owners if is_behind else _describe_missing_owners)(owned, inventory):
         raise CommandError(difference)
+
+
+def quote_unsigned(nodes: Mapping[str, Running]) -> None:
+    """The file has no say in this setting, which gives the rights of some names to anyone with the cluster key."""
+    for name, node in nodes.items():
+        if node.unsigned:
+            terminal.quote(name, [f"it accepts these names without approval: {node.unsigned}"])
 
 
 def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = None) -> str:

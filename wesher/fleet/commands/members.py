@@ -162,6 +162,7 @@ def check_members(session: Session, file: MeshFile, nodes: Mapping[str, Running]
     known |= {one.name.raw: one for one in census.list_others(nodes.values(), logins)}
     tokens = list_tokens(nodes.values(), inventory)
     selection.check([*logins, *known, *tokens])
+    census.quote_unsigned(nodes)
     members = [one for name, one in known.items() if matches(selection.patterns, name)]
     has_owner = bool(inventory.owners) or any(node.owners for node in nodes.values())
     asked = {one.name for one in members if has_owner and one.is_live and not one.is_go}

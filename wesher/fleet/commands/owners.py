@@ -91,6 +91,7 @@ def _report_rest(nodes: Mapping[str, Running], inventory: Inventory, change: str
     """Say what is left to do once the `nodes` have made a `change`. Raises CommandError if one with a login hasn't."""
     for difference in census.compare_owners(nodes, inventory):
         terminal.warn(difference)
+    census.quote_unsigned(nodes)
     logins = list_logins(inventory)
     if others := [name for name in _list_out_of_reach(nodes, inventory) if name not in logins]:
         terminal.show(f"To finish this on {abbreviate_list(others)}, run there: sudo wesher set {change}")

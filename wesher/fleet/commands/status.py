@@ -146,6 +146,8 @@ def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str,
         found["owner"] = differences[0]
     if node.owners and not node.is_approved:
         found["approval"] = f"{name} is not approved, and may have been revoked; check that your file is up to date"
+    if node.unsigned == "all":
+        found["unsigned"] = f"{name} admits anyone with the cluster key; to finish closing it, run: wesher-owner init"
     if inventory.net not in (None, node.net):
         found["overlay-net"] = f"{name} has the overlay net {node.net}, and the file has {inventory.net}"
     if (fixed := inventory.addresses.get(name.lower(), node.address)) != node.address:

@@ -11,7 +11,7 @@ from functools import partial
 
 from wesher.fleet import terminal
 from wesher.fleet.commands.adding import GOSSIP_TIMEOUT_S, START_TIMEOUT_S
-from wesher.fleet.commands.census import find_gap
+from wesher.fleet.commands.census import find_gap, quote_unsigned
 from wesher.fleet.protocol import Running
 from wesher.fleet.remote.session import Session, read_running, retry
 from wesher.fleet.remote.ssh import Host, InContainer
@@ -69,4 +69,4 @@ def check_closed(nodes: Mapping[str, Running]) -> None:
                 f"{name} runs with unsigned=all, which admits anyone with the cluster key; if you have already changed "
                 f"that, restart wesher there; otherwise, run: wesher-owner run {name} set --force unsigned="
             )
-        terminal.quote(name, [f"it accepts these names without approval: {node.unsigned}"] * bool(node.unsigned))
+    quote_unsigned(nodes)
