@@ -18,9 +18,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from wesher.mesh.access_rules import Rules
-from wesher.options import NO_RULES, NOBODY, parse_access_rule
+from wesher.options import NO_RULES, NOBODY, parse_access_rule, parse_routes
 from wesher.settings.changes import SETTABLE, add_items, check_settings, check_value, find_setting, is_list
 from wesher.settings.inventory import (
     HEAD_KEYS,
@@ -225,6 +226,7 @@ def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *,
         named = (name for rule in rules if rule != NOBODY for name in rule.names)
         sources = [one for one in _narrow(assertion.names, named) if one != node or one.endswith("*")]
         if is_allowed:
+            _check_is_routed(file, node, assertion.destination)
             wrong = [source for source in sources if not allows_all(rules, source, assertion)]
         else:
             wrong = [source for source in sources if allows_any(rules, source, assertion)]
@@ -234,6 +236,15 @@ def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *,
             cause = "" if rules else ", which has no access rules"
             hint = "; a pattern includes the nodes that may join later" if "*" in wrong[0] + node else ""
             raise ValueError(f"the assertion fails: {wrong[0]} {verb} reach {target} on {node}{cause}{hint}")
+
+
+def _check_is_routed(file: MeshFile, node: str, destination: Network | None) -> None:
+    """Routes that the file doesn't mention may have been set by hand."""
+    if destination is None or (text := file.select(node).get("WESHER_ROUTES")) is None:
+        return
+    routes = parse_routes(text) if text else ()
+    if not any(destination[0] in one.network and destination[-1] in one.network for one in routes):
+        raise ValueError(f"the assertion fails: {destination} is not within one of the routes of {node}")
 
 
 def _narrow(patterns: Sequence[str], others: Iterable[str]) -> list[str]:

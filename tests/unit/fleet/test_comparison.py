@@ -74,3 +74,18 @@ def test_a_comment_or_a_stronger_assertion_changes_nothing(desk: Desk) -> None:
 def test_only_the_new_files_assertions_have_to_hold(desk: Desk) -> None:
     broken = FILE.replace('["anna"]', '["ci7"]')
     assert [compare(desk, *files).status for files in ((FILE, broken), (broken, FILE), ("", FILE))] == [1, 4, 4]
+
+
+@pytest.mark.parametrize(
+    ("assertion", "status"),
+    [
+        ('deny = ["bd1"]', 1),
+        ('deny = ["ci7"]', 0),
+        ('allow = ["anna:192.168.9.1:22"]', 1),
+        ('allow = ["anna:192.168.7.1:22"]', 0),
+    ],
+)
+def test_an_assertion_about_an_unknown_name_or_subnet_fails_before_the_merge(
+    desk: Desk, assertion: str, status: int
+) -> None:
+    assert compare(desk, FILE, f"{FILE}must-{assertion}").status == status

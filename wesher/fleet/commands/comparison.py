@@ -10,7 +10,7 @@ from wesher.fleet import terminal
 from wesher.fleet.commands.effects import Update, describe_changes
 from wesher.fleet.local.project import Project
 from wesher.fleet.local.trust import list_untrusted
-from wesher.messages import ProblemFound
+from wesher.messages import CommandError, ProblemFound
 from wesher.options import NOBODY
 from wesher.settings.inventory import Inventory, matches
 from wesher.settings.mesh_file import MeshFile
@@ -23,7 +23,12 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
     inventory, names = new.inventory, [*new.inventory.nodes]
     entries, updates = [*_compare_inventories(old.inventory, inventory)], dict(_list_updates(old, new))
     assertions = [*dict.fromkeys(_list_deleted_assertions(old, new))]
-    for doubt in dict.fromkeys(new.list_doubts(())):  # not an error, because only the nodes know the tokens
+    # Only the nodes know the tokens, so whatever a section or a rule names may exist.
+    named = {name for pattern in new.patterns for rule in new.select_rules(pattern) for name in rule.names}
+    named.update(*(one.patterns for one in new.sections))
+    for mistake in new.list_idle_assertions(sorted(named - {"*", ""})) if names else ():
+        raise CommandError(mistake)
+    for doubt in dict.fromkeys(new.list_doubts(())):
         terminal.warn(doubt)
     if as_json:
         result = {
