@@ -194,6 +194,10 @@ def test_an_old_file_gets_a_stolen_nodes_new_key_no_approval(desk: Desk, command
 def test_names_that_need_no_approval_are_pointed_out(desk: Desk) -> None:
     db1 = desk.network.hosts["db1"]
     db1.settings["WESHER_UNSIGNED"] = "adm9"
+    desk.has_terminal = False
+    assert [desk.run(f"owners {words} --yes").status for words in ("remove bob", "replace")] == [1, 1]
+    assert "adm9 (not approved)" in desk.succeed("access db1").out
+    desk.has_terminal = True
     assert all("adm9" in desk.succeed(words).screen for words in ("plan", "status", "access", "owners remove bob"))
     db1.settings["WESHER_UNSIGNED"] = "all"
     assert [desk.run(words).status for words in ("plan", "init", "plan")] == [4, 0, 0]

@@ -86,7 +86,9 @@ def _read_running_facts(host: Host) -> Facts:
 def _make_target(facts: Facts) -> Target:
     node = require_running(facts)
     exposure = Exposure.read({**dict(facts.settings), ALLOW: node.allow})
-    return Target(facts.name.raw, exposure, [ip_network(node.address)], node.members)
+    unclaimed = sorted({*node.unsigned.split(",")} - {"", "all", *(one.name.raw for one in node.members)})
+    peers = [*node.members, *(Member(name=Name(name), state="left") for name in unclaimed)]
+    return Target(facts.name.raw, exposure, [ip_network(node.address)], peers)
 
 
 def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> Iterator[Target]:

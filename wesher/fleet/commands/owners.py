@@ -150,7 +150,13 @@ def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> No
         theirs = Statements(pool_statements(nodes.values(), [leaver.key], signing.ledger.net))
         _revoke_again(signing, leaver, theirs)
         shown = [*_describe_losses(signing, leaver, theirs, _approve_again(signing, theirs), staying)]
-        terminal.confirm(f"Remove the owner {leaver}?", *shown, is_given=yes, no="nothing was changed")
+        terminal.confirm(
+            f"Remove the owner {leaver}?",
+            *shown,
+            warnings=[*_warn_of_unsigned(nodes)],
+            is_given=yes,
+            no="nothing was changed",
+        )
         if shown and yes and not cut_off:
             raise CommandError(
                 "nothing was changed, because that may cut members off; if you want that, pass --cut-off"
@@ -165,10 +171,18 @@ def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> No
             nodes = _hand_over(session, lists)
     project.edit(write)
     terminal.show(f"{leaver} is no longer an owner of {abbreviate_list([*nodes])}. Remove their ssh access too.")
-    _report_rest(nodes, staying, describe_removal(leaver.key), f"remove {leaver.fingerprint}")
+    _report_rest(nodes, staying, _describe_removal(leaver.key), f"remove {leaver.fingerprint}")
 
 
-def describe_removal(owner: bytes) -> str:
+def _warn_of_unsigned(nodes: Mapping[str, Running]) -> Iterator[str]:
+    if names := [name for name, node in nodes.items() if node.unsigned]:
+        yield (
+            f"some names need no approval on {abbreviate_list(names)}, so this locks out nobody who takes one. Unless "
+            f"they are your Go nodes, first run: wesher-owner run {','.join(names)} set --force unsigned="
+        )
+
+
+def _describe_removal(owner: bytes) -> str:
     """Return the arguments with which `wesher set` drops this owner, and no other."""
     return f"--force owner-={describe_value((owner,))}"
 
@@ -201,7 +215,7 @@ def _revoke_again(signing: Signing, leaver: OwnerEntry, theirs: Statements) -> N
         if key in in_use:
             signing.warnings.append(
                 f"the key {encode_key(key)} is still in use, and this locks it out for good. To drop the owner from a "
-                f"node without signing anything, run: wesher-owner run NODE set {describe_removal(leaver.key)}"
+                f"node without signing anything, run: wesher-owner run NODE set {_describe_removal(leaver.key)}"
             )
 
 
@@ -237,7 +251,7 @@ def _describe_losses(
     members = census.list_others(signing.nodes.values(), signing.nodes)
     if showing := [str(one.name) for one in members if one.signer == leaver.key and not one.token]:
         yield f"These use that owner's certificate, and are cut off unless they switch to yours: {', '.join(showing)}"
-        yield f"Once you have approved one, that takes: sudo wesher set {describe_removal(leaver.key)}"
+        yield f"Once you have approved one, that takes: sudo wesher set {_describe_removal(leaver.key)}"
 
 
 def _hand_over(session: Session, lists: Mapping[str, tuple[bytes, ...]]) -> dict[str, Running]:
@@ -260,6 +274,7 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
         shown += [f"These nodes will be locked out until you add them again: {', '.join(dropped)}"] * bool(dropped)
         gap = census.find_gap(nodes)
         warnings = [f"{gap}. Either they have lost contact, or they belong to different meshes."] if gap else []
+        warnings += _warn_of_unsigned(nodes)
         terminal.confirm("Replace the owner?", *shown, warnings=warnings, is_given=yes, no="nothing was changed")
         key = project.key.successor
         new = _make_successor(key)
