@@ -340,7 +340,8 @@ def _make_successor(key: OwnerKey) -> OwnerEntry:
 
 def _describe_lockout(new: OwnerEntry) -> str:
     return (
-        "If an attacker is interfering, first lock them out, which interrupts the tunnels:\n"
+        "If an attacker is interfering, first lock them out. That interrupts the tunnels, and makes the nodes forget "
+        "every revocation, so name only the nodes to keep when you repeat this command:\n"
         f"    wesher-owner run '*' set --force owner={describe_value((new.key,))}"
     )
 
