@@ -88,7 +88,7 @@ class Ledger:
             if key not in revoked and pattern.endswith("*") and covers(pattern[:-1], name):
                 raise CommandError(
                     f"whoever has the token for {Name(pattern[:-1])}* could impersonate {Name(name)}; join with that "
-                    "token instead, or rename the node"
+                    "token instead, revoke it, or rename the node"
                 )
 
     def check_keys(self, name: str, public_key: bytes, gossip_key: bytes) -> None:

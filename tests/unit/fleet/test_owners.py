@@ -201,3 +201,10 @@ def test_names_that_need_no_approval_are_pointed_out(desk: Desk) -> None:
     assert all("adm9" in desk.succeed(words).screen for words in ("plan", "status", "access", "owners remove bob"))
     db1.settings["WESHER_UNSIGNED"] = "all"
     assert [desk.run(words).status for words in ("plan", "init", "plan")] == [4, 0, 0]
+
+
+def test_revoking_a_planted_alias_does_not_quietly_lock_out_a_server(desk: Desk) -> None:
+    db1, db2 = desk.network.hosts.values()
+    plant(desk, certificate_statement("ops8", db2.key, db2.gossip_key, ELSEWHERE))
+    desk.has_terminal = False
+    assert (desk.run("revoke ops8 --yes").status, desk.is_revoked(db2.key, db1)) == (1, False)

@@ -86,6 +86,7 @@ def _revoke(project: Project, session: Session, inventory: Inventory, words: Seq
     keys += sorted(filter(signing.list_unaware_nodes, related))
     for key in keys:
         signing.revoke(key)
+    signing.warnings += _warn_of_aliases(signing, words)
     told = signing.deliver(session, signing.sign(yes=yes))
     terminal.show(f"The revocation has reached {abbreviate_list(told)}. Other nodes learn of it from them.")
     terminal.show(*_remind_of_guests(facts))
@@ -98,6 +99,14 @@ def _revoke(project: Project, session: Session, inventory: Inventory, words: Seq
             "another owner repeat it, or see the fix in: wesher-owner status"
         )
     return [name for name in inventory.nodes if matches(ended, name) and ledger.find_keys(name) <= revoked]
+
+
+def _warn_of_aliases(signing: Signing, words: Sequence[str]) -> Iterator[str]:
+    """A leaving owner can approve a server's key under a second name, for a colleague to clean up."""
+    named = {key for word in words for key in signing.ledger.find_keys(word)}
+    for key, name in signing.ledger.list_names():
+        if key in named and name in signing.inventory.nodes and not matches(words, name):
+            yield f"{name} has one of these keys, and would be locked out too"
 
 
 def _find_targets(record: OwnerRecord, inventory: Inventory, words: Sequence[str]) -> set[str]:
