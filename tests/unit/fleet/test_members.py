@@ -140,3 +140,13 @@ def test_a_former_owner_is_never_waived_and_no_fix_brings_them_back(desk: Desk) 
     desk.file.write_text(old)
     desk.succeed("trust")
     assert (planned.status, len(instance.owners), "owner+=" in desk.run("plan").screen) == (6, 1, False)
+
+
+def test_a_member_is_not_taken_for_offline_because_the_node_that_asks_is_restarting_or_stopped(desk: Desk) -> None:
+    db1 = desk.network.hosts["db1"]
+    desk.add_member("anna", "db1:22+80")
+    desk.file.write_text(desk.file.read_text().replace("22+80", "22"))
+    db1.faults["Apply"] = lambda: db1.lie_about_itself(members=())
+    assert desk.run("apply").status == 6
+    db1.is_joined = False
+    assert desk.run("plan").status == 1

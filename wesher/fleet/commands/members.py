@@ -190,12 +190,9 @@ def check_members(session: Session, file: MeshFile, nodes: Mapping[str, Running]
 
 def list_ignoring(session: Session, nodes: Mapping[str, Running], owner: bytes, skipped: Collection[str]) -> list[Name]:
     """Return the other members that say they don't have this `owner`. Each is asked only once."""
-    others = {
-        one.name for one in census.list_others(nodes.values(), {*nodes, *skipped}) if one.is_live and not one.is_go
-    }
-    return [
-        name for name, one in _ask(session, nodes, others, set()).items() if one.rules and owner not in one.rules.owners
-    ]
+    others = census.list_others(nodes.values(), {*nodes, *skipped})
+    answers = _ask(session, nodes, {one.name for one in others if one.is_live and not one.is_go}, awaited=set())
+    return [name for name, one in answers.items() if one.rules and owner not in one.rules.owners]
 
 
 def _ask(

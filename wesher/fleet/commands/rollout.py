@@ -62,9 +62,10 @@ class Rollout:
     def plan(self, chosen: Collection[str]) -> None:
         self.facts = self.session.survey(self.selection.logins, with_statements=True)
         names, tokens = self.names, list_tokens(self.nodes.values(), self.file.inventory)
-        self.selection.check([*names, *tokens])
         for mistake in self.file.list_idle_assertions([*names, *tokens]):
             raise CommandError(mistake)
+        # Before any change, because a node that has just restarted may take a member for offline.
+        self.members = check_members(self.session, self.file, self.nodes, self.selection)
         plain = filter(NAME_PATTERN.fullmatch, names)  # no node may choose what the others have to parse
         non_relays = tuple(Name(name) for name in plain if not self.file.may_relay(name))
         plans = self.session.each("planning", lambda host: self._ask_for_plan(host, non_relays), chosen)
@@ -77,8 +78,7 @@ class Rollout:
             variables = " ".join(f"{one.option.env_var}={one.new}" for one in self.plans[name].update.changes)
             terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")
 
-    def check_members(self, *, as_json: bool) -> None:
-        self.members = check_members(self.session, self.file, self.nodes, self.selection)
+    def show_members(self, *, as_json: bool) -> None:
         (terminal.say if as_json else terminal.show)(*self.members.describe())
 
     def warn_of_deviations(self) -> list[str]:
@@ -97,7 +97,11 @@ class Rollout:
             deviating += [name] * bool(texts)
         return deviating
 
-    def report_success(self, path: str) -> None:
+    def conclude(self, path: str) -> None:
+        if self.file.has_rules and not self.nodes:
+            raise CommandError(
+                "none of these nodes runs wesher, so no rules were seen in force; see: wesher-owner status"
+            )
         if chosen := self.selection.chosen:
             terminal.say(f"These nodes match {path}: {abbreviate_list(chosen, 20)}")
 
@@ -186,7 +190,7 @@ def plan(
         rollout.plan(chosen)
         if not as_json:
             terminal.show(*rollout.describe())
-        rollout.check_members(as_json=as_json)
+        rollout.show_members(as_json=as_json)
         deviating = rollout.warn_of_deviations()
         session.require(selection.logins, "the plan is incomplete")
         if not words:
@@ -194,7 +198,7 @@ def plan(
         rollout.members.require()
         if rollout.plans or deviating:
             raise ProblemFound
-        rollout.report_success(project.path)
+        rollout.conclude(project.path)
 
 
 def apply(
@@ -229,7 +233,7 @@ def apply(
             opened = [name for name in changing if rollout.plans[name].update.turns_filtering_off]
             effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
             rollout.roll_out(changing, opened)
-        rollout.check_members(as_json=as_json)
+        rollout.show_members(as_json=as_json)
         deviating = rollout.warn_of_deviations()
         session.require(selection.logins, "not all nodes match the file")
         if deviating:
@@ -239,4 +243,4 @@ def apply(
         if rollout.containers:
             raise CommandError(f"recreate the containers of {abbreviate_list(rollout.containers)}, as shown above")
         rollout.members.require()
-        rollout.report_success(project.path)
+        rollout.conclude(project.path)
