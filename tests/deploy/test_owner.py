@@ -367,9 +367,12 @@ def test_a_hostile_server_reaches_neither_the_key_nor_the_new_host(make_site: Ma
     db1.run_ok("ssh-keygen", "-qt", "ed25519", "-N", "", "-f", "/run/evil")
     evil, owner = (one.run_ok("cat", path).split()[1] for one, path in ((db1, "/run/evil.pub"), (site.laptop, OWNER)))
     db1.run_ok("wesher", "set", f"owner={owner},{evil}")
-    site.follow("wesher-owner add web1")
-    assert f"owner={owner}\n" in web1.run_ok("wesher", "set")
     assert re.search(r"\ndb1 +other owners ", site.type("wesher-owner status").screen)
+    refused = site.type("wesher-owner add web1")
+    assert (refused.status, evil in web1.run_ok("wesher", "set")) == (1, False)
+    site.follow(*re.findall("run: (.*)", refused.screen))
+    site.follow("wesher-owner add web1")
+    assert all(f"owner={owner}\n" in one.run_ok("wesher", "set") for one in (db1, web1))
 
 
 def test_add_takes_the_next_address_if_another_owner_has_given_the_first_away(make_site: MakeSite) -> None:
