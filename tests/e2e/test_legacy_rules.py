@@ -53,7 +53,7 @@ def test_a_query_is_dropped_unless_a_rule_may_accept_it(
 ) -> None:
     node, (guest, server, net) = make_lab(1).nodes[0], NETS[version]
     source, destination = ip_network(guest), ip_network(server)
-    query = Packet(frozenset(["wesher-guests"]), frozenset(), source, destination, "new", "udp", 653, True)
+    query = Packet(frozenset(["wesher-guests"]), frozenset(), source, destination, "new", "udp", ((653, 653),), True)
     node.run("sh", "-ec", f"{program} -N empty; {program} -N accepts; {program} -A accepts -j ACCEPT")
     node.run(program, "-P", "INPUT", "DROP")
     found = {}

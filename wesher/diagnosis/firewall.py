@@ -16,10 +16,9 @@ from typing import Final
 
 from wesher.advice import get_setup
 from wesher.faults import Diagnosis, Fault
-from wesher.gateway.blockers import is_input_dropped
 from wesher.gateway.exits import read_uplinks
-from wesher.gateway.foreign_rules import Packet
-from wesher.gateway.foreign_tables import IPTABLES_TABLES, ListingError
+from wesher.gateway.foreign_rules import Packet, is_dropped
+from wesher.gateway.foreign_tables import IPTABLES_TABLES, ListingError, read_base_chains
 from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.host.programs import find_program, run_program
 from wesher.host.reader import delegate, delegate_with_record
@@ -64,9 +63,9 @@ def _answer_port_query(record: bytes) -> bool:
     anywhere = _ANYWHERE[6 if is_ipv6 else 4]
     try:
         links = frozenset(name for _, name in socket.if_nameindex()) - {"lo", get_setup().interface, GUESTS_INTERFACE}
-        return bool(links) and is_input_dropped(
-            Packet(links, frozenset(), anywhere, anywhere, "new", "tcp" if is_tcp else "udp", port)
-        )
+        packet = Packet(links, frozenset(), anywhere, anywhere, "new", "tcp" if is_tcp else "udp", ((port, port),))
+        bases = read_base_chains(anywhere.version, ["input"])
+        return bool(links) and any(is_dropped(one.chains, one.name, one.policy, packet) for one in bases)
     except (OSError, ListingError):
         return False
 

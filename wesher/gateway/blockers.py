@@ -5,22 +5,17 @@ A packet has to pass every program's tables. wesher changes only its own, and le
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from wesher.gateway.foreign_rules import Chains, Packet, is_dropped, parse_nft
-from wesher.gateway.foreign_tables import IPTABLES_TABLES, list_nft_tables, read_legacy_tables
-from wesher.gateway.legacy_rules import parse_legacy
+from wesher.gateway.foreign_rules import Packet, is_dropped
+from wesher.gateway.foreign_tables import (
+    BaseChain,
+    read_base_chains,
+)
 from wesher.gateway.rules import NAMES_PORT
 from wesher.gateway.system import VERSIONS
-
-_IPTABLES: Final = {4: "iptables", 6: "ip6tables"}
-
-_BASE_CHAIN: Final = re.compile(
-    r"^\tchain (\S+) \{.*\n(?:\t\tcomment .*\n)?\t\ttype filter hook (forward|input) .*; policy (\w+);", re.MULTILINE
-)
 
 
 class Firewall(NamedTuple):
@@ -98,9 +93,8 @@ class Flow(NamedTuple):
         """Return the first packet, and its reply if that passes the same hook."""
         tunnel = frozenset([self.interface])
         if self.hook == "input":
-            return (
-                Packet(tunnel, self.exits, self.source, self.destination, "new", "udp", NAMES_PORT, is_redirected=True),
-            )
+            ports = ((NAMES_PORT, NAMES_PORT),)
+            return (Packet(tunnel, self.exits, self.source, self.destination, "new", "udp", ports, is_redirected=True),)
         return (
             Packet(tunnel, self.exits, self.source, self.destination, "new"),
             Packet(self.exits, tunnel, self.destination, self.source, "established"),
@@ -114,72 +108,29 @@ class Blocker(NamedTuple):
     warning: str
 
 
-class _Hook(NamedTuple):
-    """A chain that all packets of one `kind` in _HOOKS enter, among the `chains` of its table. `iptables` is the
-    command that edits the table, or empty if only nft does."""
-
-    table: str
-    name: str
-    kind: str
-    policy: str
-    chains: Chains
-    iptables: str
-
-
 def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
     """Yield each table that drops some of the flows. Raises ListingError."""
     for version in VERSIONS:
         wanted = [flow for flow in flows if flow.destination.version == version]
-        kinds = {flow.hook for flow in wanted}
-        for hook in (*_read_nft_hooks(version, kinds), *_read_legacy_hooks(version)) if wanted else ():
+        for base in read_base_chains(version, sorted({flow.hook for flow in wanted})) if wanted else ():
             dropped = [
                 flow
                 for flow in wanted
-                if flow.hook == hook.kind
-                and any(is_dropped(hook.chains, hook.name, hook.policy, packet) for packet in flow.list_packets())
+                if flow.hook == base.hook
+                and any(is_dropped(base.chains, base.name, base.policy, packet) for packet in flow.list_packets())
             ]
             if dropped:
-                what, firewalls = _HOOKS[hook.kind]
-                fitting = (one for one in firewalls if hook.iptables or "{iptables}" not in one.sender_command)
-                firewall = next(one for one in fitting if one.mark in " ".join([*hook.chains, ""]))
+                what, firewalls = _HOOKS[base.hook]
+                fitting = (one for one in firewalls if base.iptables or "{iptables}" not in one.sender_command)
+                firewall = next(one for one in fitting if one.mark in " ".join([*base.chains, ""]))
                 whose = f", probably {firewall.name}'s" if firewall.name else ""
-                commands = " && ".join(_list_opening_commands(firewall, version, hook, dropped))
+                commands = " && ".join(_list_opening_commands(firewall, version, base, dropped))
                 unsaved = "" if firewall.name else "  # until the next reload, unless you add it to your saved rules"
-                yield Blocker(dropped, f"table {hook.table} drops {what}{whose}; run: {commands}{unsaved}")
+                yield Blocker(dropped, f"table {base.table} drops {what}{whose}; run: {commands}{unsaved}")
 
 
-def is_input_dropped(packet: Packet) -> bool:
-    """Return whether some table certainly keeps such packets from this host's programs. Raises ListingError."""
-    version = packet.source.version
-    hooks = (*_read_nft_hooks(version, ["input"]), *_read_legacy_hooks(version))
-    return any(hook.kind == "input" and is_dropped(hook.chains, hook.name, hook.policy, packet) for hook in hooks)
-
-
-def _read_nft_hooks(version: int, kinds: Collection[str]) -> Iterator[_Hook]:
-    for family, table, listing in list_nft_tables(version, kinds):
-        hooks = _BASE_CHAIN.findall(listing)
-        if hooks and not re.search(r"^\tflags .*dormant", listing, re.MULTILINE):
-            is_of_iptables = family != "inet" and table in IPTABLES_TABLES
-            iptables, chains = _select_table(_IPTABLES[version], table) if is_of_iptables else "", parse_nft(listing)
-            for name, kind, policy in hooks:
-                yield _Hook(f"{family} {table}", name, kind, policy, chains, iptables)
-
-
-def _read_legacy_hooks(version: int) -> Iterator[_Hook]:
-    program = f"{_IPTABLES[version]}-legacy"
-    for table, content in read_legacy_tables(version).items():
-        chains = parse_legacy(content)
-        for kind in _HOOKS:
-            policy = chains[kind.upper()][-1].action
-            yield _Hook(f"{table} of {program}", kind.upper(), kind, policy, chains, _select_table(program, table))
-
-
-def _select_table(program: str, table: str) -> str:
-    return program if table == "filter" else f"{program} -t {table}"
-
-
-def _list_opening_commands(firewall: Firewall, version: int, hook: _Hook, flows: Sequence[Flow]) -> Iterator[str]:
-    values = {"version": version, "chain": f"{hook.table} {hook.name}", "iptables": hook.iptables}
+def _list_opening_commands(firewall: Firewall, version: int, base: BaseChain, flows: Sequence[Flow]) -> Iterator[str]:
+    values = {"version": version, "chain": f"{base.table} {base.name}", "iptables": base.iptables}
     commands = [
         *firewall.first_commands,
         *(firewall.sender_command.format(**values, interface=flow.interface, source=flow.source) for flow in flows),

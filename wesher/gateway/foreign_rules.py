@@ -3,24 +3,30 @@
 Only interfaces, addresses, protocols, destination ports and connection states are understood. Any other match might
 apply or not, and a packet counts as dropped only if it is dropped either way: a false alarm would take a working
 gateway out of service.
+
+All ports go through the rules together, as a mask: an integer with one bit for each.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from enum import Enum, IntEnum, auto
+from enum import IntEnum
 from fnmatch import fnmatchcase
 from functools import cache, lru_cache
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
+from wesher.mesh.access_rules import Ports
+
+_ALL_TRAFFIC: Final = ((0, 0),)
+"""Port 0 stands for every port, and for other protocols too, so no rule about either certainly matches it."""
 
 
 class Packet(NamedTuple):
-    """A class of packets. `state` is "new" for a first packet, or "established" for a reply. `port` is the destination
-    port after any redirection by wesher's table, and 0 stands for all."""
+    """A class of packets. `state` is "new" for a first packet, or "established" for a reply. `ports` are the
+    destination ports after any redirection by wesher's table."""
 
     arrives_by: frozenset[str]
     leaves_by: frozenset[str]
@@ -28,12 +34,13 @@ class Packet(NamedTuple):
     destination: Network
     state: str
     protocol: str = "tcp"
-    port: int = 0
+    ports: Ports = _ALL_TRAFFIC
     is_redirected: bool = False
 
 
 class Rule(NamedTuple):
-    """`conditions` are in nft's syntax. `action` is "accept", "drop", "reject", "return", "queue", "jump" or "goto"."""
+    """`conditions` are in nft's syntax. `action` is "accept", "drop", "reject", "return", "queue", "jump" or "goto",
+    or "dnat" for any change of the destination."""
 
     conditions: str
     action: str
@@ -55,11 +62,9 @@ class _Match(IntEnum):
     YES = 2
 
 
-class _Fate(Enum):
-    ACCEPTED = auto()
-    DROPPED = auto()
-    RETURNED = auto()
+_EVERY_PORT: Final = (1 << 65536) - 1
 
+_MASKS: Final = {_Match.NO: (0, 0), _Match.MAYBE: (_EVERY_PORT, 0), _Match.YES: (_EVERY_PORT, _EVERY_PORT)}
 
 _MAX_CACHED_RULES: Final = 10_000  # each rule is tried with several packets, and again after any rule has changed
 
@@ -70,6 +75,7 @@ _NOISE: Final = re.compile(
 )
 _VERDICT_MAP: Final = re.compile(r"(.*) vmap \{ (.*) \}")
 _ACTION: Final = re.compile(r"(?:^|\s)(accept|drop|reject|return|queue|jump|goto)(?: +(\S+).*)?\s*$")
+_TRANSLATION: Final = re.compile(r'(?:^|\s)(?:dnat|redirect)(?: .*)?$|xt target "?(?:DNAT|REDIRECT)')
 _CONDITION: Final = re.compile(
     r"\b([io]if(?:name)?|(?<!original )(?<!reply )ip6? [sd]addr|ct (?:state|status|direction)"
     r"|meta (?:l4|nf)proto|ip protocol|(?:tcp|udp|th) dport) (!= )?(\{[^}]*\}|\S+)"
@@ -95,48 +101,83 @@ def _parse_nft_chain(body: str) -> Iterator[Rule]:
                 yield Rule(rule[: action.start()], action[1], action[2] or "")
             elif " vmap @" in rule:
                 yield Rule(rule, "accept")
+            elif translation := _TRANSLATION.search(rule):
+                yield Rule(rule[: translation.start()], "dnat")
 
 
 def is_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> bool:
     """Return whether the base chain `first` certainly drops all such packets."""
+    return find_dropped_ports(chains, first, policy, packet) == packet.ports
+
+
+def find_dropped_ports(chains: Chains, first: str, policy: str, packet: Packet) -> Ports:
+    """Return those of the packets' ports at which the base chain `first` certainly drops them."""
+    accepted, returned = _trace(chains, first, packet, ("accept", "queue", "dnat"))
+    return _list_ranges(_make_mask(packet.ports) & ~(accepted if policy == "drop" else accepted | returned))
+
+
+def find_translated_ports(chains: Chains, first: str, packet: Packet) -> Ports:
+    """Return the ports at which the NAT chain `first` may send such packets elsewhere, such as to a container."""
+    return _list_ranges(_trace(chains, first, packet, ("dnat",))[0])
+
+
+def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str]) -> tuple[int, int]:
+    """Return the masks of the ports that may meet one of the `actions`, and of those that may return from `first`."""
 
     @cache
-    def find_fates(chain: str) -> frozenset[_Fate]:
-        fates: set[_Fate] = set()
-        for rule in chains.get(chain, ()):
-            if (match := _match_rule(rule.conditions, packet)) is _Match.NO:
+    def follow(chain: str) -> tuple[int, int]:
+        found, returned, pending = 0, 0, _make_mask(packet.ports)
+        for conditions, action, target in chains.get(chain, ()):
+            possible, certain = _match_rule(conditions, packet)
+            if not (possible := possible & pending):
                 continue
-            if rule.action in ("jump", "goto"):
-                possible = find_fates(rule.target)
-            else:
-                others = {"drop": _Fate.DROPPED, "reject": _Fate.DROPPED, "return": _Fate.RETURNED}
-                possible = frozenset([others.get(rule.action, _Fate.ACCEPTED)])
-            if rule.action == "jump" and _Fate.RETURNED in possible:
-                fates |= possible - {_Fate.RETURNED}
-                continue
-            fates |= possible
-            if match is _Match.YES:
-                return frozenset(fates)
-        return frozenset([*fates, _Fate.RETURNED])
+            if action in actions:
+                found |= possible
+            elif action == "return":
+                returned |= possible
+            elif action in ("jump", "goto"):
+                found_there, back = follow(target)
+                found |= possible & found_there
+                if action == "jump":
+                    certain &= ~back
+                else:
+                    returned |= possible & back
+            if certain and not (pending := pending & ~certain):
+                break
+        return found, returned | pending
 
-    return find_fates(first) <= ({_Fate.DROPPED, _Fate.RETURNED} if policy == "drop" else {_Fate.DROPPED})
+    return follow(first)
 
 
-def _match_rule(conditions: str, packet: Packet) -> _Match:
+def _make_mask(ports: Ports) -> int:
+    """The ranges must not overlap."""
+    return sum((2 << last) - (1 << first) for first, last in ports)
+
+
+def _list_ranges(mask: int) -> Ports:
+    return tuple((run.start(), run.end() - 1) for run in re.finditer("1+", f"{mask:b}"[::-1]))
+
+
+def _match_rule(conditions: str, packet: Packet) -> tuple[int, int]:
+    """Return the masks of the ports at which the rule may match, and of those at which it certainly does."""
     known, protocols, has_unknown = _split_conditions(conditions)
     if any(protocol != packet.protocol for protocol in protocols):
-        return _Match.NO
-    result = _Match.MAYBE if has_unknown else _Match.YES
+        return _MASKS[_Match.NO]
+    possible, certain = _MASKS[_Match.MAYBE if has_unknown else _Match.YES]
     for key, is_negated, values in known:
-        if key.endswith("addr") and key.startswith("ip6") != (packet.source.version == 6):
-            return _Match.NO
+        if key.startswith("ip") and key.startswith("ip6") != (packet.source.version == 6):
+            return _MASKS[_Match.NO]
         if key.endswith("dport") and not key.startswith((packet.protocol, "th")):
-            return _Match.NO
-        match = _match_values(key, values, packet)
-        result = min(result, _Match(_Match.YES - match) if is_negated else match)
-        if result is _Match.NO:
+            return _MASKS[_Match.NO]
+        may, must = (
+            _match_ports(values, packet) if key.endswith("dport") else _MASKS[_match_values(key, values, packet)]
+        )
+        if is_negated:
+            may, must = ~must, ~may
+        possible, certain = possible & may, certain & must
+        if not possible:
             break
-    return result
+    return possible, certain
 
 
 @lru_cache(maxsize=_MAX_CACHED_RULES)
@@ -162,8 +203,6 @@ def _match_values(key: str, values: Collection[str], packet: Packet) -> _Match:
     if key.endswith("addr"):
         addresses = packet.source if key.endswith("saddr") else packet.destination
         return max(_match_addresses(value, addresses) for value in values)
-    if key.endswith("dport"):
-        return max(_match_port(value, packet.port) for value in values)
     if key == "meta nfproto":
         return _Match.YES if f"ipv{packet.source.version}" in values else _Match.NO
     if key == "ct state":
@@ -172,14 +211,19 @@ def _match_values(key: str, values: Collection[str], packet: Packet) -> _Match:
         return _Match.YES if ("reply" in values) == (packet.state == "established") else _Match.NO
     if key == "ct status":
         return _Match.NO if [*values] == ["dnat"] and not packet.is_redirected else _Match.MAYBE
-    return _Match.MAYBE if packet.protocol in values or _PROTOCOL_NUMBERS[packet.protocol] in values else _Match.NO
+    if packet.protocol not in values and _PROTOCOL_NUMBERS[packet.protocol] not in values:
+        return _Match.NO
+    return _Match.MAYBE if packet.ports == _ALL_TRAFFIC else _Match.YES
 
 
-def _match_port(value: str, port: int) -> _Match:
-    """`value` is a port or a range. A `port` of 0 stands for all."""
-    if not port or not (found := re.fullmatch(r"(\d+)(?:[-:](\d+))?", value)):
-        return _Match.MAYBE
-    return _Match.YES if int(found[1]) <= port <= int(found[2] or found[1]) else _Match.NO
+def _match_ports(values: Collection[str], packet: Packet) -> tuple[int, int]:
+    """Each value is a port, a range or something unknown, such as a named set."""
+    mask = 0
+    for value in values:
+        if packet.ports == _ALL_TRAFFIC or not (found := re.fullmatch(r"(\d+)(?:[-:](\d+))?", value)):
+            return _MASKS[_Match.MAYBE]
+        mask |= _make_mask(((int(found[1]), int(found[2] or found[1])),))
+    return mask, mask
 
 
 def _match_addresses(value: str, addresses: Network) -> _Match:

@@ -10,10 +10,11 @@ import socket
 import struct
 from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect
-from wesher.gateway.legacy_rules import HOOK_NAMES, LegacyTable, clear_counters
+from wesher.gateway.foreign_rules import Chains, parse_nft
+from wesher.gateway.legacy_rules import HOOK_NAMES, LegacyTable, clear_counters, parse_legacy
 from wesher.gateway.rules import TABLE, get_family
 from wesher.host.files import read_text
 from wesher.host.programs import run_program
@@ -27,6 +28,9 @@ NFTABLES: Final = 10 << 8  # the upper half of the type of each nftables message
 IPTABLES_TABLES: Final = ("filter", "mangle", "security")
 """The tables of iptables whose INPUT and FORWARD chains can drop packets."""
 
+_CHAIN_TYPES: Final = {"input": "filter", "forward": "filter", "prerouting": "nat"}
+"""The type of chain that is read at each hook."""
+
 # From linux/netfilter/nf_tables.h.
 _GET_CHAIN: Final = NFTABLES | 4
 _GET_SET: Final = NFTABLES | 10
@@ -37,7 +41,7 @@ _CHAIN_HOOK: Final = 4
 _HOOK_NUMBER: Final = 1
 _SET_FLAGS: Final = 3
 _IS_ANONYMOUS: Final = 0x1
-_IS_FILTER_CHAIN: Final = attribute(7, b"filter\0")
+_CHAIN_TYPE: Final = 7
 
 # From linux/netfilter_ipv4/ip_tables.h. IPv6 has the same.
 _GET_INFO: Final = 64
@@ -53,14 +57,60 @@ _MAX_LISTING_CPU_S: Final = 2
 _OWN_TABLES: Final = (f"{TABLE}\0".encode(), b"wesher-egress/")
 
 _LISTED_TABLE: Final = re.compile(r"^table (\w+) (\S+) \{(.*?)^\}", re.MULTILINE | re.DOTALL)
+_BASE_CHAIN: Final = re.compile(
+    r"^\tchain (\S+) \{.*\n(?:\t\tcomment .*\n)?\t\ttype (\w+) hook (\w+) .*; policy (\w+);", re.MULTILINE
+)
+
+_IPTABLES: Final = {4: "iptables", 6: "ip6tables"}
+
+
+class BaseChain(NamedTuple):
+    """A chain that all packets enter at its `hook`, among the `chains` of its table. `iptables` is the command that
+    edits the table, or empty if only nft does."""
+
+    table: str
+    name: str
+    hook: str
+    policy: str
+    chains: Chains
+    iptables: str
 
 
 class ListingError(UserError):
     """The other programs' rules can't be read at the moment."""
 
 
-def list_nft_tables(version: int, hooks: Collection[str]) -> Iterator[tuple[str, str, str]]:
-    """Yield the family, the name and nft's listing of each table that filters packets of this IP version at one of the
+def read_base_chains(version: int, hooks: Collection[str]) -> list[BaseChain]:
+    """Return the other programs' chains for this IP version at the `hooks`. Raises ListingError."""
+    return [*_read_nft_chains(version, hooks), *_read_legacy_chains(version, hooks)]
+
+
+def _read_nft_chains(version: int, hooks: Collection[str]) -> Iterator[BaseChain]:
+    wanted = [(_CHAIN_TYPES[hook], hook) for hook in hooks]
+    for family, table, listing in _list_nft_tables(version, hooks):
+        found = [one for one in _BASE_CHAIN.findall(listing) if one[1:3] in wanted]
+        if found and not re.search(r"^\tflags .*dormant", listing, re.MULTILINE):
+            is_of_iptables = family != "inet" and table in IPTABLES_TABLES
+            iptables, chains = _select_table(_IPTABLES[version], table) if is_of_iptables else "", parse_nft(listing)
+            for name, _, hook, policy in found:
+                yield BaseChain(f"{family} {table}", name, hook, policy, chains, iptables)
+
+
+def _read_legacy_chains(version: int, hooks: Collection[str]) -> Iterator[BaseChain]:
+    program = f"{_IPTABLES[version]}-legacy"
+    for hook in hooks:
+        names = IPTABLES_TABLES if _CHAIN_TYPES[hook] == "filter" else ["nat"]
+        for table, content in read_legacy_tables(version, names).items():
+            name, chains, iptables = hook.upper(), parse_legacy(content), _select_table(program, table)
+            yield BaseChain(f"{table} of {program}", name, hook, chains[name][-1].action, chains, iptables)
+
+
+def _select_table(program: str, table: str) -> str:
+    return program if table == "filter" else f"{program} -t {table}"
+
+
+def _list_nft_tables(version: int, hooks: Collection[str]) -> Iterator[tuple[str, str, str]]:
+    """Yield the family, the name and nft's listing of each table that handles packets of this IP version at one of the
     `hooks`, and perhaps of others. Raises ListingError."""
     listings = None
     with suppress(OSError):
@@ -77,8 +127,10 @@ def _list_tables_one_by_one(version: int, hooks: Collection[str]) -> str | None:
     elements, which takes seconds for a large blocklist. Also return None if a table has just gone, or nft takes its
     name for a keyword."""
 
+    types = {attribute(_CHAIN_TYPE, f"{_CHAIN_TYPES[hook]}\0".encode()) for hook in hooks}
+
     def find_table(chain: bytes) -> tuple[int, bytes] | None:
-        if _IS_FILTER_CHAIN not in chain or _FAMILIES.get(chain[0]) not in ("inet", get_family(version)):
+        if not any(one in chain for one in types) or _FAMILIES.get(chain[0]) not in ("inet", get_family(version)):
             return None
         found = attributes(chain, _REQUEST.size)
         number = int.from_bytes(attributes(found.get(_CHAIN_HOOK, b"")).get(_HOOK_NUMBER, b""))
@@ -109,12 +161,12 @@ def _run_listing(*arguments: str) -> str | None:
     return done.stdout if done.returncode == 0 else None
 
 
-def read_legacy_tables(version: int) -> dict[str, LegacyTable]:
-    """Return the tables of iptables-legacy that are in use, by name. Asking for another would load its module."""
+def read_legacy_tables(version: int, names: Collection[str] = IPTABLES_TABLES) -> dict[str, LegacyTable]:
+    """Return those of these tables of iptables-legacy that are in use. Asking for another would load its module."""
     tables = {}
     with suppress(OSError):  # nobody uses it, or this isn't root
         for name in read_text(f"/proc/thread-self/net/{get_family(version)}_tables_names").split():
-            if name in IPTABLES_TABLES:
+            if name in names:
                 tables[name] = _read_legacy_table(version, name.encode())
     return tables
 

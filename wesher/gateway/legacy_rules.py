@@ -64,6 +64,8 @@ _ACTIONS: Final[Mapping[int | str, str]] = {
     -5: "return",
     "REJECT": "reject",
     "NFQUEUE": "queue",
+    "DNAT": "dnat",
+    "REDIRECT": "dnat",
 }
 _STATES: Final = {0x02: "established", 0x08: "new", 0x80: "dnat"}  # those that a Packet can have
 _STATE_ALIAS_FLAG: Final = 0x2000  # the rule was written with `-m state`

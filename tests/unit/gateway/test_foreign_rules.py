@@ -15,7 +15,7 @@ QUERY = Packet(
     ip_network("172.31.87.1"),
     "new",
     "udp",
-    653,
+    ((653, 653),),
     is_redirected=True,
 )
 
