@@ -57,6 +57,10 @@ _ENABLE_NAT_TRAVERSAL: Final = (
     f"{_NO_FIXED_ADDRESS}, because these options turn off NAT traversal; Go nodes do not support it and must be "
     "replaced"
 )
+_ENLARGE_CONNTRACK: Final = (
+    "docs/guides/access-rules.md shows how to raise the limit for good; until the next boot, run: sudo sysctl -w "
+    "net.netfilter.nf_conntrack_max={entries} net.netfilter.nf_conntrack_buckets={entries}"
+)
 
 _MAY_HAVE_LEAKED: Final = "so packets for other nodes may have been sent unencrypted until wesher started"
 _NOT_APPROVED: Final = "the other nodes are ignoring this node because no owner has approved it"
@@ -408,7 +412,7 @@ class Fault(Enum):
     CLOSED_THERE = ("{asking} cannot reach {ports} port {port} on {name}",
         f"on {{name}}, open this port; {_SHOWS_COMMAND}")
     CLOSED_HERE = "{asking} cannot reach {ports} port {port} on {name}", "{open_ports}"
-    FIREWALL_CLOSED = "this host's firewall closes TCP port {port} and UDP port {wireguard_port}", "{open_ports}"
+    FIREWALL_CLOSED = "this host's firewall closes {ports}", "{open_ports}"
     OTHER_ROUTE = ("{address} is not routed through {interface}: {path}",
         "remove the conflicting route or rule shown by `ip route get {address}`")
     RULE_IN_FRONT = (
@@ -417,8 +421,7 @@ class Fault(Enum):
     TUNNEL_LOOPS = ("the tunnel to {name} loops back into itself because its endpoint is its overlay address",
         "[restart]")
     TUNNELLED_DROPPED = ("the tunnel works, but {name} is dropping the packets that come through it",
-        "on {name}, accept packets from {interface} in the firewall; for nftables, the rule is: iifname {interface} "
-        "accept")
+        "on {name}, allow the interface {interface} in the firewall; `sudo wesher check` there shows how")
     NOTHING_ARRIVES_THERE = ("no packets are reaching {names} through the tunnel",
         f"{_SAME_PORT}; if so, open UDP port {{port}} on the remote node; {_SHOWS_COMMAND}; if the port is already "
         "open, check that this host's network allows outbound UDP")
@@ -444,9 +447,11 @@ class Fault(Enum):
         f"{_SAME_PORT}; if so, on the remote node, open UDP port {{port}}, and here, {{open_ports}}")
     RELAYED_SILENT = "no response from {name} through a relay", "run `sudo wesher why` with that name"
     SERVICE_REFUSES = ("{name} is refusing connections to TCP port {port}",
-        "on {name}, make the service listen on {address} and allow the port in the firewall")
+        "on {name}, make the service listen on {address}; if it does, let the firewall accept that port from the mesh "
+        "only")
     SERVICE_SILENT = ("{name} is not responding on TCP port {port} ({error})",
-        "on {name}, allow the port in the firewall")
+        "on {name}, allow the port in the firewall, but only on the interface {interface}; `sudo wesher check` there "
+        "shows how, and with ufw you would run: sudo ufw allow in on {interface} to any port {port} proto tcp")
     NOT_ALLOWED = ("the access rules of {name} do not allow {other_name} to reach {target}",
         "add a rule on {name}: `sudo wesher set allow+={rule}`; if its rules come from a mesh file or a container's "
         "environment, add it there instead")
@@ -458,7 +463,22 @@ class Fault(Enum):
     PATH_TOO_NARROW = ("the path MTU to {name} is too small for tunnels with --mtu {old_mtu}",
         "on both nodes, [--mtu {mtu}]")
 
+    # another firewall, between the tunnels and this host's programs
+    INGRESS_CLOSED = ("this host's firewall ({firewall}) drops all connections from other nodes to its services",
+        "{unless}{open_ingress}")
+    ALLOWED_PORT_CLOSED = (
+        "the access rules open {ports}, which this host's firewall ({firewall}) closes to other nodes",
+        "{open_ingress}")
+    INGRESS_LIMITED = "this host's firewall ({firewall}) lets other nodes reach only {ports}", "{open_ingress}"
+    INGRESS_UNKNOWN = ("cannot read this host's firewall, which may be dropping connections from other nodes",
+        "check that nftables is installed, and that this works: sudo nft list ruleset")
+
     # `wesher status --check`
+    CONNTRACK_SMALL = (
+        "access rules make the kernel track all of this host's connections, even outside the mesh, and it drops new "
+        "ones once it has about {limit}", _ENLARGE_CONNTRACK)
+    CONNTRACK_FULL = ("the kernel is tracking {count} of at most {limit} connections, and drops new ones at that limit",
+        _ENLARGE_CONNTRACK)
     NOT_BLOCKED_AT_BOOT = (f"blocking failed at boot, {_MAY_HAVE_LEAKED}",
         "`sudo journalctl -b -u {unit}` shows why; once that is fixed, reboot or run: sudo rm {path}")
     MOUNTED_TOO_LATE = (f"blocking failed at boot because {{directory}} is mounted too late, {_MAY_HAVE_LEAKED}",

@@ -37,6 +37,7 @@ PURE = (
     "wesher.gateway.verdicts",
     "wesher.gateway.names.answers",
     "wesher.diagnosis.health",
+    "wesher.diagnosis.ingress",
     "wesher.cli.troubleshooting.graph.dot",
     "wesher.cli.troubleshooting.graph.model",
     "wesher.cli.troubleshooting.graph.text",

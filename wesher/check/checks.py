@@ -46,6 +46,7 @@ CHECKS: Final = (
     Check("state file", Component.LAUNCHER | Component.AGENT, machine.check_state_file),
     Check("cluster key", Component.LAUNCHER | Component.AGENT, machine.check_cluster_key),
     Check("ports", Component.ANY, network.list_required_ports),
+    Check("firewall", Component.ANY, network.check_ingress),
     Check("forwarding", Component.LAUNCHER | Component.AGENT, network.check_forwarding),
     Check("join", Component.LAUNCHER | Component.AGENT, network.check_join),
     Check("path mtu", Component.LAUNCHER | Component.AGENT, network.check_path_mtu),

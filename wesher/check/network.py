@@ -22,8 +22,11 @@ from wesher.check.start import (
     rate_bind_failure,
     warning,
 )
+from wesher.diagnosis.conntrack import find_small_table
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault
 from wesher.diagnosis.firewall import explain_opening_ports, find_closed_firewall
+from wesher.diagnosis.ingress import Severity
+from wesher.diagnosis.ingress_rules import judge_planned_ingress
 from wesher.diagnosis.probes import compute_overlay_mtu, compute_packet_size
 from wesher.diagnosis.saved_ruleset import find_saved_access_rules
 from wesher.faults import Fault
@@ -315,7 +318,7 @@ def check_access_rules(start: PlannedStart) -> CheckOutput:
         return
     if has_capability(NET_ADMIN):
         choose_table_flags(has_store=start.options.has_separate_helper and can_run_services())
-    for fault in find_untrusted_bridges(start.pinned.overlay_net.version).values():
+    for fault in (*find_untrusted_bridges(start.pinned.overlay_net.version).values(), *find_small_table()):
         yield warning(str(fault))
     names = [node.name for node in start.known_state.nodes]
     for rule in (one for one in start.pinned.allow if one != NOBODY):
@@ -363,6 +366,12 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
         plan = Forwarding([Overlay(interface, start.pinned.overlay_net, networks)])
         _, warnings = judge(plan, read_plan_exits(plan))
         yield from map(warning, warnings)
+
+
+def check_ingress(start: PlannedStart) -> CheckOutput:
+    """Report what other firewalls would do with the connections that come out of the tunnels."""
+    for severity, text in judge_planned_ingress(start.options):
+        yield ok(text) if severity is Severity.NOTE else warning(text)
 
 
 def list_required_ports(start: PlannedStart) -> CheckOutput:

@@ -109,6 +109,16 @@ class TunnelExaminer:
         carried = [peer for peer in list_carried(self._status) if self._proofs.get(peer.name, Proof()).works]
         return [*errors, *lines, *map(str, filter(None, [self._find_udp_fault(carried)]))]
 
+    def find_closed_ports(self) -> Diagnosis | None:
+        """Return the fault if other nodes take this one for public, but its own firewall keeps them out."""
+        if self._status.node.hidden or not self._status.peers:
+            return None
+        return find_closed_firewall(*self._read_ports(), is_ipv6=self._is_ipv6())
+
+    def list_mute_peers(self) -> list[Name]:
+        """Return the peers for which `explain_status` has only seen WireGuard's counters move."""
+        return [name for name, proof in self._proofs.items() if proof.is_mute]
+
     def _find_udp_fault(self, carried: Sequence[ListedPeer]) -> Diagnosis | None:
         """Return the fault that these tunnels over TCP may be hiding, by the table in carriers.py."""
         port, wireguard_port = self._read_ports()
@@ -198,9 +208,7 @@ class TunnelExaminer:
     def _find_firewall_fault(self, hidden: Name) -> Diagnosis | None:
         """The firewall isn't blamed while other nodes behind NAT get past it, as they may through a redirected port."""
         others = (peer for peer in self._status.peers if peer.is_hidden and peer.name != hidden)
-        if self._status.node.hidden or any(peer.state == "alive" for peer in others):
-            return None
-        return find_closed_firewall(*self._read_ports(), is_ipv6=self._is_ipv6())
+        return None if any(peer.state == "alive" for peer in others) else self.find_closed_ports()
 
     def _guess_relay(self, facts: TunnelFacts) -> Name | None:
         """Return a public node that two nodes behind NAT could use. The agent won't pick one whose tunnel is down."""

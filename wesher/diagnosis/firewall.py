@@ -35,12 +35,16 @@ _PORT_QUERY: Final = struct.Struct("=??H")  # IPv6 or IPv4, TCP or UDP, the port
 
 
 def find_closed_firewall(gossip: int, tunnels: int, *, is_ipv6: bool) -> Diagnosis | None:
-    """Return a fault if this host's own firewall lets no node open a tunnel, over either UDP or TCP. The nodes that it
-    locks out can't be asked to probe it."""
-    if not (_is_dropped(is_ipv6, "tcp", gossip) and _is_dropped(is_ipv6, "udp", tunnels)):
+    """Return a fault if this host's own firewall closes any of a public node's ports. The nodes that it locks out can't
+    be asked to probe it, and the connections that this node opens itself keep working."""
+    ports = ("TCP", gossip), ("UDP", gossip), ("UDP", tunnels)
+    closed = [f"{protocol} {port}" for protocol, port in ports if _is_dropped(is_ipv6, protocol.lower(), port)]
+    if not closed:
         return None
     advice = explain_opening_ports(gossip, tunnels, lambda: is_ipv6)
-    return Fault.FIREWALL_CLOSED(port=gossip, wireguard_port=tunnels, open_ports=advice)
+    return Fault.FIREWALL_CLOSED(
+        ports=" and ".join(filter(None, (", ".join(closed[:-1]), closed[-1]))), open_ports=advice
+    )
 
 
 def find_closed_guest_port(port: int) -> Iterator[str]:

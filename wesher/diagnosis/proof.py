@@ -67,6 +67,11 @@ class Proof(NamedTuple):
         """Whether the tunnel works in both directions. Go nodes do not report what they receive."""
         return self.answer_ms is not None or (self.comes_back is True and self.arrives is not False)
 
+    @property
+    def is_mute(self) -> bool:
+        """Whether the tunnel works, but nothing behind it has answered, as when a firewall there drops everything."""
+        return self.works and self.answer_ms is None
+
 
 def prove_tunnels(peers: Iterable[ListedPeer], daemon: Daemon) -> dict[Name, Proof]:
     """Test the tunnels to `peers`. If very many are silent, some are left out of the result.

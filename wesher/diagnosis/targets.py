@@ -65,7 +65,7 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     if port and member is not None and Contact(host, port) in examiner.list_port_contacts():
         steps["connection"] = examiner.examine_port_contact(Contact(host, port))
     elif port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
-        steps["connection"] = _examine_tcp_port(far, Endpoint(member.overlay_addr, port))
+        steps["connection"] = _examine_tcp_port(far, Endpoint(member.overlay_addr, port), daemon.interface)
         if (silence := steps["connection"].fault) and silence.fault is Fault.SERVICE_SILENT:
             steps["connection"] = broken(examiner.find_forbidding_rule(far, port) or silence)
     return far, steps
@@ -112,11 +112,11 @@ def _examine_subnet_host(
     return {}
 
 
-def _examine_tcp_port(member: Name, service: Endpoint) -> Step:
+def _examine_tcp_port(member: Name, service: Endpoint, interface: str) -> Step:
     """Connect to a TCP port at a node's overlay address, and return the result as a step."""
     if is_confined(os.geteuid()):
         return unknown(_CONFINED)
-    values = {"name": member, "address": service.ip, "port": service.port}
+    values = {"name": member, "address": service.ip, "port": service.port, "interface": interface}
     try:
         socket.create_connection((str(service.ip), service.port), _ANSWER_TIMEOUT_S).close()
     except ConnectionRefusedError:

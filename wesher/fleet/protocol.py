@@ -17,6 +17,7 @@ from typing import Annotated, Any, Final
 from privhelper.addressing import Network
 from wesher.bounded_json import parse_json, to_json
 from wesher.control.answers import Address, MemberName, State, Subnet, Version, make_pattern_validator, read_base64
+from wesher.diagnosis.ingress import Ingress
 from wesher.options import parse_overlay_net
 from wesher.owner.encoding import parse_public_key
 from wesher.settings.policy import parse_rules
@@ -64,6 +65,7 @@ class Done:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GetFacts:
     with_statements: bool = False
+    net: Subnet | None = None  # the overlay net that the host is about to get, for `Facts.ingress`
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,6 +141,7 @@ class Facts:
     from_file: tuple[Variable, ...] = ()
     networks: tuple[Subnet, ...] = ()
     guests: tuple[Guest, ...] = ()
+    ingress: Ingress | None = None
     running: Running | None
 
 
@@ -149,9 +152,12 @@ class GetHealth:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Health:
-    """The findings of `wesher status --check`."""
+    """The findings of `wesher status --check`. `is_firewalled` means that the host's own firewall is among the
+    problems."""
 
     problems: tuple[Text, ...]
+    warnings: tuple[Text, ...] = ()
+    is_firewalled: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

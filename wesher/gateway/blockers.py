@@ -121,16 +121,18 @@ def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
             ]
             if dropped:
                 what, firewalls = _HOOKS[base.hook]
-                fitting = (one for one in firewalls if base.iptables or "{iptables}" not in one.sender_command)
+                fitting = (one for one in firewalls if base.program or "{iptables}" not in one.sender_command)
                 firewall = next(one for one in fitting if one.mark in " ".join([*base.chains, ""]))
                 whose = f", probably {firewall.name}'s" if firewall.name else ""
                 commands = " && ".join(_list_opening_commands(firewall, version, base, dropped))
                 unsaved = "" if firewall.name else "  # until the next reload, unless you add it to your saved rules"
-                yield Blocker(dropped, f"table {base.table} drops {what}{whose}; run: {commands}{unsaved}")
+                table = f"{base.table} of {base.program}" if "legacy" in base.program else f"{base.family} {base.table}"
+                yield Blocker(dropped, f"table {table} drops {what}{whose}; run: {commands}{unsaved}")
 
 
 def _list_opening_commands(firewall: Firewall, version: int, base: BaseChain, flows: Sequence[Flow]) -> Iterator[str]:
-    values = {"version": version, "chain": f"{base.table} {base.name}", "iptables": base.iptables}
+    iptables = base.program if base.table == "filter" else f"{base.program} -t {base.table}"
+    values = {"version": version, "chain": f"{base.family} {base.table} {base.name}", "iptables": iptables}
     commands = [
         *firewall.first_commands,
         *(firewall.sender_command.format(**values, interface=flow.interface, source=flow.source) for flow in flows),

@@ -65,15 +65,16 @@ _IPTABLES: Final = {4: "iptables", 6: "ip6tables"}
 
 
 class BaseChain(NamedTuple):
-    """A chain that all packets enter at its `hook`, among the `chains` of its table. `iptables` is the command that
-    edits the table, or empty if only nft does."""
+    """A chain that all packets enter at its `hook`, among the `chains` of its table. `program` is the variant of
+    iptables that edits the table, or empty if only nft does."""
 
+    family: str
     table: str
     name: str
     hook: str
     policy: str
     chains: Chains
-    iptables: str
+    program: str
 
 
 class ListingError(UserError):
@@ -91,9 +92,9 @@ def _read_nft_chains(version: int, hooks: Collection[str]) -> Iterator[BaseChain
         found = [one for one in _BASE_CHAIN.findall(listing) if one[1:3] in wanted]
         if found and not re.search(r"^\tflags .*dormant", listing, re.MULTILINE):
             is_of_iptables = family != "inet" and table in IPTABLES_TABLES
-            iptables, chains = _select_table(_IPTABLES[version], table) if is_of_iptables else "", parse_nft(listing)
+            program, chains = _IPTABLES[version] if is_of_iptables else "", parse_nft(listing)
             for name, _, hook, policy in found:
-                yield BaseChain(f"{family} {table}", name, hook, policy, chains, iptables)
+                yield BaseChain(family, table, name, hook, policy, chains, program)
 
 
 def _read_legacy_chains(version: int, hooks: Collection[str]) -> Iterator[BaseChain]:
@@ -101,12 +102,8 @@ def _read_legacy_chains(version: int, hooks: Collection[str]) -> Iterator[BaseCh
     for hook in hooks:
         names = IPTABLES_TABLES if _CHAIN_TYPES[hook] == "filter" else ["nat"]
         for table, content in read_legacy_tables(version, names).items():
-            name, chains, iptables = hook.upper(), parse_legacy(content), _select_table(program, table)
-            yield BaseChain(f"{table} of {program}", name, hook, chains[name][-1].action, chains, iptables)
-
-
-def _select_table(program: str, table: str) -> str:
-    return program if table == "filter" else f"{program} -t {table}"
+            name, chains = hook.upper(), parse_legacy(content)
+            yield BaseChain(get_family(version), table, name, hook, chains[name][-1].action, chains, program)
 
 
 def _list_nft_tables(version: int, hooks: Collection[str]) -> Iterator[tuple[str, str, str]]:

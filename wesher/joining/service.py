@@ -117,9 +117,9 @@ class InstalledService:
         except (ValueError, KeyError):
             raise CommandError(f"`wesher check` failed: {done.stderr.strip()}; nothing was changed") from None
         # A warning about the cluster key compares it with the state file, but `wesher join` decides which key counts.
-        return [
-            one for one in findings if one.level == "error" or (one.level == "warning" and one.what != "cluster key")
-        ]
+        # It also has more to say about the firewall.
+        skipped = "cluster key", "firewall"
+        return [one for one in findings if one.level == "error" or (one.level == "warning" and one.what not in skipped)]
 
     def _list_check_options(self) -> list[str]:
         return ["--unit", self.name]

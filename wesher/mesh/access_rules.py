@@ -62,6 +62,10 @@ def subtract_ports(ports: Iterable[tuple[int, int]], others: Iterable[tuple[int,
     return _invert((*_invert(ports), *others))
 
 
+def intersect_ports(ports: Iterable[tuple[int, int]], others: Iterable[tuple[int, int]]) -> Ports:
+    return subtract_ports(ports, _invert(others))
+
+
 def _invert(ports: Iterable[tuple[int, int]]) -> Ports:
     gaps, start = [], 0
     for first, last in (*sorted(ports), (65536, 65536)):

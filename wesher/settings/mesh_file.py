@@ -89,6 +89,11 @@ class MeshFile:
     def select_rules(self, node_name: str) -> Rules:
         return parse_rules(self.select(node_name).get(ALLOW, ""))
 
+    def select_required(self, node_name: str) -> Rules:
+        """Return the node's assertions of the kind must-allow."""
+        sections = (one for one in self.sections if one.assertions and matches(one.patterns, node_name))
+        return [rule for one in sections for kind, rule in one.assertions if kind == "must-allow"]
+
     def overlooks(self, node_name: str) -> bool:
         """Return whether the file has access rules, but says nothing about this node's, as after a typo."""
         return self.has_rules and ALLOW not in self.select(node_name)

@@ -16,6 +16,7 @@ from wesher.agent.state import EMPTY_STATE, StateFile
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import MemberList
 from wesher.control.daemon import Daemon
+from wesher.diagnosis.conntrack import find_small_table
 from wesher.gateway.guests import read_guests, read_port, select_rules
 from wesher.host.addresses import find_source_address
 from wesher.host.files import read_text
@@ -120,10 +121,17 @@ def review(
     connection whose source isn't in `cut_off`, by name or address. `may_relay` is as in `find_relay_conflict`."""
     if plan.changed and plan.is_running and not force:
         _protect_dependents(plan, may_relay)
+    yield from review_first_rules(plan)
     if ALLOW in plan.changed and plan.options.allow:
         yield from map(str, find_untrusted_bridges(plan.options.overlay_net.version).values())
         if plan.is_running:
             yield from _review_access_rules(plan.options.allow, plan.settings, cut_off, force=force)
+
+
+def review_first_rules(plan: Plan) -> Iterator[str]:
+    """Yield a warning if the plan turns on connection tracking, and this host has little room for that."""
+    if plan.options.allow and not plan.settings.get_explicit("allow"):
+        yield from map(str, find_small_table())
 
 
 def get_daemon(settings: Settings) -> Daemon:

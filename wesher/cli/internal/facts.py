@@ -10,6 +10,7 @@ from wesher.control.answers import NodeStatus
 from wesher.control.client import DaemonNotRunning
 from wesher.control.command_answers import ListedMember, MemberList, StatementSet
 from wesher.control.daemon import Daemon
+from wesher.diagnosis.ingress_rules import read_configured_ingress
 from wesher.fleet.protocol import Applicant, Facts, GetFacts, Guest, Member, Running
 from wesher.gateway.guests import read_guests
 from wesher.host.addresses import find_default_route_sources
@@ -44,7 +45,9 @@ def gather_facts(request: GetFacts) -> Facts:
     name, has_joined, daemon = find_own_name(settings), is_container or is_member(settings), get_daemon(settings)
     marked = [] if is_container else list_marked(SettingsFile.of_service(UNIT).read())
     guests = [] if is_container else read_guests(read_text(GUESTS_FILE))
-    running = None
+    running = ingress = None
+    with suppress(ValueError):  # a node with invalid settings must remain repairable
+        ingress = read_configured_ingress(settings, request.net)
     with suppress(DaemonNotRunning):
         running = _describe_running(daemon, name, with_statements=request.with_statements)
     return Facts(
@@ -56,6 +59,7 @@ def gather_facts(request: GetFacts) -> Facts:
         from_file=tuple(marked),
         networks=tuple(net for source in find_default_route_sources() for net in guess_local_networks(source)),
         guests=tuple(Guest(name=Name(one.name), reach=one.reach) for one in guests),
+        ingress=ingress,
         running=running,
     )
 

@@ -15,7 +15,7 @@ import click
 from wesher.cli.internal import identity
 from wesher.cli.internal.facts import UNIT, gather_facts, read_own_settings
 from wesher.cli.setup.set import update_forwarding
-from wesher.cli.troubleshooting.status import find_problems
+from wesher.cli.troubleshooting.status import check_health
 from wesher.control.command_answers import RulesReports
 from wesher.fleet import protocol
 from wesher.fleet.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
@@ -28,7 +28,7 @@ from wesher.settings.applying import apply_plan
 from wesher.settings.changes import BY_VARIABLE, check_changes, check_value, list_differences
 from wesher.settings.container import require_settings
 from wesher.settings.file import SettingsFile
-from wesher.settings.planning import CutsConnections, Plan, get_daemon, plan_changes, review
+from wesher.settings.planning import CutsConnections, Plan, get_daemon, plan_changes, review, review_first_rules
 from wesher.settings.service import undo_abandoned_trial
 
 
@@ -56,7 +56,8 @@ def rpc() -> None:
 
 
 def _check_health(_request: GetHealth) -> Health:
-    return Health(problems=tuple(find_problems(get_daemon(read_own_settings()))))
+    problems, warnings, is_firewalled = check_health(get_daemon(read_own_settings()))
+    return Health(problems=tuple(problems), warnings=tuple(warnings), is_firewalled=is_firewalled)
 
 
 def _ask_members(request: protocol.AskMembers) -> RulesReports:
@@ -97,7 +98,9 @@ def _enrol(request: Enrol) -> Done:
         require_settings(read_own_settings(), values | own)
         return Done()
     with _locked() as file:
-        return _change(file, plan_changes(UNIT, file, own, values), may_open=request.may_open, force=True)
+        plan = plan_changes(UNIT, file, own, values)
+        done = _change(file, plan, may_open=request.may_open, force=True)
+    return Done(warnings=(*done.warnings, *review_first_rules(plan)))
 
 
 def _review(plan: Plan, request: GetPlan) -> tuple[str, ...]:

@@ -28,12 +28,13 @@ from wesher.cli.setup.secret import read_secret
 from wesher.control.answers import NodeStatus
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.diagnosis.examiner import TunnelExaminer
+from wesher.diagnosis.ingress_rules import read_configured_ingress
 from wesher.diagnosis.proof import prove_tunnels
 from wesher.diagnosis.remedies import complete_remedies
 from wesher.faults import Fault
 from wesher.host.clock import seconds_since_2020
 from wesher.host.files import read_text
-from wesher.host.instance import read_variables
+from wesher.host.instance import Settings, read_variables
 from wesher.host.programs import make_start_command
 from wesher.joining.containers import write_container_files
 from wesher.joining.identity import FOREIGN_KEY_FAULTS, choose_node, delete_node_key, list_faults, read_settled_status
@@ -55,6 +56,7 @@ from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.saved_state import SavedNode, SavedState
 from wesher.messages import CommandError, UserError, tell_progress, warn
 from wesher.options import Contact, describe_value, parse_cluster_key, parse_join, parse_owners
+from wesher.settings.clients import list_clients
 from wesher.settings.service import settle_trial
 from wesher.text import Name, replace_unprintable
 from wesher.wire.extensions import KeyPhase, KeyRecord
@@ -233,6 +235,7 @@ def _join_mesh(
         and not (has_new_contacts or has_new_range or is_split or needs_new_key)
         and ((signing is None and _report_if_awaiting_approval(service)) or _test_tunnels_and_report_success(service))
     ):
+        _warn_of_closed_ingress(service, name, variables)
         return
 
     others = {name: service.get_option(name) for name in variables}
@@ -252,6 +255,7 @@ def _join_mesh(
     assert view.cluster_key is not None  # noqa: S101 - a member has answered
     checked = {**variables, "WESHER_JOIN": contacts.list_for_check(view)}
     _print_findings_and_fail_on_error(service.check_start(checked, view.cluster_key))
+    _warn_of_closed_ingress(service, name, variables)
 
     record = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
     keys = None if is_same_mesh else merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
@@ -304,6 +308,22 @@ def _print_findings_and_fail_on_error(findings: Sequence[Finding]) -> None:
         click.echo(replace_unprintable(f"{finding.level}: {finding.what}: {finding.text}"), err=True)
     if any(finding.level == "error" for finding in findings):
         raise CommandError("this host cannot join yet, and nothing was changed; fix the errors above and try again")
+
+
+def _warn_of_closed_ingress(service: InstalledService, name: str, variables: Mapping[str, str]) -> None:
+    """Any open connection may be the user's login, from a computer that is a node or will become one."""
+    settings = Settings({**service.unit.options.variables, **{key: text for key, text in variables.items() if text}})
+    ingress, rules = read_configured_ingress(settings), settings.parse("allow") or ()
+    for _, text in ingress.judge(
+        rules, has_owner=bool(settings.parse("owner")), is_gateway=bool(settings.parse("routes"))
+    ):
+        warn(text)
+    for port in sorted({one.port for one in list_clients()} - {settings.parse("cluster-port")}):
+        if ingress.list_dropping(port) and not settings.get_text("hosts-suffix"):
+            warn(
+                f"port {port} is in use, perhaps for your login, but other nodes will not reach it by the name {name}, "
+                "which points into the mesh, until the firewall accepts it from there"
+            )
 
 
 def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
@@ -372,6 +392,8 @@ def _test_tunnels_and_report_success(service: InstalledService) -> bool:
     if not answering or (status := service.read_status()) is None:
         return False
     _report_success(status)
+    for name in (one for one in answering if proofs[one].is_mute):
+        warn(str(Fault.TUNNELLED_DROPPED(name=name, interface=service.interface)))
     if status.node.hidden:
         _warn_of_own_firewall(service, answering[0])
     return True
@@ -388,4 +410,4 @@ def _warn_of_own_firewall(service: InstalledService, member: Name) -> None:
         examiner = TunnelExaminer(service.daemon)
         step = examiner.examine_tunnel(examiner.own_name, member).get("return path")
         if step is not None and step.fault is not None:
-            click.echo(f"warning: firewall: {step.fault}", err=True)
+            warn(f"firewall: {step.fault}")

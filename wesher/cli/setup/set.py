@@ -14,6 +14,8 @@ import click
 from wesher.cli.daemon.gateway import gateway
 from wesher.cli.options import complete_service
 from wesher.control.command_answers import MemberList
+from wesher.diagnosis.ingress import Severity
+from wesher.diagnosis.ingress_rules import judge_planned_ingress
 from wesher.host.instance import Settings, read_variables
 from wesher.host.release import is_in_container
 from wesher.host.systemd import NoUnit
@@ -168,6 +170,9 @@ def _carry_out(
         click.echo("\n".join(lines) or _UNCHANGED)
     for warning in review(plan, may_relay, force=force):
         warn(warning)
+    for severity, text in judge_planned_ingress(plan.options) if ALLOW in plan.changed else ():
+        if severity is not Severity.NOTE:
+            warn(text)
     if lines and check:
         sys.exit(4)
     if lines:

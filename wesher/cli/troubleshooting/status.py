@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import click
 
@@ -26,8 +26,8 @@ from wesher.diagnosis.health import find_admission_fault, is_peer_degraded, list
 from wesher.diagnosis.paths import summarize_path
 from wesher.faults import Diagnosis, Fault
 from wesher.host.reader import delegate
-from wesher.messages import ProblemFound, UserError
-from wesher.options import GUESTS_FILE
+from wesher.messages import ProblemFound, UserError, warn
+from wesher.options import GUESTS_FILE, parse_access_rules
 from wesher.text import (
     Colour,
     Line,
@@ -245,9 +245,20 @@ def _find_host_problems(interface: str) -> list[str]:
     return [*findings, *(str(fault) for check in checks for fault in check(interface))]
 
 
-def find_problems(daemon: Daemon) -> list[str]:
+class HealthReport(NamedTuple):
+    """`is_firewalled` means that this host's own firewall is among the problems."""
+
+    problems: list[str]
+    warnings: list[str]
+    is_firewalled: bool
+
+
+def check_health(daemon: Daemon) -> HealthReport:
     """Return the findings of `status --check`. This tests the tunnels, which may take seconds."""
+    from wesher.diagnosis.conntrack import find_full_table  # noqa: PLC0415
     from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
+    from wesher.diagnosis.ingress import Severity  # noqa: PLC0415
+    from wesher.diagnosis.ingress_rules import read_configured_ingress  # noqa: PLC0415
     from wesher.diagnosis.stale_mounts import find_stale_mounts, list_stale_containers  # noqa: PLC0415
     from wesher.diagnosis.swarm import find_swarm_conflict, is_in_swarm  # noqa: PLC0415
     from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
@@ -255,8 +266,20 @@ def find_problems(daemon: Daemon) -> list[str]:
     find_host_problems = delegate(_find_host_problems, daemon.interface)
     list_containers = delegate(list_stale_containers, daemon.interface)
     has_swarm = delegate(is_in_swarm)
+    read_ingress = delegate(read_configured_ingress, daemon.settings)
     answer = _complete_status(daemon.get(NodeStatus), daemon)
-    findings = TunnelExaminer(daemon, answer).explain_status()
+    examiner = TunnelExaminer(daemon, answer)
+    findings = [*map(str, find_full_table()), *examiner.explain_status()]
+    if (closed := examiner.find_closed_ports()) and not any(closed.cause in line for line in findings):
+        findings = [str(closed), *(line for line in findings if not line.endswith(closed.remedy))]  # its symptoms
+    rules = parse_access_rules(text) if (text := daemon.settings.get_text("allow")) else ()
+    ingress = [*read_ingress().judge(rules, has_owner=answer.node.approved is not None, is_gateway=bool(answer.routes))]
+    dropped = [text for severity, text in ingress if severity is Severity.PROBLEM]
+    findings += dropped
+    warnings = [text for severity, text in ingress if severity is Severity.WARNING]
+    warnings += [
+        str(Fault.TUNNELLED_DROPPED(name=name, interface=daemon.interface)) for name in examiner.list_mute_peers()
+    ]
     # This is not among the node's problems, or `wesher set` would undo it while a mesh is getting its owner.
     if daemon.settings.find("unsigned") == "all":
         update_setup(service=find_helper_service(daemon.interface))
@@ -264,15 +287,19 @@ def find_problems(daemon: Daemon) -> list[str]:
     findings += find_host_problems()
     if has_swarm():
         findings += map(str, find_swarm_conflict(answer.node.gossip_addr.port))
-    return [*findings, *map(str, find_stale_mounts(answer, list_containers()))]
+    findings += map(str, find_stale_mounts(answer, list_containers()))
+    return HealthReport(findings, warnings, is_firewalled=bool(closed or dropped))
 
 
 def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
-    findings = find_problems(daemon)
+    findings, warnings, _ = check_health(daemon)
     if as_json:
-        click.echo(json.dumps({"degraded": findings}))
-    elif findings:
-        click.echo("\n".join(findings))
+        click.echo(json.dumps({"degraded": findings, "warnings": warnings}))
+    else:
+        for finding in findings:
+            click.echo(finding)
+        for warning in warnings:
+            warn(warning)
     if findings:
         sys.exit(ProblemFound.exit_status)
 

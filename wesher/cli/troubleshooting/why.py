@@ -81,7 +81,7 @@ def _describe_held_name(daemon: Daemon, status: NodeStatus, node: Name) -> list[
 def ping(node: str | None, daemon: Daemon) -> None:
     """With NODE, it also tests the path outside the tunnel, and tries for a direct path if the tunnel is relayed.
 
-    Needs root or the agent's group. The exit status is 4 if a tunnel does not work.
+    Needs root or the agent's group. The exit status is 4 if a node does not answer.
     """
     status = daemon.get(NodeStatus)
     wanted = node and Name(node)
@@ -106,10 +106,10 @@ def ping(node: str | None, daemon: Daemon) -> None:
         answer = Proof(measure_round_trip(outer) or peers[0].rtt_ms)
         result = _describe_proof(answer) if answer.works or can_ping(outer) else f"not tested: {describe_ping_ban()}"
         click.echo(f"{wanted} outside the tunnel ({outer}): {result}")
-    broken = [name for name, proof in proofs.items() if not proof.works]
+    broken = [name for name, proof in proofs.items() if proof.answer_ms is None]
     if broken:
         raise ProblemFound(
-            f"the tunnel to {abbreviate_list(broken)} does not work; to see why, run: sudo wesher why "
+            f"no answer through the tunnel from {abbreviate_list(broken)}; to see why, run: sudo wesher why "
             f"{broken[0].argument}"
         )
 

@@ -11,7 +11,7 @@ from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
 from wesher.fleet import terminal
-from wesher.fleet.commands import census
+from wesher.fleet.commands import census, firewalls
 from wesher.fleet.commands.effects import Exposure, describe_sources
 from wesher.fleet.commands.members import MemberCheck, Verdict, check_members
 from wesher.fleet.local.project import Project, Selection, list_logins
@@ -73,6 +73,8 @@ def access(project: Project, words: Sequence[str], *, as_json: bool) -> None:
         else:
             table = terminal.Table(("NODE", "DESTINATION", "PORTS", "RULE", "ADMITS"), [one.row for one in found])
             terminal.show(table, *members.describe())
+        chosen = {name: facts[name] for name in selection.chosen if name in facts}
+        firewalls.quote_closed_ports(file, chosen, with_notes=True)
         session.require(session.hosts, "rules and guests may be missing")
         if not words:
             census.require_all_listed(nodes.values(), inventory)

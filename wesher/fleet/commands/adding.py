@@ -13,7 +13,7 @@ from typing import Final
 
 from privhelper.addressing import Address, is_derived
 from wesher.fleet import terminal
-from wesher.fleet.commands import census, effects
+from wesher.fleet.commands import census, effects, firewalls
 from wesher.fleet.commands.invitations import Inviter
 from wesher.fleet.commands.releases import UPLOAD_TIMEOUT_S, Release, fetch_installer
 from wesher.fleet.commands.signing import Signing, check_is_owner
@@ -119,9 +119,8 @@ class Adding:
         """`found` are the new hosts. If there is no mesh yet, the `founder` among them starts it."""
         session, inventory, names = self.session, self.file.inventory, [*found]
         session.log_in(list_logins(inventory))
-        members = census.list_running(
-            session.survey([one for one in session.hosts if one not in found], with_statements=True)
-        )
+        others = session.survey([one for one in session.hosts if one not in found], with_statements=True)
+        members = census.list_running(others)
         present = census.list_running({name: facts for name, facts in found.items() if facts})
         signing = Signing.open(self.project.key, inventory, members | present)
         # These only get a login. Anything else would be a change without a trial.
@@ -132,9 +131,16 @@ class Adding:
             signing.check_is_obeyed(members.values())
         if new := {name: facts for name, facts in found.items() if name not in joined}:
             self._prepare(signing, new)
+            self._install([name for name, facts in new.items() if facts is None], members)
+            others |= session.each(
+                "reading its firewall", lambda host: host.ask(GetFacts(net=inventory.net), Facts), names
+            )
+            session.require(names, "nothing was signed")
+            firewalls.confirm_lost_logins(self.file, session.hosts, others, new)
             self._bring_up(new, members, founder)
         facts = session.each("checking its settings", partial(self._check, new=new), names)
         session.require(names, "nothing was signed")
+        firewalls.quote_closed_ports(self.file, facts, with_notes=True)
         signing.nodes = members | census.list_running(facts)
         for name, node in census.list_running(facts).items():
             if name in joined:
@@ -168,20 +174,20 @@ class Adding:
         problem = "the file has access rules, but none for"
         effects.confirm_opening(overlooked, self.choices.may_open, problem, yes=self.choices.yes)
 
-    def _bring_up(self, new: Mapping[str, Facts | None], members: Mapping[str, Running], founder: str) -> None:
+    def _install(self, bare: Sequence[str], members: Collection[str]) -> None:
+        session = self.session
+        if self.release is not None:
+            session.each(f"installing wesher {self.release.version}", self.release.install, bare, _MAX_INSTALLATIONS)
+        elif bare:
+            if (source := self.choices.installer_from) not in members:
+                raise CommandError(f"{source} is not a node of the mesh that answers; see: wesher-owner status")
+            installer = session.one("packing its wesher", fetch_installer, source, "nothing was changed")
+            install = partial(Host.run_ok, words=["sh"], data=installer, timeout_s=UPLOAD_TIMEOUT_S)
+            session.each(f"installing the wesher of {source}", install, bare, _MAX_INSTALLATIONS)
+        session.require(bare, "nothing was signed")
+
+    def _bring_up(self, new: Collection[str], members: Mapping[str, Running], founder: str) -> None:
         session, consequence = self.session, "nothing was signed"
-        if bare := [name for name, facts in new.items() if facts is None]:
-            if self.release is not None:
-                session.each(
-                    f"installing wesher {self.release.version}", self.release.install, bare, _MAX_INSTALLATIONS
-                )
-            else:
-                if (source := self.choices.installer_from) not in members:
-                    raise CommandError(f"{source} is not a node of the mesh that answers; see: wesher-owner status")
-                installer = session.one("packing its wesher", fetch_installer, source, "nothing was changed")
-                install = partial(Host.run_ok, words=["sh"], data=installer, timeout_s=UPLOAD_TIMEOUT_S)
-                session.each(f"installing the wesher of {source}", install, bare, _MAX_INSTALLATIONS)
-            session.require(bare, consequence)
         if founder in new:
             members = {founder: session.one("starting the mesh", self._found, founder, consequence)}
         if others := [name for name in new if name != founder]:

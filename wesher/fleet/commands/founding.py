@@ -12,7 +12,7 @@ from typing import Final
 
 from privhelper.addressing import Network
 from wesher.fleet import terminal
-from wesher.fleet.commands import census, stepwise
+from wesher.fleet.commands import census, firewalls, stepwise
 from wesher.fleet.commands.adding import START_TIMEOUT_S, Adding, Choices, inspect_host
 from wesher.fleet.commands.signing import Signing, pool_statements
 from wesher.fleet.local.editor import Editor
@@ -71,6 +71,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
         if nodes:
             with noting("init did not finish, so the mesh may accept unapproved nodes. Run the same command again."):
                 _adopt(project, session, file.inventory, nodes, unsigned, yes=choices.yes)
+            firewalls.quote_closed_ports(file, {name: one for name in nodes if (one := found[name])}, with_notes=True)
         if new:
             with noting("init did not finish. Run the same command again."):
                 Adding(project, session, file, choices, release).run(new, founder)

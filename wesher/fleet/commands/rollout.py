@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from wesher.fleet import terminal
-from wesher.fleet.commands import census, effects
+from wesher.fleet.commands import census, effects, firewalls
 from wesher.fleet.commands.members import MemberCheck, check_members, list_tokens
 from wesher.fleet.commands.status import find_deviations, list_drift
 from wesher.fleet.commands.tunnels import TunnelWatch, quote_losses
@@ -74,6 +74,7 @@ class Rollout:
             terminal.warn(doubt)
         for name, plan in plans.items():
             terminal.quote(name, plan.answer.warnings)
+        firewalls.quote_closed_ports(self.file, {name: self.facts[name] for name in plans})
         for name in self.containers:
             variables = " ".join(f"{one.option.env_var}={one.new}" for one in self.plans[name].update.changes)
             terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Collection, Iterator, Sequence, Set
+from dataclasses import asdict, dataclass, replace
+from typing import Final
 
 from wesher.fleet import terminal
 from wesher.fleet.commands import census
@@ -19,7 +21,9 @@ from wesher.settings.changes import BY_VARIABLE, list_differences
 from wesher.settings.inventory import Inventory
 from wesher.settings.mesh_file import ALLOW, MeshFile
 from wesher.settings.policy import parse_rules
-from wesher.text import Colour, Span, abbreviate_list
+from wesher.text import SHOWN_NAME, Colour, Span, abbreviate_list
+
+_COLOURS: Final = {"ok": None, "alive": None, "affected": Colour.DOUBTFUL}
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +41,11 @@ class NodeReport:
     wide_open: bool | None = None
     drift: Sequence[str] | None = None
     problems: Sequence[str] = ()
+    warnings: Sequence[str] = ()
 
     @property
     def row(self) -> tuple[object, ...]:
-        state = Span(self.state, None if self.state in ("ok", "alive") else Colour.WRONG)
+        state = Span(self.state, _COLOURS.get(self.state, Colour.WRONG))
         peers = "" if self.peers is None else f"{self.peers_alive}/{self.peers}"
         rules = Span("wide open", Colour.DOUBTFUL) if self.wide_open else "" if self.rules is None else self.rules
         drift = Span(f"differs: {', '.join(self.drift)}", Colour.DOUBTFUL) if self.drift else "matches"
@@ -70,6 +75,8 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
             for name in selection.chosen
         ]
         session.require(selection.logins, "the status is incomplete")  # those that were only needed to ask a member
+    firewalled = {name for name, one in health.items() if one.is_firewalled}
+    reports = [_attribute_to_firewalls(one, firewalled) for one in reports]
     unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
     others = [_report_member(one, is_unlisted=one.member.name in unlisted) for one in members.findings]
     waiting = sorted({str(one.name) for node in nodes.values() for one in node.applicants})
@@ -80,8 +87,8 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
         headings = "NODE", "STATE", "ADDRESS", "VERSION", "PEERS", "RULES", "FILE"
         terminal.show(terminal.Table(headings, [one.row for one in reports]), *_describe_members(members))
         terminal.show(*_describe_waiting(waiting))
-        for report in (*reports, *others):
-            terminal.quote(report.name, report.problems)
+        for report in sorted((*reports, *others), key=lambda one: one.name not in firewalled):
+            terminal.quote(report.name, (*report.problems, *(f"warning: {text}" for text in report.warnings)))
         for text in (one for name, node in nodes.items() for one in find_deviations(inventory, name, node).values()):
             terminal.warn(text)
     has_drift = any(one.drift for one in reports) or any(one.is_failure for one in members.findings)
@@ -136,6 +143,21 @@ def _report_node(file: MeshFile, facts: Facts, owners: Collection[bytes], health
         wide_open=is_wide_open(rules),
         drift=[*drift, *deviations],
         problems=problems,
+        warnings=health.warnings[: terminal.MAX_REMARKS],
+    )
+
+
+def _attribute_to_firewalls(report: NodeReport, firewalled: Set[str]) -> NodeReport:
+    """A node whose firewall has closed still reaches the others, so it is they who see the symptoms. If that is all
+    that this one reports, point to the cause instead."""
+    named = [
+        firewalled & {*re.findall(SHOWN_NAME, text.partition(";")[0].replace(": ", " "))} for text in report.problems
+    ]
+    if report.state != "problem" or report.name in firewalled or not all(named):
+        return report
+    culprits = abbreviate_list(sorted({name for names in named for name in names}))
+    return replace(
+        report, state="affected", problems=[f"its problems all involve {culprits}, so fix the firewall there first"]
     )
 
 

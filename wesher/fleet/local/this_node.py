@@ -46,5 +46,11 @@ def find_held_address(name: str) -> str:
     return next((words[0] for words in lines if words[1] == name.lower() and not words[0].startswith("#")), "")
 
 
+def has_own_hosts_line(name: str) -> bool:
+    """Return whether the user has put `name` into the hosts file, in which case wesher doesn't."""
+    lines = (line for line in read_text(HOSTS_FILE).lower().splitlines() if "automatically by wesher" not in line)
+    return any(name.lower() in line.partition("#")[0].split()[1:] for line in lines)
+
+
 def _list_members() -> Any:
     return json.loads(exchange(["wesher", "members", "--json"]).output)["members"]
