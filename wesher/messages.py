@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from wesher.advice import adapt_commands
 from wesher.journal import JOURNAL, Priority, file_identity, is_journal, journal_prefix
+from wesher.screen import format_prose, making_room
 
 
 class UserError(Exception):
@@ -43,12 +44,6 @@ class NeedsForce(CommandError):
         self.reason = reason
 
 
-def tell_progress(text: str) -> None:
-    """Say what the command is waiting for."""
-    with suppress(OSError):
-        print(f"{text} ...", file=sys.stderr, flush=True)
-
-
 def warn(text: str) -> None:
     _print_message("warning", text, Priority.WARNING)
 
@@ -59,8 +54,9 @@ def error(text: str) -> None:
 
 
 def _print_message(kind: str, text: str, priority: Priority) -> None:
-    with suppress(OSError):  # a lost terminal must not stop the work halfway
-        print(f"{journal_prefix(priority)}wesher: {kind}: {adapt_commands(text)}", file=sys.stderr, flush=True)
+    message = f"{journal_prefix(priority)}wesher: {kind}: {adapt_commands(text)}"
+    with suppress(OSError), making_room():  # a lost terminal must not stop the work halfway
+        print(format_prose(message, sys.stderr), file=sys.stderr, flush=True)
 
 
 def explain_open_error(error: OSError, path: str) -> str:

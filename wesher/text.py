@@ -25,6 +25,15 @@ _MAX_COLUMN_CHARS: Final = 64
 _UNPRINTABLE: Final = re.compile(r"[^ -~]")
 _UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 
+_COMMAND: Final = (
+    r"(?:\b(?:run|see|again|works)(?: (?:this|it|on)\b[^;:`]*)?: "
+    r"|: (?=sudo (?!is )|wesher-owner [a-z]|systemctl |ip -))"
+    r"(.+?(?:;(?= (?:if|to|or|otherwise)\b)|$))"
+)
+"""A message has its commands either in backticks, or after a colon at the end of a clause. This finds the latter."""
+
+_WORD: Final = r"(?:`[^`]*`|\S)+"
+
 
 def escape_name(text: str) -> str:
     """Return a node's name as it is always displayed. Nodes choose their own names and could hide a command in one, so
@@ -57,8 +66,9 @@ def abbreviate_list(texts: Sequence[object], limit: int = 8, separator: str = ",
 
 
 class Colour(StrEnum):
-    """The values are click.style's names."""
+    """The values are rich's names."""
 
+    HEADING = "bold"
     WRONG = "red"
     DOUBTFUL = "yellow"
 
@@ -103,8 +113,9 @@ def _measure_columns(rows: Sequence[Sequence[str]]) -> list[int]:
     return [min(max(map(len, column)), _MAX_COLUMN_CHARS) for column in zip(*rows, strict=True)]
 
 
-def fold(parts: Sequence[str], max_width: int | None, separator: str = " ") -> Iterator[str]:
-    """Join `parts` into lines of at most `max_width` characters, indenting all but the first. A part is never split."""
+def fold(parts: Sequence[str], max_width: int | None, separator: str = " ", indent: int = 2) -> Iterator[str]:
+    """Join `parts` into lines of at most `max_width` characters, indenting all but the first. A part is never split, so
+    a long one gets the least indentation."""
     if max_width is None:
         yield separator.join(parts)
         return
@@ -114,8 +125,39 @@ def fold(parts: Sequence[str], max_width: int | None, separator: str = " ") -> I
             line += separator + part
         else:
             yield line
-            line = f"  {part.lstrip()}"
+            line = " " * (indent if indent + len(part) <= max_width else min(indent, 2)) + part.lstrip()
     yield line
+
+
+def split_words(text: str) -> list[str]:
+    """Split a message at the spaces where a line may end. A command counts as one word, so that it can be copied."""
+    words, start = [], 0
+    for found in re.finditer(_COMMAND, text):
+        words += [*re.findall(_WORD, text[start : found.start(1)]), found[1]]
+        start = found.end()
+    return [*words, *re.findall(_WORD, text[start:])]
+
+
+def wrap(text: str, max_width: int | None, label: str = "") -> list[str]:
+    """Break a message into lines. The first starts with `label`, and the others are indented to match."""
+    if max_width is None or len(label + text) <= max_width:
+        return [label + text]
+    first, *rest = split_words(text) or [""]
+    margin = label + text[: -len(text.lstrip())]
+    return [*fold([margin + first, *rest], max_width, indent=len(label) or len(margin) + 2)]
+
+
+def format_columns(
+    rows: Sequence[Sequence[str]], colours: Iterable[Colour | None], max_width: int | None
+) -> Iterator[Line]:
+    """Yield a table without headings, whose last column has messages. Each row's colour is for its first cell."""
+    widths = _measure_columns(rows)
+    for (*cells, text), colour in zip(rows, colours, strict=True):
+        first, *rest = wrap(
+            text, max_width, "".join(f"{cell:{width}}  " for cell, width in zip(cells, widths, strict=False))
+        )
+        yield [Span(cells[0], colour), Span(first.removeprefix(cells[0]))]
+        yield from rest
 
 
 def shorten(text: str, max_chars: int) -> str:

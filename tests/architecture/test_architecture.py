@@ -17,7 +17,7 @@ Graph = Mapping[str, Set[str]]
 LAYERS = tuple(  # each may import only those before it
     f"wesher.{name}"
     for name in """
-    version caches text advice faults bounded_json journal log messages
+    version caches text advice faults bounded_json journal log screen messages
     wire swim mesh options destinations
     host control gateway agent launcher owner diagnosis check settings joining installer fleet cli __main__
     """.split()

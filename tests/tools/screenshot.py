@@ -18,12 +18,21 @@ from tests.e2e.mesh import CLUSTER_KEY_TEXT, KEY_FILE, managed_names, rename
 from tests.lab import Backbone, Lab, Node, Router, make_public, until, wesher_command
 from tests.lab.demo import add_users, describe_processes
 from tests.lab.terminal import run_on_terminal
+from wesher.screen import ERASE_LINE
 
 COLUMNS: Final = 100
 MAX_LINES: Final = 24
 SETTLE_S: Final = 20  # until the round-trip times no longer reflect the load of starting up
 CELL_WIDTH, LINE_HEIGHT, MARGIN = 8.5, 20, 20  # pixels, for a 14 px font
-COLOURS: Final = {"0": "#e6edf3", "31": "#ff7b72", "32": "#3fb950", "33": "#d29922", "34": "#79c0ff", "90": "#9198a1"}
+COLOURS: Final = {
+    "0": "#e6edf3",
+    "1": "#ffffff",
+    "31": "#ff7b72",
+    "32": "#3fb950",
+    "33": "#d29922",
+    "34": "#79c0ff",
+    "90": "#9198a1",
+}
 """By ANSI code."""
 
 INSTALL: Final = """
@@ -54,6 +63,7 @@ def type_command(node: Node, command: str, comment: str, *expected: str) -> list
     """Return the lines on the screen, with ANSI colours. Fail unless the output contains all that is `expected`."""
     session = run_on_terminal(node.inside.enter("sh", "-c", f"stty cols {COLUMNS} rows {MAX_LINES}; {command}"), {})
     output = session.screen.encode("latin-1").decode()
+    output = re.sub(f".*{re.escape(ERASE_LINE)}", "", output)
     assert session.status == 0, f"{command}: exit {session.status}"
     assert all(text in output for text in expected), f"{command}: expected {expected}"
     return [f"\x1b[34m{node.name}$\x1b[0m {command}  \x1b[90m# {comment}", *output.splitlines()]
@@ -89,7 +99,8 @@ def draw(lines: Sequence[str]) -> str:
         '<rect width="100%" height="100%" rx="8" fill="#151b23"/>',
     ]
     for number, row in enumerate(rows):
-        spans = "".join(f'<tspan fill="{colour}">{escape(text)}</tspan>' for colour, text in row)
+        weight = ' font-weight="bold"' * any(colour == COLOURS["1"] for colour, _ in row)
+        spans = "".join(f'<tspan fill="{colour}"{weight}>{escape(text)}</tspan>' for colour, text in row)
         if spans:
             svg.append(
                 f'<text x="{MARGIN}" y="{MARGIN + 15 + number * LINE_HEIGHT}" xml:space="preserve">{spans}</text>'

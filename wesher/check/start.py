@@ -45,6 +45,7 @@ from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.nat import AddressAnswer, choose_answer, is_private_path, is_proxied
 from wesher.mesh.saved_state import SavedState
 from wesher.swim.io import Endpoint, make_endpoint
+from wesher.text import Colour, Line, format_columns, replace_unprintable
 from wesher.wire.extensions import AddressReport
 
 StartFailure = LaunchError | BadKeyFile | StartError
@@ -86,11 +87,11 @@ def error(text: str) -> tuple[Level, str]:
     return Level.ERROR, text
 
 
-def format_findings(findings: Sequence[Finding]) -> Iterator[str]:
-    """Yield one line per finding, in aligned columns."""
-    widths = max(map(len, Level)), max(len(finding.what) for finding in findings)
-    for level, what, text in findings:
-        yield f"{level:<{widths[0]}}  {what:<{widths[1]}}  {text}"
+def format_findings(findings: Sequence[Finding], max_width: int | None = None) -> Iterator[Line]:
+    """Yield the table that `wesher check` prints."""
+    width, colours = max(map(len, Level)), {Level.WARNING: Colour.DOUBTFUL, Level.ERROR: Colour.WRONG}
+    rows = [(level.ljust(width), what, replace_unprintable(text)) for level, what, text in findings]
+    return format_columns(rows, (colours.get(one.level) for one in findings), max_width)
 
 
 class Component(Flag):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -12,7 +11,8 @@ from typing import Final, TypeVar
 import click
 
 from wesher.host.reader import delegate
-from wesher.text import Line, Name, abbreviate_list
+from wesher.screen import ERASE_LINE, format_prose, has_colours, making_room, measure_width, paint
+from wesher.text import Colour, Line, Name, abbreviate_list, format_table
 
 POLL_INTERVAL_S: Final = 0.3  # between two queries for the nodes' progress
 
@@ -30,23 +30,36 @@ def style_line(line: Line) -> str:
     """Return `line` with ANSI escapes for its colours."""
     if isinstance(line, str):
         return line
-    return "".join(click.style(text, fg=colour) if colour else text for text, colour in line)
+    return "".join(paint(text, colour) for text, colour in line)
 
 
 def show_text(text: str) -> None:
-    """Print styled text. The colours are stripped unless the output is a terminal and the user wants them
-    (https://no-color.org)."""
-    is_plain = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM") == "dumb"
-    click.echo(text, color=False if is_plain else None)
+    """Print text that has been laid out and styled. The colours are stripped unless the user wants them."""
+    click.echo(text, color=has_colours(sys.stdout))
+
+
+def show_table(rows: Sequence[Sequence[str]]) -> None:
+    """The first row holds the headings."""
+    heading, *lines = format_table(rows)
+    show_text("\n".join([paint(heading, Colour.HEADING), *lines]))
+
+
+def show(prose: str) -> None:
+    """Print a command's result. Data, such as JSON or a token, goes through click.echo instead."""
+    with making_room():
+        click.echo(format_prose(prose, sys.stdout))
+
+
+def say(prose: str) -> None:
+    """Print anything else, on standard error."""
+    with making_room():
+        click.echo(format_prose(prose, sys.stderr), err=True)
 
 
 @delegate
 def _get_width() -> int | None:
     """Return the terminal's width in characters, or None if the output isn't a terminal."""
-    try:
-        return os.get_terminal_size(sys.stdout.fileno()).columns or 80  # a serial console reports 0 columns
-    except (OSError, ValueError):
-        return None
+    return measure_width(sys.stdout) or (80 if sys.stdout.isatty() else None)
 
 
 def wait_for_nodes(
@@ -82,7 +95,7 @@ def _show_progress(texts: Iterable[str], *, is_terminal: bool) -> None:
     for text, _ in groupby(texts):
         if is_terminal:  # a line that wraps cannot be replaced
             fits = text[: (_get_width() or 80) - 1]
-            click.echo(f"\r\x1b[K{fits}", nl=False, color=True)
+            click.echo(ERASE_LINE + fits, nl=False, color=True)
         else:
             click.echo(text)
     if is_terminal:

@@ -19,7 +19,7 @@ from wesher.diagnosis.health import MIN_MISSED_PINGS, SESSION_LIFETIME_S, classi
 from wesher.diagnosis.probes import EndpointResult, compute_overlay_mtu
 from wesher.diagnosis.proof import Proof
 from wesher.faults import Diagnosis, Fault
-from wesher.text import Colour, Line, Name, Span, format_duration
+from wesher.text import Colour, Line, Name, format_columns, format_duration
 
 _SAFE_PACKET_BYTES: Final = 1360  # nearly every path on the internet carries packets of this size
 _LOWEST_MTU: Final = 576
@@ -400,9 +400,8 @@ def find_cause(steps: Mapping[str, Step]) -> Diagnosis | None:
     return next((step.fault for step in steps.values() if step.fault is not None), None)
 
 
-def format_steps(steps: Mapping[str, Step]) -> Iterator[Line]:
+def format_steps(steps: Mapping[str, Step], max_width: int | None = None) -> Iterator[Line]:
     """Yield the table that `wesher why` prints."""
-    widths = max(map(len, _LABELS.values())), max(map(len, steps))
-    for name, step in steps.items():
-        text = f"{_LABELS[step.state]:<{widths[0]}}  {name:<{widths[1]}}  {step.text}"
-        yield [Span(text, _COLOURS.get(step.state))]
+    width = max(map(len, _LABELS.values()))
+    rows = [(_LABELS[step.state].ljust(width), name, step.text) for name, step in steps.items()]
+    return format_columns(rows, (_COLOURS.get(step.state) for step in steps.values()), max_width)

@@ -8,9 +8,11 @@ node could pose a harmless question of its own, and let the answer fall on the r
 from __future__ import annotations
 
 import getpass
-import os
+import json
+import re
 import sys
 import termios
+import textwrap
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
@@ -22,7 +24,8 @@ from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from rich.text import Text
 
 from wesher.messages import CommandError
-from wesher.text import Span, abbreviate_list, replace_unprintable, shorten
+from wesher.screen import format_prose, has_colours, is_animated, measure_width, paint_labels
+from wesher.text import Span, abbreviate_list, fold, replace_unprintable, shorten, wrap
 
 MAX_REMARKS: Final = 24  # per node and occasion
 _MAX_REMARK_CHARS: Final = 1000
@@ -45,6 +48,16 @@ Shown = Table | str
 def show(*parts: Shown) -> None:
     """Print a command's result."""
     _write(sys.stdout, parts)
+
+
+def show_verbatim(*lines: str) -> None:
+    """Print a result that is not prose, and so must not be wrapped."""
+    for line in lines:
+        print(replace_unprintable(line).rstrip(), flush=True)
+
+
+def show_json(value: object) -> None:
+    show_verbatim(json.dumps(value))
 
 
 def say(*parts: Shown) -> None:
@@ -76,31 +89,50 @@ def quote(name: str, remarks: Iterable[object]) -> None:
 
 def show_remarks() -> None:
     """Show each remark once, after the names of all nodes that have made it."""
-    rows = [(f"{abbreviate_list([*names], 3)}:", text) for text, names in _remarks.items()]
+    remarks = [(f"{abbreviate_list([*names], 3)}:", replace_unprintable(text)) for text, names in _remarks.items()]
     _remarks.clear()
-    say(Table((), rows))
+    indent = 2 + max((len(label) for label, _ in remarks), default=0)
+    with suppress(OSError):
+        for label, text in remarks:
+            lines = _fold_remark(replace_unprintable(label).ljust(indent), text, measure_width(sys.stderr))
+            print(paint_labels("\n".join(lines), sys.stderr), file=sys.stderr, flush=True)
+
+
+def _fold_remark(label: str, text: str, max_width: int | None) -> Iterator[str]:
+    """No line may overflow, or its rest could pass for another node's. So a command that is wider than the terminal
+    goes on after a backslash, and can still be pasted whole."""
+    for line in wrap(text, max_width, label):
+        pieces = [line]
+        if max_width is not None and len(line) > max_width:
+            command, _, comment = line.partition("  # ")
+            words = re.findall(r"^ *\S+|(?:'[^']*'|\S)+", command) or [""]
+            *continued, last = fold(words, max_width - 2, indent=4)
+            pieces = [*(f"{one} \\" for one in continued), last, *[f"  # {comment}"] * bool(comment)]
+        for piece in pieces:
+            yield from textwrap.wrap(
+                piece, max_width or _LOG_WIDTH_CHARS, subsequent_indent="    ", break_on_hyphens=False
+            )
 
 
 def _write(stream: TextIO, parts: Sequence[Shown]) -> None:
-    console = _make_console(stream)
-    with console.capture() as capture:
-        for part in parts:
-            if isinstance(part, str):
-                console.print(replace_unprintable(part), soft_wrap=True)
-            elif part.rows:
+    for part in parts:
+        if isinstance(part, str):
+            print(format_prose(replace_unprintable(part).rstrip(), stream), file=stream)
+        elif part.rows:
+            console = _make_console(stream)
+            with console.capture() as capture:
                 console.print(_render(part))
-    stream.write("".join(f"{line.rstrip()}\n" for line in capture.get().splitlines()))
+            stream.write("".join(f"{line.rstrip()}\n" for line in capture.get().splitlines()))
     stream.flush()
 
 
 def _make_console(stream: TextIO) -> Console:
-    is_terminal, is_plain = stream.isatty(), bool(os.environ.get("NO_COLOR"))
-    width = (os.get_terminal_size(stream.fileno()).columns or None) if is_terminal else _LOG_WIDTH_CHARS
+    is_terminal = stream.isatty()
     return Console(
         file=stream,
         force_terminal=is_terminal,
-        color_system=None if is_plain else "auto",
-        width=width,
+        color_system="auto" if has_colours(stream) else None,
+        width=measure_width(stream) if is_terminal else _LOG_WIDTH_CHARS,
         height=None if is_terminal else 1,
         markup=False,
         emoji=False,
@@ -158,20 +190,16 @@ class _Steps:
 _steps: Final = _Steps()
 
 
-def _is_animated() -> bool:
-    return sys.stderr.isatty() and os.environ.get("TERM", "dumb") not in ("dumb", "unknown")
-
-
 def announce(names: Sequence[str], activity: str) -> None:
     """Say that a step begins, where `track` can't show it."""
-    if names and not _is_animated():
+    if names and not is_animated(sys.stderr):
         say(f"{abbreviate_list(names)}: {activity}")
 
 
 @contextmanager
 def track(name: str, activity: str) -> Iterator[None]:
     """On a terminal, show the host's step while it lasts. Print nothing meanwhile. Any thread may call this."""
-    if _is_animated():
+    if is_animated(sys.stderr):
         with _steps.showing(f"{name}: {activity}"):
             yield
     else:
@@ -181,7 +209,7 @@ def track(name: str, activity: str) -> Iterator[None]:
 @contextmanager
 def step(name: str, activity: str, *, may_ask: bool = False) -> Iterator[None]:
     """Like `announce` and `track` together. If ssh `may_ask` meanwhile, the step stays a plain line."""
-    if may_ask or not _is_animated():
+    if may_ask or not is_animated(sys.stderr):
         say(f"{name}: {activity}")
     with nullcontext() if may_ask else track(name, activity):
         yield
@@ -201,7 +229,7 @@ def ask(question: str, *parts: Shown) -> bool:
     with open("/dev/tty", encoding="utf-8", errors="replace") as keyboard, open("/dev/tty", "w") as screen:
         _write(screen, parts)
         termios.tcflush(keyboard, termios.TCIFLUSH)  # it may answer a question that a server has faked (F-120)
-        print(f"{replace_unprintable(question)} [y/N] ", end="", file=screen, flush=True)
+        print(format_prose(f"{replace_unprintable(question)} [y/N]", screen) + " ", end="", file=screen, flush=True)
         return keyboard.readline().strip().lower() in ("y", "yes")
 
 

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TextIO, TypeVar
 
 from wesher.host.signals import signal_when_pipe_closes
 from wesher.messages import UserError, error
+from wesher.screen import measure_width
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -41,10 +42,10 @@ _MAX_RECORD_BYTES: Final = 1 << 15
 _MAX_THREADS: Final = 32  # `status --check` has at most twelve pings in flight
 
 _CONTROL_CHARACTER: Final = re.compile(
-    r"(\x1b\[(?:0|3[0-7])m|\r\x1b\[K|\x1b\[2J\x1b\[1;1H)|[\x00-\x08\x0b-\x1f\x7f-\x9f]"
+    r"(\x1b\[(?:[01]|3[0-7])m|\r\x1b\[K|\x1b\[2J\x1b\[1;1H)|[\x00-\x08\x0b-\x1f\x7f-\x9f]"
 )
-"""The group matches what the commands use: colours, and clearing the line or the screen. Other sequences could make a
-terminal type an answer into root's shell, or change its clipboard."""
+"""The group matches what the commands use: bold, colours, and clearing the line or the screen. Other sequences could
+make a terminal type an answer into root's shell, or change its clipboard."""
 
 _T = TypeVar("_T")
 
@@ -223,7 +224,7 @@ def _detach(channel: int, interrupted: int) -> None:
     """Give up the terminal and root's files. With a descriptor of the terminal, even in another session, the reader
     could catch a password. Root's process interrupts it through a pipe, because that takes no CAP_KILL."""
     os.setsid()
-    sys.stdout, sys.stderr = _open_output(sys.stdout, _print_output), _open_output(sys.stderr, _print_error)
+    sys.stdout, sys.stderr = _TextOutput(sys.stdout, _print_output), _TextOutput(sys.stderr, _print_error)
     nothing = os.open(os.devnull, os.O_RDWR)
     for fd in {*map(int, os.listdir("/proc/self/fd"))} - {channel, interrupted, nothing}:
         os.dup2(nothing, fd)  # the object that owns a closed descriptor would later close its successor
@@ -291,9 +292,13 @@ class _Output(io.RawIOBase):
         return len(piece)
 
 
-def _open_output(former: TextIO, send: Callable[[bytes], None]) -> TextIO:
-    buffer = io.BufferedWriter(_Output(send, is_terminal=former.isatty()))
-    return io.TextIOWrapper(buffer, "utf-8", "backslashreplace", line_buffering=True)
+class _TextOutput(io.TextIOWrapper):
+    """Takes the place of the `former` stream. `columns` is for `measure_width`."""
+
+    def __init__(self, former: TextIO, send: Callable[[bytes], None]) -> None:
+        buffer = io.BufferedWriter(_Output(send, is_terminal=former.isatty()))
+        super().__init__(buffer, "utf-8", "backslashreplace", line_buffering=True)
+        self.columns = measure_width(former)
 
 
 # --- Root's side

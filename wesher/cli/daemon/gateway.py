@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 import click
 
 from wesher.cli.options import OptionType
+from wesher.cli.terminal import show
 from wesher.gateway import upkeep, watcher
 from wesher.gateway.guests import describe_reach
 from wesher.gateway.rules import Forwarding
@@ -53,9 +54,9 @@ def gateway(routes: Sequence[Route] | None, interface: str | None, remove: bool,
             forwarding = Forwarding([one._replace(subnets=()) for one in forwarding.overlays])
         outcome = upkeep.apply(forwarding)
         if not mistakes:
-            click.echo("\n".join(_describe_forwarding(forwarding, outcome)))
+            show("\n".join(_describe_forwarding(forwarding, outcome)))
         if not watch and not has_systemd() and any(one.subnets for one in forwarding.overlays):
-            click.echo(
+            show(
                 "this host has no systemd, so keep `sudo wesher gateway --watch` running; without it, the gateway "
                 f"counts as unhealthy after {VERDICT_LIFETIME_S:.0f} s"
             )

@@ -433,7 +433,7 @@ def list_owners(project: Project) -> None:
 @click.pass_obj
 def keygen(project: Project) -> None:
     """Print your public key for `owners add`, and create the key if you have none."""
-    terminal.show(project.key.create_if_missing().line)
+    terminal.show_verbatim(project.key.create_if_missing().line)
 
 
 @owners.command("add")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from wesher.cli.options import complete_missing_member, pass_daemon
+from wesher.cli.terminal import show
 from wesher.control.command_answers import Forgotten
 from wesher.control.daemon import Daemon
 from wesher.owner.reminders import find_member, remind_of_approval
@@ -30,4 +31,4 @@ def forget(name: str, daemon: Daemon) -> None:
     else:
         daemon.post(Forgotten, {"name": name})
         done = f"this node has forgotten {escape_name(name)}; the other nodes will do the same"
-    click.echo("\n".join([done, *remind_of_approval(member)]))
+    show("\n".join([done, *remind_of_approval(member)]))

@@ -6,6 +6,7 @@ import click
 
 from wesher.advice import adapt_commands
 from wesher.cli.options import pass_daemon
+from wesher.cli.terminal import show
 from wesher.cli.troubleshooting.status import read_guests_file
 from wesher.control.client import DaemonNotRunning
 from wesher.control.command_answers import Left
@@ -49,6 +50,6 @@ def leave(daemon: Daemon) -> None:
     if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
         raise failure
     for line in (done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):
-        click.echo(adapt_commands(line))
+        show(adapt_commands(line))
     if read_guests_file():
-        click.echo(adapt_commands("this host still serves its guests; see: sudo wesher guest list"))
+        show(adapt_commands("this host still serves its guests; see: sudo wesher guest list"))

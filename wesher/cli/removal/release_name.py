@@ -11,6 +11,7 @@ from typing import Final
 import click
 
 from wesher.cli.options import pass_daemon
+from wesher.cli.terminal import show
 from wesher.control.daemon import Daemon
 from wesher.host.programs import run_program
 from wesher.host.running_helper import find_helper, list_hosts_files
@@ -39,7 +40,7 @@ def release_name(names: Sequence[str], daemon: Daemon) -> None:
     written = list_written_names(daemon.interface, hosts_files)
     if not names:
         held = sorted(f"{Name(one.name)}  {one.address}" for one in written if not one.has_tunnel)
-        click.echo("\n".join(held) or "no names are held")
+        show("\n".join(held) or "no names are held")
         return
     chosen = [one for name in names for one in _find_held(Name(name), written)]
     for name in (name for name in names if any(one.has_tunnel for one in _find_held(Name(name), written))):
@@ -49,7 +50,7 @@ def release_name(names: Sequence[str], daemon: Daemon) -> None:
     for one in chosen:
         if (one.name, one.path) in remaining:  # without an owner, a forgotten node takes its name with it
             _release(one, daemon.interface, key_dir)
-        click.echo(f"released {Name(one.name)}; until its tunnel is back, connections to that name are not encrypted")
+        show(f"released {Name(one.name)}; until its tunnel is back, connections to that name are not encrypted")
 
 
 def _find(name: Name, written: Sequence[WrittenName]) -> list[WrittenName]:

@@ -7,6 +7,7 @@ from contextlib import suppress
 import click
 
 from wesher.cli.options import complete_member, owner_key_option, pass_daemon
+from wesher.cli.terminal import show
 from wesher.control.daemon import Daemon
 from wesher.messages import CommandError
 from wesher.owner.encoding import make_unsigned_revocation, parse_public_key
@@ -42,9 +43,9 @@ def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None
     for key, word in targets.items():
         what = f"the token for {Name(word[:-1])}* and its nodes" if word.endswith("*") else str(Name(word))
         what = f"key {key}" if word == key else f"{what} (key {key})"
-        click.echo(f"revoked {what}" if key in missing else f"this node already has your revocation of {what}")
+        show(f"revoked {what}" if key in missing else f"this node already has your revocation of {what}")
     if missing and (reminder := remind_of_guests()):
-        click.echo(reminder)
+        show(reminder)
 
 
 def _find_keys_to_revoke(mesh: OwnedMesh, ledger: Ledger, word: str) -> set[str]:

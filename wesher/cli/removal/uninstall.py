@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from wesher.cli.internal.service import require_release
+from wesher.cli.terminal import show
 from wesher.host.signals import ignore_signals
 from wesher.installer.uninstall import uninstall as remove_installation
 from wesher.owner.reminders import remind_of_installed_approvals
@@ -17,11 +18,9 @@ def uninstall(purge: bool) -> None:
     wesher again. If wesher has replaced a Go wesher, that is restored. Needs root.
     """
     release, reminders = require_release(), remind_of_installed_approvals()
-    click.echo("Removing wesher. If you are logged in through the mesh, you will be cut off, but the removal finishes.")
+    show("Removing wesher. If you are logged in through the mesh, you will be cut off, but the removal finishes.")
     ignore_signals()
     remove_installation(release, purge=purge)
-    click.echo(
-        "wesher is removed." if purge else "wesher has been removed. Its state, keys, settings and users were kept."
-    )
+    show("wesher is removed." if purge else "wesher has been removed. Its state, keys, settings and users were kept.")
     for line in reminders:
-        click.echo(line)
+        show(line)

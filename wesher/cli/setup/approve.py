@@ -15,7 +15,7 @@ from privhelper.addressing import Address, Network, derive, is_derived
 from privhelper.owner import certificate_statement
 from wesher.cli.options import owner_key_option, pass_daemon
 from wesher.cli.setup.key import wait_option
-from wesher.cli.terminal import wait_for_nodes
+from wesher.cli.terminal import show, show_table, wait_for_nodes
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import ListedMember
 from wesher.control.daemon import Daemon
@@ -28,7 +28,7 @@ from wesher.owner.encoding import encode_key, make_unsigned_revocation, parse_no
 from wesher.owner.fingerprint import drop_address, matches_fingerprint, read_fingerprint
 from wesher.owner.ledger import KeyInUse, Ledger, find_free_address
 from wesher.owner.mesh import OwnedMesh, open_mesh
-from wesher.text import Name, abbreviate_list, format_table
+from wesher.text import Name, abbreviate_list
 
 _LIVE_STATES: Final = ("alive", "suspect")
 
@@ -90,9 +90,9 @@ def approve(
     if is_all:
         candidates, replaced = _show_approval_candidates(mesh, ledger), set[str]()
         if waiting := sorted({str(one.name) for one in daemon.get(NodeStatus).waiting}):
-            click.echo(f"skipped {abbreviate_list(waiting)}: a waiting node is only approved by name and fingerprint")
+            show(f"skipped {abbreviate_list(waiting)}: a waiting node is only approved by name and fingerprint")
         if not candidates:
-            click.echo("nothing was signed" if waiting else "no live node is waiting for approval")
+            show("nothing was signed" if waiting else "no live node is waiting for approval")
             return
         _confirm(f"Approve {'this node' if len(candidates) == 1 else f'these {len(candidates)} nodes'}?", yes=yes)
     else:
@@ -104,10 +104,10 @@ def approve(
         _check_candidate(mesh, ledger, candidates[0])
         replaced = _find_former_keys(ledger, candidates[0])
         if replaced:
-            click.echo(f"{candidates[0].name} was approved with key {' and '.join(replaced)}; that key will be revoked")
+            show(f"{candidates[0].name} was approved with key {' and '.join(replaced)}; that key will be revoked")
             _confirm("Continue?", yes=yes)
         elif name is None and mesh.is_delivered(candidates[0].certificate):
-            click.echo(f"{candidates[0].name} is already approved")
+            show(f"{candidates[0].name} is already approved")
             return
     mesh.sign_and_send([*map(make_unsigned_revocation, sorted(replaced)), *(one.certificate for one in candidates)])
     signed = [f"signed {one.name.raw} {one.address} {encode_key(one.public_key)}" for one in candidates]
@@ -118,7 +118,7 @@ def approve(
         return len(candidates), [one.name for one in candidates if (one.name, encode_key(one.public_key)) not in there]
 
     if late := wait_for_nodes(find_unapproved, "approved", wait):
-        click.echo(f"offline: {abbreviate_list(late)}; the mesh keeps the approval until the node joins")
+        show(f"offline: {abbreviate_list(late)}; the mesh keeps the approval until the node joins")
 
 
 def _select_for_this_node(mesh: OwnedMesh, ledger: Ledger) -> Ledger:
@@ -257,12 +257,12 @@ def _show_approval_candidates(mesh: OwnedMesh, ledger: Ledger) -> list[Candidate
                 command = _suggest(mesh, one)
                 raise CommandError(f"it was approved with a different key; if its key has changed, run: {command}")
         except CommandError as error:
-            click.echo(f"skipped {one.name}: {error}")
+            show(f"skipped {one.name}: {error}")
         else:
             chosen.append(one)
     rows = [(str(one.name), one.keys, describe_given_address(mesh.net, one.name, one.address)) for one in chosen]
     if rows:
-        click.echo("\n".join(format_table(rows)))
+        show_table(rows)
     return chosen
 
 

@@ -21,6 +21,7 @@ from privhelper.addressing import Network
 from wesher import messages
 from wesher.advice import adapt_commands
 from wesher.cli.options import complete_guest, pass_daemon
+from wesher.cli.terminal import say, show, show_table
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.firewall import find_closed_guest_port
 from wesher.gateway import guest_link
@@ -46,7 +47,7 @@ from wesher.host.systemd import has_systemd
 from wesher.launcher.wireguard.link import check_port
 from wesher.messages import CommandError
 from wesher.options import describe_value, parse_port, parse_subnet
-from wesher.text import Name, escape_name, format_duration, format_table
+from wesher.text import Name, escape_name, format_duration
 
 _T = TypeVar("_T")
 
@@ -184,7 +185,7 @@ def guest_add(
             guest_link.await_name_server(link.address.ip, before, after)
     click.echo(f"{settings}{picture}")
     hints = (*_list_next_steps(new, link, port, has_picture=bool(picture)), *_describe_rights(new, networks))
-    click.echo("\n".join(hints), err=True)
+    say("\n".join(hints))
     for problem in find_closed_guest_port(link.port):
         messages.warn(problem)
     for network in unrouted:
@@ -293,7 +294,10 @@ def guest_list(as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps({"guests": describe_guests(guests)}, indent=2))
         return
-    click.echo("\n".join(format_table(tabulate_guests(guests, "NAME"))) if guests else "this node has no guests")
+    if guests:
+        show_table(tabulate_guests(guests))
+    else:
+        show("this node has no guests")
     if guests and not guest_link.is_up():
         messages.warn(guest_link.describe_link_down())
 
@@ -315,9 +319,9 @@ def describe_guests(guests: Sequence[Guest]) -> list[dict[str, Any]]:
     ]
 
 
-def tabulate_guests(guests: Sequence[Guest], heading: str) -> list[tuple[str, ...]]:
+def tabulate_guests(guests: Sequence[Guest]) -> list[tuple[str, ...]]:
     """Return the rows of the guests' table, whose first column has this heading. Raises CommandError."""
-    rows: list[tuple[str, ...]] = [(heading, "ADDRESS", "HANDSHAKE", "ENDPOINT", "MAY REACH")]
+    rows: list[tuple[str, ...]] = [("GUEST", "ADDRESS", "HANDSHAKE", "ENDPOINT", "MAY REACH")]
     for one, entry in zip(guests, describe_guests(guests), strict=True):
         seen = entry["last_handshake_s"]
         age = "-" if seen is None else f"{format_duration(seen)} ago"
@@ -340,7 +344,7 @@ def guest_remove(name: str) -> None:
             guest_link.tear_down()
         else:
             guest_link.replace_file_and_apply(text, remove_guest(text, name))
-    click.echo(f"{name} no longer has access")
+    show(f"{name} no longer has access")
 
 
 @guest.command("serve-names", hidden=True)

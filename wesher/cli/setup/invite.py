@@ -19,6 +19,7 @@ import click
 from privhelper.addressing import Network
 from wesher.advice import adapt_commands, update_setup
 from wesher.cli.options import owner_key_option, pass_daemon
+from wesher.cli.terminal import say, show, show_table
 from wesher.control.command_answers import InvitationData
 from wesher.control.daemon import Daemon
 from wesher.host.clock import format_date
@@ -44,8 +45,8 @@ from wesher.owner.encoding import encode_key
 from wesher.owner.grants import parse_expiry, parse_pattern
 from wesher.owner.mesh import open_mesh
 from wesher.owner.tokens import issue_token, list_tokens
+from wesher.screen import format_prose
 from wesher.swim.io import is_private
-from wesher.text import format_table
 
 
 @click.command()
@@ -98,9 +99,10 @@ def invite(
     if is_list:
         if at or installer or pattern is not None:
             raise click.UsageError("--list creates no token; leave out the other options")
-        tokens = list_tokens(daemon)
-        table = format_table([("FOR", "RANGE", "KEY", "NODES", "EXPIRES"), *tokens])
-        click.echo("\n".join(table) if tokens else "there are no tokens")
+        if tokens := list_tokens(daemon):
+            show_table([("FOR", "RANGE", "KEY", "NODES", "EXPIRES"), *tokens])
+        else:
+            show("there are no tokens")
         return
     if not installer:
         _invite(daemon, at, None, pattern, range_text, expires, owner_key)
@@ -150,7 +152,7 @@ def _invite(
     public_addr = _parse_address(at, overlay_net)
     lacks_address = not (public_addr or answer.hidden or inherited) and _are_private(contacts)
     if lacks_address and can_ask:
-        click.echo(f"Other nodes reach this host at {contacts[0].address}, which is a private address.")
+        show(f"Other nodes reach this host at {contacts[0].address}, which is a private address.")
         public_addr = ask_for_address()
     if public_addr is not None:
         contacts = [TokenContact(answer.name.raw, *public_addr), *contacts]
@@ -179,7 +181,7 @@ def _invite(
         network = f"This token works only in the network of {contacts[0].address}"
         if any(not is_private(one.addr) for one in answer.contacts):
             network += " and over IPv6"
-        click.echo(f"{network}. For hosts elsewhere, {fix}.", err=True)
+        say(f"{network}. For hosts elsewhere, {fix}.")
     if release is not None:
         write_installer(release, encode_token(invitation), sys.stdout.buffer)
 
@@ -214,7 +216,7 @@ def _print_token(invitation: Invitation) -> None:
     """The advice comes last, and doesn't say where the token is, because ssh may reorder the two streams."""
     click.echo(encode_token(invitation))
     hint = "\nOn the new host, install wesher, run `sudo wesher join`, and paste the token."
-    click.echo(adapt_commands(hint), err=True)
+    say(adapt_commands(hint))
     risk = "can join the mesh and impersonate any node"
     if invitation.grant is not None:
         grant, key = invitation.grant, encode_key(invitation.grant.public_key)
@@ -222,7 +224,7 @@ def _print_token(invitation: Invitation) -> None:
         risk += f" or it expires at {format_date(grant.expires_at)}" if grant.expires_at else ""
     elif invitation.owners:
         risk = "can see which nodes are revoked, but needs an owner's approval to join"
-    click.echo(f"Anyone who has it {risk}. Treat it like a password.", err=True)
+    say(f"Anyone who has it {risk}. Treat it like a password.")
 
 
 def _are_private(contacts: Sequence[TokenContact]) -> bool:
@@ -237,7 +239,9 @@ def _ask_for_address(daemon: Daemon) -> Contact | None:
     """Prompt for this host's public address or DNS name. Return None if the user just presses Enter."""
     parse = partial(_parse_address, overlay_net=parse_overlay_net(daemon.settings.get_text("overlay-net")))
     found: Contact | None = click.prompt(
-        "In a cloud, enter its public address (the one you use for ssh). Otherwise, press Enter",
+        format_prose(
+            "In a cloud, enter its public address (the one you use for ssh). Otherwise, press Enter", sys.stdout
+        ),
         default="",
         show_default=False,
         value_proc=parse,

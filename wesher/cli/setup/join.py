@@ -25,6 +25,7 @@ import click
 from wesher.advice import adapt_commands, update_setup
 from wesher.cli.options import complete_service
 from wesher.cli.setup.secret import read_secret
+from wesher.cli.terminal import say, show
 from wesher.control.answers import NodeStatus
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.diagnosis.examiner import TunnelExaminer
@@ -54,8 +55,9 @@ from wesher.joining.token import Invitation, decode_token, is_token
 from wesher.launcher.wireguard.blocking import has_record
 from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.saved_state import SavedNode, SavedState
-from wesher.messages import CommandError, UserError, tell_progress, warn
+from wesher.messages import CommandError, UserError, warn
 from wesher.options import Contact, describe_value, parse_cluster_key, parse_join, parse_owners
+from wesher.screen import progress
 from wesher.settings.clients import list_clients
 from wesher.settings.service import settle_trial
 from wesher.text import Name, replace_unprintable
@@ -130,7 +132,7 @@ def join(target: str | None, unit: str, files: str | None, pod: bool, owner: str
             _join(find_service(unit), host, token, owners)
         elif host is None:
             write_container_files(files, _read_invitation(token))
-            click.echo(f"wrote agent.env, helper.env and cluster-key to {files}")
+            show(f"wrote agent.env, helper.env and cluster-key to {files}")
         else:
             raise click.UsageError("--files needs a token and cannot be used with HOST; pass only one of them")
     except ValueError as error:
@@ -150,7 +152,7 @@ def _join_pod(directory: str | None, invitation: Invitation) -> None:
         _report_success(admit_pod(invitation, os.environ))
     else:
         write_pod_files(directory, invitation, os.environ, os.uname().nodename)
-        click.echo(f"wrote settings and cluster-key to {directory}")
+        show(f"wrote settings and cluster-key to {directory}")
 
 
 def _join(service: InstalledService, host: str | None, token: str | None, owners: tuple[bytes, ...]) -> None:
@@ -217,7 +219,7 @@ def _join_mesh(
     signing = None if invitation is None else SelfSigning.prepare(service, invitation, name)
     if needs_new_key and status is not None and isinstance(service, ManualService):
         delete_node_key(service)
-        click.echo(f"deleted the other node's key; restart wesher and repeat this join, and this host will be {name}")
+        show(f"deleted the other node's key; restart wesher and repeat this join, and this host will be {name}")
         return
     if needs_new_key or not is_same_mesh:  # the status and an earlier token's range belong to the node that it was
         status, variables = None, {"WESHER_ADDRESS_RANGE": "", **variables}
@@ -247,21 +249,21 @@ def _join_mesh(
             _wait_for_tunnel(service, wait_s)  # a restart wouldn't help, or is up to the administrator
             return
 
-    tell_progress("contacting the mesh, and checking this host")
-    view = probe_mesh(service, contacts, key, name, status, signing)
-    if not is_same_mesh:
-        check_previous_mesh(service, saved, view)
-    check_configured_key(service, key)
-    assert view.cluster_key is not None  # noqa: S101 - a member has answered
-    checked = {**variables, "WESHER_JOIN": contacts.list_for_check(view)}
-    _print_findings_and_fail_on_error(service.check_start(checked, view.cluster_key))
+    with progress("contacting the mesh, and checking this host", is_logged=True):
+        view = probe_mesh(service, contacts, key, name, status, signing)
+        if not is_same_mesh:
+            check_previous_mesh(service, saved, view)
+        check_configured_key(service, key)
+        assert view.cluster_key is not None  # noqa: S101 - a member has answered
+        checked = {**variables, "WESHER_JOIN": contacts.list_for_check(view)}
+        _print_findings_and_fail_on_error(service.check_start(checked, view.cluster_key))
     _warn_of_closed_ingress(service, name, variables)
 
     record = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
     keys = None if is_same_mesh else merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
     if needs_new_key:
         delete_node_key(service)
-        click.echo(f"deleted the node key of another name, so {name} joins as a new node", err=True)
+        say(f"deleted the node key of another name, so {name} joins as a new node")
     service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
     _finish_join(service, name, signing)
 
@@ -276,15 +278,16 @@ def _finish_join(service: InstalledService, name: str, signing: SelfSigning | No
     if isinstance(service, ManualService):
         then = "" if signing is None else ", and then repeat this join so that the token can sign the node"
         command = adapt_commands(make_start_command(service.settings_file))
-        click.echo(
+        show(
             f"{name} has the mesh's settings and key, but has not joined yet, because systemd cannot run wesher "
             f"here. Run this, or have your init system run it{then}:\n    {command}"
         )
     else:
-        if signing is None:
-            service.await_start()  # or a slow host would use up the time for its first tunnel
-        else:
-            signing.sign_once_running()
+        with progress(f"starting {service.name}.service"):
+            if signing is None:
+                service.await_start()  # or a slow host would use up the time for its first tunnel
+            else:
+                signing.sign_once_running()
         _wait_for_tunnel(service, WAIT_S)
 
 
@@ -305,7 +308,7 @@ def _offers_new_contacts(settings: str, variables: Mapping[str, str]) -> bool:
 def _print_findings_and_fail_on_error(findings: Sequence[Finding]) -> None:
     """Print the findings of `wesher check`, and raise CommandError if any of them is an error."""
     for finding in findings:
-        click.echo(replace_unprintable(f"{finding.level}: {finding.what}: {finding.text}"), err=True)
+        say(replace_unprintable(f"{finding.level}: {finding.what}: {finding.text}"))
     if any(finding.level == "error" for finding in findings):
         raise CommandError("this host cannot join yet, and nothing was changed; fix the errors above and try again")
 
@@ -330,17 +333,17 @@ def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
     """Wait until a node answers through its tunnel or only the owner's approval is missing, and print which. After
     `wait_s`, print why no tunnel works and raise CommandError."""
     deadline = time.monotonic() + wait_s
-    tell_progress("waiting for the first tunnel")
-    while time.monotonic() < deadline:
-        if _report_if_awaiting_approval(service) or _test_tunnels_and_report_success(service):
-            return
-        if FOREIGN_KEY_FAULTS & list_faults(service.read_status()):
-            raise _ForeignKey("this host still has another node's key; see: sudo wesher status")
-        time.sleep(_STATUS_INTERVAL_S)
+    with progress("waiting for the first tunnel", is_logged=True):
+        while time.monotonic() < deadline:
+            if _report_if_awaiting_approval(service) or _test_tunnels_and_report_success(service):
+                return
+            if FOREIGN_KEY_FAULTS & list_faults(service.read_status()):
+                raise _ForeignKey("this host still has another node's key; see: sudo wesher status")
+            time.sleep(_STATUS_INTERVAL_S)
     try:
         examiner = TunnelExaminer(service.daemon)
         for line in examiner.explain_status() or _explain_missing_tunnel(service, examiner):
-            click.echo(line, err=True)
+            say(line)
     except (DaemonNotRunning, ControlSocketError):
         raise CommandError(
             f"the service is not responding but will keep trying; see: journalctl -u {service.name}"
@@ -375,7 +378,7 @@ def _report_if_awaiting_approval(service: InstalledService) -> bool:
         )
     else:
         how = f"`wesher-owner add NAME` for this host, or this where their key is:\n    {values['command']}"
-    click.echo(f"{status.node.name} has reached the mesh and is waiting for approval. The owner must run {how}")
+    show(f"{status.node.name} has reached the mesh and is waiting for approval. The owner must run {how}")
     return True
 
 
@@ -400,7 +403,7 @@ def _test_tunnels_and_report_success(service: InstalledService) -> bool:
 
 
 def _report_success(status: NodeStatus) -> None:
-    click.echo(f"{status.node.name} is in the mesh: {status.node.overlay_addr}, {status.mesh.size} nodes")
+    show(f"{status.node.name} is in the mesh: {status.node.overlay_addr}, {status.mesh.size} nodes")
 
 
 def _warn_of_own_firewall(service: InstalledService, member: Name) -> None:

@@ -19,14 +19,15 @@ from click.core import ParameterSource
 
 from wesher.bounded_json import to_json
 from wesher.cli.options import OptionType, pass_daemon
-from wesher.cli.terminal import MAX_NAMES, POLL_INTERVAL_S, wait_for_nodes
+from wesher.cli.terminal import MAX_NAMES, POLL_INTERVAL_S, show, show_text, wait_for_nodes
 from wesher.control.command_answers import Key, Keys, ReplacedKey, Rotation, UsedKey
 from wesher.control.daemon import Daemon
 from wesher.host.clock import EPOCH_2020
 from wesher.launcher.keys import read_key_file
 from wesher.messages import CommandError
 from wesher.options import OPTIONS_BY_NAME
-from wesher.text import Name, abbreviate_list, format_duration, format_table
+from wesher.screen import paint
+from wesher.text import Colour, Name, abbreviate_list, format_duration, format_table
 
 _Lacking = Literal["without", "not_using"]
 """The field of a ListedKey that names the nodes which don't have it, or don't use it yet."""
@@ -76,7 +77,13 @@ def key_list(as_json: bool, daemon: Daemon) -> None:
     Keys appear as fingerprints, which don't reveal them. Needs root or the agent's group.
     """
     answer = daemon.get(Keys)
-    click.echo(json.dumps(to_json(answer), indent=2) if as_json else "\n".join(format_key_list(answer)))
+    if as_json:
+        click.echo(json.dumps(to_json(answer), indent=2))
+    else:
+        heading, *lines = format_key_list(answer)
+        show_text("\n".join([paint(heading, Colour.HEADING), *lines[: len(answer.keys)]]))
+        for line in lines[len(answer.keys) :]:
+            show(line)
 
 
 def format_key_list(answer: Keys) -> Iterator[str]:
@@ -154,14 +161,14 @@ def key_rotate(
         _refuse_rotation_options()
         text = base64.b64encode(read_key_file(key_file)).decode("ascii")
         name = str(daemon.post(ReplacedKey, {"cluster_key": text}).fingerprint)
-        click.echo(f"this node now has only cluster key {name}, and cannot talk to nodes that lack it")
+        show(f"this node now has only cluster key {name}, and cannot talk to nodes that lack it")
         return
     arguments = {"grace": int(grace), "dry_run": dry_run}
     try:
         for attempts_left in reversed(range(_MAX_ATTEMPTS)):
             rotation = daemon.post(Rotation, arguments)
             for line in _format_rotation_start(rotation, dry_run=dry_run):
-                click.echo(line)
+                show(line)
             if dry_run:
                 return
             name = str(rotation.fingerprint)
@@ -175,7 +182,7 @@ def key_rotate(
         _wait_for_key(name, "not_using", "use the new key", without, wait, daemon)
     except KeyboardInterrupt:
         raise click.ClickException("interrupted; to continue, run the command again on any node") from None
-    click.echo(f"done: the old key stays valid for {format_duration(rotation.grace)}")
+    show(f"done: the old key stays valid for {format_duration(rotation.grace)}")
 
 
 def _refuse_rotation_options() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import BinaryIO, Final
 
@@ -13,14 +13,16 @@ import click
 
 from wesher.cli.daemon.gateway import gateway
 from wesher.cli.options import complete_service
+from wesher.cli.terminal import say, show
 from wesher.control.command_answers import MemberList
 from wesher.diagnosis.ingress import Severity
 from wesher.diagnosis.ingress_rules import judge_planned_ingress
 from wesher.host.instance import Settings, read_variables
 from wesher.host.release import is_in_container
 from wesher.host.systemd import NoUnit
-from wesher.messages import CommandError, UserError, tell_progress, warn
+from wesher.messages import CommandError, UserError, warn
 from wesher.options import describe_value
+from wesher.screen import progress
 from wesher.settings.applying import apply_plan
 from wesher.settings.changes import (
     SETTABLE,
@@ -44,8 +46,6 @@ from wesher.settings.planning import (
     review,
 )
 from wesher.settings.service import undo_abandoned_trial
-
-_note = partial(click.echo, err=True)
 
 _UNCHANGED: Final = "nothing has changed"
 
@@ -102,12 +102,12 @@ def set(words: Sequence[str], source: BinaryIO | None, check: bool, force: bool,
             changes = parse_changes(words, settings.variables) if mesh is None else _select(mesh, settings)
             check_changes(settings.variables, changes)
             require_settings(settings, changes)
-            click.echo(_UNCHANGED)
+            show(_UNCHANGED)
         elif os.geteuid() != 0:
             raise CommandError("only root can change the settings; use sudo")
         else:
-            with file.locked(partial(_note, "waiting for another `wesher set` to finish")):
-                undo_abandoned_trial(unit, file, _note)
+            with file.locked(partial(say, "waiting for another `wesher set` to finish")):
+                undo_abandoned_trial(unit, file, say)
                 settings = read_settings(find_service(unit), file)
                 if mesh is None:
                     plan = plan_changes(unit, file, parse_changes(words, settings.variables))
@@ -167,7 +167,7 @@ def _carry_out(
     if not check and ALLOW not in plan.settings.variables and read_variables(plan.text).get(ALLOW) == "":
         lines.append("allow: stays empty on purpose, so every node can reach every port")
     if check or not lines:
-        click.echo("\n".join(lines) or _UNCHANGED)
+        show("\n".join(lines) or _UNCHANGED)
     for warning in review(plan, may_relay, force=force):
         warn(warning)
     for severity, text in judge_planned_ingress(plan.options) if ALLOW in plan.changed else ():
@@ -176,10 +176,10 @@ def _carry_out(
     if lines and check:
         sys.exit(4)
     if lines:
-        if plan.changed and plan.is_running:
-            tell_progress(f"restarting {unit}.service" + ("" if force else ", and testing its tunnels"))
-        outcome = apply_plan(unit, file, plan, _note, force=force)
-        click.echo("\n".join([*lines, outcome.text]))
+        activity = f"restarting {unit}.service" + ("" if force else ", and testing its tunnels")
+        with progress(activity, is_logged=True) if plan.changed and plan.is_running else nullcontext():
+            outcome = apply_plan(unit, file, plan, say, force=force)
+        show("\n".join([*lines, outcome.text]))
         for warning in outcome.warnings:
             warn(warning)
         if outcome.affects_forwarding:

@@ -15,11 +15,12 @@ from wesher.check.machine import check_service
 from wesher.check.start import Finding, Level, format_findings
 from wesher.cli.daemon.run import collect_options
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, complete_service, make_click_option
+from wesher.cli.terminal import render, show_text
 from wesher.host.systemd import NoUnit, extract_option, read_service
 from wesher.launcher.start_options import OptionConflict
 from wesher.messages import ProblemFound
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS
-from wesher.text import replace_unprintable
+from wesher.screen import progress
 
 
 class CheckCommand(GroupedCommand):
@@ -52,7 +53,8 @@ def _run_check(as_json: bool, **values: Any) -> None:
     options = collect_options(values)
     service = click.get_current_context().obj  # set by --unit
     try:
-        findings = run_checks(options, service)
+        with progress("checking this host"):
+            findings = run_checks(options, service)
     except OptionConflict as error:
         raise click.UsageError(str(error)) from None
     if service is not None:
@@ -60,7 +62,7 @@ def _run_check(as_json: bool, **values: Any) -> None:
     if as_json:
         click.echo(json.dumps({"findings": [finding._asdict() for finding in findings]}, indent=2))
     else:
-        click.echo("\n".join(map(replace_unprintable, format_findings(findings))))
+        show_text(render(findings, format_findings))
     if any(finding.level is Level.ERROR for finding in findings):
         sys.exit(ProblemFound.exit_status)
 

@@ -20,8 +20,8 @@ from wesher.text import (
     format_duration,
 )
 
-_MEMBERS_COLUMNS: Final = ("NAME", "STATE", "ADDRESS", "OVERLAY", "VERSION", "KEY", "SINCE", "SEEN", "OWNER")
-_MEMBERS_PRIORITY: Final = ("NAME", "STATE", "OWNER", "VERSION", "SEEN", "OVERLAY", "ADDRESS", "SINCE", "KEY")
+_MEMBERS_COLUMNS: Final = ("NODE", "STATE", "ADDRESS", "GOSSIP", "VERSION", "KEY", "SINCE", "SEEN", "OWNER")
+_MEMBERS_PRIORITY: Final = ("NODE", "STATE", "OWNER", "VERSION", "SEEN", "ADDRESS", "GOSSIP", "SINCE", "KEY")
 
 _SHOWN_KEY_CHARS: Final = 8
 """Enough of a public key to tell nodes apart, and to find it in the output of wg(8)."""
@@ -42,7 +42,7 @@ def members(as_json: bool, daemon: Daemon) -> None:
 def format_members(answer: MemberList | PublicView, max_width: int | None = None) -> Iterator[Line]:
     """Yield the lines of `wesher members`. `max_width` is the terminal's width, if there is one."""
     has_owner = any(member.approved is not None for member in answer.members)
-    is_shown = {"OWNER": has_owner} | dict.fromkeys(("ADDRESS", "KEY"), isinstance(answer, MemberList))
+    is_shown = {"OWNER": has_owner} | dict.fromkeys(("GOSSIP", "KEY"), isinstance(answer, MemberList))
     columns = [column for column in _MEMBERS_COLUMNS if is_shown.get(column, True)]
     rows = [(URGENCY[member.state], _make_member_row(member, columns)) for member in answer.members]
     return format_ranked_table(columns, _MEMBERS_PRIORITY, rows, max_width)
@@ -50,16 +50,16 @@ def format_members(answer: MemberList | PublicView, max_width: int | None = None
 
 def _make_member_row(member: ListedMember | PublicMember, columns: Iterable[str]) -> tuple[str, ...]:
     cells = {
-        "NAME": str(member.name),
+        "NODE": str(member.name),
         "STATE": f"{member.state}, kept" if member.retained else member.state,
-        "OVERLAY": str(member.overlay_addr or "-"),
+        "ADDRESS": str(member.overlay_addr or "-"),
         "VERSION": member.version or "-",
         "SINCE": "-" if member.since_s is None else format_duration(member.since_s),
         "SEEN": _format_last_seen(member),
         "OWNER": _format_approval(member),
     }
     if isinstance(member, ListedMember):
-        cells["ADDRESS"] = "hidden" if member.is_hidden else str(member.gossip_addr or "-")
+        cells["GOSSIP"] = "behind NAT" if member.is_hidden else str(member.gossip_addr or "-")
         cells["KEY"] = (member.public_key or "-")[:_SHOWN_KEY_CHARS]
     return tuple(cells[column] for column in columns)
 

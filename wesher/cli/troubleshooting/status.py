@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 import time
 from collections.abc import Iterator
@@ -28,6 +29,7 @@ from wesher.faults import Diagnosis, Fault
 from wesher.host.reader import delegate
 from wesher.messages import ProblemFound, UserError, warn
 from wesher.options import GUESTS_FILE, parse_access_rules
+from wesher.screen import progress
 from wesher.text import (
     Colour,
     Line,
@@ -37,6 +39,7 @@ from wesher.text import (
     fold,
     format_duration,
     format_size,
+    wrap,
 )
 
 REDRAW_INTERVAL_S: Final = 2.0  # for `status --watch`
@@ -45,10 +48,10 @@ _LIVE: Final = ("alive", "suspect")
 
 _Status = TypeVar("_Status", NodeStatus, PublicStatus)
 
-_STATUS_COLUMNS: Final = ("NAME", "STATE", "OVERLAY", "ENDPOINT", "HANDSHAKE", "RX", "TX", "RTT")
-_STATUS_PRIORITY: Final = ("NAME", "STATE", "HANDSHAKE", "OVERLAY", "RTT", "RX", "TX", "ENDPOINT")
-_PUBLIC_STATUS_COLUMNS: Final = ("NAME", "STATE", "OVERLAY", "PATH", "HANDSHAKE", "RTT")
-_PUBLIC_STATUS_PRIORITY: Final = ("NAME", "STATE", "OVERLAY", "HANDSHAKE", "RTT", "PATH")
+_STATUS_COLUMNS: Final = ("NODE", "STATE", "ADDRESS", "PATH", "HANDSHAKE", "RX", "TX", "RTT")
+_STATUS_PRIORITY: Final = ("NODE", "STATE", "HANDSHAKE", "ADDRESS", "RTT", "RX", "TX", "PATH")
+_PUBLIC_STATUS_COLUMNS: Final = ("NODE", "STATE", "ADDRESS", "PATH", "HANDSHAKE", "RTT")
+_PUBLIC_STATUS_PRIORITY: Final = ("NODE", "STATE", "ADDRESS", "HANDSHAKE", "RTT", "PATH")
 
 _SUBNETS_COLUMNS: Final = ("SUBNET", "GATEWAY", "OTHER GATEWAYS")
 _ROUTES_COLUMNS: Final = ("ADVERTISED SUBNET", "HEALTH CHECK", "RESULT")
@@ -157,7 +160,7 @@ def _format_waiting(status: NodeStatus, max_width: int | None) -> Iterator[Line]
         "anyone with the cluster key can ask; to approve a node, get its fingerprint from `wesher join` or `wesher "
         "status` on that node, and run: wesher-owner approve NAME FINGERPRINT"
     )
-    yield from fold(_split_words(hint), max_width)
+    yield from wrap(hint, max_width)
 
 
 def _format_status_with_guests(
@@ -165,16 +168,16 @@ def _format_status_with_guests(
 ) -> Iterator[Line]:
     yield from format_status(status, max_width, access_rules=access_rules)
     if approval:
-        yield f"another owner can approve this node too, with: wesher-owner {approval}"
+        yield from wrap(f"another owner can approve this node too, with: wesher-owner {approval}", max_width)
     yield from _format_waiting(status, max_width)
     for overlap in _find_local_overlaps(status):
-        yield from fold(_split_words(f"warning: {overlap}"), max_width)
+        yield from colour_lines(wrap(f"warning: {overlap}", max_width), Colour.DOUBTFUL)
     table, problem = _tabulate_guests()
     if table:
         rows = [(URGENCY["alive"], row) for row in table[1:]]
         yield from format_ranked_table(table[0], _GUESTS_PRIORITY, rows, max_width)
     if problem:
-        yield from colour_lines(fold(_split_words(f"problem: {adapt_commands(problem)}"), max_width), Colour.WRONG)
+        yield from _format_problem(f"problem: {adapt_commands(problem)}", max_width)
 
 
 @delegate
@@ -187,9 +190,7 @@ def _tabulate_guests() -> tuple[list[tuple[str, ...]], str]:
     from wesher.gateway.guests import read_guests  # noqa: PLC0415
 
     try:
-        return tabulate_guests(
-            read_guests(text), "GUEST"
-        ), "" if guest_link.is_up() else guest_link.describe_link_down()
+        return tabulate_guests(read_guests(text)), "" if guest_link.is_up() else guest_link.describe_link_down()
     except (UserError, ValueError) as error:
         return [], str(error)
 
@@ -269,7 +270,8 @@ def check_health(daemon: Daemon) -> HealthReport:
     read_ingress = delegate(read_configured_ingress, daemon.settings)
     answer = _complete_status(daemon.get(NodeStatus), daemon)
     examiner = TunnelExaminer(daemon, answer)
-    findings = [*map(str, find_full_table()), *examiner.explain_status()]
+    with progress("testing the tunnels"):
+        findings = [*map(str, find_full_table()), *examiner.explain_status()]
     if (closed := examiner.find_closed_ports()) and not any(closed.cause in line for line in findings):
         findings = [str(closed), *(line for line in findings if not line.endswith(closed.remedy))]  # its symptoms
     rules = parse_access_rules(text) if (text := daemon.settings.get_text("allow")) else ()
@@ -297,11 +299,15 @@ def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
         click.echo(json.dumps({"degraded": findings, "warnings": warnings}))
     else:
         for finding in findings:
-            click.echo(finding)
+            show_text(render(finding, _format_problem))
         for warning in warnings:
             warn(warning)
     if findings:
         sys.exit(ProblemFound.exit_status)
+
+
+def _format_problem(text: str, max_width: int | None) -> Iterator[Line]:
+    return colour_lines(wrap(text, max_width), Colour.WRONG)
 
 
 def _watch_status(daemon: Daemon) -> None:
@@ -339,11 +345,11 @@ def format_status(
     total = mesh.alive + mesh.suspect + mesh.failed + mesh.left
     yield f"mesh of {total}: {mesh.alive} alive, {mesh.suspect} suspect, {mesh.failed} failed, {mesh.left} left"
     if access_rules:
-        yield f"access rules: {access_rules}"
+        yield from fold(re.split("(?<=,)", f"access rules: {access_rules}"), max_width, separator="")
     for problem in _list_problems(status):
-        yield from colour_lines(fold(_split_words(f"problem: {problem}"), max_width), Colour.WRONG)
+        yield from _format_problem(f"problem: {problem}", max_width)
     for text in _describe_refusals(status, max_names=None if max_width is None else 8):
-        yield from colour_lines(fold(_split_words(text), max_width), Colour.WRONG)
+        yield from _format_problem(text, max_width)
     if status.routes:
         routes = [_make_route_row(route) for route in status.routes]
         yield from format_ranked_table(_ROUTES_COLUMNS, _ROUTES_COLUMNS, routes, max_width)
@@ -363,12 +369,6 @@ def _list_problems(status: NodeStatus | PublicStatus) -> list[Diagnosis]:
         return [*{problem.fault: problem for problem in status.problems}.values()]
     stale = [] if find_admission_fault(status) else list_stale_tunnels(status)
     return [*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])]
-
-
-def _split_words(text: str) -> list[str]:
-    """Split a message for wrapping. A command at its end counts as one word, so that it can be copied whole."""
-    words, run, command = text.partition(" run: ")
-    return [*f"{words}{run}".split(), *filter(None, [command])]
 
 
 def _rank_peer(peer: ListedPeer, status: NodeStatus) -> int:

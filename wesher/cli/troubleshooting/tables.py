@@ -12,6 +12,7 @@ from typing import Final
 from wesher.text import (
     Colour,
     Line,
+    Span,
     colour_lines,
     drop_columns,
     format_table,
@@ -41,6 +42,6 @@ def format_ranked_table(
         by_priority = [column for column in by_priority if column in columns]
         rows = drop_columns([(shorten(row[0], _MAX_NAME_CHARS), *row[1:]) for row in rows], by_priority, max_width)
     heading, *lines = format_table(rows)
-    yield heading
+    yield [Span(heading, Colour.HEADING)]
     for line, (urgency, _) in zip(lines, ordered, strict=True):
         yield from colour_lines([line], _COLOURS.get(urgency))

@@ -8,7 +8,7 @@ import sys
 import click
 
 from wesher.cli.options import complete_member, pass_daemon
-from wesher.cli.terminal import show_text, style_line
+from wesher.cli.terminal import render, show, show_text
 from wesher.cli.troubleshooting.status import is_guest
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
@@ -16,11 +16,12 @@ from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_tri
 from wesher.diagnosis.examiner import TunnelExaminer, find_hosts_name
 from wesher.diagnosis.paths import describe_path
 from wesher.diagnosis.proof import Proof, prove_tunnels
-from wesher.diagnosis.steps import StepState, find_cause, format_steps
+from wesher.diagnosis.steps import Step, StepState, find_cause, format_steps
 from wesher.diagnosis.targets import examine_pair, examine_target, try_direct_path
 from wesher.gateway.names.contacts import find_own_line
 from wesher.host.addresses import find_source_address
 from wesher.messages import CommandError, ProblemFound
+from wesher.screen import progress
 from wesher.text import Name, abbreviate_list
 
 
@@ -39,14 +40,8 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     status = daemon.get(NodeStatus)
     if is_guest(node) and all(peer.name != Name(node) for peer in status.peers):
         raise CommandError(f"{Name(node)} is a guest, not a node; for its last handshake, run: sudo wesher guest list")
-    if other is None:
-        status = try_direct_path(daemon, status, Name(node))
-        near, (far, steps) = status.node.name, examine_target(daemon, status, node)
-    else:
-        near, far = Name(node), Name(other)
-        if any(name.raw.count(":") == 1 and name not in (peer.name for peer in status.peers) for name in (near, far)):
-            raise CommandError("a port can only be tested from this node; run `sudo wesher why NODE:PORT` on the other")
-        steps = examine_pair(TunnelExaminer(daemon, status), near, far)
+    with progress("testing each step"):
+        near, far, steps = _examine(daemon, status, node, other)
     cause = find_cause(steps)
     remedy = None if cause is None else cause.remedy
     if as_json:
@@ -59,9 +54,20 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
         elif any(step.state is StepState.UNKNOWN for step in steps.values()):
             end = "No broken step was found, but those marked ? could not be tested."
         notes = [] if cause is None or other is not None else _describe_held_name(daemon, status, far)
-        show_text("\n".join(map(style_line, [*format_steps(steps), "", end, *notes])))
+        show_text(render(steps, format_steps))
+        show("\n".join(["", end, *notes]))
     if cause is not None:
         sys.exit(ProblemFound.exit_status)
+
+
+def _examine(daemon: Daemon, status: NodeStatus, node: str, other: str | None) -> tuple[Name, Name, dict[str, Step]]:
+    """Return the two ends, and the steps between them."""
+    if other is None:
+        return status.node.name, *examine_target(daemon, try_direct_path(daemon, status, Name(node)), node)
+    near, far = Name(node), Name(other)
+    if any(name.raw.count(":") == 1 and name not in (peer.name for peer in status.peers) for name in (near, far)):
+        raise CommandError("a port can only be tested from this node; run `sudo wesher why NODE:PORT` on the other")
+    return near, far, examine_pair(TunnelExaminer(daemon, status), near, far)
 
 
 def _describe_held_name(daemon: Daemon, status: NodeStatus, node: Name) -> list[str]:
@@ -86,7 +92,8 @@ def ping(node: str | None, daemon: Daemon) -> None:
     status = daemon.get(NodeStatus)
     wanted = node and Name(node)
     if wanted:
-        status = try_direct_path(daemon, status, wanted)
+        with progress("looking for a direct path"):
+            status = try_direct_path(daemon, status, wanted)
     refused = {one.name for one in status.refused if one.peer_reason}
     named = [peer for peer in status.peers if peer.name == wanted and wanted not in refused]
     peers = named if wanted else [peer for peer in status.peers if peer.state != "left"]
@@ -95,17 +102,18 @@ def ping(node: str | None, daemon: Daemon) -> None:
         raise error(f"{wanted} has no tunnel here; to see why, run: sudo wesher why {wanted.argument}")
     if not peers:
         raise CommandError("this node has no tunnel to test; see: sudo wesher status")
-    proofs = prove_tunnels(peers, daemon)
+    with progress("testing the tunnels"):
+        proofs = prove_tunnels(peers, daemon)
     paths = {peer.name: describe_path(peer) for peer in daemon.get(NodeStatus).peers}  # an idle tunnel had none yet
     for peer in peers:
         proof = proofs.get(peer.name)
         path = f", {paths[peer.name]}" if proof and proof.works and paths.get(peer.name) else ""
-        click.echo(f"{peer.name} through the tunnel ({peer.overlay_addr}): {_describe_proof(proof)}{path}")
+        show(f"{peer.name} through the tunnel ({peer.overlay_addr}): {_describe_proof(proof)}{path}")
     if wanted and peers[0].gossip_addr and not peers[0].is_hidden:
         outer = peers[0].gossip_addr.ip
         answer = Proof(measure_round_trip(outer) or peers[0].rtt_ms)
         result = _describe_proof(answer) if answer.works or can_ping(outer) else f"not tested: {describe_ping_ban()}"
-        click.echo(f"{wanted} outside the tunnel ({outer}): {result}")
+        show(f"{wanted} outside the tunnel ({outer}): {result}")
     broken = [name for name, proof in proofs.items() if proof.answer_ms is None]
     if broken:
         raise ProblemFound(

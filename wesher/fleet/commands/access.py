@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_network
 from typing import Final, NamedTuple
@@ -69,7 +68,7 @@ def access(project: Project, words: Sequence[str], *, as_json: bool) -> None:
         if as_json:
             errors = {name: str(error) for name, error in session.failures.items()}
             rules = [one._asdict() for one in found]
-            terminal.show(json.dumps({"rules": rules, "members": members.to_json(), "errors": errors}))
+            terminal.show_json({"rules": rules, "members": members.to_json(), "errors": errors})
         else:
             table = terminal.Table(("NODE", "DESTINATION", "PORTS", "RULE", "ADMITS"), [one.row for one in found])
             terminal.show(table, *members.describe())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -36,7 +35,7 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
             "inventory": [{"what": what, "old": before, "new": after} for what, before, after in entries],
             "deleted_assertions": [{"nodes": nodes, "text": text} for nodes, text in assertions],
         }
-        terminal.show(json.dumps(result))
+        terminal.show_json(result)
     else:
         terminal.show(terminal.Table(("WHAT", "NOW", "NEW"), entries), *[""] * bool(entries and updates))
         terminal.show(*describe_changes(updates, inventory, names), *[""] * bool(assertions and (entries or updates)))

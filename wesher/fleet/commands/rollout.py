@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -166,7 +165,7 @@ class Rollout:
             if as_json:
                 nodes = [self._to_json(name, plan) for name, plan in self.plans.items()]
                 errors = {name: str(error) for name, error in self.session.failures.items()}
-                terminal.show(json.dumps({"nodes": nodes, "members": self.members.to_json(), "errors": errors}))
+                terminal.show_json({"nodes": nodes, "members": self.members.to_json(), "errors": errors})
 
     def _to_json(self, name: str, plan: NodePlan) -> dict[str, object]:
         return {

@@ -25,6 +25,9 @@ def run(project: Project, nodes: Sequence[str], words: Sequence[str]) -> int:
         outcomes = session.each(f"running wesher {words[0]}", run_there)
     for name, done in outcomes.items():
         lines = done.output.decode("latin-1").removesuffix("\n").split("\n") if done.output else []
-        terminal.show(*(lines if len(logins) == 1 else [terminal.Table((), [(f"{name}:", one) for one in lines])]))
+        if len(logins) == 1:
+            terminal.show_verbatim(*lines)
+        else:
+            terminal.show(terminal.Table((), [(f"{name}:", one) for one in lines]))
         terminal.quote(name, done.error_lines)
     return max((*(done.status for done in outcomes.values()), int(bool(session.failures))))

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence, Set
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
@@ -14,6 +13,7 @@ from wesher.fleet.commands import census
 from wesher.fleet.commands.members import Finding, MemberCheck, Verdict, check_members
 from wesher.fleet.local.project import Project, Selection
 from wesher.fleet.protocol import Facts, GetHealth, Health, Member, Running
+from wesher.fleet.remote.session import require_running
 from wesher.fleet.remote.ssh import TEST_TIMEOUT_S
 from wesher.mesh.access_rules import is_wide_open
 from wesher.messages import ProblemFound
@@ -71,7 +71,9 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
         reports = [
             NodeReport(name, "no answer", problems=session.failures.pop(name).lines)
             if name in session.failures
-            else _report_node(file, facts[name], owners, health.get(name))
+            else _report_node(file, facts[name], owners, health[name])
+            if name in health
+            else _report_stopped(file, facts[name], nodes)
             for name in selection.chosen
         ]
         session.require(selection.logins, "the status is incomplete")  # those that were only needed to ask a member
@@ -82,7 +84,7 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
     waiting = sorted({str(one.name) for node in nodes.values() for one in node.applicants})
     if as_json:
         listed = [*map(asdict, (*reports, *others))]
-        terminal.show(json.dumps({"nodes": listed, "members": members.to_json(), "waiting": waiting}))
+        terminal.show_json({"nodes": listed, "members": members.to_json(), "waiting": waiting})
     else:
         headings = "NODE", "STATE", "ADDRESS", "VERSION", "PEERS", "RULES", "FILE"
         terminal.show(terminal.Table(headings, [one.row for one in reports]), *_describe_members(members))
@@ -124,10 +126,16 @@ def list_drift(file: MeshFile, facts: Facts) -> list[str]:
     return [one.option.name for one in list_differences(present, wanted)]
 
 
-def _report_node(file: MeshFile, facts: Facts, owners: Collection[bytes], health: Health | None) -> NodeReport:
-    name, node, drift = facts.name.raw, facts.running, list_drift(file, facts)
-    if node is None or health is None:
-        return NodeReport(name, "stopped", version=facts.version, drift=drift, problems=["wesher is not running"])
+def _report_stopped(file: MeshFile, facts: Facts, nodes: Mapping[str, Running]) -> NodeReport:
+    """Its state is the one that `wesher status` shows on the other nodes."""
+    seen = {one.state for node in nodes.values() for one in node.members if one.name == facts.name}
+    state = "failed" if seen & {"suspect", "failed"} else "left"
+    drift, problems = list_drift(file, facts), ["wesher is not running"]
+    return NodeReport(facts.name.raw, state, version=facts.version, drift=drift, problems=problems)
+
+
+def _report_node(file: MeshFile, facts: Facts, owners: Collection[bytes], health: Health) -> NodeReport:
+    name, node, drift = facts.name.raw, require_running(facts), list_drift(file, facts)
     deviations, problems = find_deviations(file.inventory, name, node), [*health.problems[: terminal.MAX_REMARKS]]
     if {*node.owners} != owners and not file.inventory.owners:
         problems.insert(0, "its owners differ from those of most nodes")

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from wesher.cli.troubleshooting.graph.model import ALIVE, SUSPECT, Graph, Pair
 from wesher.control.command_answers import GraphReport
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
-from wesher.text import Colour, Line, Name, Span, abbreviate_list, colour_lines, fold, format_duration, shorten
+from wesher.text import Colour, Line, Name, Span, abbreviate_list, colour_lines, fold, format_duration, shorten, wrap
 
 MAX_MATRIX_MEMBERS: Final = 30
 """As many columns as fit next to the names."""
@@ -77,7 +77,7 @@ def format_graph_as_text(answer: GraphReport, max_width: int | None = None) -> I
         *_describe_differences(graph, [pair for pair in pairs if pair.other not in unseen], [] if is_idle else old),
     ]
     for text, colour in differences[:_MAX_DIFFERENCES]:
-        yield from colour_lines(fold(text.split(" "), max_width), colour)
+        yield from colour_lines(wrap(text, max_width), colour)
     if len(differences) > _MAX_DIFFERENCES:
         yield f"and {len(differences) - _MAX_DIFFERENCES} more lines; --json shows them all"
     mutual = sum(pair.one_sees and pair.other_sees is True for pair in pairs)
@@ -86,7 +86,7 @@ def format_graph_as_text(answer: GraphReport, max_width: int | None = None) -> I
     if len(graph.names) <= MAX_MATRIX_MEMBERS:
         yield from _draw_matrix(graph, pairs, max_width)
     for text in _describe_caveats(answer, graph, len(old) if is_idle else 0):
-        yield from fold(text.split(" "), max_width)
+        yield from wrap(text, max_width)
 
 
 def _draw_matrix(graph: Graph, pairs: Iterable[Pair], max_width: int | None) -> Iterator[Line]:
