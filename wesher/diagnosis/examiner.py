@@ -159,6 +159,8 @@ class TunnelExaminer:
         ends = replace(ends[0], name=near), replace(ends[1], name=far)
         if not is_own and ends[0].addr is None and not is_ignoring(ends[1]):
             raise CommandError(f"this node does not know {near}; see: sudo wesher members")
+        if not is_own and ends[0].failure and peer is None and far != self.own_name:
+            raise CommandError(f"this node does not know {far}; see: sudo wesher members")
         if is_own and peer is None and not is_ignoring(ends[0]):
             fault = self._diagnose_non_member(far.raw)
             return {"member": broken(fault)}

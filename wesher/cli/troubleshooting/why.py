@@ -33,13 +33,15 @@ from wesher.text import Name, abbreviate_list
 def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     """Checks each step from gossip to the tunnel, from both ends, and prints the fix for the first one that is broken.
     With OTHER, checks the tunnel between those two nodes instead. NODE can also be the address of a host in a subnet,
-    or of one that is not in the mesh. With NODE:PORT, also connects to that TCP port.
+    or of one that is not in the mesh. With NODE:PORT or NODE PORT, also connects to that TCP port.
 
     Takes a few seconds, and needs root or the agent's group. The exit status is 4 if a step is broken.
     """
     status = daemon.get(NodeStatus)
     if is_guest(node) and all(peer.name != Name(node) for peer in status.peers):
         raise CommandError(f"{Name(node)} is a guest, not a node; for its last handshake, run: sudo wesher guest list")
+    if other and other.isdecimal() and all(one.name != Name(other) for one in (status.node, *status.peers)):
+        node, other = f"[{node}]:{other}" if node.count(":") > 1 else f"{node}:{other}", None  # as for nc or telnet
     with progress("testing each step"):
         near, far, steps = _examine(daemon, status, node, other)
     cause = find_cause(steps)
