@@ -136,7 +136,7 @@ class Setup:
         unit_option = f" --unit {self._unit or f'wesher@{self.interface}'}"
         options = dict.fromkeys(_COMMANDS_WITH_INTERFACE, self.interface_option)
         options["join"] = options["set"] = unit_option if is_second else ""
-        options["check"] = unit_option if self._unit else self.interface_option  # only the service knows its ports
+        options["check"] = options["set"] if self._unit else self.interface_option  # only the service knows its ports
         for name, option in options.items():
             before, found, rest = command.partition(f"wesher {name}")
             if found and not before and not _is_part_of_word(rest[:1]):

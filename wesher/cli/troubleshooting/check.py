@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -16,10 +17,11 @@ from wesher.check.start import Finding, Level, format_findings
 from wesher.cli.daemon.run import collect_options
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, complete_service, make_click_option
 from wesher.cli.terminal import render, show_text
-from wesher.host.systemd import NoUnit, extract_option, read_service
+from wesher.host.running_helper import find_helper
+from wesher.host.systemd import NoUnit, can_run_services, extract_option, is_installed, read_service
 from wesher.launcher.start_options import OptionConflict
 from wesher.messages import ProblemFound
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS
+from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME
 from wesher.screen import progress
 
 
@@ -30,6 +32,8 @@ class CheckCommand(GroupedCommand):
         """Replace --unit with the unit's options, and this shell's WESHER_ variables, which a service never sees, with
         the unit's."""
         name, rest = extract_option("--unit", args)
+        if {*args} <= {"--json"} and not ctx.resilient_parsing and _is_service_meant():
+            name = "wesher"
         if name is None or ctx.resilient_parsing:  # shell completion doesn't need the service's options
             return super().parse_args(ctx, args)
         try:
@@ -44,9 +48,20 @@ class CheckCommand(GroupedCommand):
         return super().parse_args(ctx, [*service.words, *rest])
 
 
+def _is_service_meant() -> bool:
+    """Return whether the service is installed, and nothing shows that this user starts wesher by hand instead."""
+    helper = find_helper(OPTIONS_BY_NAME["interface"].default)
+    if any(os.environ.get(one.env_var) for one in DAEMON_OPTIONS) or (helper and not helper.settings.get("service")):
+        return False
+    with suppress(NoUnit):
+        return can_run_services() and is_installed("wesher")
+    return False
+
+
 def _run_check(as_json: bool, **values: Any) -> None:
-    """Pass the options you would start the daemon with, or --unit for an installed service. With --listen, it checks
-    wesher-privhelper instead. Nothing is changed, and each warning or error comes with a fix.
+    """Without options or WESHER_ variables, it checks the installed service, if there is one. Otherwise, pass the
+    options you would start the daemon with, or --unit. With --listen, it checks wesher-privhelper instead. Nothing is
+    changed, and each warning or error comes with a fix.
 
     Exits with status 4 if the daemon would fail to start.
     """

@@ -97,7 +97,7 @@ def explain_failed_join(errors: Iterable[str], at: str) -> Iterator[str]:
     first = "if --at is right," if at else "if the node has another, public address, pass it to --at; otherwise"
     fixes = {
         "no node responded (": f"{first} check the firewalls at both ends. To see which ports to open, run this on "
-        "that node: sudo wesher check --unit wesher",
+        "that node: sudo wesher check",
         "route to any node": "pass --at with an address of a node that this host has a route to",
     }
     for line in errors:
