@@ -293,7 +293,7 @@ def check_hosts_file(start: PlannedStart) -> CheckOutput:
         return
     yield ok(f"{pinned.hosts_file} can be written")
     yield from _check_own_name(pinned, ip_as_name=start.options.ip_as_name)
-    yield from _check_saved_names(pinned, [node.name for node in start.known_state.nodes], parse_names(content))
+    yield from _check_saved_names(pinned, start.known_names, parse_names(content))
 
 
 def _check_own_name(pinned: Pinned, *, ip_as_name: bool) -> CheckOutput:

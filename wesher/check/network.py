@@ -320,11 +320,15 @@ def check_access_rules(start: PlannedStart) -> CheckOutput:
         choose_table_flags(has_store=start.options.has_separate_helper and can_run_services())
     for fault in (*find_untrusted_bridges(start.pinned.overlay_net.version).values(), *find_small_table()):
         yield warning(str(fault))
-    names = [node.name for node in start.known_state.nodes]
+    names = dict.fromkeys([start.pinned.node_name, *start.known_names])
     for rule in (one for one in start.pinned.allow if one != NOBODY):
         text = describe_value((rule,))
-        named = [name for name in names if matches_name(rule.names, name)]
-        yield ok(f"{text} applies to {abbreviate_list(named)}") if named else warning(f"{text} matches no known node")
+        if named := [escape_name(name) for name in names if matches_name(rule.names, name)]:
+            yield ok(f"{text} applies to {abbreviate_list(named)}")
+        elif len(names) > 1:
+            yield warning(f"{text} matches no known node")
+        else:
+            yield ok(f"{text} is not checked, because this node knows no others yet")
 
 
 def _describe_gateways(names: Sequence[str]) -> str:

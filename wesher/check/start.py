@@ -138,6 +138,11 @@ class PlannedStart:
         return EMPTY_STATE if isinstance(self.saved_state, START_FAILURES) else self.saved_state
 
     @property
+    def known_names(self) -> list[str]:
+        """The names of the saved nodes. A contact that hasn't told its name is saved under its address."""
+        return [one.name for one in self.known_state.nodes if one.meta is not None or one.name != one.gossip_addr]
+
+    @property
     def saved_keys(self) -> ClusterKeys | None:
         saved = self.known_state
         return None if saved.cluster_key is None else saved.keys or ClusterKeys.from_key(saved.cluster_key)
