@@ -223,7 +223,10 @@ def plan(
 @_json
 @click.pass_obj
 def access(project: Project, nodes: Sequence[str], as_json: bool) -> None:
-    """Show who can reach which ports, by the rules that are in force."""
+    """Show who can reach which ports, by the rules that are in force.
+
+    To ask about one port, write NODE:PORT, as in db1:5432.
+    """
     auditing.access(project, nodes, as_json=as_json)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_network
 from typing import Final, NamedTuple
@@ -17,9 +18,11 @@ from wesher.fleet.local.project import Project, Selection, list_logins
 from wesher.fleet.protocol import Facts, Member, Running
 from wesher.fleet.remote.session import read_facts, require_running
 from wesher.fleet.remote.ssh import Host
-from wesher.options import NOBODY, join_ports
-from wesher.settings.inventory import Inventory
-from wesher.settings.mesh_file import ALLOW
+from wesher.host.instance import Settings
+from wesher.messages import CommandError
+from wesher.options import NOBODY, is_open_to, join_ports
+from wesher.settings.inventory import Inventory, matches
+from wesher.settings.mesh_file import ALLOW, SHARED_PORTS
 from wesher.text import Name, abbreviate_list
 
 _MAX_NAMES: Final = 400  # in one cell
@@ -51,12 +54,14 @@ class Target(NamedTuple):
     exposure: Exposure
     addresses: Sequence[Network]
     peers: Sequence[Member]
+    names: Sequence[str]
 
 
 def access(project: Project, words: Sequence[str], *, as_json: bool) -> None:
     """Every node is asked, because each only knows its own guests."""
     file = project.read_trusted()
-    selection, inventory = Selection.parse(file.inventory, words), file.inventory
+    questions = [*map(_split_port, words)] or [("*", None)]
+    selection, inventory = Selection.parse(file.inventory, [word for word, _ in questions]), file.inventory
     with project.open_session() as session:
         session.log_in(list_logins(inventory))
         facts = session.each("reading its state", _read_running_facts)
@@ -64,19 +69,50 @@ def access(project: Project, words: Sequence[str], *, as_json: bool) -> None:
         members = check_members(session, file, nodes, selection)
         targets = [_make_target(facts[name]) for name in selection.chosen if name in facts]
         targets += _list_member_targets(members, nodes)
-        found = [one for target in targets for one in _list_permissions(target, facts, inventory)]
+        found, answers = list[Permission](), list[str]()
+        for target in targets:
+            asked = (
+                port for word, port in questions if any(matches(selection.words[word], one) for one in target.names)
+            )
+            for port in [*dict.fromkeys(asked)] or [None]:
+                permissions = [*_list_permissions(target, facts, inventory, port)]
+                found += [one for one in permissions if one not in found]
+                if port is not None:
+                    answers.append(_answer(target, port, permissions, facts))
         if as_json:
             errors = {name: str(error) for name, error in session.failures.items()}
             rules = [one._asdict() for one in found]
             terminal.show_json({"rules": rules, "members": members.to_json(), "errors": errors})
         else:
             table = terminal.Table(("NODE", "DESTINATION", "PORTS", "RULE", "ADMITS"), [one.row for one in found])
-            terminal.show(table, *members.describe())
+            terminal.show(*answers, *[""] * bool(answers and found), table, *members.describe())
         chosen = {name: facts[name] for name in selection.chosen if name in facts}
         firewalls.quote_closed_ports(file, chosen, with_notes=True)
         session.require(session.hosts, "rules and guests may be missing")
         if not words:
             census.require_all_listed(nodes.values(), inventory)
+
+
+def _split_port(word: str) -> tuple[str, int | None]:
+    name, colon, port = word.partition(":")
+    if colon and not (re.fullmatch("[1-9][0-9]{0,4}", port) and int(port) <= 65535):
+        raise CommandError("write NODE:PORT with a port number from 1 to 65535, such as db1:5432")
+    return name, int(port) if colon else None
+
+
+def _answer(target: Target, port: int, permissions: Sequence[Permission], facts: Mapping[str, Facts]) -> str:
+    """Say who can reach one port. All nodes have the same ports for wesher itself."""
+    subject, own = f"Port {port} of {target.label}", facts.get(target.label)
+    admitted = abbreviate_list([*dict.fromkeys(name for one in permissions for name in one.admits)], _MAX_NAMES)
+    if any(
+        Settings(dict(one.settings)).parse_if_valid(name) == port for one in facts.values() for name in SHARED_PORTS
+    ):
+        return f"{subject} is one of wesher's own, to which no access rule applies."
+    if not admitted:
+        return f"{subject} is closed to all other nodes."
+    if dropping := own and own.ingress and own.ingress.list_dropping(port):
+        return f"{subject} would be open to {admitted}, but its firewall ({dropping[0].name}) closes it for TCP."
+    return f"{subject} is open to {admitted}."
 
 
 def _read_running_facts(host: Host) -> Facts:
@@ -89,7 +125,7 @@ def _make_target(facts: Facts) -> Target:
     exposure = Exposure.read({**dict(facts.settings), ALLOW: node.allow})
     unclaimed = sorted({*node.unsigned.split(",")} - {"", "all", *(one.name.raw for one in node.members)})
     peers = [*node.members, *(Member(name=Name(name), state="left") for name in unclaimed)]
-    return Target(facts.name.raw, exposure, [ip_network(node.address)], peers)
+    return Target(facts.name.raw, exposure, [ip_network(node.address)], peers, [facts.name.raw])
 
 
 def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> Iterator[Target]:
@@ -109,14 +145,20 @@ def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> 
         for exposure, own in by_exposure.items():
             peers = [one for one in everyone.values() if [one] != own]
             text = f"{label} ({abbreviate_list([one.name for one in own], 3)})" if own[0].token else label
-            yield Target(text, exposure, [ip_network(one.address) for one in own if one.address], peers)
+            addresses = [ip_network(one.address) for one in own if one.address]
+            yield Target(text, exposure, addresses, peers, [one.name.raw for one in own])
 
 
-def _list_permissions(target: Target, facts: Mapping[str, Facts], inventory: Inventory) -> Iterator[Permission]:
+def _list_permissions(
+    target: Target, facts: Mapping[str, Facts], inventory: Inventory, port: int | None
+) -> Iterator[Permission]:
     """A node that is offline counts, because it has its rights again when it returns. A guest has its own name on the
-    node that serves it, and that node's rights everywhere else."""
+    node that serves it, and that node's rights everywhere else. A `port` is one of the node itself."""
+    own_addresses = [None, *(one.network_address for one in target.addresses)]
     for rule in target.exposure.rules or [AccessRule("*")]:
-        subnets = () if rule.destination or rule == NOBODY else target.exposure.subnets
+        if port and not any(is_open_to(rule, address, port) for address in own_addresses):
+            continue
+        subnets = () if port or rule.destination or rule == NOBODY else target.exposure.subnets
         reached = [rule.destination] if rule.destination else [*target.addresses, *subnets]
         admitted = []
         for peer in (one for one in target.peers if one.state != "revoked" and matches_name(rule.names, one.name.raw)):
