@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -15,8 +16,14 @@ from tests.deploy.releases import Layers
 def boot_with_packages(
     factory: MachineFactory, srv: Path, layers: Layers, names: Sequence[str], options: Sequence[str] = ()
 ) -> Iterator[Machine]:
-    """Start a machine and install the packages, which starts their services. They come from this host's mirror, so
-    the machine must have the same release of Debian."""
+    with factory.machine(srv, layers, options) as machine:
+        install_packages(factory, machine, names)
+        yield machine
+
+
+def install_packages(factory: MachineFactory, machine: Machine, names: Sequence[str]) -> None:
+    """Install the packages, which starts their services. They come from this host's mirror, so the machine must have
+    the same release of Debian."""
 
     def download(directory: Path) -> None:
         (directory / "partial").mkdir()
@@ -25,6 +32,5 @@ def boot_with_packages(
         subprocess.run([*command, "--download-only", "--no-install-recommends", *names], check=True)
 
     directory = factory.get_cached_directory("+".join(("packages", *names)), b"", download)
-    with factory.machine(srv, layers, [*options, f"--bind-ro={directory}:/packages"]) as machine:
-        machine.run_ok("sh", "-c", "DEBIAN_FRONTEND=noninteractive apt-get -qq install /packages/*.deb")
-        yield machine
+    shutil.copytree(directory, f"/proc/{machine.pid}/root/packages")
+    machine.run_ok("sh", "-ec", "DEBIAN_FRONTEND=noninteractive apt-get -qq install /packages/*.deb; rm -r /packages")

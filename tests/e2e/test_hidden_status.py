@@ -125,7 +125,8 @@ def test_a_server_that_locks_out_the_hidden_nodes_blames_its_own_firewall(lab: L
     rules(web, "table inet filter { chain input { type filter hook input priority 0; policy drop; iif lo accept; }; }")
     until(lambda: status(web)["mesh"]["failed"] == 2, 60, "both look failed")
 
-    (line,) = findings(web)
+    line, ingress = findings(web)
+    assert_reports(ingress, Fault.INGRESS_CLOSED, unless="")
     assert_reports(line, Fault.FIREWALL_CLOSED)
     assert_reports(web.wesher("check", check=False).stdout, Fault.FIREWALL_CLOSED)
     web.run("sh", "-ec", line.partition("run: ")[2].replace("sudo ", ""))

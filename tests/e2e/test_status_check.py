@@ -94,7 +94,7 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
     until(lambda: findings(first) == [gossip, tunnel], 60, f"{MIN_MISSED_PINGS} pings are missed")
 
     def reports_only_its_port() -> bool:
-        assert findings(third) == [expect(Fault.NOTHING_ARRIVES_HERE, names="node1, node2")]
+        assert findings(third) == [expect(Fault.FIREWALL_CLOSED, ports="UDP 51820")]
         return True
 
     until(reports_only_its_port, 30, "the third node reports only its port")
@@ -106,7 +106,10 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
     until(lambda: findings(first) == [], 30, "a ping is answered, and the check is good")
     fix = why(first, "node2").remedy
     assert fix == expect_fix(Fault.TUNNELLED_DROPPED, name="node2", interface="wgoverlay")
-    rule = fix.partition("; for nftables, the rule is: ")[2]
-    dropping(second, f"{rule}; iifname wgoverlay")
+    assert fix in first.wesher("status", "--check").stderr
+    assert first.wesher("ping", "node2", check=False).returncode == 4
+    assert findings(second) == [expect(Fault.INGRESS_CLOSED, unless="")]
+    (line,) = (one for one in second.wesher("check", check=False).stdout.splitlines() if "iifname" in one)
+    second.run("sh", "-ec", line.rpartition("run: ")[2].replace("sudo ", ""))
     assert findings(first) == []
     assert why(first, "node2").remedy == ""

@@ -141,6 +141,8 @@ def test_a_port_after_the_name_is_tested_through_the_tunnel(make_lab: Callable[[
     start_mesh([first, second])
     found = why(first, "node2:5432")
     assert (found.link, found.text) == ("connection", expect_cause(Fault.SERVICE_REFUSES, name="node2", port=5432))
+    assert why(first, "node2", "5432").text == found.text
+    assert first.wesher("why", "node2", "postgres", check=False).returncode != 0
     for node in (second, stranger):
         node.start_program("python3", "-Im", "http.server", "--directory", "/nowhere", "5432")
     dropping(second, "tcp dport 5432")

@@ -153,12 +153,7 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
     }
     yield "why", _run(why.why, examined, node=_TEXT, other=None, daemon=MagicMock())
 
-    host: dict[str, Any] = {
-        "cli.troubleshooting.status._complete_status": None,
-        "cli.troubleshooting.status.read_guests_file": "",
-        "diagnosis.examiner.TunnelExaminer": MagicMock(explain_status=lambda: [_TEXT]),
-        "diagnosis.saved_ruleset.find_saved_access_rules": [],
-    }
+    host = {"cli.troubleshooting.status.check_health": ([_TEXT], [_TEXT], False)}
     yield "status --check", _run(status.status, host, check=True, watch=False, daemon=MagicMock())
 
     guests = [Guest("phone", "key", ip_address("172.31.87.2"), (ip_network("10.0.0.0/8"),))]

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.packages import install_packages
 from tests.lab import Lab
 from tests.lab.resolver import RESOLVER_ADDRESS
 from tests.matrix.image import Image
@@ -58,6 +59,7 @@ class Computer:
     def __init__(self, bench: Bench, name: str, number: int, uplink: Uplink) -> None:
         self.name, self.port, self.uplink = name, f"port{number}", uplink
         self.host_name = name
+        self.firewall_reload = "nft -f /etc/nftables.conf"
         self.linked_at = 0.0
         """When its link last came up, by the monotonic clock."""
         self._bench, self._number, self._boots = bench, number, 0
@@ -128,6 +130,9 @@ class Computer:
     def wipe(self) -> None:
         """Give it the disk that it had before its first boot. It must be off."""
         self._layers = self._fresh_layers
+
+    def install(self, *packages: str) -> None:
+        install_packages(self._bench.factory, self.machine, packages)
 
     def rename_host(self, host_name: str) -> None:
         """Replace its host name, now and for later boots."""

@@ -68,9 +68,18 @@ def upgrade(world: World, computer: Computer, checks: Checks) -> float:
 
 
 def reload_firewall(world: World, computer: Computer, checks: Checks) -> float:
-    """The file starts with `flush ruleset`, as Debian's does, and systemd hears nothing of it."""
-    computer.run("nft -f /etc/nftables.conf")
+    """nftables.conf starts with `flush ruleset`, as Debian's does, and systemd hears nothing of it."""
+    computer.run(computer.firewall_reload)
     return time.monotonic()
+
+
+def close_ufw_to_the_mesh(world: World, computer: Computer, checks: Checks) -> float:
+    """Somebody deletes the rule for the interface. Only this node may be blamed, and its fix must outlast a reboot."""
+    computer.run("ufw delete allow in on wgoverlay")
+    results = world.on_each(lambda one: one.machine.run("wesher", "status", "--check"))
+    assert [name for name, done in results.items() if done.status] == [computer.name], results
+    computer.run(results[computer.name].out.rpartition("run: ")[2])
+    return reboot(world, computer, checks)
 
 
 def reload_sysctls(world: World, computer: Computer, checks: Checks) -> float:
@@ -205,6 +214,7 @@ GUIDE_EVENTS: Final[dict[str, Event]] = {
     "token-revocation": revoke_token,
     "new-host-name": rename_host,
     "helper-crash": crash_helper,
+    "closed-ufw": close_ufw_to_the_mesh,
     "saved-ruleset": save_ruleset,
     "apply-offline": apply_with_node_off,
     "apply-interrupted": interrupt_apply,

@@ -40,6 +40,18 @@ def follow_quick_start(world: World) -> None:
     world.expect_mesh()
 
 
+def follow_firewall_page(world: World) -> None:
+    """ufw takes the place of the image's firewall. Only a public node opens wesher's ports."""
+    for computer in world.computers.values():
+        computer.install("ufw", "netbase")
+        computer.run("systemctl disable --now nftables; ufw --force enable")
+        computer.firewall_reload = "ufw reload"
+        if world.get_contact(computer.name):
+            computer.run(pages.NETWORKING.find("sudo ufw allow 7946"))
+        computer.run(pages.NETWORKING.find("sudo ufw allow in on wgoverlay"))
+    follow_quick_start(world)
+
+
 def follow_office_page(world: World) -> None:
     _add_subnet(world, "192.168.7.0/24", "192.168.7.20")
 
@@ -135,6 +147,11 @@ GUIDES: Final = {
         {("server",): CloudRegion, ("desktop",): Home, ("laptop",): Home},
         {"blocked-udp": ["laptop"], "port-443": ["laptop"], "set-name": ["desktop"]},
         direct_pair=("desktop", "laptop"),
+    ),
+    "ufw": Guide(
+        follow_firewall_page,
+        {("server",): CloudRegion, ("desktop",): Home, ("laptop",): Cafe},
+        {"closed-ufw": ["server", "laptop"]},
     ),
     "two-clouds": Guide(follow_quick_start, {("aws1", "aws2"): CloudRegion, ("gcp1",): CloudRegion}),
     "home-server": Guide(follow_quick_start, {("server", "desktop"): HomeWithServer, ("laptop",): Cafe}),

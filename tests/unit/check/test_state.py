@@ -5,7 +5,11 @@ from __future__ import annotations
 import base64
 import os
 
+import pytest
+
+from tests.e2e.owned_mesh import OWNER
 from tests.unit.cli.saved_state import KEY, KEY_ONLY, KEY_TEXT, OTHER_KEY, save
+from wesher.check import network
 from wesher.launcher import plan
 from wesher.mesh.cluster_keys import ClusterKeys, advance_time, fingerprint, install_key, use_key
 from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedLocalNode, SavedNode, SavedState, render_state
@@ -192,3 +196,17 @@ def test_a_hosts_file_that_cannot_be_used_is_a_warning(get_findings, directory):
     )
     ((level, text),) = get_findings("hosts file", "--hosts-file", str(directory))
     assert (level, "node names will not be written" in text) == ("warning", True)
+
+
+def test_a_contact_that_is_saved_under_its_address_is_no_bad_name(get_findings, directory):
+    save(directory, SavedState(KEY, (SavedNode("192.0.2.2", "192.0.2.2", None),), None))
+    assert [level for level, _ in get_findings("hosts file")] == ["ok"]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "rule", "level"), [((), "anna:22", "ok"), (NODES, "node-a+ci-*:22", "ok"), (NODES, "anna:22", "warning")]
+)
+def test_a_rule_is_only_doubted_if_the_names_are_known(get_findings, directory, monkeypatch, nodes, rule, level):
+    monkeypatch.setattr(network, "has_capability", lambda _: False)
+    save(directory, SavedState(KEY, nodes, None))
+    assert get_findings("access rules", "--owner", OWNER.option, "--allow", rule)[-1][0] == level

@@ -35,4 +35,4 @@ def show_coloured(formatter: Formatter, answer: Mapping[str, Any], *width: int |
 
 def remove_colours(text: str) -> str:
     """Return the text without our own escape sequences. click.unstyle would also remove those of an attacker."""
-    return re.sub(r"\x1b\[(31|33|0)m", "", text)
+    return re.sub(r"\x1b\[(1|31|33|0)m", "", text)

@@ -34,10 +34,10 @@ class Terminal:
         os.close(command_end)
 
     def has_drawn(self, *texts: bytes) -> bool:
-        """Whether `texts` have been drawn, in this order."""
+        """Whether `texts` have been drawn, in this order, wherever their lines were wrapped."""
         with suppress(OSError):  # nothing to read yet, or the command has ended
             self.seen += os.read(self._terminal, 65536)
-        rest = self.seen
+        rest = self.seen.replace(b"\r\n  ", b" ")
         for text in texts:
             _, found, rest = rest.partition(text)
             if not found:

@@ -112,7 +112,7 @@ def test_the_normal_output_is_text_for_people(run, daemon_answers):
     assert out.splitlines()[0].startswith("node-a  10.9.9.9 on wgoverlay")
     code, out, err = run("members")
     assert (code, err) == (0, "")
-    assert [line.split()[0] for line in out.splitlines()] == ["NAME", "node-b"]
+    assert [line.split()[0] for line in out.splitlines()] == ["NODE", "node-b"]
     assert run("key", "show") == (0, KEY + "\n", "")
 
 
@@ -312,7 +312,7 @@ def test_the_check_of_a_healthy_mesh_prints_nothing(run, daemon_answers):
     daemon_answers["/status"] = status_answers.status(status_answers.peer(endpoint=None))  # without a tunnel
     assert run("status", "--check") == (0, "", "")
     code, out, err = run("status", "--check", "--json")
-    assert (code, json.loads(out), err) == (0, {"degraded": []}, "")
+    assert (code, json.loads(out), err) == (0, {"degraded": [], "warnings": []}, "")
 
 
 @pytest.mark.full
@@ -321,7 +321,7 @@ def test_the_check_of_a_degraded_mesh_prints_a_line_for_each_problem(run, daemon
     daemon_answers["/status"] = DEGRADED
     assert run("status", "--check") == (4, "".join(f"{line}\n" for line in FINDINGS), "")
     code, out, err = run("status", "--check", "--json")
-    assert (code, json.loads(out), err) == (4, {"degraded": FINDINGS}, "")
+    assert (code, json.loads(out), err) == (4, {"degraded": FINDINGS, "warnings": []}, "")
 
 
 # --- status --watch

@@ -62,7 +62,7 @@ def test_on_a_terminal_the_operator_gives_the_public_address(invitation: dict[st
     until(lambda: terminal.has_drawn(b"Treat it like a password."), 20, "the token")
     assert terminal.process.wait(20) == 0
     assert read_contacts(terminal.seen.decode()) == [("db1", PUBLIC), ("db1", PRIVATE)]
-    assert b"works only in the network" not in terminal.seen
+    assert not terminal.has_drawn(b"works only in the network")
 
 
 def test_enter_is_the_answer_of_a_machine_without_a_public_address(
@@ -94,7 +94,7 @@ def test_the_command_asks_nothing_if_the_answer_would_change_nothing(
     request.addfinalizer(terminal.close)
     until(lambda: terminal.has_drawn(b"Treat it like a password."), 20, "the token")
     assert terminal.process.wait(20) == 0
-    assert QUESTION not in terminal.seen
+    assert not terminal.has_drawn(QUESTION)
     assert len(read_contacts(terminal.seen.decode())) == len(invitation["contacts"])
 
 

@@ -34,7 +34,7 @@ def test_the_status_shows_problems_and_refused_members_before_the_peers():
         f"problem: {Fault.HOSTS_REPLACED()}",
         "no tunnel to bad, worse: public key is weak",
         "no hosts line for localhost: name is reserved",
-        "NAME    STATE   OVERLAY   ENDPOINT   HANDSHAKE  RX   TX       RTT",
+        "NODE    STATE   ADDRESS   PATH       HANDSHAKE  RX   TX       RTT",
         "c       failed  -         -          -          0 B  2.0 KiB  -",
         "node-b  alive   10.1.2.3  192.0.2.2  42s ago    0 B  2.0 KiB  1.2 ms",
     ]
@@ -49,7 +49,7 @@ def test_the_tables_show_which_nodes_are_hidden_and_through_which_relay_a_tunnel
     assert first == "node-a  10.9.9.9 on wgoverlay (kernel, port 51820)  behind NAT or a firewall  up 3d"
     assert line.split("  ")[3] == "via web1 (idle)"
     line = show(format_members, {"members": [member(gossip_addr="10.1.2.3:7946")]})[1]
-    assert line.split()[2] == "hidden"
+    assert line.split("  ")[3] == "behind NAT"
 
 
 def test_the_status_shows_the_gateways_of_networks_before_the_members():
@@ -120,12 +120,12 @@ def test_the_members_are_a_table():
     stranger = member(name="e", state="left", overlay_addr=None, public_key=None, version=None, last_seen_s=None)
     suspect = member(name="f", state="suspect", last_seen_s=0.0, version="go 0.3")
     assert show(format_members, {"members": [member(), failed, forgotten, stranger, suspect]}) == [
-        "NAME    STATE         ADDRESS         OVERLAY   VERSION  KEY       SINCE  SEEN",
-        "c       failed, kept  192.0.2.2:7946  10.1.2.3  0.1.0    AAAABBBB  2m     2m ago",
-        "d       failed, kept  -               10.1.2.3  -        AAAABBBB  -      2m ago",
-        "f       suspect       192.0.2.2:7946  10.1.2.3  go 0.3   AAAABBBB  60s    now",
-        "node-b  alive         192.0.2.2:7946  10.1.2.3  0.1.0    AAAABBBB  60s    now",
-        "e       left          192.0.2.2:7946  -         -        -         60s    -",
+        "NODE    STATE         ADDRESS   GOSSIP          VERSION  KEY       SINCE  SEEN",
+        "c       failed, kept  10.1.2.3  192.0.2.2:7946  0.1.0    AAAABBBB  2m     2m ago",
+        "d       failed, kept  10.1.2.3  -               -        AAAABBBB  -      2m ago",
+        "f       suspect       10.1.2.3  192.0.2.2:7946  go 0.3   AAAABBBB  60s    now",
+        "node-b  alive         10.1.2.3  192.0.2.2:7946  0.1.0    AAAABBBB  60s    now",
+        "e       left          -         192.0.2.2:7946  -        -         60s    -",
     ]
 
 
@@ -180,8 +180,8 @@ def test_no_line_is_wider_than_the_terminal(addresses, name):
     ]
     lines = show(format_status, answer, 80) + show(format_members, {"members": members}, 80)
     assert [line for line in lines if len(line) > 80] == []
-    headings = [line.split() for line in lines if line.startswith("NAME")]
-    assert [{"NAME", "STATE", "HANDSHAKE"} <= {*headings[0]}, {"NAME", "STATE", "VERSION"} <= {*headings[1]}] == [
+    headings = [line.split() for line in lines if line.startswith("NODE")]
+    assert [{"NODE", "STATE", "HANDSHAKE"} <= {*headings[0]}, {"NODE", "STATE", "VERSION"} <= {*headings[1]}] == [
         True
     ] * 2
 
@@ -190,9 +190,9 @@ def test_a_wide_terminal_has_all_columns():
     """The same is true for a file or a pipe."""
     answer = status(peer(**V6 | BUSY))
     assert show(format_status, answer, 200)[-2:] == show(format_status, answer)[-2:]
-    assert show(format_status, answer, 80)[-2].split() == ["NAME", "STATE", "OVERLAY", "HANDSHAKE", "RTT"]
+    assert show(format_status, answer, 80)[-2].split() == ["NODE", "STATE", "ADDRESS", "HANDSHAKE", "RTT"]
     assert show(format_status, status(peer(**V4 | BUSY)), 80)[-2].split() == [
-        *("NAME", "STATE", "OVERLAY", "HANDSHAKE", "RX", "TX", "RTT"),
+        *("NODE", "STATE", "ADDRESS", "HANDSHAKE", "RX", "TX", "RTT"),
     ]
 
 
@@ -214,7 +214,7 @@ def test_only_problems_have_a_colour():
         f"{RED}problem: {Fault.HOSTS_REPLACED()}{END}",
         f"{RED}no tunnel to bad: public key is weak{END}",
     ]
-    assert lines[6].startswith(f"{YELLOW}b ")
+    assert (lines[4].startswith("\x1b[1mNODE "), lines[6].startswith(f"{YELLOW}b ")) == (True, True)
 
 
 # --- hostile data

@@ -21,6 +21,7 @@ from nacl.public import PrivateKey
 from privhelper.addressing import Address, Network, derive
 from privhelper.owner import is_signed
 from wesher.control import command_answers
+from wesher.diagnosis.ingress import Ingress
 from wesher.fleet import protocol
 from wesher.fleet.key_proof import prove_possession
 from wesher.fleet.process import Outcome
@@ -70,6 +71,7 @@ class FakeHost:
     next_key: PrivateKey = field(default_factory=PrivateKey.generate)
     statements: set[SignedStatement] = field(default_factory=set)
     guests: Sequence[Guest] = ()
+    ingress: Ingress | None = None
     others: Sequence[Member] = ()
     lost: set[str] = field(default_factory=set)
     lie: Callable[[Any], Any] = lambda answer: answer
@@ -288,6 +290,7 @@ class FakeHost:
             settings=(*self.settings.items(),),
             from_file=(*self.from_file,),
             guests=(*self.guests,),
+            ingress=self.ingress,
             running=running if self.is_joined else None,
         )
 

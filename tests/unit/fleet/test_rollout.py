@@ -189,7 +189,7 @@ def test_status_shows_health_drift_open_nodes_and_other_owners(desk: Desk) -> No
         ("problem", False, []),
         ("other owners", False, ["owner"]),
         ("ok", True, ["allow"]),
-        ("stopped", None, []),
+        ("left", None, []),
         ("no answer", None, None),
     ]
     assert (done.status, "db2:  the disk is full" in desk.run("status").screen) == (4, True)

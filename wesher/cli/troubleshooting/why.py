@@ -40,7 +40,7 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     status = daemon.get(NodeStatus)
     if is_guest(node) and all(peer.name != Name(node) for peer in status.peers):
         raise CommandError(f"{Name(node)} is a guest, not a node; for its last handshake, run: sudo wesher guest list")
-    if other and other.isdecimal() and all(one.name != Name(other) for one in (status.node, *status.peers)):
+    if other and other.isdecimal() and Name(other) not in (status.node.name, *(one.name for one in status.peers)):
         node, other = f"[{node}]:{other}" if node.count(":") > 1 else f"{node}:{other}", None  # as for nc or telnet
     with progress("testing each step"):
         near, far, steps = _examine(daemon, status, node, other)

@@ -12,7 +12,6 @@ from wesher.fleet.local.this_node import find_local_name, has_own_hosts_line
 from wesher.fleet.protocol import Facts
 from wesher.fleet.remote.ssh import Host
 from wesher.host.instance import Settings
-from wesher.options import TRUE_VALUES
 from wesher.settings.mesh_file import MeshFile
 from wesher.settings.policy import allows_all
 
@@ -68,10 +67,7 @@ def _is_redirected(host: Host, resolver: Settings) -> bool:
     """Return whether a node with the settings `resolver` writes the name that ssh uses into its hosts file."""
     used, suffix = host.configuration.get("hostname", "").lower(), resolver.get_text("hosts-suffix")
     written = f"{host.name}.{suffix}" if suffix and "." not in host.name else host.name
-    is_left_alone = resolver.get_text("no-etc-hosts").lower() in TRUE_VALUES or (
-        not host.proxy and has_own_hosts_line(used)
-    )
-    return used == written.lower() and not is_left_alone
+    return used == written.lower() and (bool(host.proxy) or not has_own_hosts_line(used))
 
 
 def _explain_lost_login(host: Host, source: str, facts: Facts, settings: Settings) -> Iterator[str]:
