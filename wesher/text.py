@@ -115,17 +115,18 @@ def _measure_columns(rows: Sequence[Sequence[str]]) -> list[int]:
 
 def fold(parts: Sequence[str], max_width: int | None, separator: str = " ", indent: int = 2) -> Iterator[str]:
     """Join `parts` into lines of at most `max_width` characters, indenting all but the first. A part is never split, so
-    a long one gets the least indentation."""
+    a long one gets a line of its own, with less indentation."""
     if max_width is None:
         yield separator.join(parts)
         return
-    line = parts[0]
+    line, stands_alone = parts[0], False
     for part in parts[1:]:
-        if len(line) + len(separator) + len(part) <= max_width:
+        if len(line) + len(separator) + len(part) <= max_width and not stands_alone:
             line += separator + part
         else:
             yield line
-            line = " " * (indent if indent + len(part) <= max_width else min(indent, 2)) + part.lstrip()
+            stands_alone = indent + len(part) > max_width
+            line = " " * (2 if stands_alone else indent) + part.lstrip()
     yield line
 
 

@@ -210,7 +210,7 @@ def _describe_saved_state(saved: SavedState) -> str:
     key = "the cluster key" if saved.cluster_key is not None else "no cluster key"
     whose = "" if saved.local_node is None else f" of {escape_name(saved.local_node.node_name)}"
     names = f" ({abbreviate_list([escape_name(node.name) for node in saved.nodes])})" if saved.nodes else ""
-    return f"the state{whose}: {key}, {len(saved.nodes)} nodes{names}"
+    return f"the state{whose}: {key}, {len(saved.nodes)} node{'s' * (len(saved.nodes) != 1)}{names}"
 
 
 def _check_state_writable(start: PlannedStart) -> CheckOutput:

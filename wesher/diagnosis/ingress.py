@@ -123,7 +123,9 @@ class Ingress:
             values = {"firewall": firewall.name, "open_ingress": self.explain_opening(firewall, rules)}
             open_tcp = subtract_ports(ALL_PORTS, (*firewall.tcp, *self.own_ports))
             if not open_tcp and not subtract_ports(ALL_PORTS, (*firewall.udp, *self.own_ports, *_DHCP_CLIENT_PORTS)):
-                unless = "if you want that, set its access rules to allow=none; " * (has_owner and not is_gateway)
+                unless = "if that is intended, give it the setting allow=none; otherwise, " * (
+                    has_owner and not is_gateway
+                )
                 severity = Severity.WARNING if is_gateway else Severity.PROBLEM
                 yield severity, str(Fault.INGRESS_CLOSED(unless=unless, **values))
             elif closed := intersect_ports(named, firewall.closed_ports):
