@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.deploy.cgroup import Cgroup
+from tests.deploy.small_disk import SmallDisk
 from tests.lab import bound, until
 from tests.lab.locks import open_lock
 
@@ -88,7 +89,7 @@ class Machine:
     """A running machine. `layers` are directories, with the topmost first. The last one is a complete root directory.
 
     `options` are for systemd-nspawn. `on_start` is called with the host pid of the machine's systemd as soon as that
-    exists, so that a test can plug in a cable during the boot.
+    exists, so that a test can plug in a cable during the boot. The directories on `disk` hide those of the layers.
     """
 
     def __init__(
@@ -98,15 +99,18 @@ class Machine:
         srv: Path,
         options: Sequence[str] = (),
         on_start: Callable[[int], None] | None = None,
+        *,
+        disk: SmallDisk | None = None,
     ) -> None:
         self._directory, self.layers, self.srv = directory, layers, srv
         self._log = (directory / "console").open("w")
         self._cgroup = Cgroup()
         self._outer = subprocess.Popen(
             ["setpriv", "--pdeathsig=KILL",  # the machine ends with the test process, however that ends
+             *(disk.enter if disk else ()),
              "unshare", "--mount", "--pid", "--propagation", "private", "--fork", "--kill-child=KILL", "--",
              "bash", "-euc", _ENTER, "machine", directory, ":".join(map(str, layers)), srv, self._cgroup.path,
-             *options],
+             *options, *(disk.bind_options if disk else ())],
             stdin=subprocess.DEVNULL, stdout=self._log, stderr=self._log,
         )  # fmt: skip
         self._first = 0
@@ -276,6 +280,7 @@ class MachineFactory:
         self.suite = suite
         self._count = 0
         self._in_use = contextlib.ExitStack()
+        self._disks = contextlib.ExitStack()
 
     def __enter__(self) -> MachineFactory:
         CACHE.mkdir(parents=True, exist_ok=True)
@@ -289,6 +294,7 @@ class MachineFactory:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._disks.close()
         shutil.rmtree(self._directory)
         os.close(self._mine)
         self._in_use.close()
@@ -338,14 +344,22 @@ class MachineFactory:
         made.mkdir()
         return made
 
+    def copy_to_small_disk(self, machine: Machine, directories: Sequence[str] = ("/etc", "/var", "/tmp")) -> SmallDisk:
+        """Return a disk with a copy of these directories, for the next boot. It disappears with the factory."""
+        self._count += 1
+        disk = SmallDisk(self.directory(f"disk-{self._count}"), Path(f"/proc/{machine.pid}/root"), directories)
+        return self._disks.enter_context(contextlib.closing(disk))
+
     @contextlib.contextmanager
-    def machine(self, srv: Path, layers: tuple[Path, ...] = (), options: Sequence[str] = ()) -> Iterator[Machine]:
+    def machine(
+        self, srv: Path, layers: tuple[Path, ...] = (), options: Sequence[str] = (), disk: SmallDisk | None = None
+    ) -> Iterator[Machine]:
         """Start a machine with these layers, or a new one.
 
         `srv` is the directory on the host that becomes /srv. `options` are for systemd-nspawn.
         """
         self._count += 1
-        made = Machine(self.directory(f"machine-{self._count}"), layers or (self.root,), srv, options)
+        made = Machine(self.directory(f"machine-{self._count}"), layers or (self.root,), srv, options, disk=disk)
         try:
             yield made
         finally:

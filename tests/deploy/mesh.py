@@ -12,6 +12,16 @@ from tests.lab import until
 HELPER, AGENT = "wesher-privhelper.service", "wesher.service"
 PAIR = (HELPER, AGENT)
 
+EVERY_FEATURE = """
+wesher set "owner=$0" 'allow=web*:5432' overlay-net=10.70.0.0/16 metrics=overlay:9586 \
+  routes=192.168.77.0/24 accept-routes=192.168.9.0/24
+systemd-sysusers --inline 'u wesher-lab' 'u wesher-priv-lab'
+wesher set --unit wesher@lab cluster-port=7947 wireguard-port=51822 overlay-net=10.71.0.0/16 hosts-suffix=lab
+systemctl enable --now wesher wesher@lab wesher-443
+wesher guest add phone --exit --endpoint 192.168.77.1
+"""
+"""A script that takes the owner's key as $0."""
+
 _NETWORK = """
 ip netns add peer
 ip link add veth0 type veth peer name veth1 netns peer

@@ -9,32 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.disks import NEEDS_NETWORK, move_to_late_volume
+from tests.deploy.disks import KNOWN_NODE, NEEDS_NETWORK, add_network, move_to_late_volume, prepare_node
 from tests.deploy.machine import Machine, MachineFactory, differences
 from tests.deploy.mesh import AGENT, connect, status
 from tests.deploy.releases import DEB, LATER, NOW, ROOT, RUN, Way, on_each_debian
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
-KNOWN_NODE = "10.9.8.7"
 FIRST_BOOT = "uninitialized\n"
 """With this machine ID, systemd applies the presets. With an empty one, it doesn't."""
-
-# It stands for the network's configuration, and notes what was blocked when it came up.
-NETWORK = """
-[Unit]
-DefaultDependencies=no
-After=network-pre.target
-Wants=network.target
-Before=network.target
-[Service]
-Type=oneshot
-RemainAfterExit=yes
-ExecStart=sh -ec 'ip route show type unreachable >/run/blocked; ip link add eth0 type veth peer name eth1; \
-  ip address add 192.168.77.1/24 dev eth0; ip link set eth1 up; ip link set eth0 up'
-[Install]
-WantedBy=multi-user.target
-"""
 
 Reboot = Callable[[Machine], Machine]
 
@@ -44,20 +27,6 @@ def reboot(factory: MachineFactory, releases: Path) -> Iterator[Reboot]:
     """Return a function that cuts a machine's power, and returns it after the next boot."""
     with ExitStack() as stack:
         yield lambda machine: stack.enter_context(factory.machine(releases, machine.layer()))
-
-
-def add_network(machine: Machine) -> None:
-    machine.write("/etc/systemd/system/network.service", NETWORK)
-    machine.run_ok("systemctl", "enable", "network")
-
-
-def prepare_node(machine: Machine, *other_nodes: str) -> None:
-    """Have wesher start at the next boot, with KNOWN_NODE and any other addresses in its record."""
-    add_network(machine)
-    machine.run_ok("systemctl", "enable", "wesher")
-    record = "".join(f"{address:63}\n" for address in (KNOWN_NODE, *other_nodes))
-    machine.write("/var/lib/wesher-priv/wgoverlay.blocked", record, "600")
-    machine.run_ok("chown", "-R", "wesher-priv:", "/var/lib/wesher-priv")
 
 
 def assert_smooth_start(machine: Machine) -> None:
