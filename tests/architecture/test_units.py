@@ -17,17 +17,17 @@ from tests.lab.ci import skip_but_in_ci
 SHIPPED = Path(__file__).parent.parent.parent / "dist" / "systemd"
 UNITS = sorted(path.name for path in SHIPPED.iterdir() if path.suffix in (".path", ".service", ".socket"))
 MAX_EXPOSURE = {
-    "wesher": 1.1,
-    "wesher-privhelper": 1.3,
+    "wesher": 1.5,
+    "wesher-privhelper": 1.6,
     "wesher-443": 1.7,
     "wesher-block": 1.5,
-    "wesher-egress": 1.9,
+    "wesher-egress": 2.0,
     "wesher-hosts": 2.2,
     "wesher-mounts": 1.5,
-    "wesher-wireguard-go": 1.9,
-    "wesher-gateway": 1.9,
+    "wesher-wireguard-go": 2.0,
+    "wesher-gateway": 2.2,
     "wesher-gateway-watch": 1.9,
-    "wesher-names": 1.6,
+    "wesher-names": 1.7,
 }
 """The highest exposure level of each unit, as systemd computes it. 10 means no restriction at all."""
 
@@ -136,6 +136,15 @@ def test_the_key_file_is_optional_in_a_way_that_systemd_247_understands(name: st
 def test_a_filtered_system_call_looks_like_one_that_the_kernel_lacks(name: str) -> None:
     """An old systemd filters calls that are newer than itself, such as clone3. Only ENOSYS makes glibc fall back."""
     assert "\nSystemCallErrorNumber=ENOSYS\n" in (SHIPPED / name).read_text()
+
+
+@pytest.mark.guards("F-208")
+@pytest.mark.parametrize("name", [name for name in UNITS if name.endswith(".service")])
+def test_a_sandbox_confines_devices_without_needing_disk_space(name: str) -> None:
+    """systemd prepares a private /dev or /tmp in the host's /tmp, and fails the unit if it runs out of room there."""
+    unit = (SHIPPED / name).read_text()
+    assert "\nDevicePolicy=closed\n" in unit
+    assert not re.findall(r"(?m)^Private(?:Devices|Tmp)=", unit)
 
 
 def test_the_oom_killer_prefers_other_processes_to_any_unit_that_keeps_running() -> None:

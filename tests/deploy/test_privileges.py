@@ -7,22 +7,14 @@ from typing import Final
 
 import pytest
 
-from tests.deploy.machine import CHECKOUT, Machine
-from tests.deploy.mesh import connect
+from tests.deploy.machine import CHECKOUT, Machine, MachineFactory
+from tests.deploy.mesh import EVERY_FEATURE, connect
 from tests.deploy.releases import on_each_debian
 from tests.lab import until
 from tests.lab.owner import Owner
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
-EVERY_FEATURE: Final = """
-wesher set "owner=$0" 'allow=web*:5432' overlay-net=10.70.0.0/16 metrics=overlay:9586 \
-  routes=192.168.77.0/24 accept-routes=192.168.9.0/24
-systemd-sysusers --inline 'u wesher-lab' 'u wesher-priv-lab'
-wesher set --unit wesher@lab cluster-port=7947 wireguard-port=51822 overlay-net=10.71.0.0/16 hosts-suffix=lab
-systemctl enable --now wesher wesher@lab wesher-443
-wesher guest add phone --exit --endpoint 192.168.77.1
-"""
 PORTS: Final = {653, 7946, 7947, 9586, 51820, 51821, 51822}
 
 PROBE: Final = """
@@ -35,6 +27,14 @@ done
 echo done
 """
 
+# Every user may open both files, so only the sandbox can be in the way.
+DEVICE_PROBE: Final = """
+for path in /dev/net/tun /var/tmp/public; do
+  ! (: <$path) 2>/dev/null || echo $path
+done
+echo done
+"""
+
 _NOT_SANDBOX: Final = re.compile(r"Exec(?!Paths)|Type|Restart|Remain|Standard|Watchdog|RuntimeDirectory")
 
 
@@ -44,7 +44,7 @@ def list_services(machine: Machine) -> set[str]:
     return {line.split()[0].replace("@.", "@lab.") for line in listed.splitlines()}
 
 
-def find_ways_to_root(machine: Machine, unit: str) -> list[str]:
+def run_probe(machine: Machine, unit: str) -> list[str]:
     """Run the probe with the unit's user and sandbox, and return what has worked."""
     sections = re.findall(r"(?ms)^\[Service\]$(.*?)(?=^\[|\Z)", machine.run_ok("systemctl", "cat", unit))
     lines = [line for line in re.findall(r"(?m)^\w+=.*", "".join(sections)) if not _NOT_SANDBOX.match(line)]
@@ -81,12 +81,30 @@ def test_no_listener_is_root_and_only_the_units_that_are_documented_as_root_can_
     machine.run_ok("sh", "-ec", EVERY_FEATURE, Owner().option)
     machine.write("/usr/lib/probe", PROBE)
     listeners = find_privileged_listeners(machine)
-    ways = {unit: find_ways_to_root(machine, unit) for unit in list_services(machine)}
+    ways = {unit: run_probe(machine, unit) for unit in list_services(machine)}
     print(ways)
 
     assert "systemd" in ways["wesher-mounts.service"], "the probe finds a way where there is one"
     root_units = {unit.replace("@lab", "") for unit, found in ways.items() if found}
     assert (listeners, root_units) == (set(), list_documented_root_units())
+
+
+@on_each_debian
+def test_no_sandbox_opens_a_needless_device_and_no_daemon_sees_temporary_files(
+    factory: MachineFactory, machine: Machine
+) -> None:
+    """systemd enforces DevicePolicy= with BPF, which systemd-nspawn forbids by default."""
+    machine.write("/usr/lib/probe", DEVICE_PROBE)
+    machine.write("/var/tmp/public", "")
+    with factory.machine(machine.srv, machine.layer(), ["--system-call-filter=bpf"]) as node:
+        connect(node)
+        node.run_ok("sh", "-ec", EVERY_FEATURE, Owner().option)
+        opened = {unit.removesuffix(".service"): run_probe(node, unit) for unit in list_services(node)}
+
+    assert opened.pop("wesher-rules") == ["/dev/net/tun", "/var/tmp/public"], "this unit has no sandbox"
+    assert opened.pop("wesher-wireguard-go") == opened.pop("wesher-wireguard-go@lab") == ["/dev/net/tun"]
+    assert [unit for unit, paths in opened.items() if "/dev/net/tun" in paths] == []
+    assert not any(opened[unit] for unit in ("wesher", "wesher-privhelper", "wesher-gateway-watch", "wesher-names"))
 
 
 @on_each_debian

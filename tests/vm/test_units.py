@@ -246,7 +246,7 @@ def test_the_oom_killer_would_choose_an_ordinary_process_first(peer: Node) -> No
 
 def test_systemd_rates_the_exposure_of_the_units_as_low(peer: Node) -> None:
     """`systemd-analyze security` rates how much a unit is exposed. Lower is better."""
-    for unit, most in ((AGENT, 1.1), (HELPER, 1.3)):
+    for unit, most in ((AGENT, 1.5), (HELPER, 1.6)):
         output = run("systemd-analyze", "security", "--no-pager", unit)
         level = re.search(r"Overall exposure level for \S+: ([0-9.]+)", output)
         assert level is not None

@@ -10,7 +10,7 @@ from wesher.host.files import read_text
 from wesher.host.release import ROOT
 from wesher.host.systemd import has_systemd
 
-_HIDDEN_FROM_SERVICES: Final = ("/home", "/root", "/tmp", "/var/tmp")  # noqa: S108 - ProtectHome= and PrivateTmp=
+_HIDDEN_FROM_SERVICES: Final = ("/home", "/root", "/tmp", "/var/tmp")  # noqa: S108 - by the units' sandboxes
 
 
 def find_obstacle(release: str) -> str:
