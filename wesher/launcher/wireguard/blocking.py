@@ -7,6 +7,7 @@ before the network comes up. The record is kept with the node key, out of the ag
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
@@ -37,10 +38,7 @@ def restore_blocks_and_open_record(routing: Netlink, pinned: Pinned, key_dir: st
     path = _locate_record(key_dir, pinned.interface)
     try:
         hand_over_keys(key_dir, helper)
-        with act_as(helper):
-            fd = os.open(path, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, 0o600)
-            sync_directory(key_dir)
-            _reserve_room(fd, pinned, BLOCKED_LINE_BYTES)
+        fd = _open_record(path, pinned, helper, BLOCKED_LINE_BYTES)
         addresses = [address for address in _parse_addresses(fd) if address in pinned.overlay_net]
     except (LaunchError, OSError) as error:
         reason = f"{path}: {error.strerror}" if isinstance(error, OSError) else str(error)
@@ -55,13 +53,24 @@ def open_names_record(pinned: Pinned, key_dir: str, helper: Credentials) -> int 
     blocked addresses could be opened."""
     path = locate_names_record(key_dir, pinned.interface)
     try:
-        with act_as(helper):
-            fd = os.open(path, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, 0o600)
-            sync_directory(key_dir)
-            _reserve_room(fd, pinned, NAMES_LINE_BYTES)
+        return _open_record(path, pinned, helper, NAMES_LINE_BYTES)
     except OSError as error:
         messages.warn(f"the names of absent nodes will be forgotten at the next start: {path}: {error.strerror}")
         return None
+
+
+def _open_record(path: str, pinned: Pinned, helper: Credentials, line_bytes: int) -> int:
+    """Open or create a record. On a read-only disk, what it already has must stay in force. Raises OSError."""
+    with act_as(helper):
+        try:
+            fd = os.open(path, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, 0o600)
+        except OSError as error:
+            if error.errno != errno.EROFS or not os.path.lexists(path):
+                raise
+            messages.warn(f"new nodes will not be recorded for the next boot: {path}: {error.strerror}")
+            return os.open(path, os.O_RDONLY | _OPEN_FLAGS)
+        sync_directory(os.path.dirname(path))
+        _reserve_room(fd, pinned, line_bytes)
     return fd
 
 
