@@ -483,6 +483,8 @@ class Fault(Enum):
         "`sudo journalctl -b -u {unit}` shows why; once that is fixed, reboot or run: sudo rm {path}")
     MOUNTED_TOO_LATE = (f"blocking failed at boot because {{directory}} is mounted too late, {_MAY_HAVE_LEAKED}",
         "move wesher's files there to a local disk; to dismiss this until the next boot, run: sudo rm {path}")
+    DISK_READ_ONLY = ("the file system at {directory} is read-only",
+        "look for disk errors in `sudo dmesg`, repair it or make it writable, and then reboot")
     SAVED_ACCESS_RULES = (
         "{path} contains a copy of the access rules, which blocks newer nodes after a firewall reload",
         "run: sudo sed -i '/^table inet {table} /,/^}}/d' {path} && sudo nft destroy table inet {table}")

@@ -22,10 +22,10 @@ def test_a_missing_hosts_file_is_made_readable_for_all_users(machine: Machine) -
 
 
 def break_helper(machine: Machine) -> None:
-    """Keep systemd from opening the hosts file for the helper, until the file is unmounted."""
+    """Make the helper fail in a way that the agent's unit can't foresee, until /run/broken is removed."""
     connect(machine)
-    machine.run_ok("systemctl", "start", "wesher-wireguard-go")
-    machine.run_ok("sh", "-ec", "mount --bind /etc/hosts /etc/hosts; mount -o remount,bind,ro /etc/hosts")
+    machine.write(f"/etc/systemd/system/{HELPER}.d/broken.conf", "[Service]\nExecStartPre=test ! -e /run/broken\n")
+    machine.run_ok("sh", "-ec", "touch /run/broken; systemctl daemon-reload; systemctl start wesher-wireguard-go")
 
 
 def test_a_start_command_ends_with_an_error_and_the_service_starts_when_it_can(machine: Machine) -> None:
@@ -35,14 +35,14 @@ def test_a_start_command_ends_with_an_error_and_the_service_starts_when_it_can(m
         assert done.status == 1
         assert done.err.startswith("Job for wesher.service failed")
     assert "wesher-privhelper.service cannot start; see: sudo journalctl -u wesher-privhelper" in machine.journal()
-    machine.run_ok("umount", "/etc/hosts")
+    machine.run_ok("rm", "/run/broken")
     until(lambda: main_pid(machine, HELPER) > 0 and status(machine), 30, "helper and agent run")
 
 
 def test_a_restart_succeeds_as_soon_as_the_helper_can_start(machine: Machine) -> None:
     break_helper(machine)
     assert machine.run("systemctl", "start", AGENT).status == 1
-    machine.run_ok("sh", "-ec", f"umount /etc/hosts; systemctl restart {AGENT}")
+    machine.run_ok("sh", "-ec", f"rm /run/broken; systemctl restart {AGENT}")
     assert status(machine)
 
 
@@ -53,7 +53,7 @@ def test_systemd_never_gives_up_on_an_agent_whose_helper_fails(machine: Machine)
     machine.run_ok("systemctl", "start", "--no-block", AGENT)
     until(lambda: "wesher-privhelper.service: Failed" in machine.journal(), 30, "the helper has failed")
     machine.run_ok("systemd-run", "--unit=slow", "--service-type=oneshot", f"--property=Before={AGENT}", "sleep", "95")
-    machine.run_ok("umount", "/etc/hosts")
+    machine.run_ok("rm", "/run/broken")
     until(lambda: main_pid(machine, HELPER) > 0 and status(machine), 30, "helper and agent run")
 
 

@@ -16,7 +16,7 @@ from privhelper.sandbox import NET_ADMIN, NoSandbox
 from wesher.advice import get_setup
 from wesher.check.start import START_FAILURES, CheckOutput, Component, PlannedStart, error, ok, rate_failure, warning
 from wesher.faults import Fault
-from wesher.host.systemd import Service, describe_misplaced_settings
+from wesher.host.systemd import Service, describe_misplaced_settings, find_read_only_obstacle
 from wesher.host.users import has_capability
 from wesher.launcher.directories import (
     HostsFileUnavailable,
@@ -320,8 +320,8 @@ def _explain_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection
 
 
 def check_service(service: Service, hosts_file: str) -> CheckOutput:
-    """Warn if a unit needs a daemon-reload or has a setting that belongs in the file, and report a hosts file that
-    systemd couldn't open for the helper."""
+    """Warn if a unit needs a daemon-reload or has a setting that belongs in the file, and report a hosts file or a
+    disk that would keep the helper from starting."""
     yield from map(warning, describe_misplaced_settings(service))
     for settings in filter(None, (service.settings, service.helper)):
         if settings["NeedDaemonReload"]:
@@ -337,6 +337,9 @@ def check_service(service: Service, hosts_file: str) -> CheckOutput:
                 f"{hosts_file} cannot be opened ({reason}), so systemd cannot pass it to the helper, which would never "
                 "start; make it writable, or use the drop-in no-hosts-file.conf"
             )
+            return
+    if obstacle := find_read_only_obstacle(service):
+        yield error(str(obstacle))
 
 
 def _find_open_error(path: str) -> str | None:

@@ -16,6 +16,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+from wesher.faults import Diagnosis, Fault
+from wesher.host.disks import find_read_only_mount
 from wesher.host.instance import Instance, Settings, read_variables
 from wesher.host.programs import PROGRAM_TIMEOUT_S, run_program
 from wesher.messages import UserError
@@ -125,6 +127,18 @@ def describe_misplaced_settings(service: Service) -> list[str]:
                     f"and put {OPTIONS_BY_NAME[name].env_var}={text} in {instance.settings_file}"
                 )
     return [*warnings.values()]
+
+
+def find_read_only_obstacle(service: Service) -> Diagnosis | None:
+    """Return the fault if a read-only file system keeps the helper from starting. systemd has to open the hosts file
+    for writing, and with an owner, the helper must be able to save a revocation."""
+    paths = []
+    if service.helper and service.helper["StandardInput"] == "file":
+        paths.append(service.options.get_text("hosts-file"))
+    if service.options.get_text("owner"):
+        paths.append(service.options.get_text("key-dir"))
+    directory = find_read_only_mount(*paths)
+    return Fault.DISK_READ_ONLY(directory=directory) if directory else None
 
 
 def _convert_arguments(words: Sequence[str]) -> dict[str, str]:
@@ -259,10 +273,12 @@ def describe_stopped_service(instance: str) -> str:
     if not has_systemd():
         return ""
     names = ("Id", "LoadState", "ActiveState", "SubState", "UnitFileState")
-    try:
-        return describe_service(show_unit(Instance(instance).get_unit(), *names, timeout_s=_SHOW_TIMEOUT_S))
-    except UserError:
-        return ""
+    unit, state = Instance(instance).get_unit(), ""
+    with suppress(UserError, NoUnit):
+        state = describe_service(show_unit(unit, *names, timeout_s=_SHOW_TIMEOUT_S))
+        if state and (obstacle := find_read_only_obstacle(read_service(unit))):
+            return f"{unit}.service cannot start because {obstacle}"
+    return state
 
 
 def describe_service(service: Mapping[str, str]) -> str:

@@ -28,6 +28,7 @@ from wesher.host.systemd import (
     NoUnit,
     Service,
     describe_misplaced_settings,
+    find_read_only_obstacle,
     read_command,
     read_properties,
     read_service,
@@ -96,6 +97,10 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
     wanted = parse_arguments(words, variables)
     interface = wanted.pinned.interface
     if running is None:
+        # Don't let the helper try. On a slow host, each of its retries would restart the agent before that has had time
+        # to fail, and the boot would never finish.
+        if obstacle := find_read_only_obstacle(found):
+            raise messages.UserError(str(obstacle))
         former = find_former_interface(wanted.key_dir, interface)
         if former and find_helper(former) is None:
             _migrate_interface_state(former, wanted, found, report)

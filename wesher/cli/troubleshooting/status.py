@@ -227,13 +227,14 @@ def _complete_status(status: NodeStatus, daemon: Daemon) -> NodeStatus:
 def _find_host_problems(interface: str) -> list[str]:
     """Return the findings of `status --check` that come from root's files, and don't involve the agent."""
     from wesher.diagnosis.boot import find_blocking_failure  # noqa: PLC0415 - would slow down every other status
+    from wesher.diagnosis.disks import find_read_only_disk  # noqa: PLC0415
     from wesher.diagnosis.egress import find_lost_egress_table  # noqa: PLC0415
     from wesher.diagnosis.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
     from wesher.host.name_removals import find_repeated_removals  # noqa: PLC0415
     from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
 
     update_setup(service=find_helper_service(interface))
-    findings: list[str] = []
+    findings = [*map(str, find_read_only_disk(interface))]
     if text := read_guests_file():
         from wesher.diagnosis.firewall import find_closed_guest_port  # noqa: PLC0415
         from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
