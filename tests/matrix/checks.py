@@ -81,6 +81,12 @@ class Checks:
         """Check that all flows come up, by whatever path."""
         self._check_flows(self._world.traffic.flows, when)
 
+    def check_traffic_and_names(self, when: str, since: float) -> None:
+        """Like `check_recovery`, while the nodes still have a reason to complain."""
+        if not self._await_flows(self._world.traffic.flows, since):
+            self._report_down(self._world.traffic.flows, when)
+        self.violations += self._list_wrong_names()
+
     def check_recovery(self, since: float) -> None:
         """Check the mesh after its last fault, which ended at `since` by the monotonic clock."""
         self._await_health(since)
@@ -94,8 +100,7 @@ class Checks:
         while self._await_flows(flows, since):
             up_since = traffic.get_up_since(flows)
             faults = [f"raises a false alarm: {name}: {text}" for name, text in self._collect_complaints().items()]
-            faults += filter(None, self._world.on_each(self._check_names).values())
-            faults += self._check_names_of_guests()
+            faults += self._list_wrong_names()
             has_held = traffic.get_up_since(flows) == up_since
             if has_held and not faults:
                 return
@@ -161,6 +166,9 @@ class Checks:
         for name, text in complaints.items():
             print(f"{name}$ wesher status --check\n{text}")
         return complaints
+
+    def _list_wrong_names(self) -> list[str]:
+        return [*filter(None, self._world.on_each(self._check_names).values()), *self._check_names_of_guests()]
 
     def _check_names(self, computer: Computer) -> str | None:
         """Return a violation if the computer doesn't resolve the others' names to their overlay addresses."""

@@ -10,6 +10,7 @@ from typing import Final
 
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.packages import install_packages
+from tests.deploy.small_disk import SmallDisk
 from tests.lab import Lab
 from tests.lab.resolver import RESOLVER_ADDRESS
 from tests.matrix.image import Image
@@ -64,6 +65,7 @@ class Computer:
         """When its link last came up, by the monotonic clock."""
         self._bench, self._number, self._boots = bench, number, 0
         self._machine: Machine | None = None
+        self._disk: SmallDisk | None = None
         self._layers = self._fresh_layers = (self._write_identity(), *bench.image.layers)
 
     def _write_identity(self) -> Path:
@@ -97,7 +99,7 @@ class Computer:
         directory = self._bench.factory.directory(f"{self.name}-{self._boots}")
         options = [f"--hostname={self.host_name}"]
         plug_in = partial(self._plug_in, link_delay_s)
-        self._machine = Machine(directory, self._layers, self._bench.image.srv, options, plug_in)
+        self._machine = Machine(directory, self._layers, self._bench.image.srv, options, plug_in, disk=self._disk)
         self._layers = (self._machine.written_files, *self._layers)
 
     def _plug_in(self, link_delay_s: float, pid: int) -> None:
@@ -125,11 +127,19 @@ class Computer:
 
     def read_hosts_file(self) -> str:
         """Return its /etc/hosts, even if it is off."""
-        return next(path for layer in self._layers if (path := layer / "etc/hosts").exists()).read_text()
+        layers = (self._disk.files,) if self._disk else self._layers
+        return next(path for layer in layers if (path := layer / "etc/hosts").exists()).read_text()
 
     def wipe(self) -> None:
         """Give it the disk that it had before its first boot. It must be off."""
-        self._layers = self._fresh_layers
+        self._layers, self._disk = self._fresh_layers, None
+
+    def move_to_small_disk(self) -> SmallDisk:
+        """Reboot with /etc, /var and /tmp on a disk that a test can fill."""
+        self._disk = self._bench.factory.copy_to_small_disk(self.machine)
+        self.shut_down()
+        self.boot()
+        return self._disk
 
     def install(self, *packages: str) -> None:
         install_packages(self._bench.factory, self.machine, packages)

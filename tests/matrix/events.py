@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from tests.deploy.disks import move_to_late_volume
+from tests.deploy.disks import free_disk, keep_disk_full, move_to_late_volume
 from tests.deploy.releases import LATER
 from tests.lab import pages, until
 from tests.matrix.checks import Checks
@@ -58,6 +58,19 @@ def boot_with_late_opt(world: World, computer: Computer, checks: Checks) -> floa
     ended_at = reboot(world, computer, checks)
     computer.run("mountpoint /opt; ! journalctl --boot --unit='wesher*' --unit='wg-quick*' | grep 'Failed with result'")
     return ended_at
+
+
+def reboot_on_full_disk(world: World, computer: Computer, checks: Checks) -> float:
+    """Traffic and names must come back while the disk is still full, and the complaints must end once it has space.
+    The machine keeps the disk for the following rows."""
+    disk = computer.move_to_small_disk()
+    checks.check_traffic("on the new disk")
+    keep_disk_full(computer.machine)
+    linked_at = reboot(world, computer, checks)
+    checks.check_traffic_and_names("on the full disk", linked_at)
+    assert disk.is_full()
+    free_disk(computer.machine)
+    return time.monotonic()
 
 
 def upgrade(world: World, computer: Computer, checks: Checks) -> float:
@@ -196,6 +209,7 @@ EVENTS: Final[dict[str, Event]] = {
     "firewall-reload": reload_firewall,
     "sysctl": reload_sysctls,
     "new-address": change_address,
+    "full-disk": reboot_on_full_disk,
 }
 """Each of these happens to each machine in turn."""
 
