@@ -13,6 +13,8 @@ table inet filter {{
 }}
 """
 ONLY_ANSWERS = FILTER.format(policy="drop", rules="ct state established,related accept\niifname lo accept")
+UNREADABLE = "meta mark 0"
+"""Always true, but wesher can't tell, so a rule with it is as invisible as a cloud's security group."""
 
 
 def rules(node: Node, text: str) -> None:

@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from tests.e2e.diagnosis import findings, why
-from tests.e2e.firewall import dropping, rules
+from tests.e2e.firewall import UNREADABLE, dropping, rules
 from tests.e2e.hotel import (
     SERVER6,
     Hotel,
@@ -202,7 +202,7 @@ def test_a_relays_closed_udp_ports_are_reported_although_tcp_hides_them(lab: Lab
     make_public(server)
     make_public(other)
     Router(lab, [laptop])
-    dropping(server, "iifname eth0 ct state new meta l4proto udp")
+    dropping(server, f"{UNREADABLE} iifname eth0 ct state new meta l4proto udp")
     start(server)
     start(laptop, "--join", server.address)
     until(lambda: laptop.ping(server.name), 30, "the tunnel works")

@@ -51,21 +51,21 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab, begin: Begin) ->
 @with_and_without_owner
 def test_a_check_has_the_commands_that_open_the_ports_of_this_host(lab: Lab, begin: Begin) -> None:
     """A stateful firewall accepts answers, but drops the packets that a member sends first. After the commands, the
-    packets of the member arrive, and the check has no warning."""
+    packets of the member arrive, and only the warning about the tunnels' traffic remains."""
     first, second, _ = lab.nodes
     mesh_of_one(first, begin)
     rules(second, ONLY_ANSWERS)
 
     checked = check_join(second, first)
 
-    assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
+    assert (checked.code, set(checked.of("warning"))) == (0, {"join", "firewall"})
     said, _, advice = checked.of("warning")["join"].partition("; ")
     commands = advice.partition(", run: ")[2]
     assert said == expect_cause(Fault.ONLY_ANSWERS_ARRIVE)
     assert checked.of("ok")["ports"].endswith(f", run: {commands}")
     second.run("sh", "-ec", commands.replace("sudo ", ""))  # the test is root
     checked = check_join(second, first)
-    assert checked.of("warning") == {}
+    assert set(checked.of("warning")) == {"firewall"}
     assert checked.of("ok")["join"].endswith("over TCP and UDP, and can reach this node in return")
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.diagnosis import assert_blocked, find, findings
-from tests.e2e.firewall import dropping, rules
+from tests.e2e.firewall import UNREADABLE, dropping, rules
 from tests.e2e.mesh import await_mesh, start, start_mesh, status
 from tests.lab import Kind, Lab, Node, Router, close_firewall, make_public, until
 from tests.lab.faults import assert_reports, expect, expect_cause, expect_fix
@@ -73,7 +73,7 @@ def test_a_public_node_reports_the_closed_port_that_hidden_ones_need(lab: Lab) -
     make_public(web1)
     make_public(web2)
     Router(lab, [desk])
-    dropping(web1, "ct state new udp dport 51820")
+    dropping(web1, f"{UNREADABLE} ct state new udp dport 51820")
     start(web1, "--no-relay")
     start(web2, "--join", web1.address, "--no-relay")
     start(desk, "--join", web1.address)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable
 from dataclasses import replace
@@ -38,9 +39,9 @@ def read_configured_ingress(settings: Settings | ConfiguredSettings, net: Networ
 
 
 def read_ingress(interface: str, net: Network, own_ports: Iterable[int]) -> Ingress:
-    """Without CAP_NET_ADMIN, as in the agent's container, no firewall is found."""
+    """Without root and CAP_NET_ADMIN, as in the agent's container, no firewall is found."""
     ingress = Ingress(interface=interface, net=net, own_ports=())
-    if not has_capability(NET_ADMIN):
+    if os.geteuid() != 0 or not has_capability(NET_ADMIN):
         return ingress
     tcp = Packet(frozenset([interface]), frozenset(), net, net, "new", "tcp", ALL_PORTS)
     udp = tcp._replace(protocol="udp")
