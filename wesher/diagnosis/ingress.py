@@ -110,9 +110,10 @@ class Ingress:
     is_readable: bool = True
 
     def judge(
-        self, rules: Rules, *, has_owner: bool, is_gateway: bool, asserted: Rules = ()
+        self, rules: Rules, *, has_owner: bool, is_gateway: bool, asserted: Rules = (), is_in_force: bool = True
     ) -> Iterator[tuple[Severity, str]]:
-        """Yield at most one finding per firewall, with its fix. The ports of `asserted` count as named by a rule."""
+        """Yield at most one finding per firewall, with its fix. The ports of `asserted` count as named by a rule.
+        Unless filtering `is_in_force` already, no fix relies on the rules."""
         own_rules = [one for one in (*rules, *asserted) if one != NOBODY and one.destination is None]
         if rules and not own_rules:
             return
@@ -120,7 +121,10 @@ class Ingress:
             yield Severity.WARNING, str(Fault.INGRESS_UNKNOWN())
         named = [ports for rule in own_rules for ports in rule.ports]
         for firewall in self.firewalls:
-            values = {"firewall": firewall.name, "open_ingress": self.explain_opening(firewall, rules)}
+            values = {
+                "firewall": firewall.name,
+                "open_ingress": self.explain_opening(firewall, rules if is_in_force else ()),
+            }
             open_tcp = subtract_ports(ALL_PORTS, (*firewall.tcp, *self.own_ports))
             if not open_tcp and not subtract_ports(ALL_PORTS, (*firewall.udp, *self.own_ports, *_DHCP_CLIENT_PORTS)):
                 unless = "if that is intended, give it the setting allow=none; otherwise, " * (
@@ -144,7 +148,7 @@ class Ingress:
         if is_wide_open(rules):
             fix = (
                 f"to open one port to the mesh, run `{open_port}`; to let every node reach every port, since no "
-                f"access rules restrict them, run: {open_all}"
+                f"access rules restrict them now, run: {open_all}"
             )
         else:
             fix = f"to leave the filtering to wesher's access rules, run: {open_all}"

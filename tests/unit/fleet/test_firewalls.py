@@ -66,6 +66,12 @@ def test_an_assertion_does_not_pass_in_silence_while_the_firewall_closes_its_por
     assert "sudo ufw allow in on wgoverlay\n" in desk.succeed(command).screen
 
 
+def test_a_fix_does_not_rely_on_rules_that_are_only_planned(desk: Desk) -> None:
+    desk.own("db1", "web1")[0].ingress = make_ingress([22])
+    desk.append('["db*"]\nallow = ["web1:5432"]')
+    assert ["to any port" in desk.run(one).screen for one in ("plan", "apply", "plan")] == [True, True, False]
+
+
 def test_status_blames_the_node_whose_firewall_is_closed(desk: Desk) -> None:
     reports = (
         Health(problems=("closed",), is_firewalled=True),

@@ -170,9 +170,6 @@ def _carry_out(
         show("\n".join(lines) or _UNCHANGED)
     for warning in review(plan, may_relay, force=force):
         warn(warning)
-    for severity, text in judge_planned_ingress(plan.options) if ALLOW in plan.changed else ():
-        if severity is not Severity.NOTE:
-            warn(text)
     if lines and check:
         sys.exit(4)
     if lines:
@@ -182,6 +179,9 @@ def _carry_out(
         show("\n".join([*lines, outcome.text]))
         for warning in outcome.warnings:
             warn(warning)
+        for severity, text in judge_planned_ingress(plan.options) if ALLOW in plan.changed else ():
+            if severity is not Severity.NOTE:
+                warn(text)
         if outcome.affects_forwarding:
             update_forwarding()
 

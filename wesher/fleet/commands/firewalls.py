@@ -12,8 +12,9 @@ from wesher.fleet.local.this_node import find_local_name, has_own_hosts_line
 from wesher.fleet.protocol import Facts
 from wesher.fleet.remote.ssh import Host
 from wesher.host.instance import Settings
+from wesher.mesh.access_rules import is_wide_open
 from wesher.settings.mesh_file import MeshFile
-from wesher.settings.policy import allows_all
+from wesher.settings.policy import allows_all, parse_rules
 
 
 def quote_closed_ports(file: MeshFile, facts: Mapping[str, Facts], *, with_notes: bool = False) -> None:
@@ -23,7 +24,10 @@ def quote_closed_ports(file: MeshFile, facts: Mapping[str, Facts], *, with_notes
         rules, is_gateway = settings.parse_if_valid("allow") or (), bool(settings.get_explicit("routes"))
         if own.ingress is not None:
             has_owner = bool(settings.get_explicit("owner"))
-            found = own.ingress.judge(rules, has_owner=has_owner, is_gateway=is_gateway, asserted=asserted)
+            is_in_force = own.running is None or not is_wide_open(parse_rules(own.running.allow))
+            found = own.ingress.judge(
+                rules, has_owner=has_owner, is_gateway=is_gateway, asserted=asserted, is_in_force=is_in_force
+            )
             terminal.quote(
                 name, (f"warning: {text}" for level, text in found if with_notes or level is not Severity.NOTE)
             )
