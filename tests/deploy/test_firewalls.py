@@ -35,6 +35,7 @@ FIREWALLS: Final = {
     "ufw on iptables-legacy": ("ufw", f"update-alternatives --set iptables /usr/sbin/iptables-legacy\n{UFW}"),
     "a rule in front of ufw": ("ufw", f"{UFW}iptables -I INPUT -i wg+ -m state --state NEW -j DROP"),
     "firewalld": ("firewalld", FIREWALLD),
+    "firewalld by source": ("firewalld", f"firewall-offline-cmd --zone=drop --add-source=10.0.0.0/8{FIREWALLD}"),
     "iptables-legacy": ("ufw", f"{IPTABLES}{{0}} -A INPUT -j REJECT".format("iptables-legacy")),
 }
 """The package of each, and the commands that leave nothing open to the mesh but wesher's ports."""

@@ -24,14 +24,19 @@ from wesher.mesh.access_rules import ALL_PORTS, Ports, Rules, intersect_ports, i
 from wesher.options import NOBODY, join_ports, parse_interface
 from wesher.text import abbreviate_list
 
-Manager = Literal["ufw", "ufw-prepend", "firewalld", "iptables", "nft"]
+Manager = Literal["ufw", "ufw-prepend", "firewalld", "firewalld-source", "iptables", "nft"]
 
 Word = Annotated[str, make_pattern_validator(r"[A-Za-z0-9_./-]{1,64}")]
 
 _DHCP_CLIENT_PORTS: Final = ((68, 68), (546, 546))  # which ufw always opens
 
-_UNSAVED: Final = "  # also add it to your saved rules"
+_UNSAVED: Final = "  # either lasts until a reload, unless you save your rules"
 _RELOAD: Final = " && sudo firewall-cmd --reload"
+_RICH_RULE: Final = (
+    "sudo firewall-cmd --permanent --zone={zone} --add-rich-rule='rule family=ipv{net.version} source address={net} "
+    "destination address={net}"
+)
+_RICH_PORT_RULE: Final = _RICH_RULE + " port port={port} protocol=tcp accept'" + _RELOAD
 
 
 class _Wording(NamedTuple):
@@ -55,9 +60,10 @@ _WORDINGS: Final = {
     "firewalld": _Wording(
         "firewalld",
         "sudo firewall-cmd --permanent --zone=trusted --change-interface={interface}" + _RELOAD,
-        "sudo firewall-cmd --permanent --zone={zone} --add-rich-rule='rule family=ipv{net.version} source "
-        "address={net} destination address={net} port port={port} protocol=tcp accept'" + _RELOAD,
+        _RICH_PORT_RULE,
     ),
+    # A zone that has the overlay net among its sources takes precedence over that of the interface.
+    "firewalld-source": _Wording("firewalld", _RICH_RULE + " accept'" + _RELOAD, _RICH_PORT_RULE),
     "iptables": _Wording(
         "iptables",
         "sudo {family} -t {table} -I {chain} -i {interface} -j ACCEPT" + _UNSAVED,
@@ -79,7 +85,7 @@ class Firewall:
     family: Literal["inet", "ip", "ip6", "iptables", "ip6tables", "iptables-legacy", "ip6tables-legacy"]
     table: Word
     chain: Word
-    zone: Word | None = None  # the one in which firewalld has the interface
+    zone: Word | None = None  # the one to which firewalld sends the tunnels' traffic
     tcp: Ports
     udp: Ports
 

@@ -11,7 +11,7 @@ from typing import Any
 from privhelper.addressing import Network
 from privhelper.sandbox import NET_ADMIN
 from wesher.diagnosis.ingress import Firewall, Ingress, Manager, Severity
-from wesher.gateway.foreign_rules import Packet, Rule, find_dropped_ports, find_translated_ports
+from wesher.gateway.foreign_rules import Packet, Rule, find_dropped_ports, find_translated_ports, is_matched
 from wesher.gateway.foreign_tables import BaseChain, ListingError, read_base_chains
 from wesher.gateway.guests import read_port
 from wesher.host.files import read_text
@@ -76,7 +76,7 @@ def _describe_firewall(base: BaseChain, tcp: Packet, udp: Packet) -> Firewall:
         family=family,
         table=_make_word(base.table),
         chain=_make_word(base.name),
-        zone=zone and _make_word(zone),
+        zone=_make_word(zone.target.removeprefix("filter_IN_")) if zone else None,
         tcp=_find_dropped(base, tcp),
         udp=_find_dropped(base, udp),
     )
@@ -84,8 +84,8 @@ def _describe_firewall(base: BaseChain, tcp: Packet, udp: Packet) -> Firewall:
 
 def _choose_manager(base: BaseChain, packet: Packet) -> Manager:
     """ufw's commands are tried on a copy of the rules, since an earlier `deny` or another rule may defeat them."""
-    if _find_zone(base, packet):
-        return "firewalld"
+    if zone := _find_zone(base, packet):
+        return "firewalld-source" if "saddr" in zone.conditions else "firewalld"
     if chain := next((one for one in ("ufw-user-input", "ufw6-user-input") if one in base.chains), None):
         rules, accept = base.chains[chain], Rule("", "accept")
         attempts: dict[Manager, list[Rule]] = {"ufw": [*rules, accept], "ufw-prepend": [accept, *rules]}
@@ -95,15 +95,12 @@ def _choose_manager(base: BaseChain, packet: Packet) -> Manager:
     return "iptables" if base.program and base.name == "INPUT" else "nft"
 
 
-def _find_zone(base: BaseChain, packet: Packet) -> str | None:
-    """Return the zone to which firewalld sends the interface, or None if this isn't its table."""
-    conditions = ["", *(f'iifname "{name}"' for name in packet.arrives_by)]
+def _find_zone(base: BaseChain, packet: Packet) -> Rule | None:
+    """Return the rule with which firewalld sends such packets to a zone, or None if this isn't its table."""
     for chain in ("filter_INPUT_ZONES", "filter_INPUT_POLICIES"):  # the second since firewalld 2.0
         for rule in base.chains.get(chain, ()):
-            if rule.conditions.strip() in conditions and (
-                found := re.fullmatch("filter_IN_(?!policy_)(.+)", rule.target)
-            ):
-                return found[1]
+            if re.match("filter_IN_(?!policy_)", rule.target) and is_matched(rule, packet):
+                return rule
     return None
 
 

@@ -121,6 +121,11 @@ def find_translated_ports(chains: Chains, first: str, packet: Packet) -> Ports:
     return _list_ranges(_trace(chains, first, packet, ("dnat",))[0])
 
 
+def is_matched(rule: Rule, packet: Packet) -> bool:
+    """Return whether the rule certainly applies to all such packets."""
+    return not _make_mask(packet.ports) & ~_match_rule(rule.conditions, packet)[1]
+
+
 def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str]) -> tuple[int, int]:
     """Return the masks of the ports that may meet one of the `actions`, and of those that may return from `first`."""
 
