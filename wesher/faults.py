@@ -450,8 +450,9 @@ class Fault(Enum):
         "on {name}, make the service listen on {address}; if it does, let the firewall accept that port from the mesh "
         "only")
     SERVICE_SILENT = ("{name} is not responding on TCP port {port} ({error})",
-        "on {name}, allow the port in the firewall, but only on the interface {interface}; `sudo wesher check` there "
-        "shows how, and with ufw you would run: sudo ufw allow in on {interface} to any port {port} proto tcp")
+        "unless this host blocks outgoing connections, allow the port in the firewall of {name}, but only on "
+        "{interface}; `sudo wesher check` there shows how, and with ufw you would usually run: "
+        "sudo ufw allow in on {interface} to any port {port} proto tcp")
     NOT_ALLOWED = ("the access rules of {name} do not allow {other_name} to reach {target}",
         "add a rule on {name}: `sudo wesher set allow+={rule}`; if its rules come from a mesh file or a container's "
         "environment, add it there instead")
@@ -470,6 +471,11 @@ class Fault(Enum):
         "the access rules open {ports}, which this host's firewall ({firewall}) closes to other nodes",
         "{open_ingress}")
     INGRESS_LIMITED = "this host's firewall ({firewall}) lets other nodes reach only {ports}", "{open_ingress}"
+    OUTPUT_CLOSED = ("this host's firewall drops all IPv{version} packets that it sends to other nodes",
+        "allow outgoing packets on {interface}; for IPv6, ufw also needs IPV6=yes in /etc/default/ufw")
+    GOSSIP_INGRESS_CLOSED = (
+        "this host's firewall ({firewall}) closes wesher's own TCP port {port} to the tunnels, so while this node is "
+        "behind NAT or a firewall, the others cannot ask it for its state", "run: {command}")
     INGRESS_UNKNOWN = ("cannot read this host's firewall, which may be dropping connections from other nodes",
         "check that nftables is installed, and that this works: sudo nft list ruleset")
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.diagnosis import assert_blocked, find, findings
+from tests.e2e.diagnosis import assert_blocked, find, findings, why
 from tests.e2e.firewall import UNREADABLE, dropping, rules
 from tests.e2e.mesh import await_mesh, start, start_mesh, status
 from tests.lab import Kind, Lab, Node, Router, close_firewall, make_public, until
@@ -131,3 +131,21 @@ def test_a_server_that_locks_out_the_hidden_nodes_blames_its_own_firewall(lab: L
     assert_reports(web.wesher("check", check=False).stdout, Fault.FIREWALL_CLOSED)
     web.run("sh", "-ec", line.partition("run: ")[2].replace("sudo ", ""))
     until(lambda: status(web)["mesh"]["alive"] == 3, 60, "both are back")
+
+
+@pytest.mark.cures("GOSSIP_INGRESS_CLOSED", "OUTPUT_CLOSED")
+def test_a_hidden_node_names_what_its_firewall_closes_besides_its_services(lab: Lab) -> None:
+    web, desk, _ = lab.nodes
+    make_public(web)
+    Router(lab, [desk])
+    start_mesh([web, desk])
+    dropping(desk, "iifname wgoverlay tcp dport 7946")
+    warning = desk.wesher("status", "--check", check=False).stderr
+    assert_reports(warning, Fault.GOSSIP_INGRESS_CLOSED)
+    desk.run("sh", "-ec", warning.partition("run: ")[2].replace("sudo ", ""))
+    until(lambda: why(web, desk.name).remedy == "", 30, "gossip arrives")
+
+    rules(desk, "table ip t { chain o { type filter hook output priority 0; oifname wgoverlay drop; }; }")
+    assert expect(Fault.OUTPUT_CLOSED) in findings(desk)
+    desk.inside.nft("insert rule ip t o oifname wgoverlay accept")
+    until(lambda: findings(desk) == [], 60, "nothing is wrong")

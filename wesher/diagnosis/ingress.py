@@ -30,7 +30,7 @@ Word = Annotated[str, make_pattern_validator(r"[A-Za-z0-9_./-]{1,64}")]
 
 _DHCP_CLIENT_PORTS: Final = ((68, 68), (546, 546))  # which ufw always opens
 
-_UNSAVED: Final = "  # either lasts until a reload, unless you save your rules"
+_UNSAVED: Final = "  # until a reload, unless you save your rules"
 _RELOAD: Final = " && sudo firewall-cmd --reload"
 _RICH_RULE: Final = (
     "sudo firewall-cmd --permanent --zone={zone} --add-rich-rule='rule family=ipv{net.version} source address={net} "
@@ -67,12 +67,12 @@ _WORDINGS: Final = {
     "iptables": _Wording(
         "iptables",
         "sudo {family} -t {table} -I {chain} -i {interface} -j ACCEPT" + _UNSAVED,
-        "sudo {family} -t {table} -I {chain} -i {interface} -p tcp --dport {port} -j ACCEPT",
+        "sudo {family} -t {table} -I {chain} -i {interface} -p tcp --dport {port} -j ACCEPT" + _UNSAVED,
     ),
     "nft": _Wording(
         "nftables",
         "sudo nft insert rule {family} {table} {chain} iifname {interface} accept" + _UNSAVED,
-        "sudo nft insert rule {family} {table} {chain} iifname {interface} tcp dport {port} accept",
+        "sudo nft insert rule {family} {table} {chain} iifname {interface} tcp dport {port} accept" + _UNSAVED,
     ),
 }
 
@@ -114,12 +114,15 @@ class Ingress:
     own_ports: Ports
     firewalls: tuple[Firewall, ...] = ()
     is_readable: bool = True
+    drops_replies: bool = False  # whether an output chain keeps this host from answering at all
 
     def judge(
         self, rules: Rules, *, has_owner: bool, is_gateway: bool, asserted: Rules = (), is_in_force: bool = True
     ) -> Iterator[tuple[Severity, str]]:
         """Yield at most one finding per firewall, with its fix. The ports of `asserted` count as named by a rule.
         Unless filtering `is_in_force` already, no fix relies on the rules."""
+        if self.drops_replies:
+            yield Severity.PROBLEM, str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version))
         own_rules = [one for one in (*rules, *asserted) if one != NOBODY and one.destination is None]
         if rules and not own_rules:
             return
@@ -144,13 +147,18 @@ class Ingress:
                 ports = f"TCP {_describe(open_tcp)}" if open_tcp else "some UDP ports"
                 yield Severity.NOTE, str(Fault.INGRESS_LIMITED(ports=ports, **values))
 
+    def find_closed_gossip(self, cluster_port: int) -> Iterator[str]:
+        """Yield the warnings for a node behind NAT, whatever its access rules are."""
+        for one in self.list_dropping(cluster_port):
+            command = self._fill_in(_WORDINGS[one.manager].open_port, one, cluster_port)
+            yield str(Fault.GOSSIP_INGRESS_CLOSED(firewall=one.name, port=cluster_port, command=command))
+
     def list_dropping(self, tcp_port: int) -> list[Firewall]:
         return [one for one in self.firewalls if any(first <= tcp_port <= last for first, last in one.tcp)]
 
     def explain_opening(self, firewall: Firewall, rules: Rules, port: int | None = None) -> str:
         """Return how to let the tunnels' traffic through. The text ends with the command for the whole interface."""
         _, open_all, open_port = _WORDINGS[firewall.manager]
-        place = {"family": firewall.family, "table": firewall.table, "chain": firewall.chain, "zone": firewall.zone}
         if is_wide_open(rules):
             fix = (
                 f"to open one port to the mesh, run `{open_port}`; to let every node reach every port, since no "
@@ -158,6 +166,10 @@ class Ingress:
             )
         else:
             fix = f"to leave the filtering to wesher's access rules, run: {open_all}"
+        return self._fill_in(fix, firewall, port)
+
+    def _fill_in(self, fix: str, firewall: Firewall, port: int | None) -> str:
+        place = {"family": firewall.family, "table": firewall.table, "chain": firewall.chain, "zone": firewall.zone}
         return fix.format(interface=self.interface, net=self.net, port=port or "PORT", **place)
 
 

@@ -45,8 +45,10 @@ def read_ingress(interface: str, net: Network, own_ports: Iterable[int]) -> Ingr
         return ingress
     tcp = Packet(frozenset([interface]), frozenset(), net, net, "new", "tcp", ALL_PORTS)
     udp = tcp._replace(protocol="udp")
+    reply = Packet(frozenset(), frozenset([interface]), net, net, "established")
     try:
-        dropping = [one for one in read_base_chains(net.version, ["input"]) if _find_dropped(one, tcp)]
+        bases = read_base_chains(net.version, ["input", "output"])
+        dropping = [one for one in bases if one.hook == "input" and _find_dropped(one, tcp)]
         translating = read_base_chains(net.version, ["prerouting"]) if dropping else []
     except (OSError, ListingError):
         return replace(ingress, is_readable=False)
@@ -55,6 +57,7 @@ def read_ingress(interface: str, net: Network, own_ports: Iterable[int]) -> Ingr
         ingress,
         own_ports=tuple((port, port) for port in (*own_ports, read_port(read_text(GUESTS_FILE)))),
         firewalls=tuple(_describe_firewall(one, tcp, udp) for one in dropping),
+        drops_replies=any(one.hook == "output" and _find_dropped(one, reply) for one in bases),
     )
 
 

@@ -28,7 +28,7 @@ NFTABLES: Final = 10 << 8  # the upper half of the type of each nftables message
 IPTABLES_TABLES: Final = ("filter", "mangle", "security")
 """The tables of iptables whose INPUT and FORWARD chains can drop packets."""
 
-_CHAIN_TYPES: Final = {"input": "filter", "forward": "filter", "prerouting": "nat"}
+_CHAIN_TYPES: Final = {"input": "filter", "forward": "filter", "output": "filter", "prerouting": "nat"}
 """The type of chain that is read at each hook."""
 
 # From linux/netfilter/nf_tables.h.

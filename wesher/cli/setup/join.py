@@ -321,6 +321,9 @@ def _warn_of_closed_ingress(service: InstalledService, name: str, variables: Map
         rules, has_owner=bool(settings.parse("owner")), is_gateway=bool(settings.parse("routes"))
     ):
         warn(text)
+    if rules:  # with allow=none, that has said nothing
+        for text in ingress.find_closed_gossip(settings.parse("cluster-port")):
+            warn(text)
     for port in sorted({one.port for one in list_clients()} - {settings.parse("cluster-port")}):
         if ingress.list_dropping(port) and not settings.get_text("hosts-suffix"):
             warn(

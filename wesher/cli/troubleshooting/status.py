@@ -276,13 +276,15 @@ def check_health(daemon: Daemon) -> HealthReport:
     if (closed := examiner.find_closed_ports()) and not any(closed.cause in line for line in findings):
         findings = [str(closed), *(line for line in findings if not line.endswith(closed.remedy))]  # its symptoms
     rules = parse_access_rules(text) if (text := daemon.settings.get_text("allow")) else ()
-    ingress = [*read_ingress().judge(rules, has_owner=answer.node.approved is not None, is_gateway=bool(answer.routes))]
-    dropped = [text for severity, text in ingress if severity is Severity.PROBLEM]
+    ingress = read_ingress()
+    judged = [*ingress.judge(rules, has_owner=answer.node.approved is not None, is_gateway=bool(answer.routes))]
+    dropped = [text for severity, text in judged if severity is Severity.PROBLEM]
     findings += dropped
-    warnings = [text for severity, text in ingress if severity is Severity.WARNING]
-    warnings += [
-        str(Fault.TUNNELLED_DROPPED(name=name, interface=daemon.interface)) for name in examiner.list_mute_peers()
-    ]
+    warnings = [text for severity, text in judged if severity is Severity.WARNING]
+    if answer.node.hidden:
+        warnings += ingress.find_closed_gossip(int(daemon.settings.get_text("cluster-port")))
+    mute = [] if dropped else examiner.list_mute_peers()  # this host may be dropping their answers
+    warnings += [str(Fault.TUNNELLED_DROPPED(name=name, interface=daemon.interface)) for name in mute]
     # This is not among the node's problems, or `wesher set` would undo it while a mesh is getting its owner.
     if daemon.settings.find("unsigned") == "all":
         update_setup(service=find_helper_service(daemon.interface))

@@ -232,8 +232,8 @@ def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[tuple[str, ...]]:
     rules, is_replaceable = file.select(finding.member.name.raw).get(ALLOW), bool(finding.member.token)
     if finding.silence:
         yield (
-            "upgrade wesher there if it is older, and otherwise find the cause with:",
-            "wesher-owner run NODE why NAME",
+            "its wesher may be too old, or its firewall may drop the question; to see that, run there:",
+            "sudo wesher status --check",
         )
     if "allow" in finding.drift and rules is None:
         yield ('the file says nothing about the rules there; add them, or write allow = "" if there should be none',)
