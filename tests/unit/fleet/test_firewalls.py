@@ -9,6 +9,7 @@ import pytest
 
 from tests.unit.firewalls import make_ingress
 from tests.unit.fleet.desk import Desk
+from wesher.faults import Fault
 from wesher.fleet.protocol import Health
 
 
@@ -75,7 +76,7 @@ def test_a_fix_does_not_rely_on_rules_that_are_only_planned(desk: Desk) -> None:
 def test_status_blames_the_node_whose_firewall_is_closed(desk: Desk) -> None:
     reports = (
         Health(problems=("closed",), is_firewalled=True),
-        Health(problems=("no answer from db1: it is silent; start it",)),
+        Health(problems=("no answer from db1: it is silent; start it", str(Fault.NO_PUBLIC_MEMBER()))),
         Health(problems=("db1 is silent", "db10 is silent; ask db1")),
     )
     for host, health in zip(desk.own("db1", "web1", "web2"), reports, strict=True):

@@ -51,6 +51,15 @@ def confirm_lost_logins(
             continue
         if _is_redirected(host, _predict_settings(file, source, facts.get(source))):
             warnings += _explain_lost_login(host, source, own, _predict_settings(file, name, own))
+        elif (
+            own.ingress
+            and own.ingress.list_dropping(port := int(host.configuration.get("port", 22)))
+            and not host.login.is_local
+        ):
+            terminal.warn(
+                f"the firewall of {name} closes port {port} to other nodes, so you will not be able to log in by its "
+                f"name in the mesh; `ssh {host.login.destination}` is not affected"
+            )
     if warnings:
         no = "no host has joined; fix that, or give its address for the login, as in NAME=USER@ADDRESS"
         terminal.confirm("Go on anyway?", warnings=warnings, no=no)

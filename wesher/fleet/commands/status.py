@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
+from wesher.faults import Fault
 from wesher.fleet import terminal
 from wesher.fleet.commands import census
 from wesher.fleet.commands.members import Finding, MemberCheck, Verdict, check_members
@@ -78,7 +79,8 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
         ]
         session.require(selection.logins, "the status is incomplete")  # those that were only needed to ask a member
     firewalled = {name for name, one in health.items() if one.is_firewalled}
-    reports = [_attribute_to_firewalls(one, firewalled) for one in reports]
+    public = {name for name, node in nodes.items() if not node.is_hidden}
+    reports = [_attribute_to_firewalls(one, firewalled, public) for one in reports]
     unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
     others = [_report_member(one, is_unlisted=one.member.name in unlisted) for one in members.findings]
     waiting = sorted({str(one.name) for node in nodes.values() for one in node.applicants})
@@ -155,12 +157,16 @@ def _report_node(file: MeshFile, facts: Facts, owners: Collection[bytes], health
     )
 
 
-def _attribute_to_firewalls(report: NodeReport, firewalled: Set[str]) -> NodeReport:
+def _attribute_to_firewalls(report: NodeReport, firewalled: Set[str], public: Set[str]) -> NodeReport:
     """A node whose firewall has closed still reaches the others, so it is they who see the symptoms. If that is all
     that this one reports, point to the cause instead."""
-    named = [
-        firewalled & {*re.findall(SHOWN_NAME, text.partition(";")[0].replace(": ", " "))} for text in report.problems
-    ]
+
+    def find_involved(problem: str) -> Set[str]:
+        if problem.startswith((Fault.NO_PUBLIC_MEMBER.cause, Fault.TUNNELS_SILENT.cause)):
+            return public
+        return {*re.findall(SHOWN_NAME, problem.partition(";")[0].replace(": ", " "))}
+
+    named = [firewalled & find_involved(one) for one in report.problems]
     if report.state != "problem" or report.name in firewalled or not all(named):
         return report
     culprits = abbreviate_list(sorted({name for names in named for name in names}))
