@@ -145,6 +145,11 @@ def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFil
     try:
         tables = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
+        for number, line in enumerate(text.split("\n"), start=1):
+            if re.match(r"([<|=>])\1{6}", line):
+                raise ValueError(
+                    f"line {number}: this is a merge conflict; resolve it, and remove its markers"
+                ) from None
         is_repeated = str(error).startswith(("Cannot declare", "Cannot overwrite"))
         hint = (
             "write each section and key only once" if is_repeated else 'write sections as ["db*"], and text in quotes'

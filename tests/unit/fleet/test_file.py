@@ -232,3 +232,10 @@ def test_the_key_is_created_where_no_desktop_keyring_offers_it(desk: Desk, monke
     monkeypatch.delenv("WESHER_OWNER_KEY", raising=False)
     assert run_command(["owners", "keygen"]) == 0
     assert list(desk.directory.rglob("*.pub")) == [desk.directory / ".ssh/wesher.d/owner.pub"]
+
+
+@pytest.mark.parametrize("marker", ["<<<<<<< HEAD", "||||||| base", "=======", ">>>>>>>>>> main"])
+def test_any_marker_of_a_merge_conflict_is_called_one(desk: Desk, marker: str) -> None:
+    desk.file.write_text(f'\ufeff# =======\r\n[db1]\r\n{marker}\r\nssh = "db1"\r\n')
+    done = desk.run("plan")
+    assert (done.status, "line 3" in done.screen, "merge conflict" in done.screen) == (1, True, True)
