@@ -178,3 +178,11 @@ def test_revoking_a_reused_name_spares_the_node_that_had_it_before(desk: Desk) -
     desk.succeed("revoke web1")
     assert [desk.is_revoked(one.key, db1) for one in (web1, shop1)] == [True, False]
     assert desk.succeed("revoke shop1").asked[0].count("revoke ") == 1
+
+
+@pytest.mark.parametrize("words", ["rename web1 shop1", "address web1 10.70.0.5"])
+def test_the_question_tells_the_two_revocations_apart_and_gives_the_reason(desk: Desk, words: str) -> None:
+    desk.own("db1", "web1")
+    (question,) = desk.succeed(words).asked
+    actions = {line.partition("  ")[0] for line in question.splitlines() if line.startswith("revoke")}
+    assert (len(actions), "new key" in question) == (2, True)

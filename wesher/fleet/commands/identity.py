@@ -161,10 +161,13 @@ class IdentityChange:
         old_key, new_key = encode_key(old.public_key), encode_key(keys.public_key)
         if any(key == new_key for key, _ in signing.ledger.list_names()):
             raise CommandError(f"nothing was signed, because {name} offers a key that has been approved before")
-        signing.revoke(old_key, is_recorded=False)
+        signing.revoke(old_key, is_recorded=False, action="revoke old key")
         signing.approve(self.new_name, keys.public_key, keys.gossip_key, address, formerly=name)
-        signing.revoke(new_key, is_recorded=False)
-        notes.append("Only one revocation is used: the first if the change works, and otherwise the second.")
+        signing.revoke(new_key, is_recorded=False, action="revoke if undone")
+        notes.append(
+            f"{name} stays in the mesh. An approval ties a key to one name and address, so it needs a new key. Only "
+            "one revocation is used: that of the old key if the change works, or that of the new key if it is undone."
+        )
         signed = signing.sign(*notes, yes=yes, lines=[f"replacing {old_key} {new_key}"])
         with noting(
             f"An honest {name} revokes one of its two keys by itself. If it is compromised, evict it for good with: "

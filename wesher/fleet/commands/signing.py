@@ -187,10 +187,12 @@ class Signing:
             if any(one.name.raw == name and one.state == "alive" and one.signer for one in members):
                 self.warnings.append(f"a node called {name} is in the mesh right now, and this locks it out")
 
-    def revoke(self, key: str, *, is_recorded: bool = True, unknown: str = "a key that nobody knows") -> None:
+    def revoke(
+        self, key: str, *, is_recorded: bool = True, action: str = "revoke", unknown: str = "a key that nobody knows"
+    ) -> None:
         names = [name for signed, name in self.ledger.list_names() if signed == key]
         shown = (f"{Name(name[:-1])}* (a token, and its nodes)" if name.endswith("*") else Name(name) for name in names)
-        row = "revoke", abbreviate_list([*shown]) or unknown, "", f"key {key}"
+        row = action, abbreviate_list([*shown]) or unknown, "", f"key {key}"
         if all(one.statement != make_unsigned_revocation(key) for one in self.decisions):
             self.add(Decision(make_unsigned_revocation(key), f"revoked {key}" if is_recorded else "", row))
 
