@@ -142,6 +142,7 @@ class FakeHost:
 
     def run(self, words: list[str], data: bytes) -> Outcome:
         self.received.append(data)
+        words = words[2:] if words[:2] == ["env", "LC_ALL=C"] else words
         if words[:2] == ["sudo", "-kS"]:
             password, _, data = data.partition(b"\n")
             if password.decode() != self.password:

@@ -208,3 +208,13 @@ def test_revoking_a_name_that_may_stand_for_any_login_gets_a_warning(desk: Desk)
     desk.succeed("trust")
     os.unlink(f"{desk.key.path}.signed")  # as if a colleague had renamed it
     assert ["sudo password" in desk.succeed(f"revoke {name}").screen for name in ("shop1", "web2")] == [True, False]
+
+
+@pytest.mark.parametrize(
+    "refusal", ["sudo: I'm sorry bob. I'm afraid I can't do that", "sudo: account validation failure"]
+)
+def test_only_a_wrong_password_is_called_wrong(desk: Desk, refusal: str) -> None:
+    own_with_passwords(desk, db1="pw1")[0].faults["true"] = lambda: Outcome(1, b"", refusal)
+    desk.passwords = ["pw1"]
+    done = desk.run("run db1 version")
+    assert (done.status, refusal in done.screen, "password" in done.screen) == (1, True, False)

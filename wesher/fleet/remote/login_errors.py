@@ -18,7 +18,7 @@ _NO_CONNECTION: Final = re.compile(
 
 _SUDO_FIXES: Final = {
     "must have a tty": "remove requiretty from its sudoers file",
-    "not in the sudoers|is not allowed to|may not run sudo": "give your user full sudo rights",
+    "not in the sudoers|is not allowed to|may not run sudo|I can't do that": "give your user full sudo rights",
     "setuid bit|nosuid|no new privileges": "repair sudo",
 }
 

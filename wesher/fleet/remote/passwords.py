@@ -4,12 +4,17 @@ sharing it, since any other could be asking just to collect it. It is never stor
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass, field
+from typing import Final
 
 from wesher.fleet import terminal
 from wesher.fleet.remote.login_errors import check_sudo
 from wesher.fleet.remote.ssh import SSH_FAILED, Host, HostError
 from wesher.host.files import read_text, write_file
+
+_WRONG_PASSWORD: Final = re.compile("(?i)incorrect (password|authentication)|(sorry|failed), try again")
+"""In the words of sudo and of sudo-rs."""
 
 
 class WrongPassword(HostError):
@@ -60,12 +65,14 @@ class Passwords:
 
     def _try(self, host: Host, password: str) -> bool:
         host.password = password
-        done = host.run(["true"])
+        done = host.try_sudo()
         if done.status == SSH_FAILED:
             raise host.explain(done, "the connection is lost")
         if done.status:
+            if _WRONG_PASSWORD.search(done.errors):
+                return False
             check_sudo(host, done)
-            return False
+            raise HostError(*done.error_lines, "cannot become root; try again once this works there: sudo env true")
         self._accepted[host.login.destination] = password
         return True
 

@@ -36,7 +36,9 @@ _OPTIONS: Final = (
     *("-oServerAliveInterval=15", "-oServerAliveCountMax=12"),
 )
 _NO_QUESTIONS: Final = {"SSH_ASKPASS": "false", "SSH_ASKPASS_REQUIRE": "force"}  # BatchMode doesn't reach a jump host
-_PROBE: Final = "[ $(id -u) != 0 ] || exit 10; command -v sudo >/dev/null || exit 11; sudo -kn true && exit 12; exit 13"
+_PROBE: Final = (
+    "[ $(id -u) != 0 ] || exit 10; command -v sudo >/dev/null || exit 11; LC_ALL=C sudo -kn true && exit 12; exit 13"
+)
 _NOT_FOUND: Final = 12
 
 _T = TypeVar("_T")
@@ -125,13 +127,20 @@ class Host:
         timeout_s: float = ANSWER_TIMEOUT_S,
         max_bytes: int = protocol.MAX_BYTES,
     ) -> Outcome:
-        """`env` makes sudo read the password even if sudoers exempts the command, which would otherwise get it."""
-        words = ["env", *(self.login.wrapper if words[0] == "wesher" else ()), *words]
+        words = [*(self.login.wrapper if words[0] == "wesher" else ()), *words]
+        return self.run_as_user(*self._elevate(words, data), timeout_s, max_bytes=max_bytes)
+
+    def try_sudo(self) -> Outcome:
+        """Its errors are in English, because its status is the same for every cause."""
+        words, data = self._elevate(["true"], b"")
+        return self.run_as_user(["env", "LC_ALL=C", *words], data)
+
+    def _elevate(self, words: Sequence[str], data: bytes) -> tuple[list[str], bytes]:
+        """-k and `env` make sudo read the password despite a ticket, or an exemption in sudoers. Otherwise the command
+        would get it."""
         if self.root is Root.PASSWORD:
-            words, data = ["sudo", "-kS", "--prompt=", *words], os.fsencode(f"{self.password}\n") + data
-        elif self.root is Root.SUDO:
-            words = ["sudo", "-n", *words]
-        return self.run_as_user(words, data, timeout_s, max_bytes=max_bytes)
+            return ["sudo", "-kS", "--prompt=", "env", *words], os.fsencode(f"{self.password}\n") + data
+        return [*(() if self.root is Root.ALREADY else ("sudo", "-n")), "env", *words], data
 
     def probe(self, *, may_ask: bool) -> Outcome:
         """Open the connection that all later commands share. The status is a `Root` if that has worked."""
