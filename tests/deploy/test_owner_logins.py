@@ -22,12 +22,15 @@ mkdir -p ~/.ssh
 ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519
 ssh-keygen -qt ed25519 -N '' -f ~/.ssh/other
 install -m 644 ~/.ssh/id_ed25519.pub /etc/ssh/everyone
-for user in admin asked stranger console forced silent sftp nologin keyless twofactor; do
+for user in admin asked stranger console forced silent sftp nologin keyless twofactor noisy; do
   useradd --create-home $user
   echo $user:secret | chpasswd
 done
 usermod --shell /usr/sbin/nologin nologin
-printf '%s\n' 'admin,console ALL=NOPASSWD: ALL' 'asked ALL=ALL' 'Defaults:console requiretty' >/etc/sudoers.d/users
+usermod --shell /bin/bash noisy
+echo 'title() { printf "\033]0;db1\007"; printf hello >&2; }; title; trap title EXIT' >~noisy/.bashrc
+printf '%s\n' 'admin,console,noisy ALL=NOPASSWD: ALL' 'asked ALL=ALL' \
+  'Defaults:console requiretty' >/etc/sudoers.d/users
 cat >/etc/ssh/sshd_config <<END
 UsePAM yes
 PasswordAuthentication no
@@ -75,6 +78,8 @@ def run_owner(server: Machine, settings: str, words: str = "run db1 version") ->
     [
         "User admin",
         "User asked",
+        "User noisy",
+        "PermitLocalCommand yes; LocalCommand printf hello",
         "RemoteCommand tmux new -A; RequestTTY force",
         "SessionType none",
         "User asked; StdinNull yes; ForkAfterAuthentication yes",

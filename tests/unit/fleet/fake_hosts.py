@@ -6,6 +6,7 @@ signature, and shows only one certificate. Gossip only carries statements to tho
 
 from __future__ import annotations
 
+import re
 import secrets
 import shlex
 import threading
@@ -38,6 +39,7 @@ from wesher.wire.extensions import SignedStatement
 NET: Final = ip_network("10.70.0.0/16")
 OK: Final = Outcome(0, b"", "")
 TIMED_OUT: Final = Outcome(255, b"", "ssh: connect to host 192.0.2.1 port 22: Connection timed out\r\n")
+WINDOW_TITLE: Final = "\x1b]0;title\a"
 
 _MERGING: Final = threading.Lock()
 _REQUESTS: Final = [kind for kind in vars(protocol).values() if isinstance(kind, type)]
@@ -329,7 +331,13 @@ class FakeNetwork:
         if destination not in self.hosts:
             return TIMED_OUT
         socket.touch()
-        return self.hosts[destination].run(shlex.split(command[-1]), data)
+        _, _, frame, _, *words = shlex.split(command[-1])
+        done = self.hosts[destination].run(words, data)
+        if done.status == 255:
+            return done
+        begin, end = re.findall(r"mark ([\w-]+)", frame)
+        before, after = f"{WINDOW_TITLE}{begin}\n", f"{end}\n{WINDOW_TITLE}"
+        return Outcome(done.status, before.encode() + done.output + after.encode(), before + done.errors + after)
 
     def list_hosts_that_ran(self, start: str) -> list[str]:
         return [name for name, line in self.log if line.startswith(start)]

@@ -42,7 +42,7 @@ def test_each_node_gets_its_own_file_with_the_relays_last_and_a_second_run_sends
 def test_the_confirmation_comes_through_a_fresh_login(desk: Desk) -> None:
     desk.own("db1")
     desk.succeed(f"upgrade {write_release(desk)}")
-    steps = [words[-1] if "-Oexit" not in words else "logout" for words, _ in desk.network.calls]
+    steps = [words[-1].rpartition(" sh ")[2] if "-Oexit" not in words else "logout" for words, _ in desk.network.calls]
     assert steps[steps.index("env wesher upgrade keep") - 1] == "logout"
 
 

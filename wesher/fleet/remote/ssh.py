@@ -6,7 +6,6 @@ A library would understand only part of their configuration: jump hosts, certifi
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from typing import Final, TypeVar
 
 from wesher.fleet import protocol
 from wesher.fleet.process import Outcome, Unresponsive, exchange
+from wesher.fleet.remote.shell import frame_command, strip_noise
 from wesher.messages import CommandError
 from wesher.settings.inventory import Login
 
@@ -163,10 +163,12 @@ class Host:
                 options.append("-oBatchMode=yes")
             elif not self.allows_prompts:  # the overrides may select a jump host, which could fake a prompt (F-193)
                 options.append("-oProxyCommand=none")
-            words = ["ssh", *options, "--", self.login.destination, shlex.join(words)]
+            words = ["ssh", *options, "--", self.login.destination, frame_command(words)]
         try:
             variables = {} if may_ask else _NO_QUESTIONS
-            return exchange(words, data, timeout_s, variables=variables, may_ask=may_ask, max_bytes=max_bytes)
+            return strip_noise(
+                exchange(words, data, timeout_s, variables=variables, may_ask=may_ask, max_bytes=max_bytes)
+            )
         except Unresponsive as error:
             raise Unreachable(str(error)) from None
 
