@@ -148,3 +148,12 @@ def test_a_host_without_wesher_is_named_as_such(server: Machine, settings: str, 
     finally:
         server.run_ok("mv", "/usr/bin/hidden", "/usr/bin/wesher")
     assert (session.status != 0, "wesher is not installed" in session.screen) == (True, True)
+
+
+@pytest.mark.parametrize(("before", "questions"), [("sudo -K", 1), ("sudo -v", 0)])
+def test_this_computer_needs_no_password_while_sudo_has_a_ticket(server: Machine, before: str, questions: int) -> None:
+    server.write("/home/asked/mesh.toml", f'["{server.run_ok("uname", "-n").strip()}"]\nssh = "local"\n', "644")
+    script = f"cd; wesher-owner trust --yes; {before}; TERM=dumb wesher-owner run '*' version"
+    command = server.command("runuser", "--pty", "-u", "asked", "--", "sh", "-ec", script)
+    session = run_on_terminal(command, {PASSWORD_PROMPT: "secret", "password for asked: ": "secret"})
+    assert (session.status, session.screen.count("sudo password on")) == (0, questions)

@@ -43,13 +43,22 @@ def exchange(
     *,
     variables: Mapping[str, str] = {},
     may_ask: bool = False,
+    in_background: bool = False,
     max_bytes: int = MAX_BYTES,
 ) -> Outcome:
     """Like subprocess.run, but with a limit on the output, and without waiting for ssh's master to close the pipes that
-    it has inherited. Unless the program `may_ask`, it has no terminal. Raises Unresponsive, or OSError."""
+    it has inherited. Unless the program `may_ask`, it has no terminal, or is only `in_background` on ours. Raises
+    Unresponsive, or OSError."""
     pipe, deadline = subprocess.PIPE, time.monotonic() + timeout_s
     child = subprocess.Popen(  # noqa: S603 - the mesh file names no programs
-        command, 0, stdin=pipe, stdout=pipe, stderr=pipe, env={**os.environ, **variables}, start_new_session=not may_ask
+        command,
+        0,
+        stdin=pipe,
+        stdout=pipe,
+        stderr=pipe,
+        env={**os.environ, **variables},
+        start_new_session=not (may_ask or in_background),
+        process_group=0 if in_background else None,
     )
     rest, output, errors = memoryview(data), bytearray(), bytearray()
     with ExitStack() as stack:

@@ -6,11 +6,12 @@ import os
 import shutil
 import signal
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
 from wesher.fleet import process, terminal
@@ -29,6 +30,7 @@ MAX_LOGINS: Final = 8
 
 _MAX_COMMANDS: Final = 48  # at a time; each takes three file descriptors, and macOS allows 256
 _RETRY_INTERVAL_S: Final = 1.0
+_TICKET_RENEWAL_INTERVAL_S: Final = 30.0
 
 _T = TypeVar("_T")
 
@@ -41,6 +43,7 @@ class Session:
     passwords: Passwords
     hosts: dict[str, Host] = field(default_factory=dict)
     failures: dict[str, HostError] = field(default_factory=dict)
+    has_ended: threading.Event = field(default_factory=threading.Event)
 
     @property
     def working(self) -> list[str]:
@@ -66,8 +69,23 @@ class Session:
         if may_need_terminal(host, probe) and terminal.has_terminal():
             host.has_asked, probe = True, host.probe(may_ask=True)
         host.root = judge_probe(host, probe)
-        if host.root is Root.PASSWORD:
+        if host.root is Root.PASSWORD and not (host.login.is_local and self._use_ticket(host)):
             self.passwords.provide(host)
+
+    def _use_ticket(self, host: Host) -> bool:
+        """Return whether sudo still remembers the user. If so, keep it from forgetting them halfway through."""
+
+        def renew() -> None:
+            while not self.has_ended.wait(_TICKET_RENEWAL_INTERVAL_S):
+                with suppress(HostError):
+                    host.try_sudo()
+
+        if replace(host, root=Root.SUDO, uses_ticket=True).try_sudo().status:
+            return False
+        host.root, host.uses_ticket = Root.SUDO, True
+        with uninterrupted():  # the thread inherits this, or it would receive the signals that we defer
+            threading.Thread(target=renew, daemon=True).start()
+        return True
 
     def each(
         self, activity: str, work: Callable[[Host], _T], names: Iterable[str] | None = None, limit: int = _MAX_COMMANDS
@@ -173,6 +191,7 @@ def open_session(passwords_file: str) -> Iterator[Session]:
         yield session
     finally:
         with uninterrupted():
+            session.has_ended.set()
             process.cancelled.clear()
             session.try_each(Host.close, session.hosts)
             shutil.rmtree(directory, ignore_errors=True)

@@ -84,6 +84,7 @@ class Host:
     allows_prompts: bool = False  # in a keyboard-interactive login, a server could fake the prompt for a passphrase
     has_asked: bool = False  # ssh needs the terminal to log in
     root: Root = Root.ALREADY
+    uses_ticket: bool = False  # sudo ties that to our terminal
     password: str = field(default="", repr=False)
     overrides: Sequence[str] = ()  # options for ssh
 
@@ -167,7 +168,15 @@ class Host:
         try:
             variables = {} if may_ask else _NO_QUESTIONS
             return strip_noise(
-                exchange(words, data, timeout_s, variables=variables, may_ask=may_ask, max_bytes=max_bytes)
+                exchange(
+                    words,
+                    data,
+                    timeout_s,
+                    variables=variables,
+                    may_ask=may_ask,
+                    in_background=self.uses_ticket,
+                    max_bytes=max_bytes,
+                )
             )
         except Unresponsive as error:
             raise Unreachable(str(error)) from None
