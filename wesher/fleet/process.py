@@ -44,11 +44,14 @@ def exchange(
     variables: Mapping[str, str] = {},
     may_ask: bool = False,
     in_background: bool = False,
+    shows_errors: bool = False,
     max_bytes: int = MAX_BYTES,
 ) -> Outcome:
     """Like subprocess.run, but with a limit on the output, and without waiting for ssh's master to close the pipes that
     it has inherited. Unless the program `may_ask`, it has no terminal, or is only `in_background` on ours. Raises
-    Unresponsive, or OSError."""
+    Unresponsive, or OSError. If it `shows_errors`, they go straight to the terminal."""
+    if shows_errors:
+        command = ["sh", "-c", 'exec "$@" 2>/dev/tty', "sh", *command]
     pipe, deadline = subprocess.PIPE, time.monotonic() + timeout_s
     child = subprocess.Popen(  # noqa: S603 - the mesh file names no programs
         command,

@@ -27,13 +27,13 @@ SSH: Final = """#!/bin/sh
 cd "${0%/*}"
 case $* in -G*) exit ;; esac
 while [ "$1" != -- ]; do shift; done
-[ -e "$2.GetFacts" ] || exec sleep 3600
+[ -e "$2.GetFacts" ] || { sleep 15; echo 'Connection timed out' >&2; exit 255; }
 sleep 1
 case $3 in *'id -u'*) exit 10 ;; esac
 read -r _ kind _
 cat "$2.$kind"
 """
-"""The login and every request take a second. A silent host doesn't even let ssh's own timeout expire."""
+"""The login and every request take a second. A silent host takes as long as ssh's ConnectTimeout."""
 
 
 def measure_fleet(program: Program, *, size: int, silent: int) -> Iterator[Result]:

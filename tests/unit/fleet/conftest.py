@@ -9,7 +9,7 @@ import pytest
 from tests.unit.fleet.desk import Desk
 from wesher.fleet import process, terminal
 from wesher.fleet.local import this_node
-from wesher.fleet.remote import session, ssh
+from wesher.fleet.remote import connection, session, ssh
 from wesher.host.running_helper import RunningHelper
 
 
@@ -18,13 +18,14 @@ def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest
     """This computer is the node `laptop`, and every wait takes a few rounds."""
     desk = Desk(tmp_path, capsys)
     monkeypatch.setattr(ssh, "exchange", desk.network.exchange)
+    monkeypatch.setattr(connection, "exchange", desk.network.exchange)
     monkeypatch.setattr(terminal, "ask", desk.ask)
     monkeypatch.setattr(terminal, "read_password", desk.read_password)
     monkeypatch.setattr(terminal, "has_terminal", lambda: desk.has_terminal)
     monkeypatch.setattr(this_node, "find_helper", lambda _: RunningHelper(1, {"node-name": "laptop"}))
     monkeypatch.setattr(this_node, "_list_members", list)
     monkeypatch.setattr(session, "_RETRY_INTERVAL_S", 0)
-    monkeypatch.setattr(session, "time", SimpleNamespace(monotonic=count(step=10).__next__))
+    monkeypatch.setattr(session, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=desk.pauses_s.append))
     monkeypatch.setattr(
         "wesher.fleet.local.key.run_on_terminal",
         lambda words: process.exchange([*words, *["-N", ""] * ("-t" in words)]),

@@ -45,6 +45,7 @@ class Desk:
     has_terminal: bool = True
     refused: str = r"\A\Z"
     passwords: list[str] = field(default_factory=list)
+    pauses_s: list[float] = field(default_factory=list)
     on_question: Any = lambda: None
     _screen: str = ""
     _asked: list[str] = field(default_factory=list)

@@ -330,10 +330,15 @@ class FakeNetwork:
             return OK
         if destination not in self.hosts:
             return TIMED_OUT
+        was_open = socket.exists()
         socket.touch()
+        if "-fN" in command:
+            return OK
         _, _, frame, _, *words = shlex.split(command[-1])
         done = self.hosts[destination].run(words, data)
         if done.status == 255:
+            if not was_open:
+                socket.unlink()
             return done
         begin, end = re.findall(r"mark ([\w-]+)", frame)
         before, after = f"{WINDOW_TITLE}{begin}\n", f"{end}\n{WINDOW_TITLE}"

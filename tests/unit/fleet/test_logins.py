@@ -7,6 +7,7 @@ import subprocess
 import threading
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,10 +15,14 @@ import pytest
 from tests.unit.fleet.desk import Desk
 from tests.unit.fleet.fake_hosts import OK, TIMED_OUT, FakeHost
 from wesher.fleet.local import this_node
-from wesher.fleet.process import Outcome
+from wesher.fleet.process import Outcome, Unresponsive
 from wesher.fleet.protocol import Facts
+from wesher.fleet.remote.connection import Target, find_jump_host
 from wesher.owner.encoding import encode_key
 from wesher.text import Name
+
+REFUSED = Outcome(255, b"", "ssh: connect to host db1 port 22: Connection refused")
+DROPPED = Outcome(255, b"", "kex_exchange_identification: read: Connection reset by peer")
 
 
 def own_with_passwords(desk: Desk, **passwords: str) -> list[FakeHost]:
@@ -36,9 +41,12 @@ def test_nothing_is_forwarded_and_only_a_listed_host_may_prompt(desk: Desk, monk
     desk.own("db1", "db2")
     logins = [(words, options) for words, options in desk.network.calls if not {"-G", "-Oexit"} & {*words}]
     for words, options in logins:
-        assert {"-a", "-x", "-oClearAllForwardings=yes", "-oRemoteCommand=none", "-oBatchMode=yes"} <= {*words}
+        assert {"-a", "-x", "-oClearAllForwardings=yes", "-oRemoteCommand=none"} <= {*words}
         assert f"-oKbdInteractiveAuthentication={'yes' if 'db2' in words else 'no'}" in words
-        assert (options["may_ask"], options["variables"]["SSH_ASKPASS"]) == (False, "false")
+        if options.get("may_ask"):
+            assert words[-1] == "db2"
+        else:
+            assert ("-oBatchMode=yes" in words, options["variables"]["SSH_ASKPASS"]) == (True, "false")
 
 
 def test_logins_take_eight_at_a_time_each_with_a_socket_that_is_closed_after_an_interruption(desk: Desk) -> None:
@@ -150,12 +158,12 @@ def test_a_silent_port_is_told_from_a_node_that_is_offline_or_rebuilt(
 
 @pytest.mark.guards("F-190")
 @pytest.mark.parametrize("is_listed", [False, True])
-def test_a_jump_host_gets_the_terminal_only_on_request(
+def test_a_proxy_command_gets_the_terminal_only_on_request(
     desk: Desk, monkeypatch: pytest.MonkeyPatch, is_listed: bool
 ) -> None:
     monkeypatch.setenv("WESHER_OWNER_PROMPTS", "db1" * is_listed)
     desk.own("db1")[0].faults["probe"] = lambda: Outcome(255, b"", "web1: Permission denied (keyboard-interactive).")
-    desk.network.configurations["db1"] = "hostname db1\nproxyjump web1\n"
+    desk.network.configurations["db1"] = "hostname db1\nproxycommand ssh web1 nc %h %p\n"
     desk.run("status")
     assert any(options.get("may_ask") for _, options in desk.network.calls) == is_listed
 
@@ -177,6 +185,7 @@ def test_ssh_never_has_both_the_terminal_and_a_jump_host(desk: Desk) -> None:
     db1.faults["sh -c echo"] = lambda: Outcome(0, f"10.70.0.1 4000 {db1.address} 22\n".encode(), "")
     desk.succeed("rename db1 gate1")
     words = next(words for words, how in desk.network.calls if how.get("may_ask") and "-oHostName" in words[1])
+    words = [word for word in words if not word.startswith("-E")]  # its directory is gone
     (config := desk.directory / "config").write_text("ProxyJump db1\n")
     listed = subprocess.run(["ssh", "-GF", config, *words[1:]], capture_output=True, text=True, check=True).stdout
     assert "proxyjump" not in listed
@@ -218,3 +227,62 @@ def test_only_a_wrong_password_is_called_wrong(desk: Desk, refusal: str) -> None
     desk.passwords = ["pw1"]
     done = desk.run("run db1 version")
     assert (done.status, refusal in done.screen, "password" in done.screen) == (1, True, False)
+
+
+@pytest.mark.parametrize(
+    ("line", "target"),
+    [
+        ("proxyjump %r@[2001:db8::1]:2222", Target("2001:db8::1", ("-lanna", "-p2222"))),
+        ("proxyjump one,two,three", Target("three", ("-oProxyJump=one,two",))),
+        ("proxyjump gate.%h", None),
+        ("proxycommand ssh -qA -i ~/key -W '[%h]:%p' bob@gate", Target("bob@gate", ("-i", "~/key"))),
+        ("proxycommand ssh gate -W %h:%p", Target("gate")),
+        ("proxycommand ssh gate -W %h:2222", None),
+        ("proxycommand ssh -W %h:%p $GATE", None),
+    ],
+)
+def test_a_proxy_is_only_replaced_if_it_is_a_plain_jump(line: str, target: Target | None) -> None:
+    key, _, value = line.partition(" ")
+    assert find_jump_host({"user": "anna", key: value}) == target
+
+
+@pytest.mark.parametrize("is_up", [True, False])
+def test_a_jump_host_gets_one_login_for_all_its_nodes(desk: Desk, is_up: bool) -> None:
+    for host in desk.own(*(f"db{number}" for number in range(10))):
+        desk.network.configurations[host.name] = "proxyjump gate\n"
+    if is_up:
+        desk.add_new_host("gate")
+    desk.has_terminal = False
+    assert (desk.run("run '*' version").status == 0) == is_up
+    assert ["-Oexit" in words for words, _ in desk.network.calls if words[-1] == "gate"] == [False, *[True] * is_up]
+
+
+@pytest.mark.parametrize("refusal", [REFUSED, DROPPED])
+def test_logins_that_are_turned_away_are_repeated_as_long_as_waiting_helps(desk: Desk, refusal: Outcome) -> None:
+    for host, pauses in zip(desk.own("db1", "db2", "db3", "dead"), (0, 1, 2, 9), strict=True):
+        host.faults["probe"] = partial(lambda needed: refusal if len(desk.pauses_s) < needed else None, pauses)
+    assert desk.run("run '*' version").status == 1
+    assert sorted(desk.network.list_hosts_that_ran("wesher version")) == ["db1", "db2", "db3"]
+
+
+def test_a_revocation_does_not_wait_for_a_node_that_refuses_the_login(desk: Desk) -> None:
+    db1, db2, web1 = desk.own("db1", "db2", "web1")
+    db2.faults["probe"] = lambda: REFUSED
+    desk.succeed("revoke web1")
+    assert (desk.is_revoked(web1.key, db1), desk.pauses_s) == (True, [])
+
+
+def test_polling_does_not_prolong_a_rate_limit(desk: Desk) -> None:
+    (db1,) = desk.own("db1")
+    db1.faults["sh -c echo"] = lambda: Outcome(0, f"10.70.0.1 4000 {db1.address} 22\n".encode(), "")
+    db1.faults["GetIdentity"] = lambda: REFUSED if "ChangeIdentity" in db1.log else None
+    desk.run("rename db1 gate1")
+    assert db1.log[db1.log.index("ChangeIdentity") :].count("GetIdentity") == 1
+
+
+def test_a_login_that_never_ends_gets_the_fix_for_one_that_waits_for_the_user(desk: Desk) -> None:
+    def stall() -> None:
+        raise Unresponsive("no answer within 120 s")
+
+    desk.own("db1")[0].faults["probe"] = stall
+    assert "WESHER_OWNER_PROMPTS=db1" in desk.run("run db1 version").screen

@@ -262,32 +262,35 @@ class IdentityChange:
     def _try(self, before: Identity, request: ChangeIdentity) -> Identity:
         """Start the change, and follow the node until it has kept or undone it."""
         session, host = self.session, self.host
-        session.try_each(Host.close, [name for name in session.hosts if name != host.name])  # they may not outlast it
+        session.disconnect(keep=host.route)  # the others may not outlast it
         began = session.one(
             "starting the change", lambda one: one.ask(request, Trying, TEST_TIMEOUT_S), host.name, "stopped"
         )
         places = [request.address or began.address or before.address, before.address]
         if self.is_through_mesh:
-            host.close()
+            host.connection.close()
 
         def poll() -> object:
             """Through the mesh, the node is at one of two addresses, and its names come and go."""
             if self.is_through_mesh:
-                host.overrides = (f"-oHostName={places[0]}", f"-oHostKeyAlias={self._find_key_alias()}", *_IMPATIENT)
-                if host.has_asked and not host.is_open:
-                    host.reopen()
+                host.connection.overrides = (
+                    f"-oHostName={places[0]}",
+                    f"-oHostKeyAlias={self._find_key_alias()}",
+                    *_IMPATIENT,
+                )
+                host.reconnect()
             try:
                 return host.ask_for_any(GetIdentity(confirms=True), (Identity, Trying))
             except Unreachable:
                 if self.is_through_mesh:
-                    host.close()
+                    host.connection.close()
                     places.reverse()
                 raise
 
         activity = "restarting; it goes back by itself unless its tunnels work and this computer can log in"
         with noting(f"Unless it has heard from this computer, {host.name} goes back. In two minutes, run this again."):
             try:
-                with terminal.step(host.name, activity, may_ask=host.has_asked):
+                with terminal.step(host.name, activity, may_ask=host.needs_terminal):
                     after = retry(IDENTITY_TIMEOUT_S, poll, _is_settled)
             except HostError as error:
                 after, session.failures[host.name] = None, error
@@ -306,7 +309,7 @@ class IdentityChange:
     ) -> None:
         self.project.key.add_to_record(signing.ledger.net, [f"revoked {loser}"])
         for name in others:
-            self.session.hosts[name].reopen()
+            self.session.hosts[name].reconnect()
         self._deliver(signing, others, loser, signed)
 
     def _deliver(self, signing: Signing, names: Iterable[str], loser: str, signed: Sequence[SignedStatement]) -> None:

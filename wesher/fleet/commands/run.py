@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from wesher.fleet import terminal
 from wesher.fleet.local.project import Project, select_logins
 from wesher.fleet.process import Outcome
-from wesher.fleet.remote.ssh import CHANGE_TIMEOUT_S, SSH_FAILED, Host
+from wesher.fleet.remote.connection import SSH_FAILED
+from wesher.fleet.remote.ssh import CHANGE_TIMEOUT_S, Host
 
 
 def run(project: Project, nodes: Sequence[str], words: Sequence[str]) -> int:

@@ -124,7 +124,8 @@ def _upgrade_node(session: Session, name: str, release: Release, need: str, depe
         answer = session.one("trying the release", lambda host: _await_stage(host, "wait", ["ready"]), name, stopped)
         if answer.text == "ready":
             losses = watch.await_recovery()
-            session.hosts[name].reopen()
+            session.hosts[name].connection.close()
+            session.hosts[name].reconnect()
             activity, step = ("going back", "undo") if losses else ("confirming the release", "keep")
             answer = session.one(activity, lambda host: _await_stage(host, step), name, stopped)
     terminal.quote(name, answer.remarks)

@@ -8,13 +8,17 @@ from typing import Final
 
 from wesher.fleet.local.this_node import find_held_address, find_local_name, find_local_peer
 from wesher.fleet.process import Outcome
-from wesher.fleet.remote.ssh import SSH_FAILED, Host, HostError, Root, Unreachable
+from wesher.fleet.remote.connection import REFUSED, SSH_FAILED
+from wesher.fleet.remote.ssh import Host, HostError, Root, Unreachable
 
 PROMPTS_VARIABLE: Final = "WESHER_OWNER_PROMPTS"
+NO_GREETING: Final = "timed out during banner exchange"
 
 _NO_CONNECTION: Final = re.compile(
     "timed out|No route to host|Network is unreachable|Connection refused|Could not resolve"
+    "|no answer within|its jump host"
 )
+_DROPPED: Final = re.compile("_exchange_identification|Connection (closed|reset) by")
 
 _SUDO_FIXES: Final = {
     "must have a tty": "remove requiretty from its sudoers file",
@@ -24,10 +28,23 @@ _SUDO_FIXES: Final = {
 
 
 def may_need_terminal(host: Host, probe: Outcome) -> bool:
-    """Return whether ssh may have a question, such as for a passphrase or about a new host key, and may ask it. Our
-    options don't reach the ssh that logs in to a jump host, which could therefore fake any prompt (F-190)."""
-    is_safe = host.allows_prompts or not host.proxy
-    return is_safe and probe.status == SSH_FAILED and not _NO_CONNECTION.search(probe.errors)
+    """Return whether ssh may have a question, such as for a passphrase or about a new host key, and may ask it."""
+    is_safe = any(hop.may_have_terminal for hop in host.route)
+    return is_safe and probe.status == SSH_FAILED and not (_NO_CONNECTION.search(probe.errors) or _is_dropped(probe))
+
+
+def may_be_limited(host: Host, probe: Outcome, *, any_works: bool) -> bool:
+    """A rate limit looks like a closed port, and sshd's MaxStartups like a proxy that has failed without a word."""
+    is_busy = _is_dropped(probe) and (any_works or not _has_opaque_proxy(host))
+    return probe.status == SSH_FAILED and (is_busy or bool(REFUSED.search(probe.errors)))
+
+
+def _is_dropped(probe: Outcome) -> bool:
+    return bool(probe.error_lines) and all(map(_DROPPED.search, probe.error_lines))
+
+
+def _has_opaque_proxy(host: Host) -> bool:
+    return any(hop.is_opaque for hop in host.route)
 
 
 def judge_probe(host: Host, probe: Outcome) -> Root:
@@ -59,13 +76,20 @@ def _explain_ssh(host: Host, errors: str) -> str:
     """ssh ends a refusal with the methods that the host would accept."""
     listed = ",".join(filter(None, (os.environ.get(PROMPTS_VARIABLE), host.name)))
     allow_prompts = f"set {PROMPTS_VARIABLE}={listed}"
-    if host.proxy and not host.allows_prompts and re.search("Permission denied|Host key verification", errors):
+    allows_prompts = host.connection.allows_prompts
+    if "no answer within" in errors and host.route and not allows_prompts:
         return (
-            f"ssh may not ask you anything behind a jump host; use ssh-agent and run `ssh {host.login.destination}` "
-            f"once or, if you trust the jump host's prompts, {allow_prompts}"
+            f"the login did not finish; if it waits for you, as in a browser, let it show its prompts: {allow_prompts}"
         )
+    if _has_opaque_proxy(host) and not allows_prompts and not _NO_CONNECTION.search(errors):
+        return (
+            f"ssh may not ask you anything behind this proxy; if `ssh {host.login.destination}` does, and you trust "
+            f"the proxy's prompts, {allow_prompts}"
+        )
+    if NO_GREETING in errors:
+        return "its sshd does not answer; if it is only slow, give it a longer ConnectTimeout in your ssh configuration"
     if refusal := re.search(r"Permission denied \((.*)\)", errors):
-        if host.allows_prompts or "keyboard-interactive" not in refusal[1]:
+        if allows_prompts or "keyboard-interactive" not in refusal[1]:
             return "it refused the login; check your user name and key"
         if refusal[1] == "keyboard-interactive":
             return f"it requires an interactive login, such as a second factor; to allow its prompts, {allow_prompts}"

@@ -9,8 +9,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from wesher.fleet import terminal
+from wesher.fleet.remote.connection import SSH_FAILED
 from wesher.fleet.remote.login_errors import check_sudo
-from wesher.fleet.remote.ssh import SSH_FAILED, Host, HostError
+from wesher.fleet.remote.ssh import Host, HostError
 from wesher.host.files import read_text, write_file
 
 _WRONG_PASSWORD: Final = re.compile("(?i)incorrect (password|authentication)|(sorry|failed), try again")

@@ -8,7 +8,7 @@ import signal
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -16,7 +16,21 @@ from typing import Final, TypeVar
 
 from wesher.fleet import process, terminal
 from wesher.fleet.protocol import Facts, GetFacts, Running
-from wesher.fleet.remote.login_errors import PROMPTS_VARIABLE, judge_probe, may_need_terminal
+from wesher.fleet.remote.connection import (
+    PATIENT_CONNECT_TIMEOUT_S,
+    RATE_LIMIT_S,
+    REFUSED,
+    SSH_FAILED,
+    Connection,
+    Target,
+)
+from wesher.fleet.remote.login_errors import (
+    NO_GREETING,
+    PROMPTS_VARIABLE,
+    judge_probe,
+    may_be_limited,
+    may_need_terminal,
+)
 from wesher.fleet.remote.passwords import Passwords, WrongPassword
 from wesher.fleet.remote.ssh import Host, HostError, Root
 from wesher.messages import CommandError
@@ -30,6 +44,7 @@ MAX_LOGINS: Final = 8
 
 _MAX_COMMANDS: Final = 48  # at a time; each takes three file descriptors, and macOS allows 256
 _RETRY_INTERVAL_S: Final = 1.0
+_BUSY_PAUSE_S: Final = 2.0  # for sshd's MaxStartups, which only counts the logins in progress
 _TICKET_RENEWAL_INTERVAL_S: Final = 30.0
 
 _T = TypeVar("_T")
@@ -43,6 +58,7 @@ class Session:
     passwords: Passwords
     hosts: dict[str, Host] = field(default_factory=dict)
     failures: dict[str, HostError] = field(default_factory=dict)
+    jump_hosts: dict[Target, Connection] = field(default_factory=dict)
     has_ended: threading.Event = field(default_factory=threading.Event)
 
     @property
@@ -54,9 +70,11 @@ class Session:
         prompting = os.environ.get(PROMPTS_VARIABLE, "").split(",")
         names = [name for name in logins if name not in self.hosts]
         for name in names:
-            login, socket = logins[name], f"{self.directory}/{len(self.hosts)}"
-            self.hosts[name] = Host(name, login, socket, name in prompting or login.destination in prompting)
-        for name, probe in self.each("logging in", lambda host: host.probe(may_ask=False), names, MAX_LOGINS).items():
+            login = logins[name]
+            is_listed = name in prompting or login.destination in prompting
+            connection = Connection(Target(login.destination), self.directory, self.jump_hosts, is_listed)
+            self.hosts[name] = Host(name, login, connection)
+        for name, probe in self._probe_patiently(names, any_will_do=any_will_do).items():
             try:
                 self._become_root(self.hosts[name], probe)
             except HostError as error:
@@ -64,10 +82,53 @@ class Session:
                 if isinstance(error, WrongPassword) and not any_will_do:
                     self.require([name], "nothing was changed")
 
-    def _become_root(self, host: Host, probe: process.Outcome) -> None:
+    def _probe_patiently(self, names: Sequence[str], *, any_will_do: bool) -> dict[str, process.Outcome]:
+        """Go on for as long as waiting helps. All wait together, because they may share a limit that any attempt
+        prolongs. A revocation doesn't wait once it has a node to go to."""
+        probes, pause_s = self._probe(names), 0.0
+        while pause_s < RATE_LIMIT_S:
+            any_works = any(probe.status != SSH_FAILED for probe in probes.values())
+            limited = [name for name in names if may_be_limited(self.hosts[name], probes[name], any_works=any_works)]
+            if not limited or (any_will_do and any_works):
+                break
+            is_refused = any(REFUSED.search(probes[name].errors) for name in limited)
+            pause_s = RATE_LIMIT_S if pause_s or is_refused else _BUSY_PAUSE_S
+            with terminal.step(
+                abbreviate_list(limited), f"turned away; waiting {pause_s:.0f} s in case of a rate limit"
+            ):
+                time.sleep(pause_s)
+            for connection in self._connections:
+                connection.failure = None
+            probes |= self._probe(limited)
+            if any(probes[name].status != SSH_FAILED for name in limited):
+                pause_s = 0
+        return probes
+
+    def _probe(self, names: Sequence[str]) -> dict[str, process.Outcome]:
         """Several logins can't share the terminal, so those that need it take turns."""
-        if may_need_terminal(host, probe) and terminal.has_terminal():
-            host.has_asked, probe = True, host.probe(may_ask=True)
+        hosts, has_terminal = [self.hosts[name] for name in names], terminal.has_terminal()
+        listed = (host for host in hosts if has_terminal and host.connection.allows_prompts and host.route)
+        probes = {host.name: _probe_on_terminal(host) for host in listed}
+        others = [name for name in names if name not in probes]
+        for name, probe in self.each("logging in", _probe_quietly, others, MAX_LOGINS).items():
+            host = self.hosts[name]
+            probes[name] = _probe_on_terminal(host) if has_terminal and may_need_terminal(host, probe) else probe
+        return {name: probes[name] for name in names}
+
+    def disconnect(self, keep: Collection[Connection] = ()) -> None:
+        """Those that are borrowed aren't ours to close."""
+        with ThreadPoolExecutor(_MAX_COMMANDS) as pool:
+            list(
+                pool.map(
+                    Connection.close, [one for one in self._connections if one not in keep and not one.is_borrowed]
+                )
+            )
+
+    @property
+    def _connections(self) -> list[Connection]:
+        return [*(host.connection for host in self.hosts.values()), *self.jump_hosts.values()]
+
+    def _become_root(self, host: Host, probe: process.Outcome) -> None:
         host.root = judge_probe(host, probe)
         if host.root is Root.PASSWORD and not (host.login.is_local and self._use_ticket(host)):
             self.passwords.provide(host)
@@ -135,6 +196,23 @@ class Session:
         return self.each("reading its state", lambda host: read_facts(host, with_statements=with_statements), names)
 
 
+def _probe_quietly(host: Host) -> process.Outcome:
+    """The user's own ControlMaster comes second, since it may be stale, and proves nothing about new logins."""
+    probe = host.probe(may_ask=False)
+    if NO_GREETING in probe.errors and not host.proxy:  # behind one, a host that is off looks the same
+        host.connection.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S
+        probe = host.probe(may_ask=False)
+    with suppress(process.Unresponsive):
+        if probe.status == SSH_FAILED and host.route and host.connection.borrow():
+            return host.probe(may_ask=False)
+    return probe
+
+
+def _probe_on_terminal(host: Host) -> process.Outcome:
+    with terminal.step(host.name, "logging in; ssh may ask you something", may_ask=True):
+        return host.probe(may_ask=True)
+
+
 def read_facts(host: Host, *, with_statements: bool = False) -> Facts:
     """A login that leads to another node must not get this one's settings or approval."""
     return check_name(host, host.ask(GetFacts(with_statements=with_statements), Facts))
@@ -193,7 +271,7 @@ def open_session(passwords_file: str) -> Iterator[Session]:
         with uninterrupted():
             session.has_ended.set()
             process.cancelled.clear()
-            session.try_each(Host.close, session.hosts)
+            session.disconnect()
             shutil.rmtree(directory, ignore_errors=True)
             for name, error in session.failures.items():
                 terminal.quote(name, error.lines)

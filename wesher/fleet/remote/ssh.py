@@ -6,36 +6,24 @@ A library would understand only part of their configuration: jump hosts, certifi
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
-from functools import cached_property
 from typing import Final, TypeVar
 
 from wesher.fleet import protocol
 from wesher.fleet.process import Outcome, Unresponsive, exchange
-from wesher.fleet.remote.shell import frame_command, strip_noise
-from wesher.messages import CommandError
+from wesher.fleet.remote.connection import LOGIN_TIMEOUT_S, SSH_FAILED, Connection
 from wesher.settings.inventory import Login
 
-SSH_FAILED: Final = 255
-
 ANSWER_TIMEOUT_S: Final = 20.0
-"""For a login, and for a request that changes and tests nothing."""
+"""For a request that changes and tests nothing."""
 
 TEST_TIMEOUT_S: Final = 90.0
 CHANGE_TIMEOUT_S: Final = 600.0
 
-_PROMPT_TIMEOUT_S: Final = 300.0
-_CONNECT_TIMEOUT_S: Final = 15  # unless the user's configuration has its own
-
-_OPTIONS: Final = (
-    *("-a", "-x", "-T", "-oClearAllForwardings=yes", "-oRemoteCommand=none", "-oLogLevel=ERROR"),
-    *("-oControlMaster=auto", "-oControlPersist=600"),  # one login, which outlasts a trial that cuts it off
-    *("-oServerAliveInterval=15", "-oServerAliveCountMax=12"),
-)
-_NO_QUESTIONS: Final = {"SSH_ASKPASS": "false", "SSH_ASKPASS_REQUIRE": "force"}  # BatchMode doesn't reach a jump host
 _PROBE: Final = (
     "[ $(id -u) != 0 ] || exit 10; command -v sudo >/dev/null || exit 11; LC_ALL=C sudo -kn true && exit 12; exit 13"
 )
@@ -75,18 +63,15 @@ class Unreachable(HostError):
 
 @dataclass(eq=False)
 class Host:
-    """The methods raise HostError. `socket` is this host's own, because ssh's %C is the same for one address behind two
-    jump hosts."""
+    """The methods raise HostError."""
 
     name: str
     login: Login
-    socket: str
-    allows_prompts: bool = False  # in a keyboard-interactive login, a server could fake the prompt for a passphrase
-    has_asked: bool = False  # ssh needs the terminal to log in
+    connection: Connection  # unused for this computer
     root: Root = Root.ALREADY
     uses_ticket: bool = False  # sudo ties that to our terminal
     password: str = field(default="", repr=False)
-    overrides: Sequence[str] = ()  # options for ssh
+    delay_s: float = 0  # what the probe took, since a slow shell or sudo holds up every command
 
     def ask(self, request: object, kind: type[_T], timeout_s: float = ANSWER_TIMEOUT_S) -> _T:
         answer: _T = self.ask_for_any(request, (kind,), timeout_s)  # type: ignore[assignment]
@@ -146,8 +131,15 @@ class Host:
     def probe(self, *, may_ask: bool) -> Outcome:
         """Open the connection that all later commands share. The status is a `Root` if that has worked."""
         script = _PROBE if self.login.needs_root else f"exit {Root.ALREADY}"
-        timeout_s = _PROMPT_TIMEOUT_S if may_ask else ANSWER_TIMEOUT_S
-        return self.run_as_user(["sh", "-c", script], b"", timeout_s, may_ask=may_ask)
+        try:
+            if may_ask and (failed := self.connection.open(may_ask=True)):
+                return failed
+            began = time.monotonic()
+            done = self.run_as_user(["sh", "-c", script], b"", LOGIN_TIMEOUT_S)
+        except (Unresponsive, Unreachable) as error:
+            return Outcome(SSH_FAILED, b"", f"{self.connection.read_log()}\n{error}")
+        self.delay_s = time.monotonic() - began
+        return done
 
     def run_as_user(
         self,
@@ -155,75 +147,37 @@ class Host:
         data: bytes = b"",
         timeout_s: float = ANSWER_TIMEOUT_S,
         *,
-        may_ask: bool = False,
         max_bytes: int = protocol.MAX_BYTES,
     ) -> Outcome:
-        if not self.login.is_local:
-            options = [*self.overrides, *self._options]  # the first counts
-            if not may_ask:
-                options.append("-oBatchMode=yes")
-            elif not self.allows_prompts:  # the overrides may select a jump host, which could fake a prompt (F-193)
-                options.append("-oProxyCommand=none")
-            words = ["ssh", *options, "--", self.login.destination, frame_command(words)]
+        timeout_s += self.delay_s
         try:
-            variables = {} if may_ask else _NO_QUESTIONS
-            return strip_noise(
-                exchange(
-                    words,
-                    data,
-                    timeout_s,
-                    variables=variables,
-                    may_ask=may_ask,
-                    in_background=self.uses_ticket,
-                    max_bytes=max_bytes,
-                )
-            )
+            if self.login.is_local:
+                return exchange(words, data, timeout_s, in_background=self.uses_ticket, max_bytes=max_bytes)
+            return self.connection.run(words, data, timeout_s, max_bytes)
         except Unresponsive as error:
             raise Unreachable(str(error)) from None
 
-    @property
-    def is_open(self) -> bool:
-        return os.path.exists(self.socket)
-
-    def close(self) -> None:
-        """The next command logs in again."""
-        if self.is_open:
+    def reconnect(self) -> None:
+        """Log in again if that takes the terminal, so call this outside any step. Otherwise the next command will."""
+        if self.needs_terminal:
             with suppress(Unresponsive):
-                exchange(["ssh", f"-oControlPath={self.socket}", "-Oexit", "--", self.login.destination], b"", 10)
+                self.connection.open(may_ask=True)
 
-    def reopen(self) -> None:
-        """Log in afresh if that takes the terminal, so call this outside any step. Otherwise the next command will."""
-        self.close()
-        if self.has_asked:
-            with suppress(HostError):
-                self.probe(may_ask=True)
+    @property
+    def needs_terminal(self) -> bool:
+        return any(hop.has_asked for hop in self.route)
 
-    @cached_property
+    @property
+    def route(self) -> Sequence[Connection]:
+        """It is empty for this computer, and if ssh's configuration is unusable, which the probe reports."""
+        with suppress(Unresponsive):
+            return () if self.login.is_local else self.connection.route
+        return ()
+
+    @property
     def configuration(self) -> Mapping[str, str]:
-        """What `ssh -G` says about the destination. It is empty for this computer."""
-        if self.login.is_local:
-            return {}
-        try:
-            listed = exchange(["ssh", "-G", "-oRemoteCommand=none", "--", self.login.destination, "true"]).output
-        except FileNotFoundError:
-            raise CommandError("ssh is not installed on this computer; install the OpenSSH client") from None
-        except Unresponsive as error:
-            raise HostError(f"cannot read your ssh configuration: {error}") from None
-        return dict(line.partition(" ")[::2] for line in listed.decode(errors="replace").splitlines())
+        return self.connection.configuration if self.route else {}
 
     @property
     def proxy(self) -> str:
-        return self.configuration.get("proxyjump") or self.configuration.get("proxycommand") or ""
-
-    @property
-    def _options(self) -> list[str]:
-        """An old ssh rejects the options that it doesn't list, and a timeout would also limit a jump host's prompts.
-        Before OpenSSH 8.7, either option enables keyboard-interactive logins."""
-        prompts = "yes" if self.allows_prompts else "no"
-        options = [*_OPTIONS, f"-oControlPath={self.socket}"]
-        options += [f"-oKbdInteractiveAuthentication={prompts}", f"-oChallengeResponseAuthentication={prompts}"]
-        if "sessiontype" in self.configuration:
-            options += ["-oSessionType=default", "-oStdinNull=no", "-oForkAfterAuthentication=no"]
-        if self.configuration.get("connecttimeout") == "none" and not self.proxy:
-            options.append(f"-oConnectTimeout={_CONNECT_TIMEOUT_S}")
-        return options
+        return self.connection.proxy if self.route else ""
