@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.fleet.desk import Desk
 from wesher.cli.owner.main import run_command
-from wesher.fleet.local.editor import Editor
+from wesher.fleet.local.editor import Editor, edit_text
 from wesher.settings.inventory import OwnerEntry
 from wesher.settings.mesh_file import MAX_FILE_BYTES
 
@@ -161,9 +161,9 @@ def test_a_bad_file_gets_one_error_with_its_line_and_no_login(desk: Desk) -> Non
         ),
     ],
 )
-def test_an_edit_keeps_the_rest_of_the_file(edit: Callable[[Editor], None], old: str, new: str) -> None:
-    edit(editor := Editor(COMMENTED))
-    assert editor.text == COMMENTED.replace(old, new)
+@pytest.mark.parametrize("ending", ["\n", "\r\n"])
+def test_an_edit_keeps_the_rest_of_the_file(edit: Callable[[Editor], None], old: str, new: str, ending: str) -> None:
+    assert edit_text(COMMENTED.replace("\n", ending), edit) == COMMENTED.replace(old, new).replace("\n", ending)
 
 
 def test_a_string_that_looks_like_a_header_cannot_redirect_an_edit(desk: Desk) -> None:

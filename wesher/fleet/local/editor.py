@@ -131,8 +131,9 @@ Edit = Callable[[Editor], None]
 
 
 def edit_text(text: str, edit: Edit) -> str | None:
-    """Return None unless the result is exactly what was meant."""
+    """Return None unless the result is exactly what was meant. All lines get the ending of the first."""
+    ending = "\r\n" if text.partition("\n")[0].endswith("\r") else "\n"
     with suppress(TOMLKitError, ValueError, LookupError):
-        edit(editor := Editor(text))
-        return editor.text if editor.is_as_meant else None
+        edit(editor := Editor(text.replace("\r\n", "\n")))
+        return editor.text.replace("\n", ending) if editor.is_as_meant else None
     return None
