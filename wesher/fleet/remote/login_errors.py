@@ -116,7 +116,7 @@ def _explain_silence(host: Host, tried: str, port: str) -> str:
     if peer is not None and peer.is_alive:
         return (
             f"{peer.name} is in the mesh, but its port {port} does not answer; if it has just started, try again; "
-            f"otherwise an access rule may be in the way, so run: sudo wesher why {peer.name}:{port}"
+            f"otherwise its firewall or an access rule may be in the way, so run: sudo wesher why {peer.name}:{port}"
         )
     if peer is not None:
         return f"{peer.name} is offline, was rebuilt, or has no contact with this computer; {around}"
