@@ -83,6 +83,7 @@ def test_machines_in_different_networks_join_a_server_in_a_cloud(
         warning, _, command = done.err.strip().partition("; for its own firewall, run: ")
         assert "TCP port 7946 on office" in warning
         run_in_network(office, command.replace("sudo ", ""))
+        run_in_network(office, join(office, token).err.rpartition("run: ")[2].replace("sudo ", ""))
         assert join(office, token).err == ""
         for machine in machines.values():
             until(partial(knows_all, machine), 30, "all are members")

@@ -35,6 +35,7 @@ def test_nobody_joins_unasked_if_that_would_break_a_login(
     monkeypatch.setattr("wesher.fleet.local.project.find_local_name", lambda: "desk")
     hosts = desk.add_new_host("db1", ingress=make_ingress([open_port])), desk.add_new_host("local", hostname="desk")
     desk.network.configurations["db1"], desk.refused = ssh, "anyway"
+    desk.add_new_host("elsewhere")
     desk.file.write_text(f'["*"]\n{file}\n')
     if first:
         desk.succeed(f"init {first}")
@@ -45,8 +46,9 @@ def test_nobody_joins_unasked_if_that_would_break_a_login(
 def test_a_jump_host_that_is_a_node_resolves_the_name_into_the_mesh_too(desk: Desk) -> None:
     desk.own("jump")
     host = desk.add_new_host("db1", ingress=make_ingress())
-    desk.network.configurations["db1"], desk.refused = "hostname db1\nproxyjump admin@jump:22", "anyway"
-    assert (desk.run("add db1").status, host.is_joined) == (1, False)
+    desk.network.configurations["db1"], desk.refused = "hostname db1\nproxyjump jump", "anyway"
+    done = desk.run("add db1")
+    assert (done.status, "ufw" in done.asked[-1], host.is_joined) == (1, True, False)
 
 
 @pytest.mark.guards("F-120")
