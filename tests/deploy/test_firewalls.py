@@ -10,6 +10,7 @@ import pytest
 
 from tests.deploy import test_owner
 from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.mesh import status
 from tests.deploy.packages import install_packages
 from tests.deploy.quick_start import SUDO
 from tests.deploy.test_owner import ANSWERS, MakeSite, Site
@@ -110,12 +111,22 @@ def test_init_stops_before_ufw_costs_the_owner_the_login(make_site: MakeSite, fa
     assert db1.run("wesher", "status", "--check").err == ""
 
 
-def test_the_status_blames_the_node_on_which_ufw_was_turned_on(make_site: MakeSite, factory: MachineFactory) -> None:
+@pytest.mark.parametrize("stays_public", [True, False])
+def test_the_status_blames_the_node_on_which_ufw_was_turned_on(
+    stays_public: bool, make_site: MakeSite, factory: MachineFactory
+) -> None:
+    """Unless its address is fixed, the node soon carries on as if it were behind NAT, and only a warning remains."""
     site = make_site(["db1", "web1"], [])
+    if stays_public:
+        site.servers["db1"].run_ok("wesher", "set", "advertise-addr=192.168.77.11")
     site.follow("wesher-owner init db1 web1")
     db1 = set_up_server(site, factory, "ufw", "ufw allow 22/tcp; ufw --force enable")
-    done = site.laptop.run("sh", "-c", "cd; wesher-owner status --json")
-    closed, healthy = json.loads(done.out)["nodes"]
-    assert (done.status, closed["state"], healthy["state"] in ("ok", "affected")) == (4, "problem", True), done
-    paste(db1, closed["problems"][0])
+    if not stays_public:
+        until(lambda: status(db1)["node"]["hidden"], 60, "it has detected the firewall")
+        site.await_no_complaint("db1")
+        assert list_open_ports(site.servers["web1"]) == [22]
+    closed, healthy = json.loads(site.laptop.run("sh", "-c", "cd; wesher-owner status --json").out)["nodes"]
+    assert healthy["state"] in ("ok", "affected"), healthy
+    paste(db1, closed["problems" if stays_public else "warnings"][0])
+    until(lambda: site.servers["web1"].run("wesher", "why", "db1").status == 0, 30, "no step is broken")
     site.await_no_complaint("db1", "web1")

@@ -115,6 +115,17 @@ class TunnelExaminer:
             return None
         return find_closed_firewall(*self._read_ports(), is_ipv6=self._is_ipv6())
 
+    def find_firewall_behind_nat(self) -> Diagnosis | None:
+        """Return the fault if this node is hidden, its own firewall is closed, and a public node can't connect to it.
+        After a firewall is turned on, the others may go on using the address that this node had while it was public."""
+        public = next((one.name for one in self._status.peers if one.state == "alive" and not one.is_hidden), None)
+        if not self._status.node.hidden or public is None:
+            return None
+        if not (fault := find_closed_firewall(*self._read_ports(), is_ipv6=self._is_ipv6())):
+            return None
+        report = self._daemon.post(TunnelEnds, {"name": public.raw, "other": self.own_name.raw}).ends[1].tunnel
+        return fault if report is not None and report.is_tcp_open is False else None
+
     def list_mute_peers(self) -> list[Name]:
         """Return the peers for which `explain_status` has only seen WireGuard's counters move."""
         return [name for name, proof in self._proofs.items() if proof.is_mute]

@@ -152,8 +152,8 @@ class GetHealth:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Health:
-    """The findings of `wesher status --check`. `is_firewalled` means that the host's own firewall is among the
-    problems."""
+    """The findings of `wesher status --check`. `is_firewalled` means that the host's own firewall keeps other nodes
+    out."""
 
     problems: tuple[Text, ...]
     warnings: tuple[Text, ...] = ()

@@ -248,7 +248,7 @@ def _find_host_problems(interface: str) -> list[str]:
 
 
 class HealthReport(NamedTuple):
-    """`is_firewalled` means that this host's own firewall is among the problems."""
+    """`is_firewalled` means that this host's own firewall keeps other nodes out."""
 
     problems: list[str]
     warnings: list[str]
@@ -281,7 +281,9 @@ def check_health(daemon: Daemon) -> HealthReport:
     dropped = [text for severity, text in judged if severity is Severity.PROBLEM]
     findings += dropped
     warnings = [text for severity, text in judged if severity is Severity.WARNING]
-    if answer.node.hidden:
+    if unreached := examiner.find_firewall_behind_nat():
+        warnings.append(str(unreached))
+    elif answer.node.hidden:
         warnings += ingress.find_closed_gossip(int(daemon.settings.get_text("cluster-port")))
     mute = [] if dropped else examiner.list_mute_peers()  # this host may be dropping their answers
     warnings += [str(Fault.TUNNELLED_DROPPED(name=name, interface=daemon.interface)) for name in mute]
@@ -293,7 +295,7 @@ def check_health(daemon: Daemon) -> HealthReport:
     if has_swarm():
         findings += map(str, find_swarm_conflict(answer.node.gossip_addr.port))
     findings += map(str, find_stale_mounts(answer, list_containers()))
-    return HealthReport(findings, warnings, is_firewalled=bool(closed or dropped))
+    return HealthReport(findings, warnings, is_firewalled=bool(closed or dropped or unreached))
 
 
 def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
