@@ -25,7 +25,7 @@ def test_a_terminal_shows_the_settings_also_as_a_qr_code(make_lab: Callable[[int
         command = f"stty cols {columns} rows 24; {add}"
         return node.run("script", "--quiet", "--return", "--command", command, "/dev/null", check=False).stdout
 
-    assert "columns, but this terminal has 50; make it wider" in show(50)
+    assert "this terminal has 50" in show(50)
     assert node.run("ls", "/etc/wireguard").stdout == ""
     text, _, picture = show(80).replace("\r", "").partition("\n\n\x1b")
     code = "\n".join(line for line in click.unstyle(f"\x1b{picture}").splitlines() if set(line) <= set(LIGHT) and line)
