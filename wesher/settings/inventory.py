@@ -10,6 +10,7 @@
     [db1]
     ssh = "admin@192.0.2.7"                  or "local", or false for a node that nobody logs in to
     podman = "wesher-agent"                  or docker, or kubectl = "NAMESPACE/POD/CONTAINER"
+    unit = "wesher@lab"                      instead, for a second mesh on that host
     address = "10.70.0.5"
 
 The file may come from git, so it can't name a command or an option. Those belong in the user's ssh configuration.
@@ -28,6 +29,7 @@ from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Address, Network, is_edge
 from privhelper.rules import HostsVerdict, judge_host_name, matches_name
+from wesher.advice import Setup
 from wesher.options import (
     describe_value,
     parse_access_rule,
@@ -43,7 +45,7 @@ LOCAL: Final = "local"
 """The destination that stands for the computer on which wesher-owner runs."""
 
 HEAD_KEYS: Final = ("overlay-net", "owners", "publisher")
-LOGIN_KEYS: Final = ("ssh", "podman", "docker", "kubectl", "sudo")
+LOGIN_KEYS: Final = ("ssh", "podman", "docker", "kubectl", "unit", "sudo")
 
 Locate = Callable[..., AbstractContextManager[None]]
 """Given a section and a key, adds their line to a ValueError."""
@@ -52,13 +54,26 @@ _WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}"
 _DESTINATION: Final = rf"(?:ssh://)?(?:{_WORD}@)?[A-Za-z0-9_][A-Za-z0-9_.:-]{{0,252}}"
 """ssh would take a leading dash for an option, and a ProxyCommand hands the rest to a shell."""
 
+_UNIT: Final = r"wesher(?:@[A-Za-z0-9_][A-Za-z0-9_-]{0,14})?"
+"""The instance's name is also that of its interface, and part of the names of root's files."""
+
 
 class Login(NamedTuple):
-    """`wrapper` are the words that run a command in the node's container."""
+    """`wrapper` are the words that run a command in the node's container. `instance` is `lab` for wesher@lab."""
 
     destination: str
     wrapper: tuple[str, ...] = ()
     needs_root: bool = True
+    instance: str = ""
+
+    @property
+    def unit(self) -> str:
+        return f"wesher@{self.instance}" if self.instance else "wesher"
+
+    @property
+    def is_personal(self) -> bool:
+        """Whether it leads to another node for each colleague who shares the file."""
+        return self.is_local and not self.wrapper
 
     @property
     def is_local(self) -> bool:
@@ -70,7 +85,13 @@ class Login(NamedTuple):
         host = self.destination.removeprefix("ssh://").rpartition("@")[2]
         return host.partition(":")[0] if self.destination.startswith("ssh://") else host
 
+    def adapt_commands(self, text: str) -> str:
+        """Make the commands in a fix act on this node, and not on the host's first mesh."""
+        return Setup(self.instance, self.unit).adapt_commands(text) if self.instance else text
+
     def __str__(self) -> str:
+        if self.instance:
+            return f"{self.destination} unit {self.unit}"
         return " ".join((self.destination, *["sudo"] * (self.needs_root and bool(self.wrapper)), *self.wrapper))
 
 
@@ -224,10 +245,15 @@ def _read_members(group: str, value: object) -> list[str]:
 def _take_login(table: dict[str, Any]) -> Login | None:
     found = {key: table.pop(key) for key in LOGIN_KEYS if key in table}
     destination, needs_root = found.pop("ssh", None), found.pop("sudo", "kubectl" not in found)
-    if len(found) > 1 or not isinstance(needs_root, bool) or not (needs_root or found):
-        raise ValueError("a node has at most one of podman, docker and kubectl, and only those go with sudo = false")
+    if len(found) > 1 or not isinstance(needs_root, bool) or not (needs_root or found.keys() - {"unit"}):
+        raise ValueError(
+            "a node has at most one of podman, docker, kubectl and unit, and only a container goes with sudo = false"
+        )
     if destination is False and not found:
         return None
+    if "unit" in found:
+        unit = _require_text("unit", found["unit"], _UNIT, 'a service such as "wesher@lab"')
+        return Login(check_destination(destination), instance=unit.partition("@")[2])
     wrapper: tuple[str, ...] = ()
     for engine, value in found.items():
         if engine == "kubectl":
@@ -240,8 +266,7 @@ def _take_login(table: dict[str, Any]) -> Login | None:
 
 
 def _check_is_new(name: str, login: Login | None, nodes: Mapping[str, Login | None]) -> Login | None:
-    """Colleagues who share the file each have a `local` of their own."""
-    is_shared = login is None or login == Login(LOCAL)
+    is_shared = login is None or login.is_personal
     for other, other_login in nodes.items():
         if other.lower() == name.lower() or (other_login == login and not is_shared):
             raise ValueError(f"{name} and {other} have the same name or login")

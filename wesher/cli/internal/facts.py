@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
 
 from privhelper.addressing import Network
 from wesher.control.answers import NodeStatus
@@ -15,8 +14,9 @@ from wesher.fleet.protocol import Applicant, Facts, GetFacts, Guest, Member, Run
 from wesher.gateway.guests import read_guests
 from wesher.host.addresses import find_default_route_sources
 from wesher.host.files import read_text
-from wesher.host.instance import Settings
+from wesher.host.instance import Instance, Settings
 from wesher.host.release import is_in_container
+from wesher.host.running_helper import find_helper
 from wesher.messages import CommandError
 from wesher.options import GUESTS_FILE, parse_overlay_net, parse_owners
 from wesher.owner.encoding import parse_public_key
@@ -30,20 +30,22 @@ from wesher.settings.planning import find_own_name, find_service, get_daemon, is
 from wesher.text import Name
 from wesher.version import VERSION
 
-UNIT: Final = "wesher"
 
-
-def read_own_settings() -> Settings:
+def read_own_settings(unit: str) -> Settings:
     if is_in_container():
         return read_container_settings()
-    return read_settings(find_service(UNIT), SettingsFile.of_service(UNIT))
+    service, interface = find_service(unit), Instance.of_unit(unit).name
+    if interface and (helper := find_helper(interface)) and not helper.settings.get("service"):
+        service = None  # it was started by hand, and so doesn't have the instance's directories
+    settings = read_settings(service, SettingsFile.of_service(unit))
+    return Settings({"WESHER_INTERFACE": interface, **settings.variables}) if interface else settings
 
 
-def gather_facts(request: GetFacts) -> Facts:
+def gather_facts(unit: str, request: GetFacts) -> Facts:
     """Root's files come first, because the first word to the agent drops root. Raises UserError or ValueError."""
-    settings, is_container = read_own_settings(), is_in_container()
+    settings, is_container = read_own_settings(unit), is_in_container()
     name, has_joined, daemon = find_own_name(settings), is_container or is_member(settings), get_daemon(settings)
-    marked = [] if is_container else list_marked(SettingsFile.of_service(UNIT).read())
+    marked = [] if is_container else list_marked(SettingsFile.of_service(unit).read())
     guests = [] if is_container else read_guests(read_text(GUESTS_FILE))
     running = ingress = None
     with suppress(ValueError):  # a node with invalid settings must remain repairable

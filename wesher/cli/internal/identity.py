@@ -19,7 +19,7 @@ from typing import Final
 
 from privhelper.addressing import derive
 from privhelper.owner import certificate_statement, is_signed, revocation_statement
-from wesher.cli.internal.facts import UNIT, read_own_settings
+from wesher.cli.internal.facts import read_own_settings
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import MemberList
 from wesher.fleet import protocol
@@ -51,9 +51,12 @@ _HANDOVER_S: Final = 1.0  # for the command's answer to get through the tunnel
 _POLL_INTERVAL_S: Final = 0.2
 
 
-def check_rename(request: CheckRename) -> Losses:
+def check_rename(unit: str, request: CheckRename) -> Losses:
     """Say what another node would lose here under a new name."""
-    clients, daemon = [*list_clients(), *list_tracked_clients()], get_daemon(read_own_settings())  # while we are root
+    clients, daemon = (
+        [*list_clients(), *list_tracked_clients()],
+        get_daemon(read_own_settings(unit)),
+    )  # while we are root
     own, members, settings = daemon.get(NodeStatus).node, daemon.get(MemberList).members, daemon.settings
     if settings.find("interface") is None:
         raise CommandError("cannot read the access rules from the helper; check that it is running")
@@ -69,21 +72,21 @@ def check_rename(request: CheckRename) -> Losses:
     return Losses(texts=tuple(one.text for one in losses), cuts_connection=any(one.cuts_connection for one in losses))
 
 
-def prepare(request: PrepareIdentity) -> NewKeys:
+def prepare(unit: str, request: PrepareIdentity) -> NewKeys:
     """The private key waits in /run until the owner has signed, which they may never do."""
-    file = SettingsFile.of_service(UNIT)
-    _check(_read_settings(file), request)
+    file = SettingsFile.of_service(unit)
+    _check(_read_settings(unit, file), request)
     write_file(_locate_key(file), private_key := make_node_key(), durable=False)
     public_key, gossip_key = _derive_public_keys(private_key)
     proof = prove_possession(private_key, request.challenge)
     return NewKeys(public_key=public_key, gossip_key=gossip_key, proof=proof)
 
 
-def begin(request: ChangeIdentity) -> Trying:
-    file = SettingsFile.of_service(UNIT)
+def begin(unit: str, request: ChangeIdentity) -> Trying:
+    file = SettingsFile.of_service(unit)
     with file.locked(on_wait=lambda: None):
-        undo_abandoned_trial(UNIT, file, lambda _: None)
-        settings = _read_settings(file)
+        undo_abandoned_trial(unit, file, lambda _: None)
+        settings = _read_settings(unit, file)
         daemon, (changes, options) = get_daemon(settings), _check(settings, request)
         old_name, old_key = daemon.settings.find("node-name"), daemon.settings.find("public-key") or ""
         if old_name is None:
@@ -93,13 +96,13 @@ def begin(request: ChangeIdentity) -> Trying:
             old, new, approval = _accept_signatures(file, options, Identity(old_name, old_key), request)
         clients = [client for client in list_clients() if str(client.port) != settings.get_text("cluster-port")]
         before = Baseline.take(daemon, clients)
-        trial = IdentityTrial(UNIT, file, daemon, before, prepare_record(file, settings, old, new), approval)
+        trial = IdentityTrial(unit, file, daemon, before, prepare_record(file, settings, old, new), approval)
         _detach(file, partial(trial.run, apply_changes(file.read(), changes), confirm=partial(_await_owner, file)))
     return Trying(address=options.address or derive(options.overlay_net, new.name.encode("ascii"), 0))
 
 
-def _read_settings(file: SettingsFile) -> Settings:
-    service = find_service(UNIT)
+def _read_settings(unit: str, file: SettingsFile) -> Settings:
+    service = find_service(unit)
     if service is None:
         raise CommandError("systemd doesn't run wesher here; see docs/reference/keys.md#host-names-and-copied-disks")
     refuse_overridden(service, file, parse_changes(("node-name=", "address=")))
@@ -178,21 +181,21 @@ def _await_owner(file: SettingsFile) -> str:
     return "the tunnels work, but the owner did not log in again; check sshd's ListenAddress and the firewall"
 
 
-def report(request: GetIdentity) -> protocol.Identity | Trying:
-    file = SettingsFile.of_service(UNIT)
+def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:
+    file = SettingsFile.of_service(unit)
     if request.confirms:
         with suppress(FileNotFoundError):
             os.unlink(_locate_question(file))
     if not file.is_on_trial:  # a start wouldn't undo an abandoned trial while we had the lock
         with suppress(BlockingIOError), file.locked(None):
             if not file.is_on_trial:
-                return _describe_settled(file)
+                return _describe_settled(unit, file)
     return Trying()
 
 
-def _describe_settled(file: SettingsFile) -> protocol.Identity:
+def _describe_settled(unit: str, file: SettingsFile) -> protocol.Identity:
     """The caller must hold the lock. Whoever gets this answer may count on a revocation being under way."""
-    settings, public_key = _read_settings(file), None
+    settings, public_key = _read_settings(unit, file), None
     node = get_daemon(settings).get(NodeStatus).node
     if settings.get_text("owner"):
         retire_loser(file)

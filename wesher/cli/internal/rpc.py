@@ -12,13 +12,15 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from wesher.advice import update_setup
 from wesher.cli.internal import identity
-from wesher.cli.internal.facts import UNIT, gather_facts, read_own_settings
+from wesher.cli.internal.facts import gather_facts, read_own_settings
 from wesher.cli.setup.set import update_forwarding
 from wesher.cli.troubleshooting.status import check_health
 from wesher.control.command_answers import RulesReports
 from wesher.fleet import protocol
 from wesher.fleet.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
+from wesher.host.instance import Instance
 from wesher.host.reader import keep_root
 from wesher.host.release import is_in_container
 from wesher.host.systemd import NoUnit
@@ -33,17 +35,20 @@ from wesher.settings.service import undo_abandoned_trial
 
 
 @click.command(hidden=True)
-def rpc() -> None:
+@click.option("--unit", default="wesher", metavar="NAME", help="The service that the request is about.")
+def rpc(unit: str) -> None:
     """Answers one request of wesher-owner."""
     try:
         request = protocol.decode(sys.stdin.buffer.read(protocol.MAX_BYTES), *_HANDLERS)
     except ValueError:
         raise click.UsageError("this version does not understand the request; upgrade it") from None
+    if instance := Instance.of_unit(unit).name:
+        update_setup(interface=instance)
     handle, needs_root = _HANDLERS[type(request)]
     if needs_root:
         keep_root()
     try:
-        answer = handle(request)
+        answer = handle(unit, request)
     except CutsConnections as error:
         answer = Refusal(text=f"{error.reason}, or name each source in --cut-off")
     except NeedsForce as error:
@@ -55,51 +60,51 @@ def rpc() -> None:
     click.echo(f"\n{protocol.encode(answer).decode('ascii')}", nl=False)  # a greeting may lack its last newline
 
 
-def _check_health(_request: GetHealth) -> Health:
-    problems, warnings, is_firewalled = check_health(get_daemon(read_own_settings()))
+def _check_health(unit: str, _request: GetHealth) -> Health:
+    problems, warnings, is_firewalled = check_health(get_daemon(read_own_settings(unit)))
     return Health(problems=tuple(problems), warnings=tuple(warnings), is_firewalled=is_firewalled)
 
 
-def _ask_members(request: protocol.AskMembers) -> RulesReports:
-    return get_daemon(read_own_settings()).post(RulesReports, {"names": [name.raw for name in request.names]})
+def _ask_members(unit: str, request: protocol.AskMembers) -> RulesReports:
+    return get_daemon(read_own_settings(unit)).post(RulesReports, {"names": [name.raw for name in request.names]})
 
 
-def _deliver(request: Deliver) -> Done:
-    send_statements(get_daemon(read_own_settings()), request.statements)
+def _deliver(unit: str, request: Deliver) -> Done:
+    send_statements(get_daemon(read_own_settings(unit)), request.statements)
     return Done()
 
 
-def _plan(request: GetPlan) -> protocol.Plan:
+def _plan(unit: str, request: GetPlan) -> protocol.Plan:
     if is_in_container():
-        present, values = read_own_settings().variables, _read_values(request.values)
+        present, values = read_own_settings(unit).variables, _read_values(request.values)
         check_changes(present, values)
         differences = list_differences(present, values)
         return protocol.Plan(present=tuple((one.option.env_var, one.old) for one in differences), digest=None)
-    with _locked() as file:
-        plan = plan_changes(UNIT, file, {}, _read_values(request.values))
+    with _locked(unit) as file:
+        plan = plan_changes(unit, file, {}, _read_values(request.values))
         warnings = _review(plan, request)
     return protocol.Plan(
         present=tuple((one.option.env_var, one.old) for one in plan.changes), warnings=warnings, digest=plan.digest
     )
 
 
-def _apply(request: Apply) -> Done:
-    with _locked() as file:
-        plan = plan_changes(UNIT, file, {}, _read_values(request.values))
+def _apply(unit: str, request: Apply) -> Done:
+    with _locked(unit) as file:
+        plan = plan_changes(unit, file, {}, _read_values(request.values))
         if plan.digest != request.digest:
             raise CommandError("its settings have changed since you saw the plan; run the command again")
         _review(plan, request)
-        return _change(file, plan, may_open=request.may_open, force=False)
+        return _change(unit, file, plan, may_open=request.may_open, force=False)
 
 
-def _enrol(request: Enrol) -> Done:
+def _enrol(unit: str, request: Enrol) -> Done:
     values, own = _read_values(request.values), _read_values(request.identity)
     if is_in_container():
-        require_settings(read_own_settings(), values | own)
+        require_settings(read_own_settings(unit), values | own)
         return Done()
-    with _locked() as file:
-        plan = plan_changes(UNIT, file, own, values)
-        done = _change(file, plan, may_open=request.may_open, force=True)
+    with _locked(unit) as file:
+        plan = plan_changes(unit, file, own, values)
+        done = _change(unit, file, plan, may_open=request.may_open, force=True)
     return Done(warnings=(*done.warnings, *review_first_rules(plan)))
 
 
@@ -108,10 +113,10 @@ def _review(plan: Plan, request: GetPlan) -> tuple[str, ...]:
     return tuple(review(plan, lambda name: name not in non_relays, force=False, cut_off=request.cut_off))
 
 
-def _change(file: SettingsFile, plan: Plan, *, may_open: bool, force: bool) -> Done:
+def _change(unit: str, file: SettingsFile, plan: Plan, *, may_open: bool, force: bool) -> Done:
     if plan.turns_filtering_off and not may_open:
         raise CommandError("the file would let every node reach every port; if you want that, name this one in --open")
-    outcome = apply_plan(UNIT, file, plan, _ignore, force=force)
+    outcome = apply_plan(unit, file, plan, _ignore, force=force)
     if outcome.affects_forwarding:
         update_forwarding()
     return Done(warnings=(*outcome.warnings, *[outcome.text] * (plan.service is None and bool(plan.changed))))
@@ -126,10 +131,10 @@ def _read_values(values: protocol.Values) -> dict[str, str]:
 
 
 @contextmanager
-def _locked() -> Iterator[SettingsFile]:
-    file = SettingsFile.of_service(UNIT)
+def _locked(unit: str) -> Iterator[SettingsFile]:
+    file = SettingsFile.of_service(unit)
     with file.locked(on_wait=lambda: None):
-        undo_abandoned_trial(UNIT, file, _ignore)
+        undo_abandoned_trial(unit, file, _ignore)
         yield file
 
 
@@ -138,7 +143,7 @@ def _ignore(_note: str) -> None:
 
 
 class _Handler(NamedTuple):
-    handle: Callable[[Any], object]
+    handle: Callable[[str, Any], object]
     needs_root: bool = False  # once the agent has answered
 
 

@@ -159,10 +159,9 @@ class Adding:
             signing.ledger.check_name(name)
             self._addresses[name] = signing.choose_address(name, self._addresses.values())
             if facts and facts.running and facts.running.owners and not {*facts.running.owners} & {*owners}:
-                raise CommandError(
-                    f"{name} has other owners. If it belongs to this mesh, run this on it first: "
-                    f"sudo wesher set --force owner={describe_value(owners)}"
-                )
+                login = self.session.hosts[name].login
+                fix = login.adapt_commands(f"sudo wesher set --force owner={describe_value(owners)}")
+                raise CommandError(f"{name} has other owners. If it belongs to this mesh, run this on it first: {fix}")
         updates = {name: effects.Update.between({}, file.select(name)) for name in new}
         if any(one.changes for one in updates.values()):
             shown = effects.describe_changes(
@@ -199,7 +198,7 @@ class Adding:
         facts = host.ask(GetFacts(), Facts)
         self._enrol(host, facts)
         if facts.running is None:
-            host.run_ok(["systemctl", "enable", "--now", "wesher"])
+            host.run_ok(["systemctl", "enable", "--now", host.login.unit])
         return retry(START_TIMEOUT_S, lambda: read_running(host))
 
     def _join(self, host: Host, invitation: Invitation) -> None:

@@ -55,7 +55,7 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
             net = _find_common_net(nodes, net or inventory.net)
             unsigned = _check_mesh(session, nodes, hosts)
         else:
-            net, unsigned = net or inventory.net or _choose_net(founder, found), ""
+            net, unsigned = net or inventory.net or _choose_net(session.hosts[founder], found), ""
         new = {name: facts for name, facts in found.items() if name not in nodes}
         release = release or choices.find_default_release(new)
         owners = _add_own_key(project, inventory, owners, net)
@@ -150,11 +150,12 @@ def _find_common_net(nodes: Mapping[str, Running], wanted: Network | None) -> Ne
     return net
 
 
-def _choose_net(founder: str, found: Mapping[str, Facts | None]) -> Network:
+def _choose_net(founder: Host, found: Mapping[str, Facts | None]) -> Network:
     """A net of its own also keeps the signatures of this mesh from being valid in another."""
-    facts = found[founder]
+    facts = found[founder.name]
     if facts is not None and facts.is_member and facts.running is None:
-        raise CommandError(f"{founder} has been in a mesh; start wesher there, or first run: sudo wesher leave")
+        fix = founder.login.adapt_commands("sudo wesher leave")
+        raise CommandError(f"{founder.name} has been in a mesh; start wesher there, or first run: {fix}")
     with suppress(ValueError):
         return parse_overlay_net(dict(facts.settings if facts else ()).get("WESHER_OVERLAY_NET", ""))
     used = [net for one in found.values() if one for net in one.networks if net.version == 4]

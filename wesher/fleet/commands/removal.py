@@ -55,7 +55,8 @@ def remove(project: Project, word: str, *, yes: bool) -> None:
             _forget(session, inventory, name)
     project.edit(partial(Editor.drop_node, name=name))
     project.point_out_mentions(name)
-    rest = "wesher is stopped there" if has_left else "if the machine still exists, run there: sudo wesher uninstall"
+    fix = login.adapt_commands("sudo wesher leave") if login and login.instance else "sudo wesher uninstall"
+    rest = "wesher is stopped there" if has_left else f"if the machine still exists, run there: {fix}"
     terminal.show(f"{Name(name)} is removed; {rest}")
 
 

@@ -18,7 +18,6 @@ from wesher.fleet.remote.session import Session, open_session, uninterrupted
 from wesher.host.files import write_file
 from wesher.messages import CommandError
 from wesher.settings.inventory import (
-    LOCAL,
     Inventory,
     Login,
     check_destination,
@@ -137,7 +136,7 @@ def list_logins(inventory: Inventory) -> dict[str, Login]:
     """Return the logins that this computer can use. `local` only stands for it if it is that node, and not a
     colleague's computer."""
     logins = inventory.logins.items()
-    return {name: login for name, login in logins if login != Login(LOCAL) or name == find_local_name()}
+    return {name: login for name, login in logins if not login.is_personal or name == find_local_name(login.instance)}
 
 
 def select_logins(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:

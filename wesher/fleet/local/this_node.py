@@ -23,11 +23,11 @@ class Peer(NamedTuple):
     is_alive: bool
 
 
-def find_local_name() -> str:
+def find_local_name(interface: str = "") -> str:
     """Return this computer's name in the mesh, or the one that it would get. The agent isn't asked, because this name
     may be signed."""
     with suppress(OSError):  # as on a Mac
-        if helper := find_helper(OPTIONS_BY_NAME["interface"].default):
+        if helper := find_helper(interface or OPTIONS_BY_NAME["interface"].default):
             return helper.settings["node-name"]
     return os.uname().nodename
 

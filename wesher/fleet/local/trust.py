@@ -54,7 +54,7 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
         net=ip_network(entry["overlay-net"]) if entry["overlay-net"] else None,
         owners=[*map(OwnerEntry.parse, entry["owners"])],
         publisher=entry["publisher"],
-        nodes={name: one and Login(one[0], tuple(one[1]), one[2]) for name, one in entry["logins"].items()},
+        nodes={name: one and Login(one[0], tuple(one[1]), *one[2:]) for name, one in entry["logins"].items()},
     )
 
 

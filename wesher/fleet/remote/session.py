@@ -222,7 +222,7 @@ def check_name(host: Host, facts: Facts) -> Facts:
     if facts.name.raw != host.name:
         raise HostError(
             f"it calls itself {facts.name}; if a rename was interrupted, run that again, and if you mean that node, "
-            f"write {facts.name}={host.login} for its HOST"
+            f"write {facts.name}={host.login.destination} for its HOST"
         )
     return facts
 
@@ -233,7 +233,7 @@ def read_running(host: Host, *, with_statements: bool = False) -> Running:
 
 def require_running(facts: Facts) -> Running:
     if facts.running is None:
-        raise HostError("wesher is not running; see: sudo systemctl status wesher")
+        raise HostError("wesher is not running; to see why, run there: sudo wesher status")
     return facts.running
 
 
@@ -274,4 +274,4 @@ def open_session(passwords_file: str) -> Iterator[Session]:
             session.disconnect()
             shutil.rmtree(directory, ignore_errors=True)
             for name, error in session.failures.items():
-                terminal.quote(name, error.lines)
+                terminal.quote(name, map(session.hosts[name].login.adapt_commands, error.lines))

@@ -29,6 +29,8 @@ _PROBE: Final = (
 )
 _NOT_FOUND: Final = 12
 
+_COMMANDS_WITH_UNIT: Final = ("check", "join", "rpc", "set")
+
 _T = TypeVar("_T")
 
 
@@ -113,7 +115,8 @@ class Host:
         timeout_s: float = ANSWER_TIMEOUT_S,
         max_bytes: int = protocol.MAX_BYTES,
     ) -> Outcome:
-        words = [*(self.login.wrapper if words[0] == "wesher" else ()), *words]
+        if words[0] == "wesher":
+            words = _select_node(self.login, *words[1:])
         return self.run_as_user(*self._elevate(words, data), timeout_s, max_bytes=max_bytes)
 
     def try_sudo(self) -> Outcome:
@@ -181,3 +184,12 @@ class Host:
     @property
     def proxy(self) -> str:
         return self.connection.proxy if self.route else ""
+
+
+def _select_node(login: Login, command: str, *arguments: str) -> list[str]:
+    """Return the arguments for `env` that run a command of wesher in the login's container or mesh."""
+    if not login.instance:
+        return [*login.wrapper, "wesher", command, *arguments]
+    if command in _COMMANDS_WITH_UNIT:
+        return ["wesher", command, "--unit", login.unit, *arguments]
+    return [f"WESHER_INTERFACE={login.instance}", "wesher", command, *arguments]
