@@ -65,6 +65,7 @@ class Done:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GetFacts:
     with_statements: bool = False
+    with_members: bool = True
     net: Subnet | None = None  # the overlay net that the host is about to get, for `Facts.ingress`
 
 

@@ -51,7 +51,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
     with suppress(ValueError):  # a node with invalid settings must remain repairable
         ingress = read_configured_ingress(settings, request.net)
     with suppress(DaemonNotRunning):
-        running = _describe_running(daemon, name, with_statements=request.with_statements)
+        running = _describe_running(daemon, name, request)
     return Facts(
         version=VERSION,
         name=Name(name),
@@ -66,12 +66,13 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
     )
 
 
-def _describe_running(daemon: Daemon, name: str, *, with_statements: bool) -> Running:
+def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:
     status, helper = daemon.get(NodeStatus), daemon.settings
     if helper.find("interface") is None:
         raise CommandError("cannot read the mesh's owner from the helper; check that it is running")
     owners = parse_owners(text) if (text := helper.get_text("owner")) else ()
-    net, members = parse_overlay_net(helper.get_text("overlay-net")), daemon.get(MemberList).members
+    net = parse_overlay_net(helper.get_text("overlay-net"))
+    members = daemon.get(MemberList).members if request.with_members else ()
     public_key, gossip_key = (helper.find(one) for one in ("public-key", "gossip-key"))
     waiting = (Applicant(name=one.name, public_key=one.public_key, gossip_key=one.gossip_key) for one in status.waiting)
     return Running(
@@ -86,7 +87,7 @@ def _describe_running(daemon: Daemon, name: str, *, with_statements: bool) -> Ru
         is_approved=bool(status.node.approved),
         members=tuple(_describe_member(one, owners, net) for one in members if one.name.raw != name),
         applicants=tuple(waiting),
-        statements=daemon.get(StatementSet).statements if owners and with_statements else (),
+        statements=daemon.get(StatementSet).statements if owners and request.with_statements else (),
     )
 
 

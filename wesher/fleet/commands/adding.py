@@ -143,7 +143,9 @@ class Adding:
         firewalls.quote_closed_ports(self.file, facts, with_notes=True)
         signing.nodes = members | census.list_running(facts)
         for name, node in census.list_running(facts).items():
-            if name in joined:
+            if name in joined and (free := signing.resolve_conflict(name, node.address)):
+                self._addresses[name] = free
+            if name not in self._addresses:
                 signing.approve_in_place(name, node)
             else:
                 signing.approve(name, node.public_key or b"", node.gossip_key or b"", self._addresses[name])
@@ -255,6 +257,8 @@ class Adding:
         facts = retry(START_TIMEOUT_S, lambda: host.ask(request, Facts), lambda one: one.running)
         node = require_running(check_name(host, facts))
         owners = describe_value(inventory.owner_keys)
+        if not node.owners and dict(facts.settings).get("WESHER_OWNER") == owners:  # it was started by hand
+            raise HostError("it does not run with its new settings yet; restart wesher there, and repeat this command")
         if (
             not node.owners
             or not {*node.owners} <= {*inventory.owner_keys}

@@ -156,6 +156,8 @@ def _choose_net(founder: Host, found: Mapping[str, Facts | None]) -> Network:
     if facts is not None and facts.is_member and facts.running is None:
         fix = founder.login.adapt_commands("sudo wesher leave")
         raise CommandError(f"{founder.name} has been in a mesh; start wesher there, or first run: {fix}")
+    if facts and facts.running and facts.running.owners:  # if it was started by hand, no file has its net
+        return facts.running.net
     with suppress(ValueError):
         return parse_overlay_net(dict(facts.settings if facts else ()).get("WESHER_OVERLAY_NET", ""))
     used = [net for one in found.values() if one for net in one.networks if net.version == 4]

@@ -27,7 +27,7 @@ from wesher.mesh.statements import Statements
 from wesher.messages import CommandError
 from wesher.options import describe_value
 from wesher.owner.encoding import encode_key, parse_node_keys
-from wesher.owner.fingerprint import matches_fingerprint, read_fingerprint
+from wesher.owner.fingerprint import drop_address, matches_fingerprint, read_fingerprint
 from wesher.owner.grants import Grant
 from wesher.owner.token_ranges import MAX_HOST_BITS
 from wesher.settings.changes import BY_VARIABLE, SETTABLE
@@ -113,6 +113,7 @@ def invite_machines(
         invitation = inviter.fetch(session, file, nodes)
         used = {
             *(net for one in facts.values() for net in one.networks),
+            *(net for one in census.list_others(nodes.values(), ()) for net in one.subnets),
             *map(ip_network, inventory.addresses.values()),
         }
         grant = Grant.make_unsigned(prefix, signing.ledger.choose_token_range(prefix, wanted, used), expires_at)
@@ -187,6 +188,9 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
         own = address or derive(signing.ledger.net, name.encode(), 0)
         (keys,) = typed or [_find_keys(signing, name, fingerprint or "", own)]
         address = address or inventory.addresses.get(name.lower()) or own
+        if address == own and (holder := signing.ledger.list_taken_addresses(name).get(own)):
+            words = f"{name} {drop_address(fingerprint) if fingerprint else proof} {signing.choose_address(name)}"
+            raise CommandError(f"{own} belongs to {Name(holder)}; run: wesher-owner approve {words}")
         signing.approve(name, *keys, address, countersign=True)
         needs_address = address != own and not is_derived(signing.ledger.net, name.encode(), address)
         signed = signing.sign(*_describe_preparations(file, name, address if needs_address else None), yes=yes)

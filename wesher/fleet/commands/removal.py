@@ -13,9 +13,9 @@ from wesher.fleet.commands.members import list_ignoring
 from wesher.fleet.commands.signing import Signing, check_is_owner, require_net
 from wesher.fleet.local.editor import Editor
 from wesher.fleet.local.project import Project, list_logins
-from wesher.fleet.protocol import Facts
-from wesher.fleet.remote.session import Session
-from wesher.fleet.remote.ssh import Host
+from wesher.fleet.protocol import Facts, GetFacts
+from wesher.fleet.remote.session import Session, check_name, read_facts
+from wesher.fleet.remote.ssh import Host, HostError, Unreachable
 from wesher.messages import CommandError
 from wesher.owner.encoding import parse_public_key
 from wesher.owner.record import OwnerRecord
@@ -78,7 +78,7 @@ def _revoke(project: Project, session: Session, inventory: Inventory, words: Seq
     for name in _find_targets(record, inventory, words).intersection(others):
         session.passwords.stop_sharing(others.pop(name).destination)
     session.log_in(others, any_will_do=True)
-    facts = session.survey(others, with_statements=True)
+    facts = session.each("reading its state", _read_facts, others)
     signing = Signing.open(project.key, inventory, census.list_running(facts))
     if not signing.nodes:
         raise CommandError("no other node answers, so nothing was signed")
@@ -100,6 +100,18 @@ def _revoke(project: Project, session: Session, inventory: Inventory, words: Seq
             "another owner repeat it, or see the fix in: wesher-owner status"
         )
     return [name for name in inventory.nodes if matches(ended, name) and ledger.find_keys(name) <= revoked]
+
+
+def _read_facts(host: Host) -> Facts:
+    """The holder of a token can inflate the member list until it is unreadable, which must not save that token."""
+    try:
+        return read_facts(host, with_statements=True)
+    except Unreachable:
+        raise
+    except HostError:
+        facts = check_name(host, host.ask(GetFacts(with_statements=True, with_members=False), Facts))
+    terminal.quote(host.name, ["its member list is unreadable, so the members without a login were not checked"])
+    return facts
 
 
 def _warn_of_aliases(signing: Signing, words: Sequence[str]) -> Iterator[str]:

@@ -108,6 +108,11 @@ class Signing:
             raise CommandError(f"all addresses that follow from the name {name} are taken; give it one in the file")
         return found
 
+    def resolve_conflict(self, name: str, address: Address) -> Address | None:
+        """Return a free address if this one is approved for another name too, as two owners can do unawares."""
+        others = {one.address for one in self.ledger.statements.certificates if one.name.lower() != name.lower()}
+        return self.choose_address(name, others) if address in others else None
+
     def check_address(self, name: str, address: Address) -> None:
         fixed = {taken: other for other, taken in self.inventory.addresses.items() if other != name.lower()}
         if holder := (fixed | self.ledger.list_taken_addresses(name)).get(address):
