@@ -67,8 +67,8 @@ _MESH_WIDE_OPTIONS: Final = {"--overlay-net", "--cluster-port", "--wireguard-por
 """Changing one cuts a node off until the others have followed, which `wesher set` only allows with --force."""
 
 _COMMANDS_WITH_INTERFACE: Final = (
-    *("approve", "events", "forget", "graph", "invite", "key list", "key rotate", "key show", "leave", "members"),
-    *("ping", "release-name", "revoke", "status", "why", "wireguard-go"),
+    *("events", "forget", "graph", "invite", "key list", "key rotate", "key show", "leave", "members"),
+    *("ping", "release-name", "status", "why", "wireguard-go"),
 )
 
 

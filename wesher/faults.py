@@ -151,10 +151,10 @@ class Fault(Enum):
         "set the clock if it is wrong; nodes that run this version recover from that by themselves within a minute")
     NOT_SIGNED_HERE = _NOT_APPROVED, "`sudo wesher status` shows the command that the owner needs to run"
     NOT_SIGNED_YET = (_NOT_APPROVED,
-        "have the owner run `wesher-owner {approval}`, or run this on a node that has their key: {command}")
+        "have the owner run `wesher-owner {approval}` or, if no node lists this one as waiting: {command}")
     NOT_SIGNED_UNPROVEN = (_NOT_APPROVED,
         "if the key in this command starts with the output of `sudo wg show {interface} public-key` on this host, have "
-        "the owner run it on a node in the mesh: {command}")
+        "the owner run it: {command}")
     NOT_SIGNED_UNSEEN = (_NOT_APPROVED,
         "to see the command for the owner, run this in a container that mounts the helper's volume read-only")
     NEEDS_TOKEN = (
@@ -162,7 +162,7 @@ class Fault(Enum):
         "run `sudo wesher join` with that token")
     TOKENS_OVERLAP = (
         "the tokens for {names} have overlapping address ranges, so their nodes can take each other's traffic",
-        "have the owner revoke one of them and create it again; `sudo wesher invite --list` shows the ranges")
+        "have the owner revoke one of them and create it again; `wesher-owner invite --list` shows the ranges")
     KEY_REVOKED_HERE = _REVOKED, "`sudo wesher status` shows how to get a new key"
     KEY_REVOKED_IN_FILE = (_REVOKED,
         "to readmit this node, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
@@ -182,7 +182,7 @@ class Fault(Enum):
         "copy the owner's KEY from another node's settings (`sudo wesher set` lists them), [--owner KEY], then have "
         "the owner approve this node")
     WRONG_SIGNATURE = ("the signature is not from one of this node's owners",
-        "pass the right --owner-key, or add its public key to the LIST in --owner and [--owner LIST] on every node")
+        "sign with the right key, or add its public key to the LIST in --owner and [--owner LIST] on every node")
     KEY_UNUSED = "the new cluster key {key} is not in use yet", "to continue, run: sudo wesher key rotate"
 
     # subnet routes
@@ -317,11 +317,6 @@ class Fault(Enum):
     IN_ACCEPTED_NETWORK = ("overlay address is within a subnet listed in --accept-routes",
         "on that node, [--accept-routes LIST], using the same LIST as on this node, so that it picks another address")
     PEER_ENDPOINT_TUNNELLED = "endpoint is routed through the overlay interface itself", "remove that route"
-    COPIED_KEY = ("{name} already uses this key",
-        f"{_NEW_KEY}; if the node was renamed, do the same and then revoke {{name}}")
-    COPIED_KEY_HERE = ("{name} already uses this key, so this host is a clone of that node or was renamed",
-        "on this host, run `sudo rm {file}`, then [restart] and approve the node again; if it was renamed, "
-        "finish with: wesher-owner revoke {name.argument}")
     BAD_NAME = "name is not 1 to 64 printable ASCII characters", _RENAME
     NO_METADATA = "no metadata", "wait a minute; if this persists, wesher is not running on that node"
     BAD_METADATA = "metadata cannot be used ({word})", "make sure wesher is running on that node, and check its version"

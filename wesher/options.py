@@ -541,7 +541,7 @@ PINNED_OPTIONS: Final = (
         "node needs --static-addresses."),
     Option("address-range", "ADDR/MASK", "", parse_address_range, OptionGroup.NAMES,
         "Derive this node's address within this part of the overlay net. `wesher join` sets this to the range of a "
-        "token from `wesher invite --for`."),
+        "token from `wesher-owner invite --for`."),
     Option("interface", "DEV", "wgoverlay", parse_interface, OptionGroup.WIREGUARD,
         "The name of the WireGuard interface. Each daemon on a host needs its own."),
     Option("wireguard-port", "PORT", "51820", parse_port, OptionGroup.WIREGUARD,

@@ -31,17 +31,11 @@ _GROUP_OPTIONS: Final = ("--version", "--help", "-h")
 _COMMANDS_WITH_CLUSTER_KEY: Final = ("agent", "check")
 _DAEMON_COMMANDS: Final = ("agent", "wireguard-go")
 
-_COMMANDS_THAT_KEEP_ROOT: Final = (
-    "approve",
-    "guest",
-    "join",
-    "leave",
-    "revoke",
-    "service",
-    "set",
-    "uninstall",
-)
-"""These use the owner's key or change the host after the agent has answered. All others drop root before they read."""
+_OWNER_COMMANDS: Final = ("approve", "revoke")
+_OWNER_INVITE_OPTIONS: Final = ("--for", "--range", "--expires", "--list", "--owner-key")
+
+_COMMANDS_THAT_KEEP_ROOT: Final = ("guest", "join", "leave", "service", "set", "uninstall")
+"""These change the host after the agent has answered. All others drop root before they read."""
 
 _LATE_IMPORTS: Final = (
     "encodings.idna",
@@ -65,7 +59,6 @@ _SECTIONS: Final = {
         "set": _Entry("setup.set", "Show or change the settings of this node."),
         "guest": _Entry("setup.guest", "Connect phones and laptops that run the WireGuard app."),
         "key": _Entry("setup.key", "Show or rotate the cluster key."),
-        "approve": _Entry("setup.approve", "Admit a node to a mesh that has an owner."),
     },
     "Inspect and troubleshoot": {
         "status": _Entry("troubleshooting.status", "Show this node, its tunnels and any problems."),
@@ -81,7 +74,6 @@ _SECTIONS: Final = {
         "leave": _Entry("removal.leave", "Leave the mesh and stop the daemon."),
         "forget": _Entry("removal.forget", "Remove a failed node from the whole mesh."),
         "release-name": _Entry("removal.release_name", "Let the name of an absent node resolve through the DNS."),
-        "revoke": _Entry("removal.revoke", "Permanently revoke a node, such as a stolen one."),
         "uninstall": _Entry("removal.uninstall", "Leave the mesh and remove wesher from this host."),
     },
     "Normally run for you by systemd or a container": {
@@ -130,6 +122,8 @@ class DefaultAgentGroup(click.Group):
         must be a command. As in the Go wesher, --log-level may come before `agent`."""
         if ctx.resilient_parsing and not args:  # shell completion: the first word may still become a command
             return super().parse_args(ctx, args)
+        if not ctx.resilient_parsing:
+            _refuse_owner_command(args[1:] if args[:1] == ["help"] else args)
         length = _count_log_level_words(args)
         if args[length : length + 1] == ["agent"]:
             args = ["agent", *args[:length], *args[length + 1 :]]
@@ -150,6 +144,15 @@ class DefaultAgentGroup(click.Group):
         own = super().shell_complete(ctx, incomplete)
         agents = agent.shell_complete(click.Context(agent, parent=ctx), incomplete)
         return [*{item.value: item for item in [*agents, *own]}.values()]
+
+
+def _refuse_owner_command(args: Sequence[str]) -> None:
+    """Raise UsageError, naming the right program, if `args` are meant for wesher-owner."""
+    command, *options = [word.partition("=")[0] for word in args] or [""]
+    if command in _OWNER_COMMANDS or (command == "invite" and any(one in _OWNER_INVITE_OPTIONS for one in options)):
+        raise click.UsageError(
+            f"only wesher-owner does this, on the computer that has the owner's key; see: wesher-owner {command} --help"
+        )
 
 
 def _count_log_level_words(args: Sequence[str]) -> int:

@@ -163,10 +163,3 @@ def pass_daemon(command: Callable[..., None]) -> Callable[..., None]:
     for name, complete in (("runtime-dir", None), ("interface", complete_interface)):
         click.option(f"--{name}", **get_click_settings(OPTIONS_BY_NAME[name]), shell_complete=complete)(wrapper)
     return wrapper
-
-
-owner_key_option: Final = click.option(
-    "--owner-key",
-    metavar="FILE",
-    help="The owner's private key, if it is on this host. Defaults to ~/.ssh/wesher.d/owner of the user who ran sudo.",
-)

@@ -15,7 +15,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from privhelper.addressing import Address, Network, derive, is_derived
-from wesher.advice import adapt_commands, update_setup
+from wesher.advice import update_setup
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.faults import Diagnosis, Fault
@@ -53,37 +53,37 @@ def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
     if name is None or key is None or gossip_key is None:
         if is_in_container():  # the images have no `wg` to check the agent's answer with
             return Fault.NOT_SIGNED_UNSEEN()
-        address = describe_given_address(net, node.name, node.overlay_addr)
-        command = make_approve_command(node.name, join_keys(node.public_key, node.gossip_key or ""), address)
+        address = _describe_given_address(net, node.name, node.overlay_addr)
+        command = _make_approve_command(node.name, _join_keys(node.public_key, node.gossip_key or ""), address)
         return Fault.NOT_SIGNED_UNPROVEN(command=command, interface=interface)
     address = settings.find("address") or ""
-    is_possible = is_derived(read_own_range(settings, net), name.encode(), node.overlay_addr)
+    is_possible = is_derived(_read_own_range(settings, net), name.encode(), node.overlay_addr)
     if not address and is_possible:  # the agent picks one of these, and no other
-        address = describe_given_address(net, Name(name), node.overlay_addr)
+        address = _describe_given_address(net, Name(name), node.overlay_addr)
     signed_address = ip_address(address) if address else derive(net, name.encode(), 0)
     fingerprint = make_fingerprint(name, b64decode(key), b64decode(gossip_key), signed_address)
     return Fault.NOT_SIGNED_YET(
-        approval=make_approve_command(Name(name), fingerprint, address).partition("wesher ")[2],
-        command=make_approve_command(Name(name), join_keys(key, gossip_key), address),
+        approval=_make_approve_command(Name(name), fingerprint, address).removeprefix("wesher-owner "),
+        command=_make_approve_command(Name(name), _join_keys(key, gossip_key), address),
     )
 
 
-def read_own_range(settings: ConfiguredSettings, net: Network) -> Network:
+def _read_own_range(settings: ConfiguredSettings, net: Network) -> Network:
     """Return the network in which this node derives its addresses, given the overlay net."""
     text = settings.find("address-range")
     return parse_address_range(text) if text else net
 
 
-def join_keys(public_key: str, gossip_key: str) -> str:
-    """Return the KEY of `wesher approve`: a node's two public keys, each in base64, as one word."""
+def _join_keys(public_key: str, gossip_key: str) -> str:
+    """Return the KEY of `wesher-owner approve`: a node's two public keys, each in base64, as one word."""
     return f"{public_key}{gossip_key}"
 
 
-def describe_given_address(net: Network, name: Name, address: Address) -> str:
-    """Return the address as an argument for `wesher approve`, or "" if it is the name's first choice."""
+def _describe_given_address(net: Network, name: Name, address: Address) -> str:
+    """Return the address as an argument for `wesher-owner approve`, or "" if it is the name's first choice."""
     return "" if address == derive(net, name.raw.encode(), 0) else str(address)
 
 
-def make_approve_command(name: Name, keys: str, address: str) -> str:
+def _make_approve_command(name: Name, keys: str, address: str) -> str:
     """Return the command with which the owner approves a node. `keys` may be a fingerprint, and `address` empty."""
-    return adapt_commands(" ".join(filter(None, ("sudo wesher approve", name.argument, keys, address))))
+    return " ".join(filter(None, ("wesher-owner approve", name.argument, keys, address)))

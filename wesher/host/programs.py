@@ -49,11 +49,10 @@ def run_program(
     *command: str,
     given: str = "",
     timeout_s: float = PROGRAM_TIMEOUT_S,
-    user: Credentials | None = None,
     variables: Mapping[str, str] | None = None,
 ) -> ProgramResult:
     """Run a program with `given` as its input, and return its exit status and output. `variables` are added to its
-    environment. Only root may pass `user`. Raises OSError, which is a TimeoutError if the program had to be killed."""
+    environment. Raises OSError, which is a TimeoutError if the program had to be killed."""
     selinux.skip_denied_transitions()
     try:
         return subprocess.run(  # noqa: S603 - found in a fixed PATH
@@ -65,9 +64,6 @@ def run_program(
             check=False,
             env={**BASE_ENVIRONMENT, **(variables or {})},
             timeout=timeout_s,
-            user=None if user is None else user.uid,
-            group=None if user is None else user.gid,
-            extra_groups=None if user is None else [],
         )
     except subprocess.TimeoutExpired:
         raise TimeoutError(errno.ETIMEDOUT, f"{command[0]} did not finish within {timeout_s:g} s") from None

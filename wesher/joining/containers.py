@@ -20,7 +20,7 @@ def write_container_files(directory: str, invitation: Invitation) -> None:
     CommandError."""
     if invitation.grant is not None:
         raise CommandError(
-            "--files cannot use a token from `wesher invite --for`, whose key is never written to disk; use a plain "
+            "--files cannot use an autoscaling token, whose key is never written to disk; use a plain "
             "token, and have the owner approve the node"
         )
     helper = list_mesh_settings(invitation)

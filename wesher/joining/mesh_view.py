@@ -2,7 +2,7 @@
 
 Each contact is sent a view query (wesher/swim/view_query.py), which changes nothing in the mesh. The answer shows
 whether the cluster key is still valid, who the members are, and whether one of them already has our name. In a mesh
-with an owner, a contact shows only its own certificate (wesher/swim/door.py), and `wesher approve` checks the name.
+with an owner, a contact shows only its own certificate (wesher/swim/door.py), and wesher-owner checks the name.
 
 A member may advertise an address that we can't reach, such as a private one in its cloud, or its overlay address if it
 is behind NAT. We therefore join only through the addresses at which contacts have actually answered.

@@ -19,6 +19,7 @@ from privhelper.addressing import MAX_ATTEMPT, Network, derive
 from privhelper.owner import certificate_statement, is_signed
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import StatementSet
+from wesher.control.statements import send_statements
 from wesher.host.clock import format_date, seconds_since_2020
 from wesher.joining.service import InstalledService
 from wesher.joining.token import Invitation
@@ -27,7 +28,6 @@ from wesher.messages import CommandError
 from wesher.options import parse_owners, parse_routes
 from wesher.owner.encoding import parse_public_key
 from wesher.owner.grants import Grant
-from wesher.owner.mesh import send_statements
 from wesher.settings.service import START_TIMEOUT_S
 from wesher.text import Name
 

@@ -34,7 +34,7 @@ def parse_public_key(text: str) -> bytes:
 
 
 def parse_node_keys(text: str) -> tuple[bytes, bytes]:
-    """Return the WireGuard key and the gossip key in the KEY of `wesher approve`. Raises ValueError."""
+    """Return the WireGuard key and the gossip key in the KEY of `wesher-owner approve`. Raises ValueError."""
     try:
         return parse_public_key(text[:_PUBLIC_KEY_CHARS]), parse_public_key(text[_PUBLIC_KEY_CHARS:])
     except ValueError:

@@ -1,4 +1,4 @@
-"""Autoscaling tokens, with which machines admit themselves: `wesher invite --for 'web-*'`.
+"""Autoscaling tokens, with which machines admit themselves: `wesher-owner invite --for 'web-*'`.
 
 Such a token holds an Ed25519 key, which an owner has signed for a prefix of names and a range of addresses
 (token_ranges.py). A new node signs its own certificate with that key, and then forgets it. The members store only the

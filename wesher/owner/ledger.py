@@ -1,17 +1,16 @@
-"""What an owner may sign, given what has been signed so far. `sudo wesher approve` and wesher-owner both ask here."""
+"""What an owner may sign, given what has been signed so far."""
 
 from __future__ import annotations
 
 import base64
 import re
 from collections.abc import Collection, Container, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_edge
 from privhelper.owner import is_signed
-from wesher.faults import Fault
 from wesher.mesh.statements import Statements, Token
 from wesher.messages import CommandError
 from wesher.owner.encoding import encode_key
@@ -25,11 +24,13 @@ _KEY_OR_TOKEN: Final = re.compile(r".{43}=|.*\*")
 
 
 class KeyInUse(CommandError):
-    """The key is signed for the node `holder`."""
+    """The key of the node `name` is signed for the node `holder`."""
 
-    def __init__(self, holder: Name) -> None:
-        super().__init__(str(Fault.COPIED_KEY(name=holder)))
-        self.holder = holder
+    def __init__(self, name: str, holder: Name) -> None:
+        super().__init__(
+            f"{name} has the key of {holder}, so nothing was signed; it is that node, a copy of its disk, or an "
+            "impostor"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +45,6 @@ class Ledger:
 
     def has_signed(self, signed: SignedStatement) -> bool:
         return is_signed((self.signer,), self.net, signed.statement, signed.signature)
-
-    def without_other_owners(self) -> Ledger:
-        return replace(self, statements=Statements(filter(self.has_signed, self.statements)))
 
     def list_names(self) -> list[tuple[str, str]]:
         """Return each key that is known to have been signed, with its name or its token's pattern. Some are revoked."""
@@ -102,7 +100,7 @@ class Ledger:
             )
         self.check_name(name)
         if other := min({holder for signed, holder in self.list_names() if signed == key} - {name}, default=None):
-            raise KeyInUse(Name(other))
+            raise KeyInUse(name, Name(other))
         # One key follows from the other. A second gossip key would let its holder gossip in this node's name.
         same = (one for one in self.statements.certificates if one.public_key == public_key)
         if any(one.gossip_key != gossip_key and self.has_signed(one.chain[0]) for one in same):

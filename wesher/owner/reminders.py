@@ -1,5 +1,4 @@
-"""Reminders that only a revocation ends an approval: `forget`, `leave` and `uninstall` all leave it valid. A
-revocation, in turn, leaves the machine's access as a guest.
+"""Reminders that only a revocation ends an approval: `forget`, `leave` and `uninstall` all leave it valid.
 
 None of those commands may fail for the sake of a reminder, so a daemon that doesn't answer is not an error here.
 """
@@ -10,15 +9,12 @@ import os
 from contextlib import suppress
 from glob import glob
 
-from wesher.advice import adapt_commands
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import ListedMember, MemberList
 from wesher.control.daemon import Daemon
-from wesher.gateway.guests import read_guests
-from wesher.host.files import read_text
 from wesher.messages import UserError
-from wesher.options import GUESTS_FILE, KEY_DIR_OPTION, OPTIONS_BY_NAME
-from wesher.text import Name, abbreviate_list
+from wesher.options import KEY_DIR_OPTION, OPTIONS_BY_NAME
+from wesher.text import Name
 
 
 def find_member(daemon: Daemon, name: str) -> ListedMember | None:
@@ -57,17 +53,6 @@ def remind_of_installed_approvals() -> list[str]:
         key_dir, file = os.path.split(path)
         lines += remind_of_own_approval(Daemon(runtime_dir, file.removesuffix(".key")), key_dir)
     return lines
-
-
-def remind_of_guests() -> str:
-    """Return what to say after a revocation, if this node has guests. No node knows which machine a guest is."""
-    with suppress(OSError, ValueError):
-        if guests := [Name(guest.name) for guest in read_guests(read_text(GUESTS_FILE))]:
-            return adapt_commands(
-                "a revoked machine keeps its access if it is also one of this node's guests "
-                f"({abbreviate_list(guests)}); to remove a guest, run: sudo wesher guest remove NAME"
-            )
-    return ""
 
 
 def _describe_revocation(name: Name) -> str:

@@ -19,7 +19,7 @@ from hashlib import sha256
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import Address, Network, is_edge
+from privhelper.addressing import Network, is_edge
 from wesher.mesh.statements import Token
 from wesher.messages import CommandError
 from wesher.text import Name
@@ -29,9 +29,6 @@ MAX_HOST_BITS: Final = 14
 blocked addresses. wesher-owner warns of anything larger."""
 
 _MAX_CANDIDATES: Final = 1024
-
-_LOCAL_NETMASKS: Final = {4: (16, 24), 6: (64,)}
-"""The usual sizes of a cloud's private network and of a LAN, by IP version."""
 
 
 def choose_range(
@@ -64,19 +61,13 @@ def choose_range(
     if not free:
         raise CommandError(
             f"the overlay net {net} has no room for another range of the usual size; revoke a token that you no longer "
-            "need, or pass a smaller --range that `sudo wesher invite --list` shows to be free"
+            "need, or pass a smaller --range that `wesher-owner invite --list` shows to be free"
         )
     if free[0] in former:
         return free[0]
     if unused := next((one for one in free if not any(map(one.overlaps, (*retired, *used)))), None):
         return unused
     return min(free, key=lambda one: (any(map(one.overlaps, retired)), sum(map(one.overlaps, used))))
-
-
-def guess_local_networks(address: Address) -> set[Network]:
-    """Return the networks that a host with this underlay address is probably attached to. It would refuse a node whose
-    overlay address lies there."""
-    return {ip_network((address.packed, length), strict=False) for length in _LOCAL_NETMASKS[address.version]}
 
 
 def is_inside(addresses: Network, net: Network) -> bool:
@@ -91,7 +82,7 @@ def _check_range(net: Network, addresses: Network, others: Collection[Token]) ->
     if other := next((one for one in others if one.addresses.overlaps(addresses)), None):
         raise CommandError(
             f"the range {addresses} overlaps {other.addresses}, which belongs to {Name(other.prefix)}*; each prefix "
-            "needs its own, and `sudo wesher invite --list` shows those that are taken"
+            "needs its own, and `wesher-owner invite --list` shows those that are taken"
         )
 
 

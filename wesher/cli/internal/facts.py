@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from ipaddress import ip_network
+from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
 from wesher.control.answers import NodeStatus
 from wesher.control.client import DaemonNotRunning
 from wesher.control.command_answers import ListedMember, MemberList, StatementSet
@@ -20,15 +22,16 @@ from wesher.host.running_helper import find_helper
 from wesher.messages import CommandError
 from wesher.options import GUESTS_FILE, parse_overlay_net, parse_owners
 from wesher.owner.encoding import parse_public_key
-from wesher.owner.mesh import is_signed_by
-from wesher.owner.token_ranges import guess_local_networks
-from wesher.owner.tokens import read_token_key
+from wesher.owner.mesh import is_signed_by, read_token_key
 from wesher.settings.changes import BY_VARIABLE, list_marked
 from wesher.settings.container import read_container_settings
 from wesher.settings.file import SettingsFile
 from wesher.settings.planning import find_own_name, find_service, get_daemon, is_member, read_settings
 from wesher.text import Name
 from wesher.version import VERSION
+
+_LOCAL_NETMASKS: Final = {4: (16, 24), 6: (64,)}
+"""The usual sizes of a cloud's private network and of a LAN, by IP version."""
 
 
 def read_own_settings(unit: str) -> Settings:
@@ -59,7 +62,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         is_member=has_joined,
         settings=tuple((variable, value) for variable, value in settings.variables.items() if variable in BY_VARIABLE),
         from_file=tuple(marked),
-        networks=tuple(net for source in find_default_route_sources() for net in guess_local_networks(source)),
+        networks=tuple(net for source in find_default_route_sources() for net in _guess_local_networks(source)),
         guests=tuple(Guest(name=Name(one.name), reach=one.reach) for one in guests),
         ingress=ingress,
         running=running,
@@ -100,6 +103,12 @@ def _describe_member(member: ListedMember, owners: tuple[bytes, ...], net: Netwo
         version=member.version,
         token=member.token,
         token_key=read_token_key(member) or None,
-        signer=next((owner for owner in owners if is_signed_by((owner,), net, member)), None),
+        signer=next((owner for owner in owners if is_signed_by(owner, net, member)), None),
         subnets=member.subnets,
     )
+
+
+def _guess_local_networks(address: Address) -> set[Network]:
+    """Return the networks that a host with this underlay address is probably attached to. It would refuse a node whose
+    overlay address lies there."""
+    return {ip_network((address.packed, length), strict=False) for length in _LOCAL_NETMASKS[address.version]}

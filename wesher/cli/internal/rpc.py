@@ -18,6 +18,7 @@ from wesher.cli.internal.facts import gather_facts, read_own_settings
 from wesher.cli.setup.set import update_forwarding
 from wesher.cli.troubleshooting.status import check_health
 from wesher.control.command_answers import RulesReports
+from wesher.control.statements import send_statements
 from wesher.fleet import protocol
 from wesher.fleet.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
 from wesher.host.instance import Instance
@@ -25,7 +26,6 @@ from wesher.host.reader import keep_root
 from wesher.host.release import is_in_container
 from wesher.host.systemd import NoUnit
 from wesher.messages import CommandError, NeedsForce, NotPossibleInContainer, UserError
-from wesher.owner.mesh import send_statements
 from wesher.settings.applying import apply_plan
 from wesher.settings.changes import BY_VARIABLE, check_changes, check_value, list_differences
 from wesher.settings.container import require_settings

@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address
 
@@ -18,11 +17,10 @@ import click
 
 from privhelper.addressing import Network
 from wesher.advice import adapt_commands, update_setup
-from wesher.cli.options import owner_key_option, pass_daemon
-from wesher.cli.terminal import say, show, show_table
+from wesher.cli.options import pass_daemon
+from wesher.cli.terminal import say, show
 from wesher.control.command_answers import InvitationData
 from wesher.control.daemon import Daemon
-from wesher.host.clock import format_date
 from wesher.host.instance import Settings
 from wesher.host.reader import delegate, keep_root
 from wesher.host.release import find_release
@@ -34,17 +32,12 @@ from wesher.options import (
     Contact,
     is_dns_name,
     list_shared_contacts,
-    parse_address_range,
     parse_advertise_addr,
     parse_contact,
     parse_join,
     parse_overlay_net,
     parse_owners,
 )
-from wesher.owner.encoding import encode_key
-from wesher.owner.grants import parse_expiry, parse_pattern
-from wesher.owner.mesh import open_mesh
-from wesher.owner.tokens import issue_token, list_tokens
 from wesher.screen import format_prose
 from wesher.swim.io import is_private
 
@@ -54,24 +47,8 @@ from wesher.swim.io import is_private
     "--at", metavar="HOST[:PORT]", default="", help="Put this host's public address or DNS name in the token."
 )
 @click.option("--installer", is_flag=True, help="Print wesher with the token, to pipe into `ssh HOST sudo sh`.")
-@click.option(
-    "--for", "pattern", metavar="PREFIX*", help="Let nodes with matching names join without the owner's approval."
-)
-@click.option("--range", "range_text", metavar="ADDR/MASK", help="With --for, the addresses that those nodes may have.")
-@click.option("--expires", metavar="DURATION", help="With --for, how long the token and its nodes last, such as 90d.")
-@click.option("--list", "is_list", is_flag=True, help="List the tokens from --for that are not revoked.")
-@owner_key_option
 @pass_daemon
-def invite(
-    daemon: Daemon,
-    at: str,
-    installer: bool,
-    pattern: str | None,
-    range_text: str | None,
-    expires: str | None,
-    is_list: bool,
-    owner_key: str | None,
-) -> None:
+def invite(daemon: Daemon, at: str, installer: bool) -> None:
     """The token contains the cluster key, a few nodes to contact, and the settings that all nodes must share, such as
     the owners. It can be used any number of times until the cluster key is rotated. Needs root or the agent's group.
 
@@ -85,59 +62,23 @@ def invite(
     whenever they lose contact, and pass it on in their own tokens. The same goes for a port, as in HOST:443, which lets
     them in from networks that block all others. This host's firewall must redirect it to the cluster port.
 
-    With --for 'web-*', the owner signs a token with which any number of machines with such names admit themselves,
-    until `wesher revoke 'web-*'` removes the token and all of them. Their overlay addresses come from a range that all
-    tokens for that prefix share, and no others. A free one is chosen unless you pass --range. With
-    --expires, the token admits nobody after that time, and the nodes that it has admitted are refused too.
-
     The settings are those that the helper was started with. If it runs in another container, set the same variables for
     this command, such as WESHER_OVERLAY_NET.
     """
-    for option, value in (("--range", range_text), ("--expires", expires)):
-        if value is not None and pattern is None:
-            raise click.UsageError(f"{option} belongs to a token that admits machines; add --for 'PREFIX*'")
-    if is_list:
-        if at or installer or pattern is not None:
-            raise click.UsageError("--list creates no token; leave out the other options")
-        if tokens := list_tokens(daemon):
-            show_table([("FOR", "RANGE", "KEY", "NODES", "EXPIRES"), *tokens])
-        else:
-            show("there are no tokens")
-        return
     if not installer:
-        _invite(daemon, at, None, pattern, range_text, expires, owner_key)
+        _invite(daemon, at, None)
         return
     if os.isatty(1):
         raise click.UsageError("the installer is binary; send it to the new host by adding: | ssh HOST sudo sh")
     try:
-        _invite(daemon, at, _get_release(), pattern, range_text, expires, owner_key)
+        _invite(daemon, at, _get_release())
     except (UserError, click.UsageError):
         click.echo("exit 1")  # a pipeline has the status of its last command, and an empty script succeeds
         raise
 
 
-def _invite(
-    daemon: Daemon,
-    at: str,
-    release: str | None,
-    pattern: str | None,
-    range_text: str | None,
-    expires: str | None,
-    owner_key: str | None,
-) -> None:
-    try:
-        prefix = None if pattern is None else parse_pattern(pattern)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--for") from None
-    try:
-        addresses = None if range_text is None else parse_address_range(range_text)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--range") from None
-    try:
-        expires_at = 0 if expires is None else parse_expiry(expires)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--expires") from None
-    if release is not None or prefix is not None:  # to write a binary, or to sign with the owner's key
+def _invite(daemon: Daemon, at: str, release: str | None) -> None:
+    if release is not None:  # to write a binary
         keep_root()
     can_ask, ask_for_address = os.isatty(0) and os.isatty(1), delegate(_ask_for_address, daemon)
     answer = daemon.get(InvitationData)
@@ -167,8 +108,6 @@ def _invite(
         hosts_suffix=configured.get("hosts-suffix", answer.hosts_suffix.raw),
         owners=tuple(configured.get("owner", answer.owner and parse_owners(answer.owner))),
     )
-    if prefix is not None:  # last, so that no mistake leaves a signed token behind
-        invitation = replace(invitation, grant=issue_token(open_mesh(owner_key, daemon), prefix, addresses, expires_at))
     if release is None:
         _print_token(invitation)
     if _are_private(contacts):
@@ -218,11 +157,7 @@ def _print_token(invitation: Invitation) -> None:
     hint = "\nOn the new host, install wesher, run `sudo wesher join`, and paste the token."
     say(adapt_commands(hint))
     risk = "can join the mesh and impersonate any node"
-    if invitation.grant is not None:
-        grant, key = invitation.grant, encode_key(invitation.grant.public_key)
-        risk = f"can join as any node named {grant.prefix}* in {grant.addresses}, until you revoke its key {key}"
-        risk += f" or it expires at {format_date(grant.expires_at)}" if grant.expires_at else ""
-    elif invitation.owners:
+    if invitation.owners:
         risk = "can see which nodes are revoked, but needs an owner's approval to join"
     say(f"Anyone who has it {risk}. Treat it like a password.")
 

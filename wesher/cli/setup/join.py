@@ -98,7 +98,7 @@ def join(target: str | None, unit: str, files: str | None, pod: bool, owner: str
     joined. It succeeds only once another node answers through its tunnel. Needs root.
 
     If the mesh has an owner, they must approve each new node. The command then prints the line for the owner to run,
-    and exits with status 0 without waiting. A token from `wesher invite --for` needs no approval: the command signs
+    and exits with status 0 without waiting. An autoscaling token needs no approval: the command signs
     this node with it, and stores nothing that could sign another. The node then obeys only the owner who signed the
     token, or those in --owner, one of whom must have signed it.
 
@@ -374,13 +374,9 @@ def _report_if_awaiting_approval(service: InstalledService) -> bool:
     if values is None:
         return False
     if "approval" in values:
-        how = (
-            f"this:\n    wesher-owner {values['approval']}\n"
-            "If their key is on a node that lists this one as waiting, they can run this there instead:\n"
-            f"    sudo wesher {values['approval']}"
-        )
+        how = f"this:\n    wesher-owner {values['approval']}"
     else:
-        how = f"`wesher-owner add NAME` for this host, or this where their key is:\n    {values['command']}"
+        how = f"`wesher-owner add NAME` for this host, or this:\n    {values['command']}"
     show(f"{status.node.name} has reached the mesh and is waiting for approval. The owner must run {how}")
     return True
 

@@ -37,15 +37,6 @@ _MAX_ATTEMPTS: Final = 5
 
 _DURATION_TYPE: Final = OptionType(OPTIONS_BY_NAME["forget-after"])
 
-wait_option: Final = click.option(
-    "--wait",
-    metavar="TIME",
-    type=_DURATION_TYPE,
-    default="120",
-    show_default=True,
-    help="How long to wait for the other nodes, in seconds or as a duration such as 5m.",
-)
-
 
 class _KeyReplacedError(CommandError):
     """Another rotation has superseded our new key."""
@@ -130,7 +121,14 @@ def format_key_list(answer: Keys) -> Iterator[str]:
     multiple=True,
     help="Do not wait for this node. May be repeated.",
 )
-@wait_option
+@click.option(
+    "--wait",
+    metavar="TIME",
+    type=_DURATION_TYPE,
+    default="120",
+    show_default=True,
+    help="How long to wait for the other nodes, in seconds or as a duration such as 5m.",
+)
 @click.option(
     "--key-file",
     metavar="FILE",
@@ -153,7 +151,7 @@ def key_rotate(
     Anyone who has the old key can read the new one too. So if the key has leaked, write a new one to a file and pass it
     with --key-file on every node.
 
-    In a mesh with an owner, the cluster key admits nobody, so there is no rotation. Use `wesher revoke` there.
+    In a mesh with an owner, the cluster key admits nobody, so there is no rotation. Use `wesher-owner revoke`.
 
     Needs root or the agent's group.
     """

@@ -141,16 +141,10 @@ class Signing:
         """Also revoke the name's other keys, unless this is a change of the node that was `formerly` so named. Another
         owner's signature will do, unless the user wants to `countersign`."""
         ledger, key = self.ledger, encode_key(public_key)
-        try:
-            ledger.check_keys(name, public_key, gossip_key)
-            holders = (one for node in self.nodes.values() for one in node.members if one.public_key == public_key)
-            for other in (one for one in holders if one.token and one.state != "revoked" and one.name.raw != name):
-                raise KeyInUse(other.name)  # the ledger doesn't know the nodes that a token has admitted
-        except KeyInUse as error:
-            raise CommandError(
-                f"{name} has the key of {error.holder}, so nothing was signed; it is that node, a copy of its disk, or "
-                "an impostor"
-            ) from None
+        ledger.check_keys(name, public_key, gossip_key)
+        holders = (one for node in self.nodes.values() for one in node.members if one.public_key == public_key)
+        for other in (one for one in holders if one.token and one.state != "revoked" and one.name.raw != name):
+            raise KeyInUse(name, other.name)  # the ledger doesn't know the nodes that a token has admitted
         if not formerly:
             self._revoke_other_keys(name, key)
         statement = certificate_statement(name, public_key, gossip_key, address)
