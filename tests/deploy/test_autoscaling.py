@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -132,6 +131,5 @@ def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
     survivor = group["web-1"]
     until(lambda: "revoked the token" in survivor.run("wesher", "status", "--check").out, 60, "web-1 knows why")
     survivor.run_ok("wesher", "join", stdin=create_token(db1))
-    installer = subprocess.check_output(db1.command("wesher", "invite", "--installer", "--for", "web-*"))
-    subprocess.run(late.command("sh"), input=installer, check=True)
+    late.run_ok("wesher", "join", stdin=create_token(db1))
     await_health({"db1": db1, "web-1": survivor, "web-late": late})

@@ -809,3 +809,7 @@ def test_nodes_in_containers_get_an_owner_in_three_runs(machines: Callable[[int]
         file.write_text(f'{file.read_text()}["{first.node.name}*"]\nallow = ["NODE*:80"]')
         assert "WESHER_ALLOW=" in run_owner("apply").screen
         assert run_owner("access").screen.count("wide open") == 2
+
+        assert "wesher1_" in run_owner("invite", "--for", "ci-*").screen
+        assert run_owner("revoke", second.node.name).status == 0
+        assert "revoked" in first.inside("agent", "wesher", "members").stdout

@@ -99,15 +99,16 @@ def test_access_rules_are_set_extended_and_removed(machines: dict[str, Machine])
     db1, web1, ci = machines.values()
 
     def type_as_owner(commands: str) -> None:
-        session = run_on_terminal(db1.command("sh", "-ec", commands), {SIGN: "y"}, 60)
+        session = run_on_terminal(
+            db1.command("sh", "-ec", f"cd; {commands}"), {SIGN: "y", "Enter .*passphrase.*: ": ""}, 60
+        )
         assert session.status == 0, session.screen
 
     def is_blocked(machine: Machine, port: int = 5432) -> bool:
         why = pages.ACCESS_RULES.find("sudo wesher why").replace("5432", str(port))
         return "allow+=" in machine.run("sh", "-c", why).out
 
-    db1.run_ok("sh", "-ec", pages.KEYS.find("mkdir -p ~/.ssh").replace("ssh-keygen", "ssh-keygen -N ''"))
-    type_as_owner(pages.KEYS.find("sudo wesher set owner="))
+    type_as_owner(pages.KEYS.find("wesher-owner init local"))
     for approval in join_all(machines):
         type_as_owner(approval)
     await_mesh(machines)

@@ -204,7 +204,7 @@ def test_a_machine_that_has_joined_waits_for_the_owner(machines: tuple[Machine, 
     owner = Owner(net=ip_network(NET))
 
     def approve(text: str) -> None:
-        found = re.search(r"sudo wesher approve (server\d+) (\S+)$", text, re.MULTILINE)
+        found = re.search(r"wesher-owner approve (server\d+) (\S+)$", text, re.MULTILINE)
         assert found is not None, text
         tell(first, owner.approve(found[1], *parse_node_keys(found[2])))
 

@@ -54,7 +54,7 @@ def test_the_commands_name_exactly_the_bridges_that_access_rules_cut_off(machine
     machine.run_ok("sh", "-ec", "mkdir -p ~/.ssh/wesher.d; ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/wesher.d/owner")
     machine.run_ok("wesher", "set", f"owner={machine.run_ok('cat', '/root/.ssh/wesher.d/owner.pub').split()[1]}")
     start_pair(machine)
-    machine.run_ok("script", "-qec", "wesher approve", "/dev/null", stdin="y\n")
+    machine.run_ok("sh", "-ec", "cd; wesher-owner init local --yes")
     ping = "ping", "-c1", "-W2", status(machine)["node"]["overlay_addr"]
 
     def list_cut_off() -> list[str]:

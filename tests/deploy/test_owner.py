@@ -386,6 +386,51 @@ def test_add_takes_the_next_address_if_another_owner_has_given_the_first_away(ma
     assert status(site.servers["web1"])["node"]["overlay_addr"] == second
 
 
+def test_a_lone_administrator_owns_the_mesh_from_a_node(make_site: MakeSite) -> None:
+    """The administrator is an ordinary user with sudo, and logs in nowhere."""
+    web1, web4 = make_site(["web1", "web4"], []).servers.values()
+
+    def type_as_admin(command: str) -> str:
+        session = run_on_terminal(web1.command("su", "-", "admin", "-c", f"TERM=dumb {command}"), ANSWERS, 120)
+        assert session.status == 0, session.screen
+        return session.screen
+
+    type_as_admin(pages.KEYS.find("wesher-owner init local"))
+    (token,) = re.findall(r"wesher1_\S+", type_as_admin("wesher-owner invite"))
+    type_as_admin(join(web4, token).out.splitlines()[-1])
+    until(partial(pings, web1, "web4"), 30, "web4 has a tunnel")
+    type_as_admin("wesher-owner revoke web4")
+    until(partial(cannot_reach, web1, "web4"), 30, "web4 is locked out")
+    assert web1.run_ok("stat", "-c", "%U %a", "/home/admin/.ssh/wesher.d/owner.signed").strip() == "admin 600"
+
+
+def test_a_second_mesh_is_managed_without_touching_the_first(make_site: MakeSite) -> None:
+    site = make_site(["db1", "web1"], [])
+    db1, web1 = servers = site.servers.values()
+    site.start_mesh("db1", "web1")
+    for server in servers:
+        server.run_ok("systemd-sysusers", "--inline", "u wesher-lab", "u wesher-priv-lab")
+    first_mesh = "sh", "-c", "cat /etc/default/wesher; systemctl show -p MainPID wesher wesher-privhelper"
+    before = [server.run_ok(*first_mesh) for server in servers]
+    shared = '["*"]\ncluster-port = 7947\nwireguard-port = 51822\nhosts-suffix = "lab"\n'
+    logins = "".join(f'[{name}]\nssh = "{name}"\nunit = "wesher@lab"\n' for name in site.servers)
+    site.laptop.write("/root/mesh.toml", shared + logins)
+
+    site.follow("wesher-owner trust; wesher-owner init --overlay-net 10.71.0.0/16")
+    until(partial(pings, db1, "web1.lab"), 30, "the second mesh has a tunnel")
+    site.follow("echo 'mtu = 1300' >>mesh.toml; wesher-owner apply; wesher-owner status")
+    assert "mtu 1300" in web1.run_ok("ip", "link", "show", "lab")
+    assert "10.71." in site.follow("wesher-owner run db1 ip").screen
+    site.follow("wesher-owner invite --for 'ci-*'; wesher-owner rename web1 shop1")
+    until(partial(pings, db1, "shop1.lab"), 30, "the new name works")
+    site.follow("wesher-owner remove shop1")
+    until(partial(cannot_reach, db1, "shop1.lab"), 30, "the node is gone")
+
+    assert web1.run("systemctl", "is-enabled", "wesher@lab").status != 0
+    assert [server.run_ok(*first_mesh) for server in servers] == before
+    site.await_mesh("db1", "web1")
+
+
 @pytest.mark.parametrize(("is_running", "name"), [(True, "node1"), (False, "NAME")])
 def test_uninstalling_an_approved_node_says_to_revoke_it(
     installed: Machine, way: Way, is_running: bool, name: str
@@ -393,10 +438,7 @@ def test_uninstalling_an_approved_node_says_to_revoke_it(
     commands = """
         ip link add host0 type veth peer name cable; ip link set cable up
         ip address add 192.168.77.11/24 dev host0; ip link set host0 up
-        ssh-keygen -qt ed25519 -N '' -f /root/key
-        wesher set owner="$(cut -d ' ' -f 2 /root/key.pub)"
-        systemctl start wesher
-        wesher approve --owner-key /root/key
+        cd; wesher-owner init local --yes
     """
     installed.run_ok("sh", "-ec", commands)
     if not is_running:

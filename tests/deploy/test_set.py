@@ -96,7 +96,12 @@ def machines(factory: MachineFactory, releases: Path, layers: Callable[[Way], La
         owner = laptop.run_ok("cat", "/root/.ssh/wesher.d/owner.pub").split()[1]
         for machine in made:
             assert machine.run_ok("wesher", "set", f"owner={owner}", "unsigned=all").endswith(DONE)
-        laptop.run_ok("wesher", "approve", "--all", "--yes")
+        head = f'overlay-net = "10.70.0.0/16"\nowners = ["{owner}"]\n'
+        laptop.write("/root/mesh.toml", f'{head}[{status(laptop)["node"]["name"]}]\nssh = "local"\n')
+        as_owner = partial(laptop.run_ok, "wesher-owner", "--file", "/root/mesh.toml")
+        as_owner("trust", "--yes")
+        for node in (status(machine)["node"] for machine in made):
+            as_owner("approve", "--yes", node["name"], node["public_key"] + node["gossip_key"])
         for machine in made:
             assert machine.run_ok("wesher", "set", "unsigned=").endswith(DONE)
 

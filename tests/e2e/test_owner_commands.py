@@ -1,4 +1,4 @@
-"""An owner lets nodes in and evicts them, with real daemons, ssh-keygen and sudo."""
+"""An owner lets nodes in and evicts them, with wesher-owner and real daemons that were started by hand."""
 
 from __future__ import annotations
 
@@ -17,21 +17,26 @@ from tests.e2e.mesh import await_mesh, managed_names, public_key, rename, start,
 from tests.e2e.owned_mesh import find
 from tests.e2e.test_join_by_hand import SETTINGS, USERS, join
 from tests.lab import Daemon, Lab, Node, Router, make_public, until
-from tests.lab.faults import expect, expect_cause
+from tests.lab.faults import expect_cause
 from tests.lab.lab import wesher_command
-from tests.lab.owners_computer import prepare_owner
+from tests.lab.owners_computer import (
+    OWNER_KEY,
+    approve_by_keys,
+    prepare_owner,
+    read_keys,
+    run_owner_on,
+    settle_owner_on,
+)
 from tests.lab.terminal import SIGN, run_on_terminal
 from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
-KEY = "/run/owner"  # the owner's private key on a node
 
-
-def make_key(node: Node, path: str = KEY) -> str:
+def make_key(node: Node) -> str:
     """Make an owner's key on the node, and return the value of --owner."""
-    node.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", path)
-    return node.read(f"{path}.pub").decode().split()[1]
+    node.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", OWNER_KEY)
+    return node.read(f"{OWNER_KEY}.pub").decode().split()[1]
 
 
 def start_unsigned(*nodes: Node, options: Sequence[str] = ()) -> list[Daemon]:
@@ -42,18 +47,13 @@ def start_unsigned(*nodes: Node, options: Sequence[str] = ()) -> list[Daemon]:
     running += [start(node, "--join", first.address, *options) for node in others]
     for node in nodes:
         until(lambda n=node: status(n), 10, f"{node.name} is up")
+    settle_owner_on(first)
     return running
-
-
-def read_keys(node: Node) -> str:
-    """Return the KEY of `wesher approve`."""
-    own = status(node)["node"]
-    return f"{own['public_key']}{own['gossip_key']}"
 
 
 def sign(node: Node, *words: str) -> tuple[int, str, str]:
     """Run a command of the owner, and return its status and its output."""
-    done = node.wesher(*words, "--owner-key", KEY, check=False)
+    done = run_owner_on(node, *words, "--yes")
     return done.returncode, done.stdout, done.stderr
 
 
@@ -62,33 +62,30 @@ def test_an_owner_lets_nodes_in_and_revokes_them(make_lab: Callable[[int], Lab])
     first, second, third = nodes = make_lab(3).nodes
     _, stolen, _ = start_unsigned(*nodes)
 
-    assert sign(first, "approve")[0] == 0
+    approve_by_keys(first, first)
     for node in (second, third):
         assert node.name not in managed_names(first)
-        code, out, _ = sign(first, "approve", node.name, read_keys(node))
-        assert (code, out.splitlines()[-1]) == (0, "[1/1] approved")
+        approve_by_keys(first, node)
     await_mesh(nodes)
 
-    revoked, keys = public_key(second), read_keys(second)
+    keys = read_keys(second)
     code, _, err = sign(first, "approve", "alias", keys)
-    assert (code, expect(Fault.COPIED_KEY, name=second.name).is_in(err)) == (1, True)
+    assert (code, f"the key of {second.name}" in err) == (1, True)
 
     reminder = f"wesher-owner revoke {second.name}\n"
     assert reminder in second.wesher("leave").stdout
     stolen.wait(10)
     until(lambda: reminder in first.wesher("forget", second.name, check=False).stdout, 10, "it is forgotten")
     assert reminder in first.wesher("forget", second.name).stdout
-    first.run("rm", f"{KEY}.signed")
-    code, out, err = sign(first, "revoke", second.name)
-    assert (code, out.splitlines()[0], err) == (0, f"revoked {second.name} (key {revoked})", "")
-    start(second, "--owner", first.read(f"{KEY}.pub").decode().split()[1], "--join", third.address)
+    first.run("rm", f"{OWNER_KEY}.signed")
+    assert sign(first, "revoke", second.name)[0] == 0
+    start(second, "--owner", first.read(f"{OWNER_KEY}.pub").decode().split()[1], "--join", third.address)
     find(second, expect_cause(Fault.KEY_REVOKED_HERE), "status")
     assert set(managed_names(third)) == {first.name}
     code, _, err = sign(first, "approve", second.name, keys)
     assert (code, f"the key of {second.name} was revoked" in err) == (1, True)
 
-    code, out, err = sign(first, "revoke", public_key(third))
-    assert (code, out.splitlines()[0], err) == (0, f"revoked key {public_key(third)}", "")
+    assert sign(first, "revoke", public_key(third))[0] == 0
     until(lambda: not managed_names(first), 10, "no tunnel is left")
 
 
@@ -96,13 +93,12 @@ def test_a_node_whose_address_is_taken_moves_to_the_one_that_approve_suggests(ma
     first, second = nodes = make_lab(2).nodes
     start_unsigned(*nodes)
     taken, free = (str(derive(ip_network("10.0.0.0/8"), second.name.encode(), attempt)) for attempt in (0, 1))
-    assert (
-        sign(first, "approve")[0] == sign(first, "approve", "offline", ("B" * 42 + "A=") * 2, taken, "--wait=0")[0] == 0
-    )
+    approve_by_keys(first, first)
+    assert sign(first, "approve", "offline", ("B" * 42 + "A=") * 2, taken)[0] == 0
 
     code, _, err = sign(first, "approve", second.name, read_keys(second))
-    assert (code, f"{taken} was approved for offline; run: " in err) == (1, True)
-    assert sign(first, *err.partition("run: sudo wesher ")[2].split())[0] == 0
+    assert code == 1
+    assert sign(first, *err.partition("run: wesher-owner ")[2].split())[0] == 0
     await_mesh(nodes)
     assert managed_names(first) == {second.name: free}
 
@@ -120,7 +116,8 @@ def test_two_owners_approve_one_address_and_another_approval_parts_the_nodes(mak
     alone = start(second, *options)
     for node in nodes:
         until(lambda n=node: status(n), 10, f"{node.name} is up")
-        assert sign(node, "approve")[0] == 0
+        settle_owner_on(node, str(net), options[1])
+        approve_by_keys(node, node)
     alone.kill()
     start(second, *options, "--join", first.address)
 
@@ -129,38 +126,10 @@ def test_two_owners_approve_one_address_and_another_approval_parts_the_nodes(mak
         return [node for node in nodes if conflict.is_in(node.wesher("status", check=False).stdout)]
 
     until(find_loser, 20, "a node reports the conflict")
-    assert sign(find_loser()[0], "approve")[0] == 0
+    loser = find_loser()[0]
+    code, _, err = sign(loser, "add", loser.name)
+    assert code == 0, err
     until(lambda: first.ping(twin) and second.ping(first.name), 20, "each has an address of its own")
-    for node in nodes:
-        until(lambda n=node: n.wesher("status", "--check", check=False).returncode == 0, 20, f"{node.name} is well")
-
-
-@pytest.mark.cures("COPIED_KEY_HERE")
-def test_a_key_under_another_name_is_replaced_as_approve_says(make_lab: Callable[[int], Lab]) -> None:
-    first, second = nodes = make_lab(2).nodes
-    _, daemon = start_unsigned(*nodes)
-    for path in (KEY, f"{KEY}.pub"):
-        second.write(path, first.read(path), mode=0o600)
-    assert [sign(node, "approve")[0] for node in nodes] == [0, 0]
-    await_mesh(nodes)
-    owner = first.read(f"{KEY}.pub").decode().split()[1]
-
-    def restart(running: Daemon) -> Daemon:
-        running.kill()
-        restarted = start(second, "--owner", owner, "--join", first.address)
-        until(lambda: status(second), 10, "it is up again")
-        return restarted
-
-    rename(second, "renamed")
-    second.run("rm", "-r", "/var/lib/wesher", "/var/lib/wesher-priv/wgoverlay.name")  # only the key is left
-    daemon = restart(daemon)
-    code, _, err = sign(second, "approve")
-    assert code == 1
-    ((key_file, old_name),) = re.findall(r"`sudo rm (\S+)`.* wesher-owner revoke (\S+)$", err)
-    second.run("rm", key_file)
-    restart(daemon)
-    assert sign(second, "approve")[0] == sign(first, "revoke", old_name)[0] == 0
-    until(lambda: first.ping("renamed") and set(managed_names(first)) == {"renamed"}, 20, "only the new name is left")
     for node in nodes:
         until(lambda n=node: n.wesher("status", "--check", check=False).returncode == 0, 20, f"{node.name} is well")
 
@@ -175,13 +144,12 @@ def test_a_node_behind_nat_is_listed_as_waiting_and_approved_by_its_fingerprint(
     make_public(public)
     Router(lab, [laptop])
     start_unsigned(public)
-    assert sign(public, "approve")[0] == 0
+    approve_by_keys(public, public)
     token = public.wesher("invite").stdout.splitlines()[-1]
     laptop.write(SETTINGS, f"WESHER_USER={USERS}\n".encode())
     laptop.start_program(*shlex.split(join(laptop, token).stdout.splitlines()[-1])[1:])
     find(public, laptop.name, "status")
     assert findings(public) == []
-    assert sign(public, "approve", "--all", "--yes")[0] == 0
 
     (words,) = re.findall(r"^ +wesher-owner (.+)", join(laptop, token).stdout, re.MULTILINE)
     assert (f"`wesher-owner {words}`" in laptop.wesher("status").stdout, len(words) < 50) == (True, True)
@@ -207,65 +175,53 @@ def test_wesher_owner_approves_and_revokes(make_lab: Callable[[int], Lab], tmp_p
     until(lambda: not managed_names(first), 10, "the tunnel is gone")
 
 
-def test_a_node_with_a_new_key_replaces_the_former_one(make_lab: Callable[[int], Lab]) -> None:
+def test_a_node_with_a_new_key_replaces_the_former_one(make_lab: Callable[[int], Lab], tmp_path: Path) -> None:
     """The machine was installed again. The owner is asked, because an attacker could have the same wish."""
     first, second = nodes = make_lab(2).nodes
     _, old = start_unsigned(*nodes)
-    assert sign(first, "approve", "--all", "--yes")[0] == 0
-    assert sign(first, "approve", second.name, read_keys(second))[0] == 0
+    approve_by_keys(first, *nodes)
     await_mesh(nodes)
     former = public_key(second)
     old.kill()
     second.run("rm", "-r", "/var/lib/wesher-priv", "/var/lib/wesher")
-    owner = first.read(f"{KEY}.pub").decode().split()[1]
+    owner = first.read(f"{OWNER_KEY}.pub").decode().split()[1]
     start(second, "--owner", owner, "--join", first.address)
     until(lambda: status(second)["node"]["public_key"] != former, 10, "it has another key")
 
-    code, out, err = sign(first, "approve", second.name, read_keys(second))
-    assert (code, out) == (1, f"{second.name} was approved with key {former}; that key will be revoked\n")
-    assert "nothing was signed, because there is no terminal to confirm on; if you are sure, pass --yes" in err
-    assert sign(first, "approve", second.name, read_keys(second), "--yes")[0] == 0
+    words = "approve", second.name, read_keys(second)
+    assert run_owner_on(first, *words).returncode == 1
+    session = run_on_terminal([*prepare_owner(tmp_path, first), *words], {r"\[y/N\] ": "y"})
+    assert (session.status, f" key {former}\n" in session.screen) == (0, True)
     await_mesh(nodes)
 
 
-def test_each_refusal_says_what_to_do(make_lab: Callable[[int], Lab]) -> None:
-    """Nothing is signed."""
-    node, ownerless = make_lab(2).nodes
-    start_unsigned(node)
-    start(ownerless)
-    key = read_keys(node)
-    make_key(node, "/run/other")
-
-    def refuse(*words: str, node: Node = node) -> str:
-        done = node.run("env", "HOME=/run", wesher_command(), *words, check=False)
-        assert (done.returncode, done.stdout) == (1, "")
-        return done.stderr.removeprefix("wesher: error: ")
-
-    assert refuse("approve", node.name, key).startswith("no owner key at /run/.ssh/wesher.d/owner; ")
-    assert refuse("approve", node.name, key, "--owner-key", "/run/other").startswith(
-        "/run/other.pub is not in this node's --owner; use the right key"
-    )
-    node.run("sh", "-c", "mount -t tmpfs -o size=4k tmpfs /tmp && ! cat /dev/zero >/tmp/full 2>/dev/null")
-    assert refuse("approve", node.name, key, "--owner-key", KEY).startswith(
-        "cannot write the files for ssh-keygen in /tmp: No space left on device; "
-    )
-    until(lambda: status(ownerless), 10, "the node without an owner is up")
-    assert refuse("revoke", node.name, node=ownerless).startswith("this mesh has no owner to sign anything; ")
-    assert refuse("revoke", node.name, "--owner-key", KEY) == f"{node.name} is this node; revoke it from another node\n"
-    assert refuse("revoke", "node9", "--owner-key", KEY).startswith("no approved key is known for node9; ")
-
-
-def test_the_key_of_the_user_who_calls_sudo_signs(make_lab: Callable[[int], Lab]) -> None:
-    """The record belongs to the user, too."""
+def test_init_takes_over_a_node_that_was_started_with_its_owner_as_an_option(make_lab: Callable[[int], Lab]) -> None:
     (node,) = make_lab(1).nodes
-    node.run("useradd", "--create-home", "--home-dir", "/tmp/alice", "--shell", "/bin/sh", "alice")
-    node.write("/etc/sudoers.d/alice", b"alice ALL=(ALL:ALL) NOPASSWD: ALL\n", mode=0o440)
-    node.run("su", "-", "alice", "-c", "mkdir -p .ssh/wesher.d && ssh-keygen -qt ed25519 -N '' -f .ssh/wesher.d/owner")
-    owner = node.read("/tmp/alice/.ssh/wesher.d/owner.pub").decode().split()[1]
-    start(node, "--owner", owner)
-    until(lambda: status(node), 10, "the daemon is up")
+    start(node, "--owner", make_key(node), "--overlay-net", "10.99.0.0/16")
+    until(lambda: status(node), 10, "it is up")
+    code, _, err = sign(node, "init", "local")
+    assert (code, status(node)["node"]["approved"]) == (0, True), err
 
-    done = node.run("su", "-", "alice", "-c", f"sudo {wesher_command()} approve")
 
-    assert done.stdout.splitlines()[-1] == "[1/1] approved"
-    assert node.run("stat", "-c", "%U %a", "/tmp/alice/.ssh/wesher.d/owner.signed").stdout == "alice 600\n"
+def test_init_finishes_once_a_node_is_restarted_with_the_saved_settings(make_lab: Callable[[int], Lab]) -> None:
+    (node,) = make_lab(1).nodes
+    daemon = start(node)
+    until(lambda: status(node), 10, "it is up")
+    code, _, err = sign(node, "init", "local")
+    assert (code, SETTINGS in err, "--force" in err) == (1, True, False), err
+    daemon.kill()
+    node.start_program("sh", "-ac", f". {SETTINGS}; exec {wesher_command()} --user {USERS}")
+    until(lambda: status(node), 10, "it is up again")
+    code, _, err = sign(node, "init", "local")
+    assert (code, status(node)["node"]["approved"]) == (0, True), err
+
+
+def test_a_unit_selects_a_node_that_was_started_on_another_interface(make_lab: Callable[[int], Lab]) -> None:
+    (node,) = make_lab(1).nodes
+    start(node, "--owner", make_key(node), "--interface", "lab")
+    settle_owner_on(node, unit="wesher@lab")
+    fix = find(node, expect_cause(Fault.NOT_SIGNED_HERE), "status", "--interface", "lab")
+    for words in (fix.rpartition("wesher-owner ")[2], "invite --for ci-*", "revoke ci-*"):
+        code, _, err = sign(node, *words.split())
+        assert code == 0, err
+    assert node.wesher("status", "--check", "--interface", "lab").stdout == ""

@@ -26,12 +26,14 @@ from wesher.owner.encoding import parse_node_keys
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="an owner does not depend on the host's networks")]
 
-NOT_APPROVED = expect_cause(Fault.NOT_SIGNED_HERE)  # the fix depends on who has the key, and is tested by running it
+NOT_APPROVED = expect_cause(
+    Fault.NOT_SIGNED_HERE
+)  # the fix depends on whether the helper is visible, and is tested by running it
 
 
 def approve(at: Node, line: str) -> None:
     """Sign what the printed command says, and nothing else."""
-    command = re.search(r"on a node [a-z ]+: sudo wesher approve (\S+) (\S+)(?: (\S+))?$", line)
+    command = re.search(r": wesher-owner approve (\S+) (\S+)(?: (\S+))?$", line)
     assert command is not None, line
     name, keys, address = command.groups()
     publish(at, OWNER.approve(*shlex.split(name), *parse_node_keys(keys), address))

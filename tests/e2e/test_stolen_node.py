@@ -35,6 +35,7 @@ from tests.lab import Daemon, Lab, Node, until
 from tests.lab.compression import compress_message
 from tests.lab.faults import expect
 from tests.lab.owner import Owner
+from tests.lab.owners_computer import run_owner_on, settle_owner_on
 from wesher.control.command_answers import Keys
 from wesher.faults import Fault
 from wesher.host.clock import seconds_since_2020
@@ -63,11 +64,12 @@ def has_refuted(node: Node, leave: Dead) -> bool:
 
 
 def revoke_by_name(node: Node, name: str) -> None:
-    """Run `wesher revoke` on a node where the owner has never worked, so that there is no record of past approvals."""
+    """Revoke from a node where the owner has never worked, so that there is no record of past approvals."""
     key = Ed25519PrivateKey.from_private_bytes(OWNER.seed)
     node.write("/run/owner", key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()))
     node.run("sh", "-c", "ssh-keygen -y -f /run/owner >/run/owner.pub")
-    node.wesher("revoke", name, "--owner-key", "/run/owner")
+    settle_owner_on(node)
+    run_owner_on(node, "revoke", name, "--yes").check_returncode()
 
 
 def measure_cpu_s(daemon: Daemon, action: Callable[[], object], repeats: int) -> float:

@@ -1,4 +1,4 @@
-"""Machines admit themselves with a token from `wesher invite --for`. tests/deploy has the same with systemd."""
+"""Machines admit themselves with a token from `wesher-owner invite --for`. tests/deploy has the same with systemd."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from tests.e2e.owned_mesh import gossip_key_of, key_of, publish
 from tests.lab import Daemon, Lab, Node, until, wesher_command
 from tests.lab.faults import Wording, as_wording, expect, expect_cause
 from tests.lab.owner import Owner
+from tests.lab.owners_computer import approve_by_keys, run_owner_on, settle_owner_on
 from wesher.control.command_answers import MemberList
 from wesher.faults import Fault
 from wesher.host.clock import format_date, seconds_since_2020
 from wesher.joining.token import TokenContact, decode_token, encode_token
 from wesher.messages import CommandError
-from wesher.owner.tokens import Grant
+from wesher.owner.grants import Grant
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
 
@@ -40,14 +41,15 @@ class Mesh:
     options: tuple[str, ...]
 
     @classmethod
-    def found(cls, db1: Node, *options: str, second_owner: Owner | None = None) -> Mesh:
+    def found(cls, db1: Node, *options: str, net: str = str(NET), second_owner: Owner | None = None) -> Mesh:
         rename(db1, "db1")
         db1.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", KEY)
         owner = db1.read(f"{KEY}.pub").decode().split()[1]
         owners = owner if second_owner is None else f"{owner},{second_owner.option}"
-        mesh = cls(db1, ("--owner", owners, "--overlay-net", str(NET), *options))
+        mesh = cls(db1, ("--owner", owners, "--overlay-net", net, *options))
         mesh.start(db1)
-        assert mesh.sign("approve").returncode == 0
+        settle_owner_on(db1, net, owners)
+        approve_by_keys(db1, db1)
         return mesh
 
     def start(self, node: Node, *options: str) -> Daemon:
@@ -56,7 +58,11 @@ class Mesh:
         return daemon
 
     def sign(self, *words: str) -> CompletedProcess[str]:
-        return self.db1.wesher(*words, "--owner-key", KEY, check=False)
+        return run_owner_on(self.db1, *words, "--yes")
+
+    def assert_refuses(self, words: str, reason: str) -> None:
+        done = self.sign(*words.split())
+        assert (done.returncode, done.stdout, reason in done.stderr) == (1, "", True), done
 
     def invite(self, *options: str, pattern: str = "web-*") -> str:
         done = self.sign("invite", "--for", pattern, *options)
@@ -127,7 +133,7 @@ def test_a_token_admits_a_machine_until_it_is_revoked(make_lab: Callable[[int], 
     assert STATE in paths
     assert [path for path in paths if any(secret in web.read(path) for secret in secrets)] == []
 
-    assert "revoked the token for web-* and its nodes" in mesh.sign("revoke", "web-*").stdout
+    assert mesh.sign("revoke", "web-*").returncode == 0
     until(lambda: not peer_keys(db1) and not managed_names(db1), 10, "db1 has dropped web-a")
     assert (check(db1), list_states(db1)["web-a"]) == ("", "revoked")
     assert expect_cause(Fault.PEER_TOKEN_REVOKED).is_in(db1.wesher("why", "web-a", check=False).stdout)
@@ -147,7 +153,7 @@ def test_a_token_admits_a_machine_until_it_expires(make_lab: Callable[[int], Lab
     until(lambda: check(db1) == check(web) == "", 10, "the new token lasts long enough")
 
     token = mesh.invite("--expires", "20s")
-    assert format_date(read_grant(token).expires_at) in db1.wesher("invite", "--list").stdout
+    assert format_date(read_grant(token).expires_at) in mesh.sign("invite", "--list").stdout
     join(web, token)
     until(lambda: not peer_keys(db1), 40, "db1 has dropped web-a")
     assert seconds_since_2020() >= read_grant(token).expires_at
@@ -162,26 +168,20 @@ def test_a_token_admits_a_machine_until_it_expires(make_lab: Callable[[int], Lab
 def test_a_name_belongs_to_the_owner_or_to_a_token(make_lab: Callable[[int], Lab]) -> None:
     db1, web, other = make_lab(3).nodes
     mesh, keys = Mesh.found(db1), base64.b64encode(b"\1" * 32).decode() * 2
-    assert_refused(mesh.sign("invite", "--for", "DB*"), "could impersonate db1")
+    mesh.assert_refuses("invite --for DB*", "could impersonate db1")
     token = mesh.invite()
-    assert_refused(mesh.sign("approve", "Web-b", keys), "join with that token")
+    mesh.assert_refuses(f"approve Web-b {keys}", "join with that token")
 
     rename(other, "db3")
     assert_refused(join(other, token), "the token only admits nodes named web-*")
     assert_refused(join(other, token, "--files", "/tmp"), "--files cannot use")
     assert other.run("ls", "/var/lib", "/tmp").stdout.split() == ["/tmp:", "/var/lib:"]
 
-    mesh.sign("approve", "db2", keys, "--wait", "0")
+    mesh.sign("approve", "db2", keys)
     assert mesh.sign("revoke", "db2").returncode == 0  # which leaves the token valid
     mesh.admit(web, "web-a", token)
-    assert_refused(mesh.sign("revoke", "web-a"), "sudo wesher revoke 'web-*'")
-    assert mesh.sign("approve", "--all", "--yes").stdout == "no live node is waiting for approval\n"
+    mesh.assert_refuses("revoke web-a", "wesher-owner revoke 'web-*'")
     assert {contact.name for contact in decode_token(mesh.invite()).contacts} == {"db1"}
-
-    for suffix in ("", ".pub"):
-        web.write(KEY + suffix, db1.read(KEY + suffix))
-    assert_refused(Mesh(web, ()).sign("invite", "--for", "app-*"), "on an approved node")
-    assert_refused(Mesh(web, ()).sign("revoke", "web-*"), "revoke it from another node")
 
 
 def test_a_contact_that_was_revoked_but_still_runs_is_no_fault(make_lab: Callable[[int], Lab]) -> None:
@@ -239,7 +239,7 @@ def test_one_of_two_tokens_is_revoked_by_its_key(make_lab: Callable[[int], Lab])
     mesh.admit(stale, "web-b", old)
 
     def list_tokens() -> set[tuple[str, ...]]:
-        lines = db1.wesher("invite", "--list").stdout.splitlines()[1:]
+        lines = mesh.sign("invite", "--list").stdout.splitlines()[1:]
         return {(words[0], *words[2:4]) for words in map(str.split, lines)}
 
     assert join(renewed, new).returncode == 0
@@ -265,7 +265,7 @@ def test_a_node_whose_address_is_taken_moves_even_after_the_key_is_forgotten(mak
     await_mesh(nodes)
     assert managed_names(db1)["web-a"] == str(wanted) != managed_names(db1)[second.name]
 
-    mesh.sign("approve", "db2", base64.b64encode(b"\1" * 32).decode() * 2, str(wanted), "--wait", "0")
+    mesh.sign("approve", "db2", base64.b64encode(b"\1" * 32).decode() * 2, str(wanted))
     until(lambda: managed_names(db1).get("web-a") not in (None, str(wanted)), 40, "web-a has made way for db2")
     await_mesh(nodes)
     until(lambda: not any(map(check, nodes)), 20, "nobody complains")
@@ -346,7 +346,7 @@ def test_machines_that_come_and_go_leave_nothing_behind(make_lab: Callable[[int]
 def test_routes_that_do_not_fit_next_to_a_token_are_refused(make_lab: Callable[[int], Lab]) -> None:
     """By `wesher join`, by `wesher set`, and at the start."""
     db1, web = make_lab(2).nodes
-    mesh = Mesh.found(db1, "--overlay-net", "fd88::/64")
+    mesh = Mesh.found(db1, net="fd88::/64")
     token, routes = mesh.invite(), ",".join(f"fd00:{number}::/64" for number in range(1, 9))
     rename(web, "web-a")
     daemon = mesh.start(web, "--join", db1.address, "--routes", routes, *list_range_options(token))

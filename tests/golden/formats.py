@@ -23,7 +23,7 @@ from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.revocation_sources import RevocationSource
 from wesher.mesh.saved_state import LastState, SavedLocalNode, SavedNode, SavedState, parse_state, render_state
 from wesher.options import parse_access_rules
-from wesher.owner.tokens import Grant
+from wesher.owner.grants import Grant
 from wesher.swim.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
 from wesher.swim.io import Endpoint
 from wesher.wire import carrier, codec, extensions, messages, traversal

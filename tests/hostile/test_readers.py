@@ -36,7 +36,7 @@ CREDENTIALS = struct.Struct("@3I")  # struct ucred
 WESHER = ("-I", "-m", "wesher")
 IN_OWN_NETWORK = ("unshare", "--net")
 
-KEEP_ROOT = ("approve", "guest", "leave", "release-name", "revoke")
+KEEP_ROOT = ("guest", "leave", "release-name")
 NEVER_ASK = ("--installer",)  # this isn't a release
 DISPLAYS = [words for words in COMMANDS if words[0] not in KEEP_ROOT and words[-1] not in NEVER_ASK]
 
@@ -168,7 +168,7 @@ def test_a_command_has_dropped_root_before_it_asks(agent: Agent, terminal: tuple
 
 @pytest.mark.guards("F-150")
 def test_shell_completion_drops_root_too(agent: Agent) -> None:
-    variables = {"_WESHER_COMPLETE": "bash_complete", "COMP_WORDS": "wesher revoke no", "COMP_CWORD": "2"}
+    variables = {"_WESHER_COMPLETE": "bash_complete", "COMP_WORDS": "wesher why no", "COMP_CWORD": "2"}
     assert agent.run(find_python(), *WESHER, **variables).stdout == "plain,node-b\n"
     assert_are_readers(agent.clients)
 

@@ -16,12 +16,12 @@ from tests.interop.go import GoPeers
 from tests.interop.mixed_cluster import MISSED_AGENT, give_tunnels, overlay
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.lab import wesher_command
+from tests.lab.owners_computer import OWNER_KEY, approve_by_keys, settle_owner_on
 from tests.lab.pinging import Pinging
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
 
 SERVICE = Path(__file__).parent / "restarting_service.py"
-OWNER_KEY = "/run/owner"
 SETTINGS = "/etc/default/wesher"
 
 
@@ -78,7 +78,8 @@ def test_a_mesh_with_a_go_node_gets_an_owner_and_loses_no_packet(
     for node in ours:
         node.write(SETTINGS, f"WESHER_OWNER={owner}\nWESHER_UNSIGNED=all\n".encode())
         restart(node, helpers[node.name])
-    assert first.wesher("approve", "--all", "--yes", "--owner-key", OWNER_KEY).stdout.endswith("[3/3] approved\n")
+    settle_owner_on(first)
+    approve_by_keys(first, *ours)
     for node in ours:
         node.write(SETTINGS, f"WESHER_OWNER={owner}\nWESHER_UNSIGNED={go.name}\n".encode())
         restart(node, helpers[node.name])

@@ -15,7 +15,7 @@ from tests.kubernetes.files import kustomize, patch_application
 from tests.kubernetes.witness import Witness, find_mesh_name, make_application, make_call
 from tests.kubernetes.workshop import REGISTRY
 from tests.lab import Node, pages, until
-from tests.lab.owners_computer import prepare_owner
+from tests.lab.owners_computer import approve_by_keys, prepare_owner, run_owner_on, settle_owner_on
 from tests.lab.terminal import SIGN, run_on_terminal
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
@@ -31,7 +31,8 @@ def token(db1: Node, tmp_path: Path) -> str:
     public_key = db1.read("/run/owner.pub").decode().strip()
     start(db1, "--owner", public_key.split()[1], "--overlay-net", NET)
     until(lambda: status(db1), 10, "db1 is up")
-    db1.wesher("approve", "--owner-key", "/run/owner")
+    settle_owner_on(db1, NET)
+    approve_by_keys(db1, db1)
     program = shlex.join(prepare_owner(tmp_path, db1, net=NET))
     command = pages.KUBERNETES.find("wesher-owner invite").replace("wesher-owner", program)
     session = run_on_terminal(["sh", "-c", command.replace("~/token", f"{tmp_path}/token")], {SIGN: "y"}, 60)
@@ -158,7 +159,7 @@ def test_with_a_revoked_token_the_application_never_starts_and_kubectl_says_why(
     cluster: Cluster, db1: Node, token: str
 ) -> None:
     store_token(cluster, token)
-    db1.wesher("revoke", "web-*", "--owner-key", "/run/owner")
+    run_owner_on(db1, "revoke", "web-*", "--yes").check_returncode()
     apply_job(cluster, "web-backup")
     pod, phase = await_end(cluster)
     assert (phase, *cluster.read_container(pod, "first")["state"]) == ("Failed", "waiting")

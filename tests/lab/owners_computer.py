@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import subprocess
@@ -14,6 +15,11 @@ from tests.lab.lab import Node, wesher_command
 from tests.lab.pages import ROOT
 
 OWNER_COMMAND: Final = (sys.executable, "-c", "from wesher.cli.owner.main import main; main()")
+
+OWNER_KEY: Final = "/run/owner"
+"""Where a test keeps the owner's private key on a node."""
+
+_MESH_FILE: Final = "/run/mesh.toml"
 
 _SSH: Final = """#!/bin/sh
 case $* in -G*) exit ;; esac
@@ -44,9 +50,37 @@ def prepare_owner(tmp_path: Path, *nodes: Node, net: str = "10.0.0.0/8") -> list
     path = f"PATH={Path(wesher_command()).parent}:/usr/sbin:/usr/bin"
     command = [*make_environment(tmp_path, {one.name: one.inside.enter("env", path) for one in nodes}), *OWNER_COMMAND]
     for suffix in ("", ".pub"):
-        (tmp_path / f"key{suffix}").write_bytes(nodes[0].read(f"/run/owner{suffix}"))
+        (tmp_path / f"key{suffix}").write_bytes(nodes[0].read(OWNER_KEY + suffix))
     (tmp_path / "key").chmod(0o600)
     head = f'overlay-net = "{net}"\nowners = ["{(tmp_path / "key.pub").read_text().strip()}"]\n'
     (tmp_path / "mesh.toml").write_text(head + "".join(f'[{one.name}]\nssh = "{one.name}"\n' for one in nodes))
     subprocess.run([*command, "trust", "--yes"], check=True)
     return command
+
+
+def run_owner_on(node: Node, *words: str) -> subprocess.CompletedProcess[str]:
+    """Run the node's own wesher-owner with OWNER_KEY, and without a terminal."""
+    path = f"PATH={Path(wesher_command()).parent}:/usr/sbin:/usr/bin"
+    command = "setsid", "-w", "wesher-owner", "--key", OWNER_KEY, "--file", _MESH_FILE, *words
+    return node.run("env", path, *command, check=False, timeout=120)
+
+
+def settle_owner_on(node: Node, net: str = "10.0.0.0/8", owners: str = "", unit: str = "wesher") -> None:
+    """Give the node a trusted mesh file whose only login is `local`. `owners` is the value of --owner, if there are
+    others besides OWNER_KEY."""
+    keys = (owners or node.read(f"{OWNER_KEY}.pub").decode().split()[1]).split(",")
+    text = f'overlay-net = "{net}"\nowners = {json.dumps(keys)}\n[{node.name}]\nssh = "local"\nunit = "{unit}"\n'
+    node.write(_MESH_FILE, text.encode())
+    run_owner_on(node, "trust", "--yes").check_returncode()
+
+
+def read_keys(node: Node) -> str:
+    """Return the KEY of `wesher-owner approve`."""
+    own = json.loads(node.wesher("status", "--json").stdout)["node"]
+    return f"{own['public_key']}{own['gossip_key']}"
+
+
+def approve_by_keys(at: Node, *nodes: Node) -> None:
+    for node in nodes:
+        done = run_owner_on(at, "approve", node.name, read_keys(node), "--yes")
+        assert done.returncode == 0, done.stderr

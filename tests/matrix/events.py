@@ -15,7 +15,7 @@ from tests.deploy.releases import LATER
 from tests.lab import pages, until
 from tests.matrix.checks import Checks
 from tests.matrix.computer import Computer
-from tests.matrix.guides import issue_token, localize_owner_command
+from tests.matrix.guides import issue_token, run_as_owner
 from tests.matrix.hotels import visit_network_with_only_443, visit_network_without_udp
 from tests.matrix.mesh_files import apply_lockout, apply_with_node_off, interrupt_apply
 from tests.matrix.renames import interrupt_rename, readdress, rename, rename_unseen, set_name
@@ -119,7 +119,7 @@ def change_address(world: World, computer: Computer, checks: Checks) -> float:
 
 def revoke(world: World, computer: Computer, checks: Checks) -> float:
     """The machine is found again later, and gets back in with a new key."""
-    world.first.run(f"wesher revoke {computer.name}")
+    run_as_owner(world.first, f"wesher-owner revoke {computer.name}")
     checks.check_revocation(computer.name)
     return _readmit(world, computer)
 
@@ -128,7 +128,7 @@ def miss_revocation(world: World, computer: Computer, checks: Checks) -> float:
     """Another machine is revoked while this one is off."""
     stolen = next(other for other in world.computers.values() if other not in (world.first, computer))
     computer.cut_power()
-    world.first.run(f"wesher revoke {stolen.name}")
+    run_as_owner(world.first, f"wesher-owner revoke {stolen.name}")
     checks.check_revocation(stolen.name)
     computer.boot()
     checks.check_revocation(stolen.name)
@@ -142,8 +142,8 @@ def _readmit(world: World, computer: Computer) -> float:
         return str(re.findall(pattern, computer.machine.run("wesher", "status").out)[0])
 
     computer.run(f"{find_fix('sudo rm [^`]+')} && systemctl restart wesher")
-    until(lambda: find_fix("sudo wesher approve .+"), 30, f"{computer.name} has a new key")
-    world.first.run(find_fix("sudo wesher approve .+"))
+    until(lambda: find_fix(": (wesher-owner approve .+)"), 30, f"{computer.name} has a new key")
+    run_as_owner(world.first, find_fix(": (wesher-owner approve .+)"))
     return time.monotonic()
 
 
@@ -159,7 +159,7 @@ def replace_instance(world: World, computer: Computer, checks: Checks) -> float:
 
 def revoke_token(world: World, computer: Computer, checks: Checks) -> float:
     """The instances then get a new token."""
-    computer.run(localize_owner_command(pages.FLEETS.find("wesher-owner revoke")))
+    run_as_owner(computer, pages.FLEETS.find("wesher-owner revoke"))
     checks.check_revocation(*(instance.name for instance in world.instances))
     issue_token(world)
     for instance in world.instances:

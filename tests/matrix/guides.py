@@ -91,7 +91,7 @@ def _make_owned_mesh(world: World) -> None:
     token = _invite(world, first, "sudo wesher invite")
     for computer in others:
         approval = computer.run(pages.GET_STARTED.find("sudo wesher join"), piped=token).splitlines()[-1]
-        first.run(approval)
+        run_as_owner(first, approval)
 
 
 def follow_autoscaling_page(world: World) -> None:
@@ -105,18 +105,18 @@ def follow_autoscaling_page(world: World) -> None:
 
 def issue_token(world: World) -> None:
     """Make a token for the instances, which becomes `world.token`."""
-    world.token = _invite(world, world.first, localize_owner_command(pages.FLEETS.find("wesher-owner invite")))
+    output = run_as_owner(world.first, pages.FLEETS.find("wesher-owner invite"))
+    world.token = f"{max(output.split(), key=len)}\n"
 
 
-def localize_owner_command(command: str) -> str:
-    """Turn a command of wesher-owner into one for the node that has the owner's key."""
-    return command.replace("wesher-owner", "sudo wesher")
+def run_as_owner(computer: Computer, command: str) -> str:
+    """Run one command of wesher-owner on the node that has the owner's key, and return its output."""
+    return computer.run(f"mkdir -p ~/local; cd ~/local; {command.strip()} --yes")  # events overwrite ~/mesh.toml
 
 
 def _become_owner(computer: Computer) -> None:
     computer.run(pages.GET_STARTED.find("sudo wesher set overlay-net="))
-    computer.run(pages.KEYS.find("mkdir -p ~/.ssh/wesher.d"), piped="\n\n")
-    computer.run_on_terminal(pages.KEYS.find("sudo wesher set owner="), typed="y\n")
+    run_as_owner(computer, pages.KEYS.find("wesher-owner init local"))
 
 
 def _invite(world: World, computer: Computer, commands: str) -> str:

@@ -19,7 +19,7 @@ from wesher.joining import containers
 from wesher.joining.self_signing import settle_owners
 from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
 from wesher.messages import CommandError
-from wesher.owner.tokens import Grant
+from wesher.owner.grants import Grant
 
 TOKEN = encode_token(Invitation(KEY, (TokenContact("db1", "192.0.2.1"),), "10.0.0.0/8", 7946, 51820))
 OWNER, SERVER, TOKEN_KEY = (Owner(bytes([seed]) * 32, ip_network("10.0.0.0/8")) for seed in range(3))

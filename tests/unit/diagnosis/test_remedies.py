@@ -36,7 +36,7 @@ def test_without_the_helper_the_user_compares_the_key(
     assert (
         "if the key in this command starts with the output of `sudo wg show wgoverlay public-key` on this host" in out
     )
-    assert out.endswith(f", have the owner run it on a node in the mesh: sudo wesher approve {arguments}\n")
+    assert out.endswith(f", have the owner run it: wesher-owner approve {arguments}\n")
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_an_agent_can_only_choose_which_of_its_own_addresses_is_approved(
     answer["node"] |= {"public_key": OTHER_KEY, "gossip_key": OTHER_KEY, "overlay_addr": str(claimed)}
     with serving(tmp_path, {"/status": answer}):
         _, out, _ = ask_daemon("status", "--check")
-    assert out.endswith(f" sudo wesher approve web3 {KEY}{GOSSIP_KEY}{printed}\n")
+    assert out.endswith(f" wesher-owner approve web3 {KEY}{GOSSIP_KEY}{printed}\n")
 
 
 @pytest.mark.parametrize("problem", ["KEY_REVOKED_IN_FILE /etc/shadow", f"NOT_SIGNED_YET {KEY}"])

@@ -12,6 +12,7 @@ import pytest
 from tests.unit.fleet.desk import Desk
 from wesher.cli.owner.main import run_command
 from wesher.fleet.local.editor import Editor, edit_text
+from wesher.fleet.process import Outcome
 from wesher.settings.inventory import OwnerEntry
 from wesher.settings.mesh_file import MAX_FILE_BYTES
 
@@ -239,3 +240,24 @@ def test_any_marker_of_a_merge_conflict_is_called_one(desk: Desk, marker: str) -
     desk.file.write_text(f'\ufeff# =======\r\n[db1]\r\n{marker}\r\nssh = "db1"\r\n')
     done = desk.run("plan")
     assert (done.status, "line 3" in done.screen, "merge conflict" in done.screen) == (1, True, True)
+
+
+def test_a_new_unit_is_reviewed_before_any_login(desk: Desk) -> None:
+    desk.own("db1")
+    desk.append('unit = "wesher@lab"')
+    assert (desk.run("status").status, desk.network.log) == (1, [])
+    assert "wesher@lab" in desk.succeed("trust").asked[0]
+    desk.network.hosts["db1"].faults["wesher rpc --unit wesher@lab"] = lambda: Outcome(1, b"", "run: sudo wesher leave")
+    assert "sudo wesher leave --interface lab" in desk.run("plan").screen
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        *('"sshd"', '"wesher@"', '"wesher@../x"', '"wesher@-x"', '"wesher@a b"', f'"wesher@{"x" * 16}"', "true"),
+        *('"wesher@lab"\npodman = "agent"', '"wesher@lab"\nsudo = false'),
+    ],
+)
+def test_a_unit_can_only_be_one_of_weshers_on_the_host(desk: Desk, value: str) -> None:
+    desk.file.write_text(f'[db1]\nssh = "db1"\nunit = {value}\n')
+    assert desk.run("trust")[::3] == (1, [])

@@ -15,11 +15,12 @@ from privhelper.owner import certificate_statement, revocation_statement
 from tests.unit.fleet.desk import Desk
 from tests.unit.fleet.fake_hosts import NET, FakeHost, make_key
 from wesher.fleet.process import Outcome
-from wesher.fleet.protocol import Guest, Member
+from wesher.fleet.protocol import Facts, GetFacts, Guest, Member, decode
 from wesher.joining.token import decode_token, encode_token
 from wesher.options import describe_value
 from wesher.owner.encoding import encode_key
 from wesher.owner.fingerprint import make_fingerprint
+from wesher.owner.token_ranges import choose_range
 from wesher.settings.inventory import OwnerEntry
 from wesher.text import Name
 
@@ -90,6 +91,7 @@ def test_a_new_node_cannot_offer_a_key_that_is_revoked_or_anothers(desk: Desk) -
         assert desk.run("add web2")[::3] == (1, [])
 
 
+@pytest.mark.guards("F-124")
 def test_a_key_cannot_get_a_second_gossip_key(desk: Desk) -> None:
     _, web1 = desk.own("db1", "web1")
     assert desk.run(f"approve web1 {encode_key(web1.key)}{encode_key(make_key())}")[::3] == (1, [])
@@ -113,6 +115,7 @@ def test_a_name_is_replaced_whatever_its_case_and_with_a_warning_while_it_is_in_
     assert desk.is_revoked(web1.key, db1)
 
 
+@pytest.mark.guards("T-64")
 def test_a_statement_that_no_owner_has_signed_counts_for_nothing(desk: Desk) -> None:
     db1, db2, web1 = desk.own("db1", "db2", "web1")
     desk.user = "thief"
@@ -240,3 +243,60 @@ def test_a_member_cannot_choose_the_ports_that_a_new_node_leaves_unfiltered(desk
     assert (desk.run("add web1").status, web1.is_joined) == (1, False)
     desk.append('["*"]\ncluster-port = 5432')
     desk.succeed("add web1")
+
+
+def test_the_fix_for_a_taken_address_keeps_the_fingerprint(desk: Desk) -> None:
+    (db1,) = desk.own("db1")
+    anna = add_applicant(desk, "anna")
+    db1.statements |= {*desk.sign(certificate_statement("away", make_key(), make_key(), anna.address))}
+    fingerprint = get_fingerprint(anna)
+    fix = desk.run(f"approve anna {fingerprint.upper().replace('-', '')}").screen.partition("run: wesher-owner ")[2]
+    assert fingerprint.startswith(fix.split()[2])
+    desk.succeed(fix)
+    assert f"signed anna {derive(NET, b'anna', 1)} " in desk.read_record()
+
+
+@pytest.mark.parametrize("words", ["web3 AAAA", "'we b3' {0}{0}", "{0} {0}{0}", "web-* {0}{0}", "web3 {0}{0} 11.1.1.1"])
+def test_a_wrong_argument_is_refused_before_any_question(desk: Desk, words: str) -> None:
+    desk.own("db1")
+    assert desk.run(f"approve {words.format(encode_key(make_key()))}")[::3] == (1, [])
+
+
+@pytest.mark.guards("F-118")
+def test_a_revocation_that_is_only_in_the_record_does_not_count(desk: Desk) -> None:
+    db1, web1 = desk.own("db1", "web1")
+    grant = decode_token(desk.succeed("invite --for 'ci-*'").out).grant
+    assert grant is not None
+    keys, approval = (web1.key, grant.public_key), f"approve ci-1 {encode_key(make_key()) * 2}"
+    desk.key.add_to_record(NET, [f"revoked {encode_key(key)}" for key in keys])
+    assert desk.run(approval)[::3] == (1, [])
+    desk.succeed("revoke web1 'ci-*'")
+    assert all(desk.is_revoked(key, db1) for key in keys)
+    desk.succeed(approval)
+
+
+@pytest.mark.parametrize(("prefix", "status"), [("db1.", 1), ("DB1.me", 1), ("db10.", 0), ("db1-", 0)])
+def test_a_token_covers_a_name_with_any_hosts_suffix(desk: Desk, prefix: str, status: int) -> None:
+    desk.own("db1")
+    assert desk.run(f"invite --for '{prefix}*'").status == status
+
+
+@pytest.mark.parametrize("is_routed", [False, True])
+def test_a_range_stays_clear_of_the_networks_that_nodes_are_in_or_route_to(desk: Desk, is_routed: bool) -> None:
+    (db1,) = desk.own("db1")
+    usual = choose_range(NET, "web-", None, (), (), ())
+    if is_routed:
+        db1.lie_about_itself(members=(Member(name=Name("gateway"), state="alive", subnets=(usual,)),))
+    else:
+        db1.lie = lambda answer: replace(answer, networks=(usual,)) if isinstance(answer, Facts) else answer
+    grant = decode_token(desk.succeed("invite --for 'web-*'").out).grant
+    assert grant is not None
+    assert not grant.addresses.overlaps(usual)
+
+
+def test_a_revocation_does_not_depend_on_the_member_list(desk: Desk) -> None:
+    """The holder of a token can inflate it until a node refuses to read it."""
+    db1, web1 = desk.own("db1", "web1")
+    db1.faults["GetFacts"] = lambda: Outcome(1, b"", "") if decode(db1.received[-1], GetFacts).with_members else None
+    desk.succeed("revoke web1")
+    assert desk.is_revoked(web1.key, db1)

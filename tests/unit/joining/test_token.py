@@ -14,7 +14,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
-from wesher.owner.tokens import Grant
+from wesher.owner.grants import Grant
 
 KEY = bytes(range(32))
 INVITATION = Invitation(
