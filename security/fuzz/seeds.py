@@ -23,7 +23,7 @@ from security.fuzz.targets import TARGETS, door, hosts, packet, state_file, stre
 from tests.lab.compression import compress
 from tests.lab.owner import Owner
 from wesher.agent.tunnels.helper_client import encode_request
-from wesher.gateway.names.answers import encode_query
+from wesher.dns.messages import encode_query
 from wesher.mesh import metadata as node_meta
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta

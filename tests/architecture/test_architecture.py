@@ -19,7 +19,7 @@ LAYERS = tuple(  # each may import only those before it
     for name in """
     version caches text advice faults bounded_json journal log screen messages
     wire swim mesh options destinations
-    host control gateway agent launcher owner diagnosis check settings joining installer fleet cli __main__
+    host dns control gateway agent launcher owner diagnosis check settings joining installer fleet cli __main__
     """.split()
 )
 CORE_WITHOUT_HELPER = ("wesher.wire", "wesher.swim")  # these packages need no module of privhelper
@@ -36,6 +36,7 @@ PURE = (
     "wesher.gateway.budget",
     "wesher.gateway.verdicts",
     "wesher.gateway.names.answers",
+    "wesher.dns.messages",
     "wesher.diagnosis.health",
     "wesher.diagnosis.ingress",
     "wesher.cli.troubleshooting.graph.dot",
@@ -71,6 +72,7 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.options": {"addressing", "options"},
     "wesher.destinations": {"addressing"},
     "wesher.host": {"addressing", "netlink", "options", "rules", "sandbox", "wireguard"},
+    "wesher.dns": {"addressing"},
     "wesher.control": {"addressing"},
     "wesher.gateway": {"addressing", "host_networks", "netlink", "options", "rtnetlink", "rules"},
     "wesher.agent": {"addressing", "options", "owner", "protocol", "rules", "sandbox", "service_manager"},
@@ -104,6 +106,7 @@ HOMES = {  # a library, and the only modules that may import it
     "pyroute2": {"wesher.launcher.wireguard.link_setup"},
     "msgpack": {"wesher.wire.structs", "wesher.wire.codec", "wesher.joining.token"},
     "jeepney": {"wesher.host.dbus"},
+    "dns": {"wesher.dns.messages", "wesher.gateway.names.answers"},
     "h11": {"wesher.agent.api.server"},
     "click": {"wesher.cli"},
     "asyncio": {"wesher.agent"},
@@ -415,7 +418,7 @@ def test_the_checks_themselves_can_fail() -> None:
 def test_each_imported_library_is_a_declared_dependency() -> None:
     """Otherwise it would be there only because another package needs it."""
     declared = {
-        *"click cryptography h11 jeepney landlockpy msgpack nacl prctl pyroute2 pyseccomp".split(),
+        *"click cryptography dns h11 jeepney landlockpy msgpack nacl prctl pyroute2 pyseccomp".split(),
         "rich",
         "segno",
         "tomlkit",

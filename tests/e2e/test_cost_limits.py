@@ -35,10 +35,11 @@ IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over th
         ),
         pytest.param(
             COMMAND.format("agent"),
-            {"asyncio", "h11", "msgpack", "privhelper.server", "wesher.control.client"},
+            {"asyncio", "dns", "h11", "msgpack", "privhelper.server", "wesher.control.client"},
             id="launcher",
         ),
-        pytest.param(AGENT, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
+        pytest.param(AGENT, {"click", "dns", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
+        *(pytest.param(COMMAND.format(name), {"dns"}, id=name) for name in ("check", "gateway", "guest", "why")),
     ],
 )
 @pytest.mark.smoke

@@ -185,7 +185,7 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
 
         load_library()
     if any(is_host_name(contact.host) for contact in config.join):
-        import wesher.gateway.names.contacts  # noqa: F401, PLC0415
+        import wesher.dns.contacts  # noqa: F401, PLC0415
 
     drop_privileges()
     remarks = [config.sandbox_remark, sandbox.restrict_files()]

@@ -41,6 +41,7 @@ _LATE_IMPORTS: Final = (
     "encodings.idna",
     "nacl.bindings",
     "wesher.diagnosis.remedies",
+    "wesher.dns.contacts",
     "wesher.gateway.exits",
     "wesher.launcher.keys",
 )

@@ -20,8 +20,8 @@ from privhelper.addressing import Address
 from wesher.control.answers import GossipAddress
 from wesher.diagnosis.probes import EndpointProbe, EndpointResult, OwnPort, ProbeSettings
 from wesher.diagnosis.unprivileged import call_unprivileged
+from wesher.dns.files import find_own_line
 from wesher.faults import Diagnosis, Fault
-from wesher.gateway.names.contacts import ask_name_servers, find_own_line
 from wesher.host.addresses import is_of_this_host
 from wesher.host.users import Credentials
 from wesher.options import Contact
@@ -102,9 +102,11 @@ def probe_contacts(contacts: Sequence[Contact], settings: ProbeSettings) -> tupl
 
 def _resolve(host: str, interface: str) -> list[Address]:
     """Resolve a contact as the agent does. Raises OSError or UnicodeError."""
-    own = find_own_line(host, interface)
-    if own and (found := ask_name_servers(host, ignored=own)):
-        return found
+    if own := find_own_line(host, interface):
+        from wesher.dns.contacts import ask_name_servers  # noqa: PLC0415 - it loads dnspython
+
+        if found := ask_name_servers(host, ignored=own):
+            return found
     return [ip_address(str(at[0]).partition("%")[0]) for *_, at in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)]
 
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
-from wesher.gateway.names.answers import add_aliases, answer, encode_failure, parse_query
+from wesher.dns.messages import parse_query
+from wesher.gateway.names.answers import add_aliases, answer, encode_failure
 
 _NAMES: Final = add_aliases({"db1": IPv4Address("10.0.0.1"), "web1.corp.example": IPv6Address("fd00::1")})
 _HEADER_BYTES: Final = 12
@@ -20,12 +21,13 @@ def check(data: bytes) -> None:
     """Answer the query as the server does if no resolver responds."""
     if (query := parse_query(data)) is None:
         return
+    question = encode_failure(query)[_HEADER_BYTES:]
     if (response := answer(query, _NAMES)) is None:
-        assert query.question.endswith(b"\0\1")
-        assert query.question[-4:-2] not in (b"\0\xfb", b"\0\xfc", b"\0\xff")
+        assert question.endswith(b"\0\1")
+        assert question[-4:-2] not in (b"\0\xfb", b"\0\xfc", b"\0\xff")
         assert not query.name.endswith(".mesh")
         response = encode_failure(query)
     assert response[:2] == data[:2]
-    assert all(message[_HEADER_BYTES:].startswith(query.question) for message in (data, response))
+    assert all(message[_HEADER_BYTES:].startswith(question) for message in (data, response))
     assert len(response) <= 512
     assert parse_query(response) is None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from ipaddress import ip_address, ip_network
 
 import pytest
@@ -9,16 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.hosts import BANNER
-from wesher.gateway.names.answers import (
-    add_aliases,
-    answer,
-    encode_failure,
-    encode_query,
-    parse_hosts,
-    parse_query,
-    parse_response,
-    select_names,
-)
+from wesher.dns.files import parse_hosts
+from wesher.dns.messages import encode_query, parse_query, parse_response
+from wesher.gateway.names.answers import add_aliases, answer, encode_failure, select_names
 
 DB, WEB = ip_address("10.0.0.1"), ip_address("10.0.0.2")
 NAMES = add_aliases({"db1": DB})
@@ -99,7 +94,8 @@ def test_the_resolvers_are_not_asked_to_list_what_this_host_knows(
         QUERY[:2] + b"\x28" + QUERY[3:],  # an update, which the host's resolver might accept from its own address
         QUERY[:5] + b"\2" + QUERY[6:],
         QUERY[:12] + b"\xc0\x0c\0\1\0\1",
-        encode_query(".".join(["a" * 63] * 4)),
+        QUERY[:12] + b"\xc0\x04\0\1\0\1",  # a name that points into the header
+        QUERY[:12] + (b"\x3f" + b"a" * 63) * 4 + b"\0\0\1\0\1",
     ],
 )
 def test_anything_but_a_standard_query_is_ignored(message: bytes) -> None:
@@ -136,3 +132,28 @@ def test_any_bytes_from_a_resolver_are_ignored_or_read(records: bytes, count: in
     message = QUERY[:2] + b"\x81\x80\0\1\0" + bytes([count]) + QUERY[8:] + records
     response = parse_response(query, message)
     assert response is None or all(address.packed in records for address in response.addresses)
+
+
+def test_a_huge_response_is_passed_on_but_only_its_start_is_read() -> None:
+    query = parse_query(QUERY)
+    assert query is not None
+    record = bytes.fromhex("c00c 0001 0001 00000005 0004 0a000001")
+    message = bytes.fromhex("0000 8180 0001 0fa0 0000 0000") + QUERY[12:] + record * 4000
+    response = parse_response(query, message)
+    assert response is not None
+    assert (response.message, len(response.addresses)) == (message, 128)
+
+
+def test_no_type_of_record_makes_dnspython_import_a_module() -> None:
+    """An import would kill the agent, once it is in its sandbox."""
+    script = """
+import os, sys
+from wesher.dns.messages import encode_query, parse_query, parse_response
+sys.addaudithook(lambda event, _: event in ("import", "open", "os.listdir") and os._exit(1))
+query = parse_query(message := encode_query("example.org"))
+for kind in range(300):
+    for flags in ("8180", "8380"):
+        record = f"c00c {kind:04x} 0001 00000005 0004 0a000001"
+        assert parse_response(query, bytes.fromhex(f"0000 {flags} 0001 0001 {message[8:].hex()} {record}"))
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)

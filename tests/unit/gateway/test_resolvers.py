@@ -14,10 +14,11 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
+from wesher.dns import files, transport
+from wesher.dns.files import Resolver
+from wesher.dns.messages import encode_query, parse_query, parse_response
+from wesher.dns.transport import receive, send
 from wesher.gateway.names import resolvers, sources
-from wesher.gateway.names.answers import encode_query, parse_query, parse_response
-from wesher.gateway.names.framing import receive, send
-from wesher.gateway.names.sources import Resolver
 
 PUBLIC, PRIVATE, OVERLAY = "45.33.80.80", "172.31.16.10", "10.70.0.1"
 HOSTS = "127.0.1.1 Site.example.org # ads.example.org\n127.0.0.1 short\n"
@@ -78,9 +79,9 @@ class Host:
 def host(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
     with ExitStack() as sockets:
         made = Host(request.param, sockets)
-        monkeypatch.setattr(resolvers, "_HEAD_START_S", 0.2)
-        monkeypatch.setattr(sources, "read_resolvers", lambda: made.resolvers)
-        monkeypatch.setattr(sources, "read_upstreams", lambda: made.upstreams)
+        monkeypatch.setattr(transport, "_HEAD_START_S", 0.2)
+        monkeypatch.setattr(files, "read_resolvers", lambda: made.resolvers)
+        monkeypatch.setattr(files, "read_upstreams", lambda: made.upstreams)
         monkeypatch.setattr(sources, "read_own_addresses", lambda: {*map(ip_address, (PUBLIC, PRIVATE, OVERLAY))})
         monkeypatch.setattr(sources, "read_text", {"/etc/hosts": HOSTS}.get)
         monkeypatch.setattr(socket, "gethostname", lambda: "node.example.org")
@@ -147,10 +148,10 @@ def test_without_a_better_answer_the_guest_gets_only_what_it_can_use(host: Host)
 
 
 def test_the_servers_behind_a_local_resolver_come_from_its_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    files = {
+    texts = {
         "/run/systemd/resolve/resolv.conf": "# nameserver 1.1.1.1\nnameserver fe80::1%2\nsearch lan\n",
         "/etc/dnsmasq.d/own": "#server=1.1.1.1\nserver=/corp/10.0.0.1\nserver=127.0.0.1#5335\nserver=9.9.9.9\n",
     }
-    monkeypatch.setattr(glob, "glob", lambda pattern: fnmatch.filter(files, pattern))
-    monkeypatch.setattr(sources, "read_text", files.get)
-    assert sources.read_upstreams() == [("fe80::1%2", 53), ("127.0.0.1", 5335), ("9.9.9.9", 53)]
+    monkeypatch.setattr(glob, "glob", lambda pattern: fnmatch.filter(texts, pattern))
+    monkeypatch.setattr(files, "read_text", texts.get)
+    assert files.read_upstreams() == [("fe80::1%2", 53), ("127.0.0.1", 5335), ("9.9.9.9", 53)]

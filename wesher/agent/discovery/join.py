@@ -262,7 +262,8 @@ async def resolve(host: str, port: int, interface: str) -> list[Endpoint]:
     UnicodeError if it is not a valid host name."""
     loop = asyncio.get_running_loop()
     if is_host_name(host):
-        from wesher.gateway.names.contacts import ask_name_servers, find_own_line  # noqa: PLC0415 - see process.py
+        from wesher.dns.contacts import ask_name_servers  # noqa: PLC0415 - see process.py
+        from wesher.dns.files import find_own_line  # noqa: PLC0415
 
         own = find_own_line(host, interface)
         if own and (found := await loop.run_in_executor(None, partial(ask_name_servers, host, ignored=own))):

@@ -18,7 +18,7 @@ from wesher.diagnosis.paths import describe_path
 from wesher.diagnosis.proof import Proof, prove_tunnels
 from wesher.diagnosis.steps import Step, StepState, find_cause, format_steps
 from wesher.diagnosis.targets import examine_pair, examine_target, try_direct_path
-from wesher.gateway.names.contacts import find_own_line
+from wesher.dns.files import find_own_line
 from wesher.host.addresses import find_source_address
 from wesher.messages import CommandError, ProblemFound
 from wesher.screen import progress

@@ -7,28 +7,23 @@ names, we ask the servers behind that resolver. For all others we don't, because
 
 from __future__ import annotations
 
-import selectors
 import socket
-import time
-from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Collection
 from functools import partial
-from typing import Final, cast
 
 from privhelper.addressing import Network
+from wesher.dns import files
+from wesher.dns.messages import Query, Response
+from wesher.dns.transport import ask_in_turn
 from wesher.gateway.names import sources
-from wesher.gateway.names.answers import Query, Response, encode_addresses, encode_failure, is_host_only, parse_response
-from wesher.gateway.names.framing import receive, send
-
-_HEAD_START_S: Final = 1.5  # that each resolver gets over the next; all three are asked before a client gives up
-_TIMEOUT_S: Final = 5.0  # as long as the C library waits for one resolver
+from wesher.gateway.names.answers import encode_addresses, encode_failure, is_host_only
 
 
 def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collection[Network]) -> bytes:
     """Return the response to `message` for a guest that may reach `reach`. The resolvers are asked the way the guest
     has asked, so a truncated answer makes the guest itself switch to TCP. Raises OSError."""
     ask = partial(ask_in_turn, query, message, kind)
-    resolvers = sources.read_resolvers()
+    resolvers = files.read_resolvers()
     response = ask(resolvers, lambda one: not one.is_failure)
     if response is None:
         return encode_failure(query)
@@ -44,49 +39,7 @@ def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collec
     def is_usable(other: Response) -> bool:
         return not other.is_failure and not any(is_host_only(address, unreachable) for address in other.addresses)
 
-    second = ask([*dict.fromkeys([*sources.read_upstreams(), *resolvers])], is_usable)
+    second = ask([*dict.fromkeys([*files.read_upstreams(), *resolvers])], is_usable)
     if second is not None and is_usable(second):
         return second.message
     return encode_addresses(query, [one for one in response.addresses if not is_host_only(one, unreachable)])
-
-
-def ask_in_turn(
-    query: Query,
-    message: bytes,
-    kind: socket.SocketKind,
-    resolvers: Sequence[sources.Resolver],
-    is_good: Callable[[Response], bool],
-) -> Response | None:
-    """Return the first good response, or else the last one, or None if there was none.
-
-    The next resolver is asked as soon as those before it have failed, or are slow. A slow one can still win.
-    """
-    unasked, last = list(resolvers), None
-    deadline = time.monotonic() + _TIMEOUT_S
-    with ExitStack() as sockets, selectors.PollSelector() as waiting:
-        while (unasked or waiting.get_map()) and time.monotonic() < deadline:
-            if unasked:
-                try:
-                    waiting.register(_send_query(sockets, unasked.pop(0), message, kind), selectors.EVENT_READ)
-                except OSError:
-                    continue
-            remaining_s = deadline - time.monotonic()
-            for key, _ in waiting.select(min(_HEAD_START_S, remaining_s) if unasked else remaining_s):
-                upstream = waiting.unregister(key.fileobj).fileobj
-                with suppress(OSError):
-                    last = parse_response(query, receive(cast(socket.socket, upstream))) or last
-                if last is not None and is_good(last):
-                    return last
-    return last
-
-
-def _send_query(
-    sockets: ExitStack, resolver: sources.Resolver, message: bytes, kind: socket.SocketKind
-) -> socket.socket:
-    """Send `message` from a new socket, which `sockets` closes. Raises OSError."""
-    family, *_, address = socket.getaddrinfo(*resolver, flags=socket.AI_NUMERICHOST)[0]
-    upstream = sockets.enter_context(socket.socket(family, kind))
-    upstream.settimeout(_HEAD_START_S)
-    upstream.connect(address)
-    send(upstream, message)
-    return upstream

@@ -19,8 +19,9 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.netlink import FAMILY
-from wesher.gateway.names.answers import Names, answer, parse_query, select_names
-from wesher.gateway.names.framing import MAX_MESSAGE_BYTES, receive, send
+from wesher.dns.messages import parse_query
+from wesher.dns.transport import MAX_MESSAGE_BYTES, receive, send
+from wesher.gateway.names.answers import Names, answer, select_names
 from wesher.gateway.names.resolvers import resolve
 from wesher.gateway.names.service import Client, read_clients
 from wesher.gateway.names.sources import read_names

@@ -20,8 +20,6 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address, Network
 from privhelper.netlink import FAMILY
 from wesher.gateway import state
-from wesher.gateway.guests import DOMAIN
-from wesher.gateway.names.answers import encode_query
 from wesher.gateway.rules import NAMES_PORT, Forwarding
 from wesher.gateway.verdicts import GATEWAY_DIR
 from wesher.host.programs import run_program, start_detached
@@ -30,6 +28,8 @@ from wesher.host.systemd import has_systemd
 SERVICE: Final = "wesher-names"
 
 _CLIENTS_FILE: Final = f"{GATEWAY_DIR}/names"
+_PROBE: Final = bytes.fromhex("0000 0100 0001 0000 0000 0000  00 0001 0001")
+"""A query for the address of `.`, which the server answers itself. It is spelled out to keep dnspython from root."""
 
 
 class Client(NamedTuple):
@@ -80,7 +80,7 @@ def is_answering(server: Address, timeout_s: float) -> bool:
         with socket.socket(FAMILY[server.version], socket.SOCK_DGRAM) as asking:
             asking.settimeout(timeout_s)
             asking.connect((str(server), NAMES_PORT))
-            asking.send(encode_query(DOMAIN))
+            asking.send(_PROBE)
             return bool(asking.recv(1))
     except OSError:
         return False

@@ -43,7 +43,7 @@ from privhelper.netlink import Change, Netlink, connect
 from privhelper.rules import LOOPBACK, MIN_NAT_PORT
 from wesher import messages
 from wesher.destinations import Destination
-from wesher.gateway.names.sources import read_upstreams
+from wesher.dns.files import read_upstreams
 from wesher.host.processes import has_processes
 from wesher.host.programs import find_program, run_program
 from wesher.host.users import Credentials, act_as
@@ -282,7 +282,7 @@ def _match_udp_port(port: int) -> bytes:
 
 
 def _list_resolvers() -> Iterator[Destination]:
-    """Yield the DNS servers on other ports that the agent may ask (gateway/names/contacts.py), such as Pi-hole's."""
+    """Yield the DNS servers on other ports that the agent may ask (dns/contacts.py), such as Pi-hole's."""
     for resolver in read_upstreams(may_list_directories=False):
         with suppress(ValueError):
             if resolver.port != DNS_PORT and 0 < resolver.port <= _LAST_PORT:

@@ -13,24 +13,17 @@ import socket
 from contextlib import suppress
 
 from privhelper.addressing import Address
-from wesher.gateway.names import sources
-from wesher.gateway.names.answers import encode_query, parse_hosts, parse_query
-from wesher.gateway.names.resolvers import ask_in_turn
+from wesher.dns import files
+from wesher.dns.messages import encode_query, parse_query
+from wesher.dns.transport import ask_in_turn
 from wesher.host.files import read_text
-
-
-def find_own_line(host: str, interface: str) -> Address | None:
-    """Return the address that the helper of `interface` has written for `host`, if it has."""
-    with suppress(OSError):
-        return parse_hosts(read_text("/etc/hosts"), interface).get(host.lower())
-    return None
 
 
 def ask_name_servers(host: str, *, ignored: Address) -> list[Address]:
     """Return the addresses that the DNS has for `host`, other than `ignored`. This blocks while the servers answer."""
     with suppress(OSError):
-        upstreams = sources.read_upstreams(may_list_directories=False)  # which the agent's sandbox forbids
-        resolvers = [*dict.fromkeys([*upstreams, *sources.read_resolvers()])]
+        upstreams = files.read_upstreams(may_list_directories=False)  # which the agent's sandbox forbids
+        resolvers = [*dict.fromkeys([*upstreams, *files.read_resolvers()])]
         for name in _expand(host):
             answers = [_ask(resolvers, name, version) for version in (4, 6)]
             if found := [address for answer in answers for address in answer if address != ignored]:
@@ -46,9 +39,9 @@ def _expand(host: str) -> list[str]:
     return [host, *qualified] if "." in host else [*qualified, host]
 
 
-def _ask(resolvers: list[sources.Resolver], name: str, version: int) -> list[Address]:
+def _ask(resolvers: list[files.Resolver], name: str, version: int) -> list[Address]:
     """Raises TimeoutError if no server responds, since the other names would fare no better."""
-    message = secrets.token_bytes(2) + encode_query(name, version)[2:]
+    message = encode_query(name, version, secrets.randbits(16))
     query = parse_query(message)
     if query is None:  # the name is too long
         return []
