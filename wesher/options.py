@@ -115,7 +115,7 @@ def parse_port(text: str) -> int:
 
 
 def parse_overlay_net(text: str) -> Network:
-    """Return the overlay net. Host bits are cleared, as the Go wesher does."""
+    """Return the overlay net. Host bits are cleared, as the Go wesher does. Raises ValueError."""
     try:
         net = ip_network(text, strict=False)
     except ValueError:
@@ -131,7 +131,7 @@ def parse_overlay_net(text: str) -> Network:
 
 
 def parse_address_range(text: str) -> Network:
-    """Return the range of a token. The caller checks whether it is inside the overlay net."""
+    """Return the range of a token. The caller checks whether it is inside the overlay net. Raises ValueError."""
     try:
         addresses = ip_network(text)
     except ValueError:
@@ -142,7 +142,7 @@ def parse_address_range(text: str) -> Network:
 
 
 def parse_overlay_addr(text: str) -> Address:
-    """Return an overlay address. `build_pinned` checks whether it is in the overlay net."""
+    """Return an overlay address. `build_pinned` checks whether it is in the overlay net. Raises ValueError."""
     try:
         address = ip_address(text)
     except ValueError:
@@ -153,7 +153,7 @@ def parse_overlay_addr(text: str) -> Address:
 
 
 def parse_interface(text: str) -> str:
-    """Return `text` if the kernel accepts it as the name of a link."""
+    """Return `text` if the kernel accepts it as the name of a link. Raises ValueError."""
     legal = text.isascii() and text.isprintable() and not set(text) & set("/:% ") and text not in (".", "..")
     if not legal or not 1 <= len(text) <= MAX_INTERFACE:
         raise ValueError(
@@ -163,20 +163,21 @@ def parse_interface(text: str) -> str:
 
 
 def parse_node_name(text: str) -> str:
-    """Return `text` if it can be the name of a node, which is usually the host name."""
+    """Return `text` if it can be the name of a node, which is usually the host name. Raises ValueError."""
     if not text.isascii() or not text.isprintable() or " " in text or not 1 <= len(text) <= MAX_NAME:
         raise ValueError(f"'{text}' is not a valid node name; use 1 to {MAX_NAME} printable ASCII characters")
     return text
 
 
 def parse_path(text: str) -> str:
+    """Raises ValueError unless the path is absolute."""
     if not text.startswith("/"):
         raise ValueError(f"'{text}' is not absolute; use the full path")
     return text
 
 
 def parse_hosts_suffix(text: str) -> str:
-    """Return the domain without a leading or trailing dot."""
+    """Return the domain without a leading or trailing dot. Raises ValueError."""
     labels = text.removeprefix(".").removesuffix(".").split(".")
     if not all(re.fullmatch(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)", label) for label in labels) or len(text) > MAX_NAME:
         raise ValueError(f"'{text}' is not a valid domain; use letters, digits, dashes and dots, such as mesh.example")
@@ -184,7 +185,7 @@ def parse_hosts_suffix(text: str) -> str:
 
 
 def parse_log_level(text: str) -> str:
-    """Return one of LOG_LEVELS. Case is ignored, and aliases are accepted."""
+    """Return one of LOG_LEVELS. Case is ignored, and aliases are accepted. Raises ValueError."""
     level = text.lower()
     level = _LOG_LEVEL_ALIASES.get(level, level)
     if level not in LOG_LEVELS:
@@ -193,6 +194,7 @@ def parse_log_level(text: str) -> str:
 
 
 def parse_choice(text: str, choices: Sequence[str]) -> str:
+    """Raises ValueError unless `text` is among the `choices`."""
     if text not in choices:
         raise ValueError(f"'{text}' is unknown; use one of {', '.join(choices)}")
     return text
@@ -236,7 +238,7 @@ class Route(NamedTuple):
 
 
 def parse_cluster_key(text: str) -> bytes:
-    """Decode a 32-byte key from base64."""
+    """Decode a 32-byte key from base64. Raises ValueError."""
     try:
         key = base64.b64decode(text.strip(), validate=True)
     except (binascii.Error, ValueError):
@@ -292,7 +294,7 @@ def is_dns_name(text: str) -> bool:
 
 
 def parse_metrics_endpoint(text: str) -> MetricsEndpoint:
-    """Return an address and a TCP port, such as `overlay:17946`, `127.0.0.1:17946` or `[::1]:17946`."""
+    """Return an address and a TCP port, such as `overlay:17946` or `[::1]:17946`. Raises ValueError."""
     try:
         host, port = parse_contact(text)
         if port:
@@ -303,7 +305,7 @@ def parse_metrics_endpoint(text: str) -> MetricsEndpoint:
 
 
 def parse_bind_addr(text: str) -> IPv4Address | IPv6Address:
-    """Return an IP address. This does not check whether gossip can bind it."""
+    """Return an IP address. This does not check whether gossip can bind it. Raises ValueError."""
     try:
         return ip_address(text)
     except ValueError:
@@ -311,7 +313,7 @@ def parse_bind_addr(text: str) -> IPv4Address | IPv6Address:
 
 
 def parse_advertise_addr(text: str) -> IPv4Address | IPv6Address:
-    """Return an IP address, refusing those that no other node could ever reach, such as loopback addresses."""
+    """Return an IP address. Raises ValueError, even for a valid one that no other node could reach, such as ::1."""
     try:
         address = ip_address(text)
     except ValueError:
@@ -324,7 +326,7 @@ def parse_advertise_addr(text: str) -> IPv4Address | IPv6Address:
 
 
 def parse_seconds(text: str) -> float:
-    """Parse a number of seconds, or a number followed by s, m, h or d."""
+    """Parse a number of seconds, or a number followed by s, m, h or d. Raises ValueError."""
     units = {"s": 1, "m": 60, "h": 3600, "d": 86400}
     number, unit = (text[:-1], units[text[-1]]) if text[-1:] in units else (text, 1)
     if not number.isascii() or not number.isdigit() or len(number) > 9:
@@ -339,7 +341,7 @@ def parse_directory(text: str) -> str:
 
 def parse_owners(text: str) -> tuple[bytes, ...]:
     """Return the owners' 32-byte public keys, given the second word of each one's ssh-ed25519 public key file. The
-    order is kept, because a node shows the first owner's certificate."""
+    order is kept, because a node shows the first owner's certificate. Raises ValueError."""
     owners = tuple(_parse_owner_key(word.strip()) for word in text.split(","))
     if len(set(owners)) != len(owners) or len(owners) > MAX_OWNERS:
         raise ValueError(f"{len(owners)} owners are listed; list 1 to {MAX_OWNERS}, each only once")
@@ -394,7 +396,7 @@ def _encode_owner_key(key: bytes) -> str:
 
 
 def parse_unsigned(text: str) -> tuple[str, ...]:
-    """Return node names. `all` becomes the empty name, which stands for every node."""
+    """Return node names. `all` becomes the empty name, which stands for every node. Raises ValueError."""
     names = tuple(dict.fromkeys(parse_node_name(name.strip()) for name in text.split(",")))
     if len(names) > MAX_UNSIGNED:
         raise ValueError(f"{len(names)} names are too many; list at most {MAX_UNSIGNED}, or use all")
@@ -402,7 +404,8 @@ def parse_unsigned(text: str) -> tuple[str, ...]:
 
 
 def parse_routes(text: str) -> tuple[Route, ...]:
-    """Parse subnets with optional health checks: `192.168.7.0/24=192.168.7.1,fd00:7::/64=[fd00:7::1]:443`."""
+    """Parse subnets with optional health checks: `192.168.7.0/24=192.168.7.1,fd00:7::/64=[fd00:7::1]:443`. Raises
+    ValueError."""
     routes = tuple(_parse_route(part.strip()) for part in text.split(","))
     if len(routes) > MAX_ADVERTISED_SUBNETS:
         raise ValueError(f"{len(routes)} subnets are too many; list at most {MAX_ADVERTISED_SUBNETS}")
@@ -426,8 +429,8 @@ def _parse_route(text: str) -> Route:
 
 
 def parse_accepted_routes(text: str) -> tuple[AcceptedSubnet, ...]:
-    """Parse subnets with their allowed gateways: `192.168.7.0/24=gw1+gw2`. Without names, any node may be the
-    gateway."""
+    """Parse subnets with their allowed gateways: `192.168.7.0/24=gw1+gw2`. Without names, any node may be the gateway.
+    Raises ValueError."""
     accepted = []
     for part in text.split(","):
         network, equals, names = part.strip().partition("=")
@@ -442,7 +445,7 @@ def parse_accepted_routes(text: str) -> tuple[AcceptedSubnet, ...]:
 
 
 def parse_subnet(text: str) -> Network:
-    """Return a network in which hosts can have addresses. Unlike in the overlay net, host bits are an error."""
+    """Return a network in which hosts can have addresses. Raises ValueError, for host bits too."""
     try:
         network = ip_network(text)
     except ValueError:
@@ -459,7 +462,7 @@ def _refuse_overlaps(networks: Sequence[Network]) -> None:
 
 
 def parse_name_pattern(text: str) -> str:
-    """Return a node's name, or the start of one followed by `*` (`matches_name`).
+    """Return a node's name, or the start of one followed by `*` (`matches_name`). Raises ValueError.
 
     Two such patterns either nest or are disjoint, which lets plans and assertions be exact. And since a token only
     vouches for the start of a name, any of its nodes could claim the rights of a pattern such as `*-admin`.
@@ -471,7 +474,7 @@ def parse_name_pattern(text: str) -> str:
 
 def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
     """Parse rules such as `web*:5432,anna+bob:22+8000-8099,ci:192.168.7.0/24:443,backup1`, or `none`. If there are too
-    many, those that differ only in their names are combined."""
+    many, those that differ only in their names are combined. Raises ValueError."""
     parts = (part.strip() for part in text.split(","))
     rules = tuple(dict.fromkeys(parse_access_rule(part) for part in parts if part != NO_RULES)) or (NOBODY,)
     if len(rules) > MAX_ACCESS_RULES:  # not otherwise, because a set that changes is empty for a moment
@@ -492,7 +495,7 @@ def _combine_rules(rules: Iterable[AccessRule]) -> tuple[AccessRule, ...]:
 
 
 def parse_access_rule(text: str) -> AccessRule:
-    """Parse NAMES[:DESTINATION][:PORTS]. An IPv6 destination is in brackets."""
+    """Parse NAMES[:DESTINATION][:PORTS]. An IPv6 destination is in brackets. Raises ValueError."""
     found = re.fullmatch(r"([^:]*)(?::(?:\[(.+)\]|([0-9]+\.[^:]*)))?(?::(.*))?", text, re.DOTALL)
     assert found is not None  # noqa: S101 - every part is optional
     names, destination, ports = found[1].split("+"), found[2] or found[3], found[4]

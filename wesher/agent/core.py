@@ -75,6 +75,7 @@ class Core:
         sockets: tuple[socket.socket, socket.socket],
         on_event: Callable[[Event], None],
     ) -> None:
+        """Raises StartError if its subnets leave no room for a token's certificate."""
         assert saved.cluster_key is not None  # noqa: S101 - prepare_state sets it
         name, today = session.pinned.node_name, seconds_since_2020()
         # This node, its peers, and as many members again without a tunnel, so that `wesher status` can name them.

@@ -168,7 +168,7 @@ def check_node_key(start: PlannedStart) -> CheckOutput:
 
 
 def check_state_file(start: PlannedStart) -> CheckOutput:
-    """Report whether the state file can be used, and which node it came from."""
+    """Report whether the state file can be used, and which node it came from. Raises one of START_FAILURES."""
     if isinstance(start.saved_state, START_FAILURES):
         raise start.saved_state
     path, saved = start.config.state_file, start.saved_state
@@ -233,7 +233,8 @@ def _is_directory_in_the_way(path: str) -> bool:
 
 
 def check_cluster_key(start: PlannedStart) -> CheckOutput:
-    """Report where the cluster key comes from, and warn if it is missing, exposed, or differs from the saved one."""
+    """Report where the cluster key comes from, and warn if it is missing, exposed, or differs from the saved one.
+    Raises one of START_FAILURES."""
     for remark in start.key_warnings:
         yield warning(remark)
     if isinstance(start.given_key, START_FAILURES):

@@ -55,7 +55,7 @@ _HEALTH_CHECK_TIMEOUT_S: Final = 2.0  # long enough for one retransmission
 
 
 def check_bind_address(start: PlannedStart) -> CheckOutput:
-    """Report which address is bound, which one is advertised, and why."""
+    """Report which address is bound, which one is advertised, and why. Raises one of START_FAILURES."""
     if isinstance(start.bind_address, START_FAILURES):
         raise start.bind_address
     (advertised, why), report = start.advertised_addr, start.address_report
@@ -159,7 +159,7 @@ def check_path_mtu(start: PlannedStart) -> CheckOutput:
 
 
 def check_backend(start: PlannedStart) -> CheckOutput:
-    """Report which WireGuard would be used, the kernel's or wireguard-go."""
+    """Report which WireGuard would be used, the kernel's or wireguard-go. Raises LaunchError if there is none."""
     if Component.HELPER in start.components and not _will_provide_wireguard(start):
         yield from _check_helper_backend(start)
         return

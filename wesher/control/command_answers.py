@@ -114,7 +114,7 @@ class Observer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GraphReport:
-    """The answer to `wesher graph`."""
+    """The answer to `wesher graph`. Invalid fields raise ValueError."""
 
     PATH: ClassVar = "/graph"
 

@@ -256,7 +256,7 @@ def confirm(
 
 
 def read_password(prompt: str) -> str:
-    """getpass discards pending input by itself."""
+    """Ask with getpass, which discards pending input by itself. Raises CommandError on Ctrl-D."""
     try:
         return getpass.getpass(prompt)
     except EOFError:

@@ -123,7 +123,8 @@ def _run_jobs(verb: Literal["restart", "stop"], units: list[str]) -> ProgramResu
 
 
 def stop_everything() -> None:
-    """Leave every mesh, disable the units, and undo what outlives them: forwarding rules and blocked routes."""
+    """Leave every mesh, disable the units, and undo what outlives them: forwarding rules and blocked routes. Raises
+    UserError if a service won't stop."""
     if has_systemd():
         _leave_every_mesh()  # after a mere stop, the other nodes would hold this node's name
         # take-over.sh may just have given the name wesher.service back to a Go wesher.

@@ -198,7 +198,8 @@ def _close_trial() -> None:
 
 
 def finish() -> None:
-    """Tell the package manager about the confirmed release, and delete the previous one."""
+    """Tell the package manager about the confirmed release, and delete the previous one. A failure is reported as the
+    outcome, not raised."""
     try:
         if layout.get_package_format():
             baselines = take_baselines()

@@ -61,6 +61,7 @@ def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitati
 
 
 def check_expiry(grant: Grant) -> None:
+    """Raise CommandError if the token has expired by this host's clock."""
     if 0 < grant.expires_at <= seconds_since_2020():
         raise CommandError(
             f"this token expired at {format_date(grant.expires_at)}, so nothing was changed; get a new one, or if that "

@@ -90,8 +90,8 @@ class Ledger:
                 )
 
     def check_keys(self, name: str, public_key: bytes, gossip_key: bytes) -> None:
-        """Like `check_name`, and also refuse a key that is revoked or signed for another name. A node with two names
-        would survive the revocation of one."""
+        """Like `check_name`, and also raise CommandError for a key that is revoked, or KeyInUse for one that is signed
+        for another name. A node with two names would survive the revocation of one."""
         key = encode_key(public_key)
         if public_key in self.statements.revoked or key in self.record.revoked:
             raise CommandError(

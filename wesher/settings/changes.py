@@ -128,7 +128,8 @@ def check_settings(settings: Mapping[str, str]) -> StartOptions:
 
 
 def check_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> StartOptions:
-    """Like `check_settings` for the result of `changes`, but stricter with the values that are new."""
+    """Like `check_settings` for the result of `changes`, but stricter with the values that are new. Raises
+    ValueError."""
     options = check_settings({**settings, **changes})
     refuse_mistakes(options, [option.name for option in _list_changed(settings, changes) if changes[option.env_var]])
     for destination in filter(None, (rule.destination for rule in options.allow)):

@@ -100,7 +100,8 @@ class IdentityTrial:
     approval: Approval | None = None
 
     def run(self, text: str, other_units: Sequence[str] = (), mtu: int = 0, confirm: Callable[[], str] = str) -> None:
-        """Like `Trial.run`. `confirm` is the last test, and returns what has failed, or ""."""
+        """Like `Trial.run`. `confirm` is the last test, and returns what has failed, or "". Raises CommandError after
+        undoing the change."""
         start_guard(self.unit)
         ignore_signals()
         self._begin(text)

@@ -216,6 +216,7 @@ def check_destination(text: object) -> str:
 
 
 def require_list(key: str, value: object) -> list[str]:
+    """Raises ValueError unless `value` is a list of non-empty strings."""
     if not isinstance(value, list) or not all(isinstance(item, str) and item for item in value):
         raise ValueError(f"{key} must be a list of strings")
     return value

@@ -93,8 +93,8 @@ class Plan(NamedTuple):
 def plan_changes(
     unit: str, file: SettingsFile, changes: Mapping[str, str], from_mesh_file: Mapping[str, str] | None = None
 ) -> Plan:
-    """`from_mesh_file` is all that such a file has for this node, so whatever it had earlier and lacks now returns to
-    its default. Raises ValueError or CommandError."""
+    """Check `changes` and work out the new settings, without writing them. `from_mesh_file` is all that such a file has
+    for this node, so what it no longer has returns to its default. Raises ValueError or CommandError."""
     service, previous = find_service(unit), file.read()
     settings = read_settings(service, file)
     marked = now_marked = list_marked(previous)

@@ -122,7 +122,7 @@ class ProbeSchedule:
         ]
 
     def is_idle(self, now: float) -> bool:
-        """Return whether this node is. Members that are gone keep it from being so, because reaping takes a round."""
+        """Return whether this node has a watcher, is not alert, and has no members to reap, which takes a round."""
         has_watcher = self.find_watcher(self._identity.name) is not None
         return has_watcher and not self.idleness.is_alert(now) and not self._members.gone
 

@@ -486,6 +486,7 @@ def encode_ip(ip: IPv4Address | IPv6Address) -> bytes:
 
 
 def decode_ip(data: bytes) -> IPv4Address | IPv6Address:
+    """Raises WireError unless `data` has 16 bytes."""
     if len(data) != 16:
         raise WireError(Reason.TRUNCATED, f"an address of {len(data)} bytes")
     ip = IPv6Address(data)

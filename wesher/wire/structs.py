@@ -51,14 +51,14 @@ class Fields:
         return value - (1 << 64) if value >= 1 << 63 else value
 
     def flag(self, name: bytes) -> bool:
-        """Return a bool. Go also reads the integers 0 and 1 as a bool."""
+        """Return a bool. Go also reads the integers 0 and 1 as a bool. Raises WireError for anything else."""
         value = self._values.get(name)
         if value is None or (isinstance(value, int) and value in (0, 1)):
             return bool(value)
         raise _make_field_error(name, "not a bool")
 
     def octets(self, name: bytes) -> bytes:
-        """Return bytes, whether they were sent as raw, as bin, or as an array of small integers."""
+        """Return bytes, whether they were sent as raw, as bin, or as an array of small integers. Raises WireError."""
         value = self._values.get(name)
         if value is None:
             return b""

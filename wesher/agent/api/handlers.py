@@ -225,7 +225,8 @@ class ControlApi:
         return await self._topology.query_rules(map(str, names))
 
     async def try_direct_path(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Attempt NAT traversal to the peer `name` if that is due, and answer with the status once it is over."""
+        """Attempt NAT traversal to the peer `name` if that is due, and answer with the status once it is over. Raises
+        CommandRefused without a name."""
         if not isinstance(name := arguments.get("name"), str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
         await self._tunnels.puncher.try_now(name)

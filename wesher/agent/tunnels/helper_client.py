@@ -115,7 +115,7 @@ class HelperClient:
         return {key for key, *_ in LAYOUTS[Op.SET_PEER].iter_unpack(await self._read(Topic.PEERS))}
 
     async def read_counters(self) -> dict[bytes, PeerStatus]:
-        """Return what WireGuard reports about each peer, by public key."""
+        """Return what WireGuard reports about each peer, by public key. Raises HelperRefused."""
         description = await self._read(Topic.COUNTERS)
         try:
             return self._parser.parse(description)

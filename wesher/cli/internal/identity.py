@@ -52,11 +52,9 @@ _POLL_INTERVAL_S: Final = 0.2
 
 
 def check_rename(unit: str, request: CheckRename) -> Losses:
-    """Say what another node would lose here under a new name."""
-    clients, daemon = (
-        [*list_clients(), *list_tracked_clients()],
-        get_daemon(read_own_settings(unit)),
-    )  # while we are root
+    """Say what another node would lose here under a new name. Raises CommandError if the helper is down."""
+    clients = [*list_clients(), *list_tracked_clients()]  # while we are root
+    daemon = get_daemon(read_own_settings(unit))
     own, members, settings = daemon.get(NodeStatus).node, daemon.get(MemberList).members, daemon.settings
     if settings.find("interface") is None:
         raise CommandError("cannot read the access rules from the helper; check that it is running")
@@ -76,13 +74,14 @@ def prepare(unit: str, request: PrepareIdentity) -> NewKeys:
     """The private key waits in /run until the owner has signed, which they may never do."""
     file = SettingsFile.of_service(unit)
     _check(_read_settings(unit, file), request)
-    write_file(_locate_key(file), private_key := make_node_key(), durable=False)
+    write_file(_locate_pending_key(file), private_key := make_node_key(), durable=False)
     public_key, gossip_key = _derive_public_keys(private_key)
     proof = prove_possession(private_key, request.challenge)
     return NewKeys(public_key=public_key, gossip_key=gossip_key, proof=proof)
 
 
 def begin(unit: str, request: ChangeIdentity) -> Trying:
+    """Start the trial of a new name or address in the background. Raises CommandError if it can't begin."""
     file = SettingsFile.of_service(unit)
     with file.locked(on_wait=lambda: None):
         undo_abandoned_trial(unit, file, lambda _: None)
@@ -126,7 +125,7 @@ def _accept_signatures(
     file: SettingsFile, options: StartOptions, old: Identity, request: ChangeIdentity
 ) -> tuple[Identity, Identity, Approval]:
     """Return both identities with their revocations, and the new one's approval. Raises CommandError or OSError."""
-    path = Path(_locate_key(file))
+    path = Path(_locate_pending_key(file))
     private_key = path.read_bytes()
     public_key, gossip_key = _derive_public_keys(private_key)
     expected = request.address and [
@@ -205,7 +204,7 @@ def _describe_settled(unit: str, file: SettingsFile) -> protocol.Identity:
     return protocol.Identity(name=node.name, address=node.overlay_addr, public_key=public_key, failure=failure)
 
 
-def _locate_key(file: SettingsFile) -> str:
+def _locate_pending_key(file: SettingsFile) -> str:
     return f"{file.lock_path}.key"
 
 

@@ -30,7 +30,7 @@ class CheckCommand(GroupedCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Replace --unit with the unit's options, and this shell's WESHER_ variables, which a service never sees, with
-        the unit's."""
+        the unit's. Raises UsageError if the unit can't be read."""
         name, rest = extract_option("--unit", args)
         if {*args} <= {"--json"} and not ctx.resilient_parsing and _is_service_meant():
             name = "wesher"

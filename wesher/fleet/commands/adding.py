@@ -49,6 +49,7 @@ class Choices:
     yes: bool = False
 
     def read_release(self, project: Project, inventory: Inventory) -> Release | None:
+        """Return the release from --release, if any. Raises CommandError if --installer-from is not allowed."""
         if self.installer_from and (inventory.publisher or self.releases):
             reason = "the mesh file names a publisher" if inventory.publisher else "you have passed --release"
             raise CommandError(f"{reason}, so no node's copy is installed; leave out --installer-from")

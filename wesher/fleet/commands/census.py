@@ -49,7 +49,7 @@ def describe_unlisted(members: Collection[Member]) -> str:
 
 
 def require_all_listed(nodes: Iterable[Running], inventory: Inventory) -> None:
-    """A check that skips a node must not pass, unless the file says so."""
+    """Raise CommandError if the file omits a node, because a check that skips one must not pass."""
     if unlisted := list_unlisted(nodes, inventory):
         raise CommandError(describe_unlisted(unlisted))
 

@@ -17,7 +17,8 @@ from wesher.settings.policy import describe_target, list_gains
 
 
 def compare(project: Project, old_path: str, *, as_json: bool) -> None:
-    """Raises ProblemFound if the files differ. The old one's assertions may fail, since the change may be their fix."""
+    """Raises ProblemFound if the files differ, or CommandError if they can't be compared.
+    The old one's assertions may fail, since the change may be their fix."""
     new, old = project.read(), replace(project, path=old_path).read(check_assertions=False)
     inventory, names = new.inventory, [*new.inventory.nodes]
     entries, updates = [*_compare_inventories(old.inventory, inventory)], dict(_list_updates(old, new))

@@ -32,6 +32,7 @@ _NETS: Final = [ip_network(f"10.{number}.0.0/16") for number in range(65, 88)]
 
 
 def init(project: Project, words: Sequence[str], net: Network | None, choices: Choices) -> None:
+    """Found a mesh on the hosts, or adopt the one that they run. Raises CommandError."""
     project = replace(project, may_create=True)
     listed = project.read_trusted().inventory
     typed = parse_hosts(listed, words)

@@ -50,6 +50,7 @@ _IMPATIENT: Final = ("-oServerAliveCountMax=3", "-oServerAliveInterval=3", "-oCo
 
 
 def change_identity(project: Project, word: str, new_name: str | None, address: Address | None, *, yes: bool) -> None:
+    """Change a node's name or address, first in the mesh and then in the file. Raises CommandError."""
     inventory = project.read_trusted().inventory
     ((name, login),) = parse_hosts(inventory, [word]).items()
     if name not in inventory.nodes:
@@ -131,6 +132,7 @@ class IdentityChange:
         return self._require_done(before), self.address
 
     def run_signed(self, before: Identity, *, yes: bool) -> tuple[Identity, Address]:
+        """Approve and try the new identity. Raises CommandError if it is refused or undone."""
         session, name = self.session, self.host.name
         session.log_in(list_logins(self.inventory))
         others = census.list_running(

@@ -45,8 +45,8 @@ class Inviter:
     at: str = ""
 
     def fetch(self, session: Session, file: MeshFile, nodes: Mapping[str, Running]) -> Invitation:
-        """A node supplies the cluster key and the contacts. It has no say about the owners, the net, or the ports,
-        which no access rule filters."""
+        """Get the cluster key and the contacts from a node, or raise CommandError. It has no say about the owners, the
+        net, or the ports, which no access rule filters."""
         inventory = file.inventory
         census.require_current_owners(nodes, inventory)
         names = sorted(nodes, key=lambda name: (not nodes[name].is_approved, nodes[name].is_hidden))
@@ -168,7 +168,8 @@ def list_tokens(project: Project) -> None:
 
 
 def approve(project: Project, name: str, proof: str, address: Address | None, *, yes: bool) -> None:
-    """`proof` is a fingerprint, which makes it harmless that any node may supply the keys, or the keys themselves."""
+    """Approve a node without logging in to it. `proof` is a fingerprint, which makes it harmless that any node may
+    supply the keys, or the keys themselves. Raises CommandError."""
     file = project.read_trusted()
     inventory = file.inventory
     check_is_owner(project.key, inventory)

@@ -141,6 +141,7 @@ class MemberCheck:
         ]
 
     def require(self) -> None:
+        """Raise NotInForce if any finding is a failure."""
         if labels := sorted({one.label for one in self.findings if one.is_failure}):
             verb = "is not" if all(one.drift for one in self.findings if one.is_failure) else "may not be"
             waivable = [one.label for one in self.findings if one.is_failure and not one.other_owners]

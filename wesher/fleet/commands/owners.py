@@ -63,6 +63,7 @@ def _list_out_of_reach(nodes: Mapping[str, Running], inventory: Inventory) -> li
 
 
 def add_owner(project: Project, word: str, *, yes: bool) -> None:
+    """Add an owner to the file, and to every node with a login. Raises CommandError."""
     new, inventory = _read_key(project, word), project.read_trusted().inventory
     require_net(inventory)
     write = partial(Editor.add_owner, owner=new)
@@ -138,7 +139,7 @@ def _find_owner(owners: Sequence[OwnerEntry], word: str) -> OwnerEntry:
 
 
 def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> None:
-    """The owner may be gone from the file already, but not from every node."""
+    """Remove an owner, who may be gone from the file already, but not from every node. Raises CommandError."""
     inventory = project.read_trusted().inventory
     check_is_owner(project.key, inventory)
     with project.open_session() as session:

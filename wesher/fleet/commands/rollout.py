@@ -59,6 +59,7 @@ class Rollout:
         return [name for name, plan in self.plans.items() if plan.answer.digest is None]
 
     def plan(self, chosen: Collection[str]) -> None:
+        """Ask the `chosen` nodes what would change. Raises CommandError if an assertion matches no node."""
         self.facts = self.session.survey(self.selection.logins, with_statements=True)
         names, tokens = self.names, list_tokens(self.nodes.values(), self.file.inventory)
         for mistake in self.file.list_idle_assertions([*names, *tokens]):
@@ -98,6 +99,7 @@ class Rollout:
         return deviating
 
     def conclude(self, path: str) -> None:
+        """Say which nodes match the file. Raises CommandError if it has rules, but no node runs wesher."""
         if self.file.has_rules and not self.nodes:
             raise CommandError(
                 "none of these nodes runs wesher, so no rules were seen in force; see: wesher-owner status"
@@ -121,7 +123,8 @@ class Rollout:
         return effects.describe_changes(updates, self.file.inventory, self.names)
 
     def roll_out(self, chosen: Sequence[str], may_open: Collection[str]) -> None:
-        """One node goes first, and the others follow in turns. This computer may be the way to them, so it is last."""
+        """Change one node first, and then the others in turns. This computer may be the way to them, so it is last.
+        Raises CommandError as soon as a turn fails or breaks a tunnel."""
         session = self.session
         here = [name for name in chosen if session.hosts[name].login.is_local]
         remote = [name for name in chosen if name not in here]
@@ -179,6 +182,7 @@ class Rollout:
 def plan(
     project: Project, words: Sequence[str], cut_off: Sequence[str], waived: Sequence[str], *, as_json: bool
 ) -> None:
+    """Show what `apply` would change. Raises ProblemFound if a node differs, or CommandError if that is unknown."""
     file = project.read_trusted()
     selection = Selection.parse(file.inventory, words, waived)
     chosen = selection.chosen
@@ -211,6 +215,7 @@ def apply(
     yes: bool,
     as_json: bool,
 ) -> None:
+    """Give the nodes their settings from the file. Raises CommandError unless they all match it afterwards."""
     file = project.read_trusted()
     selection = Selection.parse(file.inventory, words, waived)
     chosen = selection.chosen

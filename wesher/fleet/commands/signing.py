@@ -35,12 +35,14 @@ class Decision(NamedTuple):
 
 
 def require_net(inventory: Inventory) -> Network:
+    """Return the overlay net, or raise CommandError if the file has none yet."""
     if inventory.net is None:
         raise CommandError("the mesh file has no overlay-net and owners yet; run: wesher-owner init")
     return inventory.net
 
 
 def check_is_owner(key: OwnerKey, inventory: Inventory) -> None:
+    """Raise CommandError unless the file lists `key` as an owner."""
     require_net(inventory)
     if key.read_public().key not in inventory.owner_keys:
         raise CommandError(
@@ -79,6 +81,7 @@ class Signing:
         return cls(key, inventory, nodes, Ledger(net, key.read_public().key, Statements(pooled), record))
 
     def check_is_obeyed(self, nodes: Iterable[Running]) -> None:
+        """Raise CommandError unless one of `nodes` has our key as an owner."""
         if not any(self.ledger.signer in node.owners for node in nodes):
             raise CommandError("no node that has your key as an owner answers; see: wesher-owner status")
 
@@ -92,7 +95,8 @@ class Signing:
         return [name for name, node in self.nodes.items() if all(one.statement != wanted for one in node.statements)]
 
     def choose_address(self, name: str, reserved: Iterable[Address] = ()) -> Address:
-        """Return the address for a new node: the one in the file, or else the one that it had before a rebuild."""
+        """Return the address for a new node: the one in the file, or else the one that it had before a rebuild. Raises
+        CommandError if none is free."""
         ledger, fixed = self.ledger, self.inventory.addresses
         if name.lower() in fixed:
             self.check_address(name, fixed[name.lower()])
@@ -114,6 +118,7 @@ class Signing:
         return self.choose_address(name, others) if address in others else None
 
     def check_address(self, name: str, address: Address) -> None:
+        """Raise CommandError if `address` is another node's, or outside the overlay net."""
         fixed = {taken: other for other, taken in self.inventory.addresses.items() if other != name.lower()}
         if holder := (fixed | self.ledger.list_taken_addresses(name)).get(address):
             raise CommandError(f"{address} belongs to {Name(holder)}, so {name} cannot have it")
@@ -138,8 +143,8 @@ class Signing:
         *,
         countersign: bool = False,
     ) -> None:
-        """Also revoke the name's other keys, unless this is a change of the node that was `formerly` so named. Another
-        owner's signature will do, unless the user wants to `countersign`."""
+        """Approve a node and revoke the name's other keys, unless it is the node that was `formerly` so named. Another
+        owner's signature will do, unless the user wants to `countersign`. Raises CommandError on a conflict."""
         ledger, key = self.ledger, encode_key(public_key)
         ledger.check_keys(name, public_key, gossip_key)
         holders = (one for node in self.nodes.values() for one in node.members if one.public_key == public_key)
@@ -161,7 +166,8 @@ class Signing:
         self.add(Decision(statement, f"signed {name} {address} {key}", ("approve", name, address, fingerprint)))
 
     def approve_in_place(self, name: str, node: Running, known: Mapping[Address, str] = {}) -> None:
-        """Approve a running node at its present address. `known` are the names that earlier owners gave addresses."""
+        """Approve a running node at the address in its certificate, or without one, at its present address. `known` are
+        the names that earlier owners gave addresses. Raises CommandError if it isn't set up for this mesh."""
         if node.public_key is None or node.gossip_key is None or node.net != self.ledger.net:
             raise CommandError(f"{name} does not run with the mesh's owner and overlay net; restart wesher there")
         address, signed = node.address, self.find_certificate(name, node.public_key)
@@ -216,7 +222,8 @@ class Signing:
     def deliver(
         self, session: Session, signed: Sequence[SignedStatement], names: Iterable[str] | None = None
     ) -> list[str]:
-        """Return the nodes that have accepted them. Each also gets the revocations that only others had."""
+        """Send each node the statements, and the revocations that only others had. Return the nodes that have accepted
+        them, or raise CommandError if none has."""
 
         def send(host: Host) -> Done:
             node = self.nodes[host.name]

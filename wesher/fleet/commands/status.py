@@ -55,6 +55,7 @@ class NodeReport:
 
 
 def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_json: bool) -> None:
+    """Show the state of each node. Raises ProblemFound if one is unhealthy or differs from the file."""
     file = project.read_trusted()
     selection, inventory = Selection.parse(file.inventory, words, waived), file.inventory
     with project.open_session() as session:

@@ -57,6 +57,7 @@ def await_contact(
 
 
 def require_contact(session: Session, names: Collection[str], signers: Collection[bytes]) -> None:
+    """Like `await_contact`, but raise CommandError if a gap remains."""
     if gap := await_contact(session, names, signers):
         raise CommandError(f"{gap}; see: wesher-owner status")
 

@@ -91,6 +91,7 @@ class Editor:
         self._drop(name, None)
 
     def rename(self, old: str, new: str) -> None:
+        """Rename a section. Raises CommandError if `new` exists already."""
         if new in self._meant:
             raise CommandError(f"the mesh file already has a section [{new}]; move its keys into [{old}] first")
         self._meant = {new if title == old else title: table for title, table in self._meant.items()}

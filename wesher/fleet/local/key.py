@@ -39,6 +39,7 @@ class OwnerKey:
         return OwnerKey(f"{self.path}.new")
 
     def read_public(self) -> OwnerEntry:
+        """Raises CommandError if the public key's file is missing or invalid."""
         if not os.path.exists(f"{self.path}.pub"):
             if self.successor.exists:
                 raise CommandError(
@@ -53,6 +54,7 @@ class OwnerKey:
             raise CommandError(f"{self.path}.pub: {error}") from None
 
     def create_if_missing(self) -> OwnerEntry:
+        """Return the public key. Raises CommandError if ssh-keygen fails."""
         if not self.exists:
             os.makedirs(os.path.dirname(self.path), 0o700, exist_ok=True)
             has_terminal = terminal.has_terminal()
@@ -67,13 +69,14 @@ class OwnerKey:
         return read_record(self.path, net)
 
     def add_to_record(self, net: Network, lines: Iterable[str]) -> None:
+        """Raises CommandError if the record can't be written."""
         try:
             add_to_record(self.path, net, lines)
         except OSError as error:
             raise CommandError(f"cannot write {self.path}.signed: {error.strerror}; nothing was sent") from None
 
     def sign(self, net: Network, statements: Sequence[bytes]) -> list[SignedStatement]:
-        """One passphrase covers all statements."""
+        """Sign all statements with one passphrase. Raises CommandError if that fails."""
         with TemporaryDirectory(prefix="wesher-owner.") as directory:
             paths = [Path(directory, str(number)) for number in range(len(statements))]
             for path, statement in zip(paths, statements, strict=True):

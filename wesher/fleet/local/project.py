@@ -45,6 +45,7 @@ class Project:
         return open_session(f"{self.key.path}.sudo")
 
     def refuse_in_repository(self, path: str, fix: str) -> None:
+        """Raise CommandError if a commit to the mesh file's repository could replace `path`."""
         if is_in_repository(path, self.path):
             raise CommandError(f"{path} is in the repository of {self.path}, where any commit can replace it; {fix}")
 
@@ -53,7 +54,7 @@ class Project:
         return self._parse(self._read_text(), check_assertions=check_assertions)
 
     def read_trusted(self, edit: Edit | None = None) -> MeshFile:
-        """With an `edit`, return the file as that would leave it."""
+        """Return the file, as an `edit` would leave it. Raises CommandError if it is invalid or needs a review."""
         text = self._read_text()
         file, trusted = self._parse(text), self.trust_file.read()
         if not text and self.may_create:  # deleting the file must not turn off the check of signatures
@@ -140,7 +141,7 @@ def list_logins(inventory: Inventory) -> dict[str, Login]:
 
 
 def select_logins(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
-    """Return the logins for names, patterns and groups, or all if there are no `words`."""
+    """Return the logins for names, patterns and groups, or all if there are no `words`. Raises CommandError."""
     logins, selected = list_logins(inventory), dict[str, Login]()
     for word in words or ["*"]:
         patterns = _expand(inventory, word)
@@ -179,7 +180,7 @@ class Selection:
         return [pattern for own in self.words.values() for pattern in own]
 
     def check(self, known: Collection[str]) -> None:
-        """Refuse a word that matches none of the `known` names and tokens."""
+        """Raise CommandError for a word that matches none of the `known` names and tokens."""
         for word, own in self.words.items():
             if not any(matches(own, name) for name in known):
                 raise CommandError(f"no node matches {word}{suggest(word, (str(Name(name)) for name in known))}")
@@ -187,7 +188,8 @@ class Selection:
 
 def parse_hosts(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
     """Return the nodes for words such as `db1`, `admin@db1.example.com`, `local` and `db1=admin@192.0.2.7`. A name is
-    always the user's choice. If a host had a say, it could get the approvals that are meant for another."""
+    always the user's choice. If a host had a say, it could get the approvals that are meant for another. Raises
+    CommandError for an invalid or repeated host."""
     hosts: dict[str, Login] = {}
     for word in words:
         try:

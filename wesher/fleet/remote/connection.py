@@ -93,7 +93,7 @@ class Connection:
 
     @cached_property
     def configuration(self) -> Mapping[str, str]:
-        """What `ssh -G` says about the target."""
+        """What `ssh -G` says about the target. Raises Unresponsive, or CommandError if ssh is not installed."""
         try:
             listed = exchange([*self._make_command("-G", "-oRemoteCommand=none"), "true"]).output
         except FileNotFoundError:
@@ -104,7 +104,7 @@ class Connection:
 
     @cached_property
     def route(self) -> Sequence[Connection]:
-        """This connection, followed by those that it runs through."""
+        """This connection, followed by those that it runs through. Raises Unresponsive if they form a loop."""
         route = [self]
         while target := find_jump_host(route[-1].configuration):
             hop = self.jump_hosts.setdefault(target, Connection(target, self.directory, self.jump_hosts))

@@ -189,6 +189,7 @@ class Session:
         return results, failures
 
     def require(self, names: Iterable[str], consequence: str) -> None:
+        """Raise CommandError if any of these hosts has failed."""
         if failed := [name for name in names if name in self.failures]:
             raise CommandError(f"{consequence}, because of the error on {abbreviate_list(failed)}")
 
@@ -219,6 +220,7 @@ def read_facts(host: Host, *, with_statements: bool = False) -> Facts:
 
 
 def check_name(host: Host, facts: Facts) -> Facts:
+    """Return `facts`, or raise HostError if the node goes by another name."""
     if facts.name.raw != host.name:
         raise HostError(
             f"it calls itself {facts.name}; if a rename was interrupted, run that again, and if you mean that node, "
@@ -232,6 +234,7 @@ def read_running(host: Host, *, with_statements: bool = False) -> Running:
 
 
 def require_running(facts: Facts) -> Running:
+    """Raises HostError if wesher is not running there."""
     if facts.running is None:
         raise HostError("wesher is not running; to see why, run there: sudo wesher status")
     return facts.running

@@ -80,6 +80,7 @@ class Host:
         return answer
 
     def ask_for_any(self, request: object, kinds: Sequence[type], timeout_s: float = ANSWER_TIMEOUT_S) -> object:
+        """Return an answer of one of these `kinds`. Raises HostError for a refusal or an invalid answer."""
         done = self.run(["wesher", "rpc"], protocol.encode(request), timeout_s)
         try:
             answer = protocol.decode(done.output, *kinds, protocol.Refusal)
@@ -92,6 +93,7 @@ class Host:
         return answer
 
     def run_ok(self, words: Sequence[str], data: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S) -> Outcome:
+        """Like `run`, but raise HostError if the command fails."""
         done = self.run(words, data, timeout_s)
         if done.status:
             raise self.explain(done, f"{words[0]} has failed with status {done.status}")
@@ -152,6 +154,7 @@ class Host:
         *,
         max_bytes: int = protocol.MAX_BYTES,
     ) -> Outcome:
+        """Run a command without sudo. Raises Unreachable if it takes too long or prints too much."""
         timeout_s += self.delay_s
         try:
             if self.login.is_local:
