@@ -23,7 +23,7 @@ from wesher.settings.identity import Baseline, IdentityTrial, check_is_free, pre
 from wesher.settings.identity_record import Identity
 from wesher.settings.journal import read_messages
 from wesher.settings.mesh_file import ALLOW
-from wesher.settings.planning import Plan, get_daemon
+from wesher.settings.planning import SettingsPlan, get_daemon
 from wesher.settings.service import GATEWAY_UNIT, list_units, restart
 from wesher.settings.trial import Trial, observe_baseline
 from wesher.settings.verdict import NAMESAKE_FAULTS, find_witnesses
@@ -38,7 +38,9 @@ class Outcome(NamedTuple):
     affects_forwarding: bool = False
 
 
-def apply_plan(unit: str, file: SettingsFile, plan: Plan, note: Callable[[str], None], *, force: bool) -> Outcome:
+def apply_plan(
+    unit: str, file: SettingsFile, plan: SettingsPlan, note: Callable[[str], None], *, force: bool
+) -> Outcome:
     """`note` gets what the user should know before a restart. Raises CommandError or OSError."""
     changed = plan.changed
     warnings = [*_list_local_subnets(plan.options)] if "WESHER_ACCEPT_ROUTES" in changed else []

@@ -60,7 +60,7 @@ class CutsConnections(NeedsForce):
     pass
 
 
-class Plan(NamedTuple):
+class SettingsPlan(NamedTuple):
     service: Service | None
     settings: Settings  # as they are
     options: StartOptions  # as they will be
@@ -92,7 +92,7 @@ class Plan(NamedTuple):
 
 def plan_changes(
     unit: str, file: SettingsFile, changes: Mapping[str, str], from_mesh_file: Mapping[str, str] | None = None
-) -> Plan:
+) -> SettingsPlan:
     """Check `changes` and work out the new settings, without writing them. `from_mesh_file` is all that such a file has
     for this node, so what it no longer has returns to its default. Raises ValueError or CommandError."""
     service, previous = find_service(unit), file.read()
@@ -111,11 +111,11 @@ def plan_changes(
         has_new_origin = (option.env_var in now_marked) != (option.env_var in marked)
         if has_new_origin and all(one.option is not option for one in found):
             found.append(Change(option, changes[option.env_var], changes[option.env_var]))
-    return Plan(service, settings, options, found, mark(apply_changes(previous, changes), now_marked))
+    return SettingsPlan(service, settings, options, found, mark(apply_changes(previous, changes), now_marked))
 
 
 def review(
-    plan: Plan, may_relay: Callable[[str], bool], *, force: bool, cut_off: Collection[str] = ()
+    plan: SettingsPlan, may_relay: Callable[[str], bool], *, force: bool, cut_off: Collection[str] = ()
 ) -> Iterator[str]:
     """Yield warnings about the plan. Unless forced, raise CommandError if it would cut off another node, or an open
     connection whose source isn't in `cut_off`, by name or address. `may_relay` is as in `find_relay_conflict`."""
@@ -128,7 +128,7 @@ def review(
             yield from _review_access_rules(plan.options.allow, plan.settings, cut_off, force=force)
 
 
-def review_first_rules(plan: Plan) -> Iterator[str]:
+def review_first_rules(plan: SettingsPlan) -> Iterator[str]:
     """Yield a warning if the plan turns on connection tracking, and this host has little room for that."""
     if plan.options.allow and not plan.settings.get_explicit("allow"):
         yield from map(str, find_small_table())
@@ -153,7 +153,7 @@ def is_member(settings: Settings) -> bool:
     return has_record(settings.get_text("key-dir"), settings.get_text("interface"))
 
 
-def _protect_dependents(plan: Plan, may_relay: Callable[[str], bool]) -> None:
+def _protect_dependents(plan: SettingsPlan, may_relay: Callable[[str], bool]) -> None:
     daemon = get_daemon(plan.settings)
     try:
         status, old = daemon.get(NodeStatus), check_settings(plan.settings.variables)

@@ -30,7 +30,7 @@ from wesher.settings.applying import apply_plan
 from wesher.settings.changes import BY_VARIABLE, check_changes, check_value, list_differences
 from wesher.settings.container import require_settings
 from wesher.settings.file import SettingsFile
-from wesher.settings.planning import CutsConnections, Plan, get_daemon, plan_changes, review, review_first_rules
+from wesher.settings.planning import CutsConnections, SettingsPlan, get_daemon, plan_changes, review, review_first_rules
 from wesher.settings.service import undo_abandoned_trial
 
 
@@ -108,12 +108,12 @@ def _enrol(unit: str, request: Enrol) -> Done:
     return Done(warnings=(*done.warnings, *review_first_rules(plan)))
 
 
-def _review(plan: Plan, request: GetPlan) -> tuple[str, ...]:
+def _review(plan: SettingsPlan, request: GetPlan) -> tuple[str, ...]:
     non_relays = {name.raw for name in request.non_relays}
     return tuple(review(plan, lambda name: name not in non_relays, force=False, cut_off=request.cut_off))
 
 
-def _change(unit: str, file: SettingsFile, plan: Plan, *, may_open: bool, force: bool) -> Done:
+def _change(unit: str, file: SettingsFile, plan: SettingsPlan, *, may_open: bool, force: bool) -> Done:
     if plan.turns_filtering_off and not may_open:
         raise CommandError("the file would let every node reach every port; if you want that, name this one in --open")
     outcome = apply_plan(unit, file, plan, _ignore, force=force)

@@ -36,7 +36,7 @@ from wesher.settings.container import read_container_settings, require_settings
 from wesher.settings.file import SettingsFile
 from wesher.settings.mesh_file import ALLOW, MAX_FILE_BYTES, MeshFile, parse_mesh_file
 from wesher.settings.planning import (
-    Plan,
+    SettingsPlan,
     find_own_name,
     find_service,
     get_daemon,
@@ -138,7 +138,9 @@ def _select(mesh: MeshFile, settings: Settings) -> dict[str, str]:
     return mesh.select(name)
 
 
-def _plan_mesh_file(unit: str, file: SettingsFile, settings: Settings, mesh: MeshFile, *, may_open: bool) -> Plan:
+def _plan_mesh_file(
+    unit: str, file: SettingsFile, settings: Settings, mesh: MeshFile, *, may_open: bool
+) -> SettingsPlan:
     inventory, name, is_new = mesh.inventory, find_own_name(settings), not is_member(settings)
     identity = {
         "WESHER_OWNER": describe_value(inventory.owner_keys),
@@ -161,7 +163,7 @@ def _plan_mesh_file(unit: str, file: SettingsFile, settings: Settings, mesh: Mes
 
 
 def _carry_out(
-    unit: str, file: SettingsFile, plan: Plan, may_relay: Callable[[str], bool], *, check: bool, force: bool
+    unit: str, file: SettingsFile, plan: SettingsPlan, may_relay: Callable[[str], bool], *, check: bool, force: bool
 ) -> None:
     lines = [*_describe(plan)]
     if not check and ALLOW not in plan.settings.variables and read_variables(plan.text).get(ALLOW) == "":
@@ -186,7 +188,7 @@ def _carry_out(
             update_forwarding()
 
 
-def _describe(plan: Plan) -> Iterator[str]:
+def _describe(plan: SettingsPlan) -> Iterator[str]:
     for change in plan.changes:
         if change.old != change.new:
             yield f"{change.option.name}: {change.describe(change.old)} -> {change.describe(change.new)}"

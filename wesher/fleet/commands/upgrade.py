@@ -34,7 +34,7 @@ class Answer(NamedTuple):
     remarks: Sequence[str]
 
 
-class NodePlan(NamedTuple):
+class UpgradePlan(NamedTuple):
     """`need` is how the name of its file ends, or `current`, or "" if it has to be upgraded in another way."""
 
     need: str
@@ -101,14 +101,14 @@ def _await_open_trials(session: Session) -> None:
         raise CommandError(f"nothing was upgraded, because an earlier change is still open on {abbreviate_list(busy)}")
 
 
-def _plan(host: Host, release: Release) -> NodePlan:
+def _plan(host: Host, release: Release) -> UpgradePlan:
     answer = _take_step(host, "plan", release.version)
     if (found := _PLAN.fullmatch(answer.text)) is None:
         raise HostError("its answer is invalid; install the file there yourself")
     if found[1] not in (None, "current", *release.files):
         raise HostError(f"it needs wesher-{release.version}-{found[1]}; add that file")
     terminal.quote(host.name, answer.remarks)
-    return NodePlan(found[1] or "", found[2] == "public")
+    return UpgradePlan(found[1] or "", found[2] == "public")
 
 
 def _upgrade_node(session: Session, name: str, release: Release, need: str, dependents: Sequence[str]) -> None:
