@@ -20,8 +20,8 @@ from typing import Any, Final, NamedTuple
 from privhelper.addressing import MAX_NAME, NOT_HOSTS, Address, Network, is_foreign_unicast
 from privhelper.options import AcceptedSubnet, AccessRule
 from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS
-from wesher.swim.config import PROFILES
 from wesher.swim.endpoint import Endpoint
+from wesher.swim.timing import PROFILES
 from wesher.wire.limits import CLUSTER_KEY_SIZE, MAX_OWNERS
 
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")

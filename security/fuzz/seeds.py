@@ -27,9 +27,8 @@ from wesher.dns.messages import encode_query
 from wesher.mesh import metadata as node_meta
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
-from wesher.mesh.revocation_sources import RevocationSource
-from wesher.mesh.saved_state import SavedLocalNode, SavedNode, SavedState, render_state
-from wesher.swim.io import Endpoint
+from wesher.mesh.saved_state import RevocationSource, SavedLocalNode, SavedNode, SavedState, render_state
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.carrier import encode_packets
 from wesher.wire.codec import encode
 from wesher.wire.compression import decompress_message

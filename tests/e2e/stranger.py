@@ -17,7 +17,7 @@ from wesher.host import clock
 from wesher.host.clock import monotonic
 from wesher.launcher.sockets import bind
 from wesher.swim.config import SwimConfig
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.member import Identity
 from wesher.swim.node import Node
 from wesher.wire.keyring import Keyring

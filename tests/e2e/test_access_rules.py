@@ -20,7 +20,7 @@ from tests.lab.datagrams import stream_datagrams
 from tests.lab.faults import expect_cause
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import inside
-from wesher.control.command_answers import RulesReports
+from wesher.control.rules_reports import RulesReports
 from wesher.faults import Fault
 from wesher.fleet import protocol
 from wesher.fleet.protocol import CheckRename, Losses

@@ -40,7 +40,6 @@ from wesher.control.command_answers import Keys
 from wesher.faults import Fault
 from wesher.host.clock import seconds_since_2020
 from wesher.mesh import metadata
-from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.swim.view_query import make_view_query
 from wesher.wire.codec import encode
 from wesher.wire.extensions import ForgetMessage, KeyPhase, KeyRecord, encode_extensions
@@ -48,6 +47,7 @@ from wesher.wire.knock import DoorAnswer
 from wesher.wire.messages import Alive, Dead, MessageType, UserMessage
 from wesher.wire.stream import StreamReader
 from wesher.wire.structs import write_struct
+from wesher.wire.timestamps import MIN_VALID_TIME_S
 
 pytestmark = pytest.mark.root
 

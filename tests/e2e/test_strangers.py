@@ -22,7 +22,7 @@ from tests.lab.faults import expect_cause
 from wesher.faults import Fault
 from wesher.joining.token import decode_token
 from wesher.mesh.metadata import AddressClaim
-from wesher.swim.members import MAX_VALID_TIME_S
+from wesher.wire.timestamps import MAX_VALID_TIME_S
 
 pytestmark = pytest.mark.root
 

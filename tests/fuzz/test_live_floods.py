@@ -20,7 +20,7 @@ from wesher.agent.transport import GossipTransport
 from wesher.host.clock import monotonic
 from wesher.launcher.sockets import bind
 from wesher.swim.config import SwimConfig
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.member import Identity
 from wesher.swim.node import Node
 from wesher.swim.stream_table import BASE_STREAM_BYTES, MAX_BUFFERED_BYTES, MAX_STREAMS, STREAM_BYTES_PER_MEMBER

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.wire.cost import count_lines, measure_memory, report
-from wesher.agent.state import StateFile
+from wesher.agent.state_file import StateFile
 from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState, StateError, parse_state
 
 SIZE = 1 << 18

@@ -20,12 +20,19 @@ from wesher.mesh.access_rules import digest_rules
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
-from wesher.mesh.revocation_sources import RevocationSource
-from wesher.mesh.saved_state import LastState, SavedLocalNode, SavedNode, SavedState, parse_state, render_state
+from wesher.mesh.saved_state import (
+    LastState,
+    RevocationSource,
+    SavedLocalNode,
+    SavedNode,
+    SavedState,
+    parse_state,
+    render_state,
+)
 from wesher.options import parse_access_rules
 from wesher.owner.grants import Grant
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
-from wesher.swim.io import Endpoint
 from wesher.wire import carrier, codec, extensions, messages, traversal
 from wesher.wire.envelope import Envelope, GossipKey
 from wesher.wire.extensions import KeyPhase

@@ -29,8 +29,9 @@ from wesher.agent.transport import GossipTransport
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.launcher.sockets import bind
 from wesher.swim.config import SwimConfig, push_pull_interval, retransmit_limit
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import Event, MemberJoined, MemberSuspected
-from wesher.swim.io import Correspondent, Endpoint
+from wesher.swim.io import Correspondent
 from wesher.swim.member import Identity, Member
 from wesher.swim.node import Node
 from wesher.wire.codec import encode

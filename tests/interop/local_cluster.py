@@ -19,7 +19,7 @@ from tests.interop.loopback import Loopback
 from tests.interop.our_peers import KEY, QUICK, OurNode, RawPeer, get_loop
 from tests.lab import until
 from wesher.launcher.sockets import bind
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.messages import NodeState, PushNodeState
 
 GO_QUICK: Final = {

@@ -26,6 +26,7 @@ from wesher.agent.transport import GossipTransport
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.launcher.sockets import bind
 from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.swim.event import (
     Event,
     LeaveFinished,
@@ -35,7 +36,7 @@ from wesher.swim.event import (
     NameConflictDetected,
     PushPullFinished,
 )
-from wesher.swim.io import Endpoint, StreamEnded, make_endpoint
+from wesher.swim.io import StreamEnded
 from wesher.swim.member import Identity, Member
 from wesher.swim.node import Node
 from wesher.wire.codec import encode

@@ -14,10 +14,10 @@ from tests.interop.local_cluster import LocalCluster, at, events_about, join, li
 from tests.interop.our_peers import QUICK
 from tests.lab import until
 from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import ClockSkewDetected
-from wesher.swim.io import Endpoint
-from wesher.swim.members import MAX_CLOCK_SKEW_S
 from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, NodeState, Ping, Suspect
+from wesher.wire.timestamps import MAX_CLOCK_SKEW_S
 
 pytestmark = pytest.mark.go
 

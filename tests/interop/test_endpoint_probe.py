@@ -10,7 +10,7 @@ import pytest
 from tests.interop.local_cluster import LocalCluster, at
 from tests.interop.our_peers import KEY, OTHER_KEY
 from wesher.diagnosis.probes import EndpointProbe, EndpointResult, OwnPort, ProbeSettings, compute_packet_size
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 
 pytestmark = pytest.mark.go
 

@@ -11,8 +11,8 @@ import pytest
 from tests.interop.local_cluster import GOSSIP_ONLY, LocalCluster, Peer, at, join
 from tests.interop.our_peers import QUICK, OurNode
 from tests.lab import until
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import PushPullFinished
-from wesher.swim.io import Endpoint
 from wesher.wire.codec import encode
 from wesher.wire.limits import UDP_BUFFER_SIZE
 from wesher.wire.messages import Ack, MessageType, NodeState, Ping, PushNodeState, PushPull, UserMessage

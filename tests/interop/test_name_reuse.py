@@ -14,7 +14,7 @@ import pytest
 from tests.interop.local_cluster import LocalCluster, Peer, events_about, join
 from tests.interop.our_peers import QUICK
 from tests.lab import until
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.messages import NodeState
 
 pytestmark = pytest.mark.go

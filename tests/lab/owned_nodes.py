@@ -24,12 +24,12 @@ from wesher.mesh.ownership import Ownership
 from wesher.mesh.statements import read_chain
 from wesher.swim.config import SwimConfig
 from wesher.swim.door import Door
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import Event, StatementsReceived
 from wesher.swim.io import (
     Action,
     CloseStream,
     Connect,
-    Endpoint,
     SendDatagram,
     SendStream,
     StreamAccepted,

@@ -36,7 +36,6 @@ from tests.sim.helper import Helper
 from tests.sim.machine import Life, Machine
 from wesher.mesh.metadata import is_revoked
 from wesher.swim.admission import MAX_PROBED_NEWCOMERS
-from wesher.swim.members import compute_max_valid_time
 from wesher.swim.name_takeovers import MAX_TAKEOVERS
 from wesher.swim.node import Node
 from wesher.swim.prober import MAX_PROXIED_PINGS
@@ -47,6 +46,7 @@ from wesher.wire.extensions import ForgetMessage, KeyRecord, StatementList
 from wesher.wire.limits import MAX_COMPOUND_PARTS, UDP_BUFFER_SIZE
 from wesher.wire.messages import MessageType, NodeState
 from wesher.wire.packet import decode_packet
+from wesher.wire.timestamps import compute_max_valid_time
 
 HELD_FOR_S: Final = 3 * 86400.0
 HELD_FOR_TOKEN_S: Final = 600.0

@@ -15,7 +15,7 @@ from tests.sim import checkers
 from tests.sim.machine import OVERLAY_NET, RETAIN_FAILED, Machine
 from tests.sim.network import endpoint
 from tests.sim.underlay import START, Underlay, Weather, nothing_is_cut
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.extensions import SignedStatement
 
 CHECK_INTERVAL_S: Final = 0.25

@@ -26,9 +26,9 @@ from tests.sim.network import KEY, PORT
 from tests.sim.underlay import Pipe
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.metadata import encode as encode_meta
-from wesher.swim.io import Endpoint, StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
 from wesher.swim.member import Member
-from wesher.swim.members import MIN_VALID_TIME_S, compute_max_valid_time
 from wesher.wire.codec import encode
 from wesher.wire.errors import WireError
 from wesher.wire.keyring import Keyring
@@ -50,6 +50,7 @@ from wesher.wire.messages import (
 )
 from wesher.wire.packet import decrypt_packet, encrypt_packet
 from wesher.wire.stream import StreamReader, encrypt_stream
+from wesher.wire.timestamps import MIN_VALID_TIME_S, compute_max_valid_time
 
 MAX_FAKES: Final = 20
 """Number of invented members at the same time. The time limit for recovery depends on it."""

@@ -43,7 +43,8 @@ from wesher.agent.agent import Agent
 from wesher.agent.config import AgentConfig
 from wesher.agent.process import _open_session_unless_stopped
 from wesher.agent.signals import Signals
-from wesher.agent.state import StartError, prepare_state, read_state
+from wesher.agent.state import prepare_state
+from wesher.agent.state_file import StartError, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import SessionError
 from wesher.faults import CommandRefused
@@ -52,7 +53,7 @@ from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.saved_state import SavedState, parse_state, render_state
 from wesher.options import Contact, Route
 from wesher.owner.token_ranges import choose_range
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.node import Node
 from wesher.wire.envelope import GossipKey
 from wesher.wire.extensions import SignedStatement

@@ -26,8 +26,9 @@ from typing import Final
 
 from tests.sim.underlay import START, TODAY, Pipe, Underlay, Weather
 from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import Event
-from wesher.swim.io import CloseStream, Connect, Endpoint, SendDatagram, SendStream, StreamInput
+from wesher.swim.io import CloseStream, Connect, SendDatagram, SendStream, StreamInput
 from wesher.swim.member import Identity, Member
 from wesher.swim.node import Node
 from wesher.wire.keyring import Keyring

@@ -35,14 +35,14 @@ from wesher.agent.tunnels.peer_sync import RETRY_INTERVAL_S
 from wesher.mesh.backoff import MAX_DELAY_S
 from wesher.mesh.own_address import INITIAL_MOVE_DELAY_S
 from wesher.swim.config import SwimConfig, suspicion_timeout
-from wesher.swim.io import Endpoint
-from wesher.swim.members import MAX_CLOCK_SKEW_S
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.name_takeovers import TAKEOVER_TIMEOUT_S
 from wesher.wire.codec import encode
 from wesher.wire.extensions import KeyPhase, KeyRecord, encode_extensions
 from wesher.wire.limits import CLUSTER_KEY_SIZE, NONCE_SIZE
 from wesher.wire.messages import UserMessage
 from wesher.wire.packet import encrypt_packet
+from wesher.wire.timestamps import MAX_CLOCK_SKEW_S
 
 MESH: Final = SwimConfig.mesh()
 SPREAD: Final = 2 * MESH.push_pull_interval

@@ -20,7 +20,8 @@ from tests.sim.loop import VirtualLoop
 from tests.sim.network import SocketBuffer
 from tests.sim.underlay import Pipe, Underlay
 from wesher.host.addresses import IP_PKTINFO
-from wesher.swim.io import Endpoint, StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
 
 
 class Ports:

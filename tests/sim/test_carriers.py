@@ -14,7 +14,8 @@ from tests.sim.world.traffic import Traffic
 from wesher.agent import local_node
 from wesher.agent.tunnels import path_monitor
 from wesher.mesh.tunnel_silence import PATIENCE_S
-from wesher.swim.io import Endpoint, StreamData
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import StreamData
 from wesher.swim.stream_server import ADDRESS_CHECK_TIMEOUT_S
 from wesher.wire.carrier import HEADER
 

@@ -18,7 +18,7 @@ from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from tests.sim.world.wireguard import REJECT_AFTER_TIME_S
 from wesher.mesh.metadata import decode
 from wesher.mesh.unanswered import make_bitmap
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 
 HOUR_S, DAY_S, YEAR_S = 3600, 86_400, 365 * 86_400
 IDLE_S = REJECT_AFTER_TIME_S + 20

@@ -21,7 +21,7 @@ from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.relay import rendezvous
 from wesher.mesh.traversal.attempts import MIN_INTERVAL_S, PUNCH_REST_S, RETRY_DELAY_S, STABLE_S
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.traversal import Go, Located, Offer, Probe, Ready, TraversalMessage, encode_traversal
 
 IPV4, BOTH = (4,), (4, 6)

@@ -15,8 +15,8 @@ from tests.sim.world.meter import measure, start_idle_mesh
 from tests.sim.world.second_day import OFFICE, UNTIL_IDLE_S, World
 from tests.sim.world.traffic import Traffic
 from wesher.options import Route
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.idleness import IDLE_WATCH_S
-from wesher.swim.io import Endpoint
 from wesher.wire.messages import NodeState
 
 

@@ -14,7 +14,8 @@ from tests.sim.underlay import Pipe
 from tests.sim.virtual_system import virtual_system
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.metadata import encode as encode_meta
-from wesher.swim.io import Endpoint, StreamInput
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import StreamInput
 from wesher.wire.codec import encode
 from wesher.wire.keyring import Keyring
 from wesher.wire.messages import Ack, Alive, Ping

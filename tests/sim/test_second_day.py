@@ -23,7 +23,7 @@ from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.address.nat_detection import NatDetector
 from wesher.mesh.metadata import decode
 from wesher.mesh.paths import Paths
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 
 IPV4, IPV6, BOTH = (4,), (6,), (4, 6)
 

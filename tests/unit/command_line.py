@@ -18,7 +18,7 @@ from types import SimpleNamespace
 import pytest
 
 from wesher.advice import Setup, update_setup
-from wesher.agent.address import advertised
+from wesher.agent.address import advertised, lookup
 from wesher.check import start
 from wesher.cli import main as cli
 from wesher.host.addresses import InterfaceAddress
@@ -44,8 +44,8 @@ def set_addresses(monkeypatch: pytest.MonkeyPatch, *found: InterfaceAddress) -> 
     for module in (plan, start):
         monkeypatch.setattr(module, "InterfaceReader", lambda *_: reader)
     monkeypatch.setattr(plan, "find_default_route_sources", list)
-    monkeypatch.setattr(advertised, "find_default_route_sources", list)
-    monkeypatch.setattr(advertised, "find_source_address", lambda _: None)
+    monkeypatch.setattr(lookup, "find_default_route_sources", list)
+    monkeypatch.setattr(lookup, "find_source_address", lambda _: None)
     monkeypatch.setattr(advertised, "is_of_this_host", ours.__contains__)
 
 

@@ -32,7 +32,7 @@ from wesher.agent.keys.original import OriginalSearch
 from wesher.agent.leave import LeaveCommand
 from wesher.agent.problems import ProblemMonitor, put_causes_first
 from wesher.agent.signals import Signals
-from wesher.agent.state import StateFile
+from wesher.agent.state_file import StateFile
 from wesher.agent.subnets import Subnets
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession

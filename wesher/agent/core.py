@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from privhelper.owner import is_signed
 from wesher.agent.config import AgentConfig
 from wesher.agent.local_node import LocalNode, encode_own_metadata
-from wesher.agent.state import StartError, StateFile
+from wesher.agent.state_file import StartError, StateFile
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.session import HelperSession
 from wesher.caches import trim_caches

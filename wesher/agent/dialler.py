@@ -14,7 +14,7 @@ from typing import Final
 
 from privhelper.addressing import Address
 from wesher.options import Contact
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 
 HEAD_START_S: Final = 0.25
 """How long the cluster port is tried alone. RFC 8305 recommends this delay for the same choice between IP versions."""

@@ -17,7 +17,7 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.agent.state import StateFile
+from wesher.agent.state_file import StateFile
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.session import HelperSession
 from wesher.agent.waiting import wait_for_event
@@ -39,11 +39,11 @@ from wesher.mesh.metadata import (
 )
 from wesher.mesh.metadata_format_selection import MetaFormatSelector, read_go_format
 from wesher.mesh.ownership import Ownership
-from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.mesh.revocation_sources import RevocationSources
 from wesher.mesh.saved_state import LastState, SavedLocalNode, SavedState
+from wesher.mesh.statements import is_valid_peer_name
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import PushPullFinished, ViewQueryFinished
-from wesher.swim.io import Endpoint
 from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.version import VERSION

@@ -23,6 +23,7 @@ from wesher.faults import Fault, encode_names, read_fault
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.metadata import decode_or_none, is_hidden
 from wesher.mesh.saved_state import SavedState
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import (
     ClockSkewDetected,
     Event,
@@ -34,7 +35,6 @@ from wesher.swim.event import (
     NamesakeRefuted,
     PushPullFinished,
 )
-from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity, Member
 from wesher.text import escape_name
 from wesher.wire.messages import NodeState

@@ -37,7 +37,8 @@ from wesher.agent.api.server import ControlServer
 from wesher.agent.config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
 from wesher.agent.discovery.join import is_host_name
 from wesher.agent.signals import Signals
-from wesher.agent.state import StartError, StateFile, prepare_state, read_state
+from wesher.agent.state import prepare_state
+from wesher.agent.state_file import StartError, StateFile, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession, SessionError, open_session
 from wesher.host.addresses import InterfaceReader, read_interface_index

@@ -24,6 +24,7 @@ from wesher.agent.relay.queues import Envelope
 from wesher.host.addresses import IP_PKTINFO
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.demand import Demand
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.swim.event import Event, MemberJoined, PushPullFinished, TurnedAway, ViewQueryFinished
 from wesher.swim.io import (
     ALL_ON_LINK,
@@ -31,7 +32,6 @@ from wesher.swim.io import (
     Action,
     CloseStream,
     Connect,
-    Endpoint,
     SendDatagram,
     SendStream,
     StreamAccepted,
@@ -39,7 +39,6 @@ from wesher.swim.io import (
     StreamData,
     StreamEnded,
     StreamInput,
-    make_endpoint,
 )
 from wesher.swim.node import Node
 from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest

@@ -19,9 +19,9 @@ from typing import Final, NamedTuple, TypeVar
 
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
-from wesher.agent.address.advertised import choose_advertised_address, find_fixed_address
+from wesher.agent.address.lookup import choose_advertised_address, find_fixed_address
 from wesher.agent.config import AgentConfig
-from wesher.agent.state import EMPTY_STATE, StartError, StateFile, read_state
+from wesher.agent.state_file import EMPTY_STATE, StartError, StateFile, read_state
 from wesher.diagnosis.contacts import ContactResult, probe_contacts_as_agent
 from wesher.diagnosis.probes import ProbeSettings
 from wesher.host.addresses import InterfaceReader, is_of_this_host
@@ -41,10 +41,10 @@ from wesher.launcher.plan import (
 )
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.start_options import StartOptions, check_option_conflicts
+from wesher.mesh.address_answers import AddressAnswer, choose_answer, is_private_path, is_proxied
 from wesher.mesh.cluster_keys import ClusterKeys
-from wesher.mesh.nat import AddressAnswer, choose_answer, is_private_path, is_proxied
 from wesher.mesh.saved_state import SavedState
-from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.text import Colour, Line, format_columns, replace_unprintable
 from wesher.wire.extensions import AddressReport
 

@@ -1,80 +1,31 @@
-"""The daemon's status as the commands see it, and the types of its fields. docs/reference/json.md explains them.
+"""The daemon's status as the commands see it. docs/reference/json.md explains its fields.
 
 The command may be root while the agent is compromised, so every field has a type that can hold neither a shell command
-nor a control character (wesher/bounded_json.py). A class with a PATH is the whole answer to the request for that path.
+nor a control character (control/fields.py). A class with a PATH is the whole answer to the request for that path.
 
 Each class takes almost a millisecond to create, so those that `wesher status` can do without are in command_answers.py
 and public_answers.py.
 """
 
-import re
-from base64 import b64decode
-from collections.abc import Callable
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
-from typing import Annotated, ClassVar, Final, Literal
+from typing import ClassVar, Literal
 
-from privhelper.addressing import Network
-from wesher.faults import Diagnosis, Explanation, Fault, read_fault, read_reason
-from wesher.swim.endpoint import Endpoint
-from wesher.text import Name
-from wesher.wire.limits import MAX_NAME_BYTES
+from wesher.control.fields import (
+    Address,
+    Base64,
+    GossipAddress,
+    MemberName,
+    Port,
+    Problem,
+    PublicKey,
+    Reason,
+    State,
+    Subnet,
+    Version,
+    Word,
+)
+from wesher.faults import Diagnosis, Fault
 
-_read_port: Final = range(1 << 16).index
-"""Returns a number within its range unchanged, and raises ValueError for any other."""
-
-
-def _read_name(text: str) -> Name:
-    if len(text.encode("utf-8", "surrogateescape")) > MAX_NAME_BYTES:
-        raise ValueError("a name that is too long")
-    return Name(text)
-
-
-def _read_address(text: str) -> IPv4Address | IPv6Address:
-    if "%" in text:  # a zone can be arbitrary text
-        raise ValueError("an address with a zone")
-    return ip_address(text)
-
-
-def _read_network(text: str) -> Network:
-    network = ip_network(text)
-    if "%" in text or str(network) != text:  # a zone can be arbitrary text
-        raise ValueError("a subnet with a zone, or not in canonical form")
-    return network
-
-
-def _read_endpoint(text: str) -> Endpoint:
-    host, _, port = text.rpartition(":")
-    return Endpoint(_read_address(host.strip("[]")), _read_port(int(port)))
-
-
-def make_pattern_validator(pattern: str) -> Callable[[str], str]:
-    compiled = re.compile(pattern)
-
-    def read(text: str) -> str:
-        if compiled.fullmatch(text) is None:
-            raise ValueError(pattern)
-        return text
-
-    return read
-
-
-def read_base64(text: str) -> bytes:
-    return b64decode(text, validate=True)
-
-
-MemberName = Annotated[Name, _read_name]
-Address = Annotated[IPv4Address | IPv6Address, _read_address]
-Subnet = Annotated[Network, _read_network]
-GossipAddress = Annotated[Endpoint, _read_endpoint]
-Problem = Annotated[Diagnosis, read_fault]
-Reason = Annotated[Explanation, read_reason]
-Word = Annotated[str, make_pattern_validator("[a-z]{1,16}")]
-Version = Annotated[str, make_pattern_validator("(?:go )?[0-9A-Za-z.+~_-]{1,16}")]
-PublicKey = Annotated[str, make_pattern_validator("[0-9A-Za-z+/]{0,43}=?")]
-Base64 = Annotated[bytes, read_base64]
-Port = Annotated[int, _read_port]
-State = Literal["alive", "suspect", "failed", "left", "revoked", "absent"]
 PathReason = Literal[
     "over_tcp",  # for the tunnel itself, or the one to its relay
     "reachable", "punched",  # for a direct path; the others are those of mesh/traversal/attempts.py

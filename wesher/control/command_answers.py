@@ -6,13 +6,12 @@ from dataclasses import dataclass, field
 from typing import Annotated, ClassVar, Final, Literal
 
 from privhelper.addressing import Network
-from wesher.control.answers import (
+from wesher.control.answers import KnownMember, NodeStatus
+from wesher.control.fields import (
     Address,
     Base64,
     GossipAddress,
-    KnownMember,
     MemberName,
-    NodeStatus,
     Port,
     Problem,
     Reason,
@@ -61,13 +60,6 @@ def _validate_time(text: str) -> str:
     return text
 
 
-def _read_32_bytes(text: str) -> bytes:
-    if len(data := read_base64(text)) != 32:
-        raise ValueError("not 32 bytes")
-    return data
-
-
-Bytes32 = Annotated[bytes, _read_32_bytes]
 Fingerprint = Annotated[str, make_pattern_validator("[0-9a-f]{8}")]
 ClusterKey = Annotated[bytes, parse_cluster_key]
 Time = Annotated[str, _validate_time]
@@ -290,33 +282,6 @@ class TunnelEnds:
     PATH: ClassVar = "/tunnel"
 
     ends: tuple[End, End]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReportedRules:
-    """`RulesReport` in wesher/wire/extensions.py."""
-
-    digest: Bytes32
-    is_wide_open: bool
-    owners: tuple[Bytes32, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AskedMember:
-    """`rules` is None if it hasn't answered. `is_live` is what gossip says after the attempt."""
-
-    name: MemberName
-    is_live: bool
-    rules: ReportedRules | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RulesReports:
-    """What other members say about their access rules, for wesher-owner."""
-
-    PATH: ClassVar = "/rules"
-
-    members: tuple[AskedMember, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,21 +3,8 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from wesher.control.answers import (
-    Address,
-    ListedRoute,
-    ListedSubnet,
-    MemberName,
-    MeshCounts,
-    NamedMember,
-    PathReason,
-    Port,
-    Problem,
-    RefusedMember,
-    Subnet,
-    Version,
-    Word,
-)
+from wesher.control.answers import ListedRoute, ListedSubnet, MeshCounts, NamedMember, PathReason, RefusedMember
+from wesher.control.fields import Address, MemberName, Port, Problem, Subnet, Version, Word
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from wesher.control.answers import ListedPeer, NodeStatus
 from wesher.diagnosis.health import SESSION_LIFETIME_S
-from wesher.swim.io import is_private
+from wesher.swim.endpoint import is_private
 from wesher.text import Name
 
 

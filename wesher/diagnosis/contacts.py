@@ -17,7 +17,7 @@ from ipaddress import ip_address
 from typing import Final, Literal
 
 from privhelper.addressing import Address
-from wesher.control.answers import GossipAddress
+from wesher.control.fields import GossipAddress
 from wesher.diagnosis.probes import EndpointProbe, EndpointResult, OwnPort, ProbeSettings
 from wesher.diagnosis.unprivileged import call_unprivileged
 from wesher.dns.files import find_own_line
@@ -25,7 +25,7 @@ from wesher.faults import Diagnosis, Fault
 from wesher.host.addresses import is_of_this_host
 from wesher.host.users import Credentials
 from wesher.options import Contact
-from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.endpoint import Endpoint, make_endpoint
 
 _MAX_CONCURRENT_PROBES: Final = 16
 

@@ -55,7 +55,7 @@ from wesher.launcher.wireguard.link import find_route_interface, find_rules_in_f
 from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
 from wesher.messages import CommandError, UserError
 from wesher.options import Contact, describe_value, parse_join
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.text import Name, abbreviate_list
 
 MAX_EXAMINED_PEERS: Final = 4

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Annotated, Final, Literal, NamedTuple
 
-from wesher.control.answers import Subnet, make_pattern_validator
+from wesher.control.fields import Subnet, make_pattern_validator
 from wesher.faults import Fault
 from wesher.mesh.access_rules import ALL_PORTS, Ports, Rules, intersect_ports, is_wide_open, subtract_ports
 from wesher.options import NOBODY, join_ports, parse_interface

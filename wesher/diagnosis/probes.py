@@ -33,10 +33,10 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from types import TracebackType
 from typing import Final, Self
 
-from wesher.control.answers import Address, GossipAddress
 from wesher.control.command_answers import ErrorNumber
+from wesher.control.fields import Address, GossipAddress
 from wesher.launcher.sockets import bind
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.view_query import CALLBACK_TIMEOUT_S, make_view_query, read_address_report
 from wesher.wire.codec import encode
 from wesher.wire.errors import Reason, WireError

@@ -29,8 +29,8 @@ from wesher.control.daemon import Daemon
 from wesher.diagnosis.echo import measure_round_trip
 from wesher.faults import Diagnosis
 from wesher.messages import CommandError
-from wesher.swim.io import Endpoint
-from wesher.swim.round_trips import compute_lag
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.timing import compute_lag
 from wesher.text import Name
 
 ANSWER_TIMEOUT_S: Final = 1.0

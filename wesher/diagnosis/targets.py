@@ -33,7 +33,7 @@ from wesher.host.addresses import find_source_address
 from wesher.launcher.sandbox.egress import is_confined
 from wesher.messages import CommandError
 from wesher.options import DISCARD_PORT, Contact, parse_join
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.text import Name, abbreviate_list
 
 _ANSWER_TIMEOUT_S: Final = 3.0

@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final
 
 from privhelper.addressing import Network
 from wesher.bounded_json import parse_json, to_json
-from wesher.control.answers import Address, MemberName, State, Subnet, Version, make_pattern_validator, read_base64
+from wesher.control.fields import Address, MemberName, State, Subnet, Version, make_pattern_validator, read_base64
 from wesher.diagnosis.ingress import Ingress
 from wesher.options import parse_overlay_net
 from wesher.owner.encoding import parse_public_key

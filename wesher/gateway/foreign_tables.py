@@ -17,12 +17,11 @@ from wesher.gateway.foreign_rules import Chains, parse_nft
 from wesher.gateway.legacy_rules import HOOK_NAMES, LegacyTable, clear_counters, parse_legacy
 from wesher.gateway.rules import TABLE, get_family
 from wesher.host.files import read_text
+from wesher.host.netfilter import NETLINK_NETFILTER
 from wesher.host.programs import run_program
 from wesher.host.syscalls import exchange_socket_option
 from wesher.messages import UserError
 
-NETLINK_NETFILTER: Final = 12
-NFTABLES_GROUP: Final = 1 << 6  # NFNLGRP_NFTABLES
 NFTABLES: Final = 10 << 8  # the upper half of the type of each nftables message
 
 IPTABLES_TABLES: Final = ("filter", "mangle", "security")

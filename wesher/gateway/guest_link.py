@@ -36,7 +36,7 @@ from wesher.host.programs import find_own_command, run_program
 from wesher.host.systemd import has_systemd
 from wesher.messages import CommandError, UserError
 from wesher.options import GUESTS_FILE, parse_accepted_routes
-from wesher.swim.io import is_private
+from wesher.swim.endpoint import is_private
 
 SERVICE: Final = f"wg-quick@{GUESTS_INTERFACE}"
 _DROP_IN_DIR: Final = f"/etc/systemd/system/{SERVICE}.service.d"

@@ -30,12 +30,13 @@ from wesher.gateway import state
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.budget import Budget
 from wesher.gateway.exits import Exits
-from wesher.gateway.foreign_tables import NETLINK_NETFILTER, NFTABLES, NFTABLES_GROUP, ListingError, read_legacy_tables
+from wesher.gateway.foreign_tables import NFTABLES, ListingError, read_legacy_tables
 from wesher.gateway.health import judge, list_flows, read_plan_exits
 from wesher.gateway.rules import TABLE, Forwarding
 from wesher.gateway.settings import adopt_running_rules
 from wesher.gateway.system import VERSIONS, Tables, apply_forwarding, is_forwarding
 from wesher.gateway.upkeep import recording_verdicts
+from wesher.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
 from wesher.messages import UserError
 
 _MIN_PAUSE_S: Final = 0.5  # between two rounds, however many changes there are

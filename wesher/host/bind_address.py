@@ -16,7 +16,7 @@ from ipaddress import IPv4Address
 
 from privhelper.addressing import Address, is_foreign_unicast
 from wesher.host.addresses import InterfaceAddress, InterfaceKind
-from wesher.swim.io import is_private
+from wesher.swim.endpoint import is_private
 
 
 class NoAddress(Exception):

@@ -27,8 +27,8 @@ from typing import Final, TypeVar
 
 from privhelper.addressing import Address
 from privhelper.owner import revocation_statement
-from wesher.control.answers import Base64, GossipAddress
 from wesher.control.command_answers import ClusterKey, ContactAnswer
+from wesher.control.fields import Base64, GossipAddress
 from wesher.diagnosis.probes import OtherClusterKey, exchange
 from wesher.diagnosis.unprivileged import call_unprivileged
 from wesher.host.clock import seconds_since_2020
@@ -37,7 +37,7 @@ from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.metadata import decode_or_none, is_hidden, read_public_key
 from wesher.mesh.statements import read_chain
 from wesher.options import Contact
-from wesher.swim.io import Endpoint, is_private, make_endpoint
+from wesher.swim.endpoint import Endpoint, is_private, make_endpoint
 from wesher.swim.view_query import decode_user_state, make_view_query, read_reports
 from wesher.text import Name
 from wesher.wire.extensions import KeyRecord, TunnelRequest

@@ -26,10 +26,10 @@ from wesher.joining.self_signing import SelfSigning, check_expiry, settle_owners
 from wesher.joining.service import InstalledService
 from wesher.joining.settings import list_mesh_settings, merge_settings
 from wesher.joining.token import Invitation
-from wesher.mesh.new_names import MAX_DEFERRAL_S
 from wesher.messages import CommandError, warn
 from wesher.options import Contact, list_shared_contacts
 from wesher.settings.changes import SETTABLE, check_value
+from wesher.swim.timing import MAX_DEFERRAL_S
 from wesher.text import Name
 
 WAIT_S: Final = 60.0

@@ -24,7 +24,7 @@ from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
 from wesher.mesh.saved_state import SavedState
 from wesher.messages import CommandError
 from wesher.options import Contact
-from wesher.swim.io import is_private
+from wesher.swim.endpoint import is_private
 from wesher.text import abbreviate_list
 
 

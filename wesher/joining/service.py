@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from wesher.agent.state import EMPTY_STATE, StateFile
+from wesher.agent.state_file import EMPTY_STATE, StateFile
 from wesher.control.answers import NodeStatus
 from wesher.control.client import ControlSocketError, DaemonNotRunning, get
 from wesher.control.daemon import Daemon

@@ -16,7 +16,7 @@ from wesher.host.instance import SETTINGS_FILE, read_variables
 from wesher.joining.token import Invitation
 from wesher.messages import CommandError
 from wesher.options import DAEMON_OPTIONS, OPTIONS_BY_NAME, describe_value
-from wesher.settings.file import JOIN_MARK
+from wesher.settings.changes import JOIN_MARK
 
 _OPTIONS: Final = {option.env_var: option for option in DAEMON_OPTIONS}
 

@@ -24,14 +24,14 @@ from nacl.bindings import crypto_scalarmult_base
 from privhelper.addressing import Network
 from privhelper.names import Admission
 from privhelper.record import NAMES_LINE_BYTES, Record
-from wesher.agent.state import read_state_bytes
+from wesher.agent.state_file import read_state_bytes
 from wesher.host.reader import call_in_reader, delegate
 from wesher.host.users import Credentials
 from wesher.launcher.keys import locate_node_key, read_node_key
 from wesher.launcher.node_name import RecordedName, act_as_owner, read_record, record_name
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.blocking import locate_names_record
-from wesher.mesh.ownership import find_approved_name
+from wesher.mesh.own_certificate import find_approved_name
 from wesher.mesh.saved_state import StateError, parse_state
 from wesher.messages import UserError
 from wesher.options import parse_node_name

@@ -22,8 +22,7 @@ from privhelper.access import DELETE_ELEMENTS, DELETE_TABLE, commit, encode_tabl
 from privhelper.addressing import Network
 from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, nested
 from wesher.host.files import read_text
-
-NETLINK_NETFILTER: Final = 12
+from wesher.host.netfilter import NETLINK_NETFILTER
 
 # Messages
 _NEWTABLE, _GETTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0xA00, 0xA01, 0xA03, 0xA06, 0xA08

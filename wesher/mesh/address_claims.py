@@ -20,13 +20,9 @@ future merely makes the claim newer."""
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
 
 from wesher.mesh.metadata import PINNED_ATTEMPT, AddressClaim
-from wesher.swim.members import MAX_VALID_TIME_S, MIN_VALID_TIME_S
-
-MAX_HANDSHAKE_AGE_S: Final = 180.0
-"""WireGuard does not use the keys of an older handshake, so the tunnel may no longer work."""
+from wesher.wire.timestamps import MAX_VALID_TIME_S, MIN_VALID_TIME_S
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,9 +39,9 @@ from hashlib import sha256
 from typing import Final
 
 from wesher.mesh.metadata import FINGERPRINT_SIZE
-from wesher.swim.members import is_ahead_of_clock
 from wesher.wire.extensions import KeyPhase, KeyRecord
 from wesher.wire.limits import CLUSTER_KEY_SIZE
+from wesher.wire.timestamps import is_ahead_of_clock
 
 MIN_GRACE_S: Final = 60
 """A member may not get a new key until its next push/pull, and must still understand the others in the meantime."""

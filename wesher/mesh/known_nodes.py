@@ -27,11 +27,11 @@ from typing import Final
 from privhelper.addressing import Address
 from wesher.mesh.cluster_keys import fingerprint
 from wesher.mesh.metadata import is_hidden, is_revoked, is_transient, read_overlay_addr
-from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.mesh.saved_state import LastState, SavedNode
+from wesher.mesh.statements import is_valid_peer_name
 from wesher.swim.member import Member
-from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.wire.messages import NodeState
+from wesher.wire.timestamps import MIN_VALID_TIME_S
 
 MIN_SEARCH_S: Final = 3600
 """A run searches this long before it forgets anybody. The time may have expired while this node was switched off, and

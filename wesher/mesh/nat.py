@@ -21,31 +21,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from enum import IntEnum, auto
 from ipaddress import ip_address
 from typing import NamedTuple
 
 from privhelper.addressing import Address
+from wesher.mesh.address_answers import (
+    AddressAnswer,
+    Distance,
+    choose_answer,
+    is_private_path,
+    is_proxied,
+    measure_distance,
+)
 from wesher.mesh.saved_state import SavedLocalNode
-from wesher.swim.io import is_private, is_same_link
+from wesher.swim.endpoint import is_private, is_same_link
 from wesher.swim.member import Identity
 from wesher.wire.extensions import AddressReport, AddressRequest
-
-
-class Distance(IntEnum):
-    """How far away a member is, nearest first."""
-
-    PRIVATE_LINK = auto()  # a private address on this node's link
-    ROUTED = auto()  # a private address on another link
-    PUBLIC_LINK = auto()  # a public address on this node's link
-    INTERNET = auto()
-
-
-class AddressAnswer(NamedTuple):
-    """A member's report, and the address at which that member was asked."""
-
-    asked: Address
-    report: AddressReport
 
 
 class Advertisement(NamedTuple):
@@ -167,19 +158,6 @@ def _hide(findings: Findings, own: Address, facts: Facts) -> Decision:
     return Decision(replace(findings, is_dialled=False), Advertisement(facts.overlay_addr, own, is_hidden=True))
 
 
-def choose_answer(
-    answers: Iterable[AddressAnswer], own: Address, is_of_this_host: Callable[[Address], bool]
-) -> AddressAnswer:
-    """Return the answer that counts for a host with the address `own`."""
-
-    def rank(answer: AddressAnswer) -> tuple[Distance, bool, bool]:
-        distance = measure_distance(answer.asked, own)
-        sees_translation = distance is Distance.ROUTED and not is_of_this_host(answer.report.source)
-        return distance, sees_translation, answer.report.is_reached
-
-    return max(answers, key=rank)
-
-
 def is_final(
     answer: AddressAnswer, farthest: Distance, own: Address, is_of_this_host: Callable[[Address], bool]
 ) -> bool:
@@ -189,12 +167,6 @@ def is_final(
     if not (asked.version == own.version == 4 and report.is_reached and measure_distance(asked, own) is farthest):
         return False
     return farthest is not Distance.ROUTED or not is_of_this_host(report.source)
-
-
-def measure_distance(ip: Address, own: Address) -> Distance:
-    if is_private(ip):
-        return Distance.PRIVATE_LINK if is_same_link(ip, own) else Distance.ROUTED
-    return Distance.PUBLIC_LINK if is_same_link(ip, own) else Distance.INTERNET
 
 
 def is_conclusive(asked: Address, report: AddressReport, identity: Identity, *, has_other_port: bool = False) -> bool:
@@ -208,14 +180,3 @@ def is_conclusive(asked: Address, report: AddressReport, identity: Identity, *, 
         return is_private(identity.endpoint.ip) or not identity.is_reached
     is_refused = not report.is_reached and report.source != identity.own_ip and identity.is_former_ip(report.source)
     return not (is_refused or is_private_path(asked, report))
-
-
-def is_private_path(asked: Address, report: AddressReport) -> bool:
-    """Return whether a request to a public address arrived from a private one. The member is then a neighbour, and
-    doesn't see the address that a cloud translates."""
-    return is_private(report.source) and not is_private(asked)
-
-
-def is_proxied(asked: Address, report: AddressReport, own: Address) -> bool:
-    """Return whether the member seems to have called back a proxy of its own, instead of the host at `own`."""
-    return is_private_path(asked, report) and report.source != own and not report.is_reached

@@ -12,14 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from math import ceil
-from typing import Final
 
 from privhelper.protocol import Peer
 from wesher.mesh.peer_status import PeerStatus
-
-MAX_DEFERRAL_S: Final = 8.0
-"""A name is written after this long even if its tunnel doesn't work. It is enough to repeat a lost handshake, or to
-give up a direct path for a relay."""
+from wesher.swim.timing import MAX_DEFERRAL_S
 
 
 class NewNames:

@@ -18,7 +18,7 @@ from wesher.mesh.metadata import PINNED_ATTEMPT, AddressClaim, read_overlay_addr
 from wesher.mesh.peer_selection import Policy, make_peer
 from wesher.mesh.saved_state import SavedState
 from wesher.swim.member import Member
-from wesher.swim.members import MIN_VALID_TIME_S, compute_max_valid_time, is_in_future
+from wesher.wire.timestamps import MIN_VALID_TIME_S, compute_max_valid_time, is_in_future
 
 if TYPE_CHECKING:
     from random import Random

@@ -17,19 +17,20 @@ the clock is corrected. For the same reason, a node whose own token has expired 
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address, Network
+from privhelper.addressing import Address
 from privhelper.options import Pinned
 from privhelper.owner import Proof, get_prefix_length, is_certified, is_signed
 from privhelper.protocol import Peer
 from privhelper.rules import is_low_order, needs_certificate
 from wesher.mesh.metadata import is_revoked
+from wesher.mesh.own_certificate import find_approved_name
 from wesher.mesh.saved_state import MAX_NODES
 from wesher.mesh.statements import (
+    MAX_WRONG_SIGNATURES,
     Certificate,
     Statements,
     Token,
@@ -48,10 +49,6 @@ from wesher.wire.extensions import (
 from wesher.wire.knock import ApprovalRequest
 from wesher.wire.limits import MAX_SENT_STATEMENTS
 
-MAX_WRONG_SIGNATURES: Final = 100
-"""After this many statements that no owner has signed, the rest of a batch is ignored, because each check costs 0.1 ms.
-An honest member sends such statements only if it has different owners."""
-
 MAX_EXPIRED_CALLERS: Final = 3  # they are only for a message
 
 MAX_VERIFIED: Final = 8192
@@ -59,36 +56,6 @@ MAX_VERIFIED: Final = 8192
 
 MAX_PUSHED_APPROVALS: Final = 8
 """Approvals that are sent to a member which lacks them, per push/pull. It gets the rest with its own next one."""
-
-
-def has_token_certificate(saved: Sequence[SignedStatement], net: Network) -> bool:
-    """Return whether a token that isn't revoked has signed one of a state file's statements. It has then admitted this
-    node, because those of other nodes are never saved."""
-    statements = Statements(saved)
-    keys = tuple(token.public_key for token in statements.tokens)
-    return any(is_signed(keys, net, one.chain[0].statement, one.chain[0].signature) for one in statements.certificates)
-
-
-def find_approved_name(
-    saved: Sequence[SignedStatement],
-    public_key: bytes,
-    owners: tuple[bytes, ...],
-    net: Network,
-    token_names: Container[str] | None = None,
-) -> str:
-    """Return the name for which an owner, or else a token, has signed this WireGuard key, or "". The `saved` statements
-    come from the agent, so their signatures are checked. With `token_names`, a token only counts for one of those."""
-    decoded = {signed: read_statement(signed) for signed in saved}
-    own = [one for one in decoded.values() if isinstance(one, Certificate) and one.public_key == public_key]
-    tokens = [signed for signed, one in decoded.items() if isinstance(one, Token)]
-    chains = (
-        read_chain((*one.chain, token))
-        for one in own
-        if token_names is None or one.name in token_names
-        for token in tokens
-    )
-    offered = itertools.islice(filter(None, itertools.chain(own, chains)), MAX_WRONG_SIGNATURES)
-    return next((one.name for one in offered if is_certified(owners, net, one.as_peer())), "")
 
 
 class Ownership:

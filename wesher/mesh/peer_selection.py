@@ -29,7 +29,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from dataclasses import dataclass, replace
 from typing import Final
 
-from privhelper.addressing import MAX_NAME, Address
+from privhelper.addressing import Address
 from privhelper.options import Pinned
 from privhelper.owner import PROOF, get_prefix_length
 from privhelper.protocol import LEARNED, Peer
@@ -37,6 +37,7 @@ from privhelper.rules import HostsVerdict, PeerVerdict, add_suffix, judge_peer, 
 from wesher.faults import Fault
 from wesher.mesh.address_claims import Claimant
 from wesher.mesh.metadata import AddressClaim, MetaError, MetaFault, NodeMeta, decode, decode_or_none
+from wesher.mesh.statements import is_valid_peer_name
 from wesher.swim.member import Member
 from wesher.text import escape_name
 
@@ -321,11 +322,6 @@ def build_peer(name: str, endpoint: Address, meta: NodeMeta, pinned: Pinned) -> 
     endpoint = LEARNED if endpoint == meta.overlay_addr else endpoint
     certificate = (meta.certificate or b"").ljust(PROOF.size, b"\0") if pinned.owners else b""
     return Peer(meta.public_key, endpoint, meta.overlay_addr, name, certificate)
-
-
-def is_valid_peer_name(name: str) -> bool:
-    """Return whether the helper's protocol accepts `name`."""
-    return 0 < len(name) <= MAX_NAME and name.isascii() and name.isprintable() and " " not in name
 
 
 def _is_acceptable(peer: Peer, policy: Policy) -> bool:

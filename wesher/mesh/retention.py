@@ -29,9 +29,10 @@ from typing import Final
 from privhelper.options import Pinned
 from privhelper.protocol import Peer
 from wesher.mesh.metadata import decode_or_none
-from wesher.mesh.peer_selection import build_peer, get_unique_attributes, is_valid_peer_name
+from wesher.mesh.peer_selection import build_peer, get_unique_attributes
 from wesher.mesh.saved_state import LastState, SavedNode
-from wesher.swim.io import make_endpoint
+from wesher.mesh.statements import is_valid_peer_name
+from wesher.swim.endpoint import make_endpoint
 from wesher.swim.member import Member
 from wesher.swim.name_takeovers import TAKEOVER_TIMEOUT_S
 from wesher.wire.messages import NodeState

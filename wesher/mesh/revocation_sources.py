@@ -16,12 +16,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 
 from wesher.mesh.metadata import decode_or_none
+from wesher.mesh.saved_state import RevocationSource
 from wesher.mesh.statements import read_chain
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.swim.event import PushPullFinished
-from wesher.swim.io import Endpoint, make_endpoint
 
 MAX_SOURCES: Final = 16
 VISIT_INTERVAL_S: Final = 15.0
@@ -30,11 +31,6 @@ SOURCES_PER_VISIT: Final = 2
 MAX_MISSED_VISITS: Final = 3
 """Visits in a row at which a member's former address may be silent. One counts only if the member then answers at its
 new address, so that being offline doesn't."""
-
-
-class RevocationSource(NamedTuple):
-    public_key: bytes
-    endpoint: Endpoint
 
 
 def find_revocation_source(event: PushPullFinished) -> RevocationSource | None:

@@ -26,14 +26,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any, NoReturn, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar, cast
 
 from wesher.bounded_json import check_limits
 from wesher.caches import cache_per_node
 from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
 from wesher.mesh.metadata import FINGERPRINT_SIZE, MetaFormat, is_valid_attempt
-from wesher.mesh.revocation_sources import RevocationSource
-from wesher.swim.io import make_endpoint
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.wire.extensions import KeyPhase, SignedStatement
 from wesher.wire.limits import CLUSTER_KEY_SIZE
 
@@ -71,6 +70,11 @@ class LastState(Enum):
     FAILED = "failed"
     LEFT = "left"
     REVOKED = "evicted"  # by an owner, so it never comes back; the value is part of the file format
+
+
+class RevocationSource(NamedTuple):
+    public_key: bytes
+    endpoint: Endpoint
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from hashlib import blake2b
 from ipaddress import ip_address, ip_network
 from typing import Final
 
-from privhelper.addressing import Address, Network
+from privhelper.addressing import MAX_NAME, Address, Network
 from privhelper.owner import (
     CERTIFICATE,
     EXPIRING_TOKEN,
@@ -35,9 +35,13 @@ from privhelper.owner import (
 from privhelper.protocol import Peer
 from wesher.caches import cache_per_node
 from wesher.mesh.metadata import EXPIRY_SIZE, decode_or_none
-from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.wire.extensions import Chain, SignedStatement
 from wesher.wire.limits import DIGEST_SIZE
+
+MAX_WRONG_SIGNATURES: Final = 100
+"""After this many statements that no owner has signed, the rest of a batch is ignored, because each check costs 0.1 ms.
+An honest member sends such statements only if it has different owners."""
+
 
 _KEY_BYTES: Final = 32
 
@@ -103,6 +107,11 @@ class Certificate:
     def as_peer(self) -> Peer:
         """Return a peer to check the signatures on. Its endpoint means nothing."""
         return Peer(self.public_key, self.address, self.address, self.name, self.proof)
+
+
+def is_valid_peer_name(name: str) -> bool:
+    """Return whether the helper's protocol accepts `name`."""
+    return 0 < len(name) <= MAX_NAME and name.isascii() and name.isprintable() and " " not in name
 
 
 def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token | None:

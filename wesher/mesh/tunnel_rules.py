@@ -28,7 +28,7 @@ from wesher.mesh.path_mtu import NarrowPaths
 from wesher.mesh.path_order import LEARNED_PATH, Path, Reach, Relays, choose_first_path, list_carriers, list_paths
 from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, PATIENCE_S, Silence, Verdict
-from wesher.swim.io import is_private
+from wesher.swim.endpoint import is_private
 
 FIRST_PACKET_SPREAD_PER_PEER_S: Final = 0.005
 """What each peer adds to the longest random delay of a first packet, which spreads a thousand handshakes over 5 s. A

@@ -22,9 +22,9 @@ from privhelper.owner import revocation_statement, token_statement, wrap_stateme
 from wesher.host.clock import seconds_since_2020
 from wesher.messages import CommandError
 from wesher.options import parse_name_pattern, parse_seconds
-from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.wire.extensions import SignedStatement
 from wesher.wire.limits import SIGNATURE_SIZE
+from wesher.wire.timestamps import MIN_VALID_TIME_S
 
 SEED_SIZE: Final = 32
 MAX_EXPIRY: Final = 2**32 - 1  # in 2156

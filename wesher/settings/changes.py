@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple
 
 from wesher.launcher.start_options import OptionConflict, StartOptions, build_pinned, check_option_conflicts
 from wesher.options import DAEMON_OPTIONS, FALSE_VALUES, HELPER_OPTIONS, NO_RULES, TRUE_VALUES, Option, check_subnets
-from wesher.settings.file import JOIN_MARK
 from wesher.settings.mistakes import refuse_mistakes
 
 _NEEDS_DROP_IN: Final = "it needs a drop-in for the service; see docs/reference/services.md"
@@ -38,6 +37,10 @@ _TAILSCALE_NAMES: Final = {"advertise-routes": "routes", "hostname": "node-name"
 
 _PLAIN_VALUE: Final = re.compile(r"[\w%*+,./:=@\[\]-]*", re.ASCII)
 """What systemd, a shell and `docker run --env-file` all read the same way without quotes."""
+
+JOIN_MARK: Final = "# Written by wesher join: "
+"""Starts the comment that precedes, and repeats, each line of `wesher join`."""
+
 
 _FILE_MARK: Final = "# Set by a mesh file:"
 """Starts the comment that lists the variables which go back to their defaults once the mesh file lacks them. It is in

@@ -16,7 +16,7 @@ from privhelper.addressing import Address
 from privhelper.netlink import Netlink, attributes, connect
 from wesher.host.addresses import find_source_address, is_of_this_host
 from wesher.host.files import read_text
-from wesher.launcher.nftables import NETLINK_NETFILTER
+from wesher.host.netfilter import NETLINK_NETFILTER
 from wesher.launcher.wireguard.link import find_route_interface
 from wesher.launcher.wireguard.trusted_links import is_trusted
 

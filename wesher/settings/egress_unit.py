@@ -15,7 +15,7 @@ from typing import Final, NoReturn
 
 from privhelper.netlink import connect
 from privhelper.service_manager import ServiceManager
-from wesher.gateway.foreign_tables import NETLINK_NETFILTER, NFTABLES_GROUP
+from wesher.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
 from wesher.host.systemd import Service, read_command, read_service
 from wesher.host.users import resolve_agent_user
 from wesher.launcher.nftables import delete_if_present, has_table

@@ -14,13 +14,9 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Final
 
 from wesher.host.files import prepare_file, read_text, sync_directory, umask
 from wesher.host.instance import Instance
-
-JOIN_MARK: Final = "# Written by wesher join: "
-"""Starts the comment that precedes, and repeats, each line of `wesher join`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from privhelper.options import AccessRule
-from wesher.agent.state import EMPTY_STATE, StateFile
+from wesher.agent.state_file import EMPTY_STATE, StateFile
 from wesher.control.answers import NodeStatus
 from wesher.control.command_answers import MemberList
 from wesher.control.daemon import Daemon
@@ -27,7 +27,7 @@ from wesher.launcher.start_options import StartOptions
 from wesher.launcher.wireguard.blocking import has_record
 from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
 from wesher.mesh.metadata import check_room_for_token
-from wesher.mesh.ownership import has_token_certificate
+from wesher.mesh.own_certificate import has_token_certificate
 from wesher.mesh.saved_state import SavedState, StateError
 from wesher.messages import CommandError, NeedsForce, UserError
 from wesher.options import GUESTS_FILE, NOBODY, NODE_NAME_OPTION, describe_value

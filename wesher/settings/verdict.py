@@ -22,7 +22,7 @@ from wesher.diagnosis.proof import prove_tunnels
 from wesher.faults import Fault
 from wesher.messages import UserError
 from wesher.settings.clients import Client, find_route
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.text import Name, abbreviate_list
 
 NAMESAKE_FAULTS: Final = frozenset((Fault.NAME_TAKEN, Fault.TOKEN_NAME_TAKEN, Fault.NAME_SHARED, Fault.KEY_SHARED))

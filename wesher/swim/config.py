@@ -9,7 +9,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-PROFILES: Final = ("mesh", "lan", "wan")  # the names of the profiles, the default first
+from wesher.swim.timing import PROFILES
 
 PUSH_PULL_SCALE_THRESHOLD: Final = 32
 """The largest mesh in which push/pulls keep their base interval (memberlist's pushPullScaleThreshold)."""

@@ -23,10 +23,10 @@ from enum import Enum, auto
 from typing import Final
 
 from wesher.swim.member import Member
-from wesher.swim.members import MIN_VALID_TIME_S, is_in_future
 from wesher.wire.extensions import ForgetMessage
 from wesher.wire.limits import MAX_FORGET_MESSAGES
 from wesher.wire.messages import NodeState
+from wesher.wire.timestamps import MIN_VALID_TIME_S, is_in_future
 
 FORGET_MESSAGE_TTL_S: Final = 86_400
 """Seconds for which a forget message is valid. A node that was offline for longer never receives it."""

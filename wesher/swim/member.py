@@ -7,7 +7,8 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
 from wesher.caches import cache_per_node
-from wesher.swim.io import ALL_ON_LINK, Endpoint, make_endpoint
+from wesher.swim.endpoint import Endpoint, make_endpoint
+from wesher.swim.io import ALL_ON_LINK
 from wesher.wire.limits import VSN
 from wesher.wire.messages import Alive, Dead, NodeState, Ping, PushNodeState
 

@@ -17,6 +17,7 @@ from wesher.swim.address_change import MOVE_S, AddressChange
 from wesher.swim.admission import AdmissionControl
 from wesher.swim.config import SwimConfig
 from wesher.swim.ended_incarnations import EndedIncarnations
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.swim.event import (
     ClockSkewDetected,
     Event,
@@ -33,17 +34,8 @@ from wesher.swim.event import (
     UnsignedNodeIgnored,
 )
 from wesher.swim.forgetting import ForgetDecision, ForgetStore, decide_forget, make_forget_message
-from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Identity, Member
-from wesher.swim.members import (
-    Decision,
-    Members,
-    can_take_over_name,
-    decide_alive,
-    decide_dead,
-    decide_suspect,
-    is_ahead_of_clock,
-)
+from wesher.swim.members import Decision, Members, can_take_over_name, decide_alive, decide_dead, decide_suspect
 from wesher.swim.name_takeovers import NameTakeovers
 from wesher.swim.outbox import Outbox
 from wesher.swim.probe import Probe, ProbeFailed, ProbePurpose, ProbeStep, ProbeSucceeded, StreamPing
@@ -52,6 +44,7 @@ from wesher.swim.push_pull import is_protocol_compatible
 from wesher.swim.suspicion import Suspicion
 from wesher.wire.extensions import ForgetMessage
 from wesher.wire.messages import Alive, Dead, NodeState, PushPull, Suspect
+from wesher.wire.timestamps import is_ahead_of_clock
 
 INCARNATION_RESET_MARGIN_S: Final = 600
 """How far this node's incarnation may exceed `compute_max_valid_time` before it is reset to the current time. Clock

@@ -26,6 +26,7 @@ from wesher.swim.address_book import MAX_MISSED_PINGS, AddressBook
 from wesher.swim.admission import AdmissionControl
 from wesher.swim.config import SwimConfig, push_pull_interval
 from wesher.swim.ended_incarnations import EndedIncarnations
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import (
     AddressesChanged,
     Event,
@@ -38,7 +39,7 @@ from wesher.swim.event import (
     StatementsReceived,
 )
 from wesher.swim.forgetting import ForgetStore
-from wesher.swim.io import ALL_ON_LINK, Action, Correspondent, Endpoint, StreamInput
+from wesher.swim.io import ALL_ON_LINK, Action, Correspondent, StreamInput
 from wesher.swim.leaving import LeaveBroadcast
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members, Subset

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Final
 from wesher.swim.address_book import AddressBook
 from wesher.swim.broadcast import BroadcastQueue
 from wesher.swim.config import SwimConfig, retransmit_limit
-from wesher.swim.io import Action, Correspondent, Endpoint, SendDatagram, SendStream
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import Action, Correspondent, SendDatagram, SendStream
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
 from wesher.swim.push_pull import hash_members, make_push_pull

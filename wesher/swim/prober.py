@@ -17,8 +17,9 @@ from wesher.swim.address_book import MAX_MISSED_PINGS, AddressBook
 from wesher.swim.admission import AdmissionControl
 from wesher.swim.awareness import Awareness
 from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.swim.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
-from wesher.swim.io import Correspondent, Endpoint, make_endpoint
+from wesher.swim.io import Correspondent
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
 from wesher.swim.outbox import Outbox

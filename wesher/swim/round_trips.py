@@ -7,16 +7,7 @@ grow by the member's *lag*, the part of its round trip that exceeds the usual on
 
 from __future__ import annotations
 
-from typing import Final
-
-USUAL_ROUND_TRIP_S: Final = 0.3
-
-MAX_LAG_S: Final = 2.0
-"""Limits how long somebody who delays acks can put off the detection of a failure."""
-
-
-def compute_lag(round_trip_s: float) -> float:
-    return min(max(0.0, round_trip_s - USUAL_ROUND_TRIP_S), MAX_LAG_S)
+from wesher.swim.timing import compute_lag
 
 
 class RoundTrips:

@@ -12,14 +12,10 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address
 from typing import TYPE_CHECKING, Final
 
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import ReportRequested, StatementsReceived
 from wesher.swim.forgetting import ForgetStore
-from wesher.swim.io import (
-    CloseStream,
-    Connect,
-    Endpoint,
-    StreamAccepted,
-)
+from wesher.swim.io import CloseStream, Connect, StreamAccepted
 from wesher.swim.member import Identity, Member
 from wesher.swim.outbox import Outbox
 from wesher.swim.rate_limit import RateLimit

@@ -12,7 +12,8 @@ from math import inf
 from typing import Final
 
 from wesher.swim.config import SwimConfig
-from wesher.swim.io import Endpoint, StreamAccepted
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import StreamAccepted
 from wesher.swim.member import Member
 from wesher.swim.probe import Probe
 from wesher.swim.view_query import ReportRequest

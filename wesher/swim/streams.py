@@ -13,19 +13,18 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.swim.event import PushPullFinished, StatementsReceived, TurnedAway, ViewQueryFinished
 from wesher.swim.io import (
     CONNECTION_REFUSED,
     CloseStream,
     Connect,
     Correspondent,
-    Endpoint,
     StreamAccepted,
     StreamConnected,
     StreamData,
     StreamEnded,
     StreamInput,
-    make_endpoint,
 )
 from wesher.swim.member import Identity
 from wesher.swim.outbox import Outbox

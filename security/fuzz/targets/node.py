@@ -22,19 +22,12 @@ from typing import Final
 
 from security.fuzz.tape import Tape
 from security.fuzz.targets.packet import RING
-from wesher.swim.config import PROFILES, SwimConfig
-from wesher.swim.io import (
-    Connect,
-    Endpoint,
-    SendDatagram,
-    SendStream,
-    StreamAccepted,
-    StreamConnected,
-    StreamData,
-    StreamEnded,
-)
+from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import Connect, SendDatagram, SendStream, StreamAccepted, StreamConnected, StreamData, StreamEnded
 from wesher.swim.member import Identity
 from wesher.swim.node import Node
+from wesher.swim.timing import PROFILES
 from wesher.swim.view_query import HANDSHAKE_REQUEST, make_handshake_reports
 from wesher.wire.codec import encode
 from wesher.wire.extensions import Handshake

@@ -21,7 +21,8 @@ from tests.sim.sockets import Ports, UdpSocket, address
 from tests.sim.world.internet import Conntrack, Internet, Packet, Site
 from wesher.host.addresses import IP_PKTINFO, InterfaceAddress
 from wesher.options import DISCARD_PORT
-from wesher.swim.io import Endpoint, StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
 
 if TYPE_CHECKING:
     from tests.sim.world.wireguard import WireGuard

@@ -22,7 +22,7 @@ from tests.sim.world.host import TUNNEL_INDEX, Host
 from tests.sim.world.internet import Packet
 from wesher.host.clock import EPOCH_2020
 from wesher.mesh.peer_status import PeerStatus
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 
 REKEY_AFTER_TIME_S: Final = 120.0
 REJECT_AFTER_TIME_S: Final = 180.0

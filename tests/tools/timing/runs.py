@@ -19,8 +19,9 @@ from typing import Final
 from tests.sim.network import Host, VirtualNetwork
 from tests.sim.underlay import FIRST_REPEAT, Party, Pipe
 from wesher.swim.config import SwimConfig, push_pull_interval
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import MemberGone, MemberJoined, MemberSuspected
-from wesher.swim.io import Endpoint, StreamInput
+from wesher.swim.io import StreamInput
 from wesher.wire import packet
 
 SIZE: Final = 100

@@ -19,7 +19,8 @@ from wesher.mesh.metadata_format_selection import MetaFormatSelector
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.revocation_sources import RevocationSources
 from wesher.mesh.saved_state import SavedNode, SavedState
-from wesher.swim.io import Connect, Endpoint
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import Connect
 from wesher.swim.node import Node
 
 TODAY = 217_000_000

@@ -29,7 +29,7 @@ from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.mesh.saved_state import SavedState
 from wesher.mesh.statements import Certificate, read_chain
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire import codec
 from wesher.wire.envelope import NONCE_SIZE, GossipKey
 from wesher.wire.extensions import SignedStatement

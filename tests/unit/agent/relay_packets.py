@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from itertools import count
 
 from wesher.agent.relay.forwarding import PacketRelay
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 
 PORT = 51820
 

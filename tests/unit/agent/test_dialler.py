@@ -13,7 +13,7 @@ import pytest
 from wesher.agent import dialler as dialler_module
 from wesher.agent.dialler import MAX_ADDRESSES_PER_CONTACT, Dialler
 from wesher.options import Contact
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 
 HOST = ip_address("127.0.0.1")
 

@@ -9,8 +9,8 @@ from typing import Any
 from tests.unit.agent.fake_local_node import Transport
 from tests.unit.swim.single_node import make_node_with
 from tests.unit.swim.virtual_network import START, endpoint, make_node
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import MemberJoined, PushPullFinished, ViewQueryFinished
-from wesher.swim.io import Endpoint
 from wesher.swim.member import Member
 from wesher.wire.extensions import AddressRequest
 from wesher.wire.messages import NodeState

@@ -22,8 +22,8 @@ from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.metadata import encode as encode_meta
 from wesher.mesh.saved_state import SavedNode
 from wesher.options import Contact, parse_join
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import PushPullFinished
-from wesher.swim.io import Endpoint
 from wesher.wire.codec import encode
 from wesher.wire.messages import Alive
 from wesher.wire.packet import encrypt_packet

@@ -23,8 +23,8 @@ from wesher.host.clock import monotonic
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint, install_key
 from wesher.mesh.metadata import AddressClaim, MetaFormat, decode, encode
 from wesher.mesh.saved_state import LastState, SavedNode
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import PushPullFinished, ViewQueryFinished
-from wesher.swim.io import Endpoint
 
 FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in range(1, 4))
 

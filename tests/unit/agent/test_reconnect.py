@@ -20,8 +20,8 @@ from wesher.mesh.backoff import RetrySchedule
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.mesh.statements import Statements
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import PushPullFinished
-from wesher.swim.io import Endpoint
 from wesher.wire.codec import encode
 from wesher.wire.messages import Alive
 from wesher.wire.packet import encrypt_packet

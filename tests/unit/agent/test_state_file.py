@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.ci import skip_but_in_ci
-from wesher.agent.state import StateFile
+from wesher.agent.state_file import StateFile
 from wesher.mesh.cluster_keys import ClusterKeys, advance_time, fingerprint, install_key, use_key
 from wesher.mesh.metadata import MetaFormat
 from wesher.mesh.saved_state import (
@@ -90,7 +90,7 @@ def test_a_failed_save_keeps_the_old_file(path, monkeypatch, call):
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patched:
-        patched.setattr(f"wesher.agent.state.os.{call}", fail)
+        patched.setattr(f"wesher.agent.state_file.os.{call}", fail)
         with pytest.raises(OSError, match="No space left"):
             file.save(NEW)
     assert StateFile(str(path)).load() == OLD
@@ -284,8 +284,8 @@ def test_a_new_file_is_synced_before_its_rename_and_the_directory_after_it(path,
         steps.append(f"rename to {os.path.basename(target)}")
         rename(source, target)
 
-    monkeypatch.setattr("wesher.agent.state.os.fsync", record_fsync)
-    monkeypatch.setattr("wesher.agent.state.os.rename", record_rename)
+    monkeypatch.setattr("wesher.agent.state_file.os.fsync", record_fsync)
+    monkeypatch.setattr("wesher.agent.state_file.os.rename", record_rename)
     file.save(OLD)
     copied = ["sync file", f"rename to {path.name}.old-1", "sync directory"]
     assert steps == [*copied, "sync file", f"rename to {path.name}", "sync directory"]

@@ -21,8 +21,9 @@ from wesher.agent.transport import GossipTransport
 from wesher.host.clock import monotonic
 from wesher.launcher.sockets import bind
 from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import Event, LeaveFinished, MemberGone, MemberJoined, PushPullFinished
-from wesher.swim.io import Connect, Endpoint
+from wesher.swim.io import Connect
 from wesher.swim.member import Identity
 from wesher.swim.node import Node
 from wesher.wire.codec import encode

@@ -19,7 +19,7 @@ from tests.unit.cli.fake_member import FakeMember
 from tests.unit.cli.saved_state import KEY, KEY_ONLY, KEY_TEXT, save
 from tests.unit.command_line import set_addresses, subprocess_run
 from tests.unit.ports import find_free_port
-from wesher.agent.address import advertised
+from wesher.agent.address import lookup
 from wesher.check.checks import run_checks
 from wesher.cli import main as cli
 from wesher.diagnosis import firewall
@@ -140,7 +140,7 @@ def test_the_announced_address_is_the_one_that_leads_to_the_contacts(get_finding
     monkeypatch.setattr(plan, "find_default_route_sources", lambda: [here])
     text = "0.0.0.0 is bound, 192.168.1.10 is advertised (the best address is on eth0)"
     assert get_findings("address") == [("ok", text)]
-    monkeypatch.setattr(advertised, "find_source_address", lambda _: there)
+    monkeypatch.setattr(lookup, "find_source_address", lambda _: there)
     text = "0.0.0.0 is bound, 10.1.0.10 is advertised (the route to the other nodes uses it)"
     assert get_findings("address", "--join", "127.0.0.1") == [("ok", text)]
 

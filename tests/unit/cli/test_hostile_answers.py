@@ -20,7 +20,7 @@ from tests.unit.cli.fake_daemon import serving
 from tests.unit.command_line import Run
 from wesher.bounded_json import WrongForm, parse_json, to_json
 from wesher.cli.main import cli
-from wesher.control import answers, command_answers
+from wesher.control import answers, command_answers, rules_reports
 from wesher.joining.token import decode_token
 
 TRAPS = (
@@ -47,7 +47,7 @@ EXAMPLES = (
 )
 """Valid texts. Each type accepts at least one of them."""
 
-DECLARED = vars(answers) | vars(command_answers)
+DECLARED = vars(answers) | vars(command_answers) | vars(rules_reports)
 KINDS = {kind.PATH: kind for kind in DECLARED.values() if is_dataclass(kind) and hasattr(kind, "PATH")}
 
 COMMAND_PATHS = (
@@ -178,7 +178,7 @@ def test_each_field_is_checked(path: str) -> None:
 
 def show_texts(value: Any) -> Iterator[str]:
     """Yield the text of each field, as a command would print it."""
-    if type(value).__module__ in (answers.__name__, command_answers.__name__):
+    if type(value).__module__ in (answers.__name__, command_answers.__name__, rules_reports.__name__):
         yield from (text for field in fields(value) for text in show_texts(getattr(value, field.name)))
     elif type(value) is tuple:
         yield from (text for one in value for text in show_texts(one))

@@ -8,7 +8,7 @@ from typing import Any
 from wesher.control.command_answers import Tunnel
 from wesher.diagnosis.probes import EndpointResult
 from wesher.faults import read_reason
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 
 DESK: Any = {"name": "desk", "gossip_addr": "10.1.2.4:7946", "overlay_addr": "10.1.2.4"}
 

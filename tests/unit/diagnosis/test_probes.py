@@ -18,7 +18,7 @@ from wesher.diagnosis.probes import EndpointProbe, OwnPort, ProbeSettings, excha
 from wesher.faults import Fault
 from wesher.joining import mesh_view
 from wesher.options import Contact
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.codec import encode
 from wesher.wire.keyring import Keyring
 from wesher.wire.messages import ErrorReply, Ping

@@ -19,7 +19,7 @@ from wesher.control.command_answers import Tunnel
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.proof import infer_packet_arrival, measure_connect_times, prove_tunnels
 from wesher.messages import CommandError
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.text import Name
 
 HOST = ip_address("127.0.0.1")

@@ -17,7 +17,7 @@ from wesher.diagnosis.probes import EndpointResult
 from wesher.diagnosis.proof import Proof
 from wesher.diagnosis.steps import LocalTests, StepState, TunnelFacts, broken, examine, find_cause, format_steps, good
 from wesher.faults import Fault, read_reason
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.text import Name
 
 TESTS = LocalTests(

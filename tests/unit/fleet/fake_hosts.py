@@ -21,7 +21,7 @@ from nacl.public import PrivateKey
 
 from privhelper.addressing import Address, Network, derive
 from privhelper.owner import is_signed
-from wesher.control import command_answers
+from wesher.control import rules_reports
 from wesher.diagnosis.ingress import Ingress
 from wesher.fleet import protocol
 from wesher.fleet.key_proof import prove_possession
@@ -133,14 +133,14 @@ class FakeHost:
                 yield member
         yield from self.others
 
-    def _ask_member(self, name: Name) -> command_answers.AskedMember:
+    def _ask_member(self, name: Name) -> rules_reports.AskedMember:
         report = None
         if (other := self.network.hosts.get(name.raw)) and name.raw not in self.lost:
             rules = tuple(parse_rules(other.settings.get("WESHER_ALLOW", "")))
             digest, is_wide_open = access_rules.digest_rules(rules), access_rules.is_wide_open(rules)
-            report = command_answers.ReportedRules(digest=digest, is_wide_open=is_wide_open, owners=other.owners)
+            report = rules_reports.ReportedRules(digest=digest, is_wide_open=is_wide_open, owners=other.owners)
         is_live = any(one.name == name and one.is_live for one in self._list_members())
-        return command_answers.AskedMember(name=name, is_live=is_live, rules=report)
+        return rules_reports.AskedMember(name=name, is_live=is_live, rules=report)
 
     def run(self, words: list[str], data: bytes) -> Outcome:
         self.received.append(data)
@@ -260,7 +260,7 @@ class FakeHost:
                     name=Name(self.name), address=self.address, public_key=self.key if self.owners else None
                 )
             case protocol.AskMembers():
-                return command_answers.RulesReports(members=(*map(self._ask_member, request.names),))
+                return rules_reports.RulesReports(members=(*map(self._ask_member, request.names),))
         return Done()
 
     @property

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from wesher.mesh.address_claims import Claimant
 from wesher.mesh.metadata import PINNED_ATTEMPT, AddressClaim
-from wesher.swim.members import MAX_VALID_TIME_S, MIN_VALID_TIME_S
+from wesher.wire.timestamps import MAX_VALID_TIME_S, MIN_VALID_TIME_S
 
 TODAY = 200_000_000
 

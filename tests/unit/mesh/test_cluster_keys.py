@@ -31,8 +31,8 @@ from wesher.mesh.cluster_keys import (
     replace_all_keys,
     use_key,
 )
-from wesher.swim.members import MAX_CLOCK_SKEW_S
 from wesher.wire.extensions import KeyPhase, KeyRecord
+from wesher.wire.timestamps import MAX_CLOCK_SKEW_S
 
 NOW = 216_000_000
 DAY = 86_400

@@ -9,11 +9,10 @@ from itertools import permutations
 import pytest
 
 from privhelper.addressing import Address
+from wesher.mesh.address_answers import AddressAnswer, Distance
 from wesher.mesh.nat import (
-    AddressAnswer,
     Advertisement,
     Decision,
-    Distance,
     Facts,
     Findings,
     is_conclusive,

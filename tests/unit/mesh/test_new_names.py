@@ -8,8 +8,9 @@ from ipaddress import ip_address
 
 from privhelper.protocol import Peer
 from tests.unit.real_helper import Helper, make_peer
-from wesher.mesh.new_names import MAX_DEFERRAL_S, NewNames
+from wesher.mesh.new_names import NewNames
 from wesher.mesh.peer_status import PeerStatus
+from wesher.swim.timing import MAX_DEFERRAL_S
 
 A, B = (Peer(name.encode() * 32, ip_address("44.0.0.1"), ip_address("10.0.0.1"), name) for name in "ab")
 

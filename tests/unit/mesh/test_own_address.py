@@ -26,8 +26,8 @@ from wesher.mesh.own_address import (
     restore_address_claim,
 )
 from wesher.mesh.saved_state import SavedLocalNode, SavedState
-from wesher.swim.members import MAX_CLOCK_SKEW_S, MIN_VALID_TIME_S
 from wesher.wire.messages import NodeState
+from wesher.wire.timestamps import MAX_CLOCK_SKEW_S, MIN_VALID_TIME_S
 
 TODAY = 200_000_000
 

@@ -13,8 +13,9 @@ from privhelper.owner import is_signed
 from tests.lab.owned_nodes import OWNER, Keys, make_keys, make_ownership
 from tests.lab.owner import NET, Owner
 from wesher.mesh import ownership as module
-from wesher.mesh.ownership import MAX_WRONG_SIGNATURES, Ownership, find_approved_name, has_token_certificate
-from wesher.mesh.statements import read_advertised_certificate, read_chain, read_statement
+from wesher.mesh.own_certificate import find_approved_name, has_token_certificate
+from wesher.mesh.ownership import Ownership
+from wesher.mesh.statements import MAX_WRONG_SIGNATURES, read_advertised_certificate, read_chain, read_statement
 from wesher.wire.extensions import SignedStatement
 
 SECOND, STRANGER, TOKEN = Owner(b"\2" * 32), Owner(b"\3" * 32), Owner(b"\4" * 32)

@@ -16,13 +16,14 @@ from wesher.mesh.revocation_sources import (
     MAX_MISSED_VISITS,
     MAX_SOURCES,
     VISIT_INTERVAL_S,
-    RevocationSource,
     RevocationSources,
     find_revocation_source,
 )
+from wesher.mesh.saved_state import RevocationSource
 from wesher.swim.address_book import AddressBook
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import PushPullFinished
-from wesher.swim.io import Connect, Endpoint
+from wesher.swim.io import Connect
 from wesher.swim.stream_table import MAX_STREAMS
 from wesher.wire.codec import encode
 from wesher.wire.messages import Dead, NodeState, PushNodeState

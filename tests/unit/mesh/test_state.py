@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 from wesher.mesh import metadata as node_meta
 from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
 from wesher.mesh.metadata import MetaFormat
-from wesher.mesh.revocation_sources import RevocationSource
 from wesher.mesh.saved_state import (
     MAX_NODES,
     MAX_STATE_FILE_BYTES,
     LastState,
+    RevocationSource,
     SavedLocalNode,
     SavedNode,
     SavedState,
@@ -27,7 +27,7 @@ from wesher.mesh.saved_state import (
     parse_state,
     render_state,
 )
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.extensions import KeyPhase, SignedStatement
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "mesh"

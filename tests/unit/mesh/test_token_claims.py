@@ -9,7 +9,7 @@ from tests.lab.owner import Owner
 from wesher.mesh import metadata
 from wesher.mesh.peer_selection import Policy, select_peers
 from wesher.swim.member import Member
-from wesher.swim.members import MIN_VALID_TIME_S
+from wesher.wire.timestamps import MIN_VALID_TIME_S
 
 
 def test_an_approved_node_keeps_its_address_against_any_claim_of_a_tokens_node() -> None:

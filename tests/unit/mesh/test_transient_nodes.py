@@ -20,7 +20,8 @@ from wesher.agent.discovery.discovery import list_last_known_contacts
 from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS, AdvertisedSubnet
 from wesher.mesh.known_nodes import FORGET_TRANSIENT_AFTER_S, KnownNodes
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, check_room_for_token, encode, is_transient
-from wesher.mesh.ownership import Ownership, has_token_certificate
+from wesher.mesh.own_certificate import has_token_certificate
+from wesher.mesh.ownership import Ownership
 from wesher.swim.member import Identity, Member
 from wesher.swim.node import Node
 from wesher.wire.keyring import Keyring

@@ -13,7 +13,7 @@ from tests.unit.cli.shown import read
 from tests.unit.cli.status_answers import peer, status
 from tests.unit.cli.test_set import path  # noqa: F401 - a fixture
 from tests.unit.command_line import Run
-from wesher.agent.state import StateFile
+from wesher.agent.state_file import StateFile
 from wesher.cli.setup import set as command
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon

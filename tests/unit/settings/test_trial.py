@@ -22,7 +22,7 @@ from wesher.settings import trial, verdict
 from wesher.settings.clients import Client, list_clients, parse_clients
 from wesher.settings.file import SettingsFile
 from wesher.settings.verdict import Observation, find_regression
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.text import Name
 
 OVERLAY, PUBLIC = ip_address("10.0.0.1"), ip_address("192.0.2.1")

@@ -10,10 +10,11 @@ from typing import Final
 
 from tests.unit.swim.virtual_network import KEY, PORT, START, endpoint, make_node
 from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import (
     Event,
 )
-from wesher.swim.io import CloseStream, Connect, Endpoint, SendDatagram, SendStream
+from wesher.swim.io import CloseStream, Connect, SendDatagram, SendStream
 from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.wire.codec import encode

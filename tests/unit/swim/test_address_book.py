@@ -21,8 +21,9 @@ from tests.unit.swim.single_node import (
     wait_for_ping,
 )
 from tests.unit.swim.virtual_network import PORT, START, endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import AddressesChanged, PushPullFinished
-from wesher.swim.io import Endpoint, StreamConnected, StreamData, StreamEnded
+from wesher.swim.io import StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
 from wesher.wire.extensions import AddressRequest
 from wesher.wire.messages import Ack, Alive, Dead, Ping, PushPull

@@ -28,7 +28,8 @@ from tests.unit.swim.single_node import (
 )
 from tests.unit.swim.virtual_network import PORT, START, TODAY, VirtualNetwork, endpoint, make_node
 from wesher.swim.address_change import LEAVE_PROPAGATION_S, RESEND_INTERVAL_S, AddressChange
-from wesher.swim.config import PROFILES, SwimConfig
+from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import (
     AddressesChanged,
     LeaveFinished,
@@ -37,9 +38,10 @@ from wesher.swim.event import (
     MemberJoined,
     NameConflictDetected,
 )
-from wesher.swim.io import ALL_ON_LINK, Connect, Endpoint, StreamAccepted, StreamData
+from wesher.swim.io import ALL_ON_LINK, Connect, StreamAccepted, StreamData
 from wesher.swim.member import Identity
 from wesher.swim.node import Node
+from wesher.swim.timing import PROFILES
 from wesher.wire.codec import encode
 from wesher.wire.messages import Ack, Alive, Dead, Message, NodeState, Ping, Suspect
 

@@ -22,8 +22,8 @@ from tests.unit.swim.single_node import (
 )
 from tests.unit.swim.virtual_network import START, endpoint
 from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import make_endpoint
 from wesher.swim.event import NameConflictDetected
-from wesher.swim.io import make_endpoint
 from wesher.swim.node import Node
 from wesher.wire.messages import Ack, Dead, NodeState, Ping, Suspect
 

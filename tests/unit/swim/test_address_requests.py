@@ -8,7 +8,8 @@ import pytest
 
 from tests.unit.swim.single_node import HERE, discard_output, make_node_with, stream, take_stream_actions
 from tests.unit.swim.virtual_network import PORT, START, endpoint
-from wesher.swim.io import CONNECTION_REFUSED, Endpoint, StreamAccepted, StreamConnected, StreamData, StreamEnded
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import CONNECTION_REFUSED, StreamAccepted, StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
 from wesher.swim.view_query import make_view_query, read_address_report
 from wesher.wire.extensions import AddressReport, AddressRequest, encode_extensions

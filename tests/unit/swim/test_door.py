@@ -15,8 +15,9 @@ from security.fuzz.targets import door as attack
 from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, TODAY, Keys, Machine, Network, make_keys
 from tests.lab.owner import Owner
 from wesher.diagnosis.probes import _encode_padded_ping
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import PushPullFinished, ReportRequested, StatementsReceived, TurnedAway, ViewQueryFinished
-from wesher.swim.io import ALL_ON_LINK, Endpoint
+from wesher.swim.io import ALL_ON_LINK
 from wesher.swim.view_query import make_view_query, read_address_report
 from wesher.wire.codec import decode_stream_message, encode
 from wesher.wire.envelope import Envelope, measure_overhead

@@ -25,12 +25,12 @@ from wesher.swim.event import MemberForgotten, MemberGone, MemberJoined
 from wesher.swim.forgetting import FORGET_MESSAGE_TTL_S, ForgetDecision, ForgetStore, decide_forget, is_expired
 from wesher.swim.io import StreamAccepted, StreamData
 from wesher.swim.member import Member
-from wesher.swim.members import MAX_TIMESTAMP_SKEW_S, MAX_VALID_TIME_S, MIN_VALID_TIME_S
 from wesher.swim.node import Node
 from wesher.wire.codec import encode
 from wesher.wire.extensions import ForgetMessage, encode_extensions
 from wesher.wire.limits import MAX_FORGET_MESSAGES
 from wesher.wire.messages import Ack, Dead, NodeState, PushPull, Suspect, UserMessage
+from wesher.wire.timestamps import MAX_TIMESTAMP_SKEW_S, MAX_VALID_TIME_S, MIN_VALID_TIME_S
 
 NOW = TODAY
 FORGET_B = ForgetMessage("b", NOW)

@@ -26,7 +26,8 @@ from tests.unit.swim.single_node import (
     wait_for_ping,
 )
 from tests.unit.swim.virtual_network import START, TODAY, endpoint
-from wesher.swim.io import Endpoint, StreamAccepted, StreamConnected, StreamData, StreamEnded
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
 from wesher.swim.probe import ProbePurpose
 from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, NodeState, Ping, PushPull, Suspect

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.swim.member import Member
 from wesher.swim.members import Members, Subset
 from wesher.wire.messages import Alive, NodeState

@@ -19,12 +19,13 @@ from tests.unit.swim.single_node import (
     take_packets,
 )
 from tests.unit.swim.virtual_network import KEY, PORT, START, VirtualNetwork, endpoint
-from wesher.swim.config import PROFILES, SwimConfig, suspicion_timeout
+from wesher.swim.config import SwimConfig, suspicion_timeout
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import LeaveFinished, MemberGone, MemberJoined, NameConflictDetected
-from wesher.swim.io import Endpoint
 from wesher.swim.member import Member
 from wesher.swim.name_takeovers import MAX_TAKEOVERS, TAKEOVER_TIMEOUT_S, WAITING_TAKEOVER_TIMEOUT_S, NameTakeovers
 from wesher.swim.node import Node
+from wesher.swim.timing import PROFILES
 from wesher.wire.codec import encode
 from wesher.wire.messages import Ack, Alive, Dead, NodeState, Ping
 

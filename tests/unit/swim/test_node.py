@@ -28,7 +28,8 @@ from tests.unit.swim.single_node import (
     wait_for_ping,
 )
 from tests.unit.swim.virtual_network import PORT, START, TODAY, endpoint, make_node
-from wesher.swim.io import Connect, Endpoint, SendDatagram, StreamAccepted, StreamConnected, StreamData, StreamEnded
+from wesher.swim.endpoint import Endpoint
+from wesher.swim.io import Connect, SendDatagram, StreamAccepted, StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
 from wesher.wire.codec import encode
 from wesher.wire.keyring import Keyring

@@ -7,8 +7,8 @@ import pytest
 from tests.unit.swim.single_node import HERE, STRANGER, alive, find_member, make_node_with, sealed
 from tests.unit.swim.virtual_network import START, TODAY, make_node
 from wesher.swim.event import ClockSkewDetected, MemberGone, UnknownNodeGone
-from wesher.swim.members import MAX_CLOCK_SKEW_S
 from wesher.wire.messages import Dead, Suspect
+from wesher.wire.timestamps import MAX_CLOCK_SKEW_S
 
 LIMIT = TODAY + MAX_CLOCK_SKEW_S
 

@@ -19,7 +19,7 @@ from tests.unit.swim.single_node import (
     take_packets,
 )
 from tests.unit.swim.virtual_network import PORT, START, endpoint
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.node import Node
 from wesher.swim.prober import MAX_PROXIED_PINGS
 from wesher.wire.messages import Ack, IndirectPing, Nack, Ping

@@ -24,8 +24,9 @@ from tests.unit.swim.single_node import (
     wait_for_ping,
 )
 from tests.unit.swim.virtual_network import KEY, PORT, START, endpoint, make_node
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import MemberSuspected, PingMissed, PingsMissed
-from wesher.swim.io import CloseStream, Connect, Endpoint, SendDatagram, SendStream, StreamConnected, StreamData
+from wesher.swim.io import CloseStream, Connect, SendDatagram, SendStream, StreamConnected, StreamData
 from wesher.swim.node import Node
 from wesher.wire.messages import Ack, Dead, IndirectPing, Nack, NodeState, Ping, Suspect
 from wesher.wire.packet import decrypt_packet

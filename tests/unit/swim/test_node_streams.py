@@ -19,15 +19,9 @@ from tests.unit.swim.single_node import (
     take_stream_actions,
 )
 from tests.unit.swim.virtual_network import KEY, PORT, START, endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import KeyRecordReceived, MemberJoined, NameConflictDetected, PushPullFinished
-from wesher.swim.io import (
-    Endpoint,
-    SendStream,
-    StreamAccepted,
-    StreamConnected,
-    StreamData,
-    StreamEnded,
-)
+from wesher.swim.io import SendStream, StreamAccepted, StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
 from wesher.swim.stream_table import MAX_STREAMS
 from wesher.swim.view_query import read_member_digest

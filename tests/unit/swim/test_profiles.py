@@ -10,7 +10,8 @@ import pytest
 
 from tests.tools.timing.measurements import FILE, MAIN
 from tests.tools.timing.runs import LATE, ROUND_TRIP
-from wesher.swim.config import PROFILES, SwimConfig, suspicion_timeout
+from wesher.swim.config import SwimConfig, suspicion_timeout
+from wesher.swim.timing import PROFILES
 
 MEMBERLIST_VALUES = {
     #                             lan    wan

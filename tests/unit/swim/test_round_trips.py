@@ -24,7 +24,8 @@ from tests.unit.swim.virtual_network import START, endpoint
 from wesher.swim.event import ViewQueryFinished
 from wesher.swim.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
 from wesher.swim.io import StreamConnected
-from wesher.swim.round_trips import MAX_LAG_S, USUAL_ROUND_TRIP_S, RoundTrips
+from wesher.swim.round_trips import RoundTrips
+from wesher.swim.timing import MAX_LAG_S, USUAL_ROUND_TRIP_S
 from wesher.swim.view_query import CALLBACK_TIMEOUT_S, CONNECT_TIMEOUT_S, HANDSHAKE_REQUEST
 from wesher.wire.extensions import AddressRequest, HandshakeRequest
 from wesher.wire.messages import Ack, NodeState, Ping

@@ -7,15 +7,10 @@ from itertools import product
 import pytest
 
 from wesher.swim.member import Member
-from wesher.swim.members import (
-    MAX_CLOCK_SKEW_S,
-    Decision,
-    decide_alive,
-    decide_dead,
-    decide_suspect,
-)
+from wesher.swim.members import Decision, decide_alive, decide_dead, decide_suspect
 from wesher.wire.limits import VSN
 from wesher.wire.messages import Alive, Dead, NodeState, Suspect
+from wesher.wire.timestamps import MAX_CLOCK_SKEW_S
 
 TODAY = 200_000_000
 KNOWN_INCARNATION = TODAY + MAX_CLOCK_SKEW_S - 1

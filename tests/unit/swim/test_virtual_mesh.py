@@ -15,6 +15,7 @@ from tests.sim.network import HIDDEN
 from tests.sim.underlay import nothing_is_cut
 from tests.unit.swim.virtual_network import START, Host, VirtualNetwork, Weather, endpoint
 from wesher.swim.config import SwimConfig
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import (
     LeaveFinished,
     MemberGone,
@@ -24,7 +25,6 @@ from wesher.swim.event import (
     NameConflictDetected,
     PushPullFinished,
 )
-from wesher.swim.io import Endpoint
 from wesher.swim.stream_server import DEFERRED_REPLY_DELAY_S
 from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, NodeState, PushPull
 from wesher.wire.packet import decrypt_packet

@@ -7,29 +7,28 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from ipaddress import ip_address
 from random import Random
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.agent.address.choice import Host, choose_address
+from wesher.agent.address.choice import CurrentAddress
+from wesher.agent.address.lookup import choose_advertised_address, find_better_address, find_fixed_address
 from wesher.agent.config import AgentConfig
 from wesher.agent.dialler import Dialler
 from wesher.agent.discovery.join import resolve
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.faults import Fault
-from wesher.host.addresses import InterfaceReader, find_default_route_sources, find_source_address, is_of_this_host
-from wesher.host.bind_address import encode_address, find_vpn_interfaces, list_usable_addresses
+from wesher.host.addresses import InterfaceReader, find_default_route_sources, is_of_this_host
 from wesher.host.clock import monotonic
 from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, Backoff
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import is_hidden
-from wesher.mesh.saved_state import SavedNode, SavedState
-from wesher.swim.io import Endpoint, is_private, make_endpoint
+from wesher.mesh.saved_state import SavedState
+from wesher.swim.endpoint import Endpoint, is_private
 from wesher.swim.member import Identity
 from wesher.swim.node import Node
 
@@ -58,22 +57,6 @@ async def with_advertised_address(config: AgentConfig, interfaces: InterfaceRead
     return replace(config, advertised_addr=advertised)
 
 
-def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: SavedState) -> tuple[bytes, str] | None:
-    """Return the address to advertise and the reason for it, or None if the choice depends on the members.
-
-    An address that the user has set comes with an empty reason. Otherwise the last run's address is kept if the host
-    still has it: members know this node by it, and Go 0.2.6 refuses a new one for a minute, even after a leave."""
-    if config.is_address_fixed:
-        return config.advertised_addr, ""
-    if saved.local_node is None and saved.meta_format:  # the Go wesher's state; it chose by the same rules
-        return config.advertised_addr, "the Go wesher advertised this address"
-    if saved.local_node is None or not saved.local_node.gossip_addr:
-        return None
-    last = Identity("", encode_address(ip_address(saved.local_node.gossip_addr)), 0, is_reached=True)
-    is_replaced = find_better_address(config, interfaces, last, (), ()) is not None
-    return None if is_replaced else (last.addr, "the other nodes know this address")
-
-
 async def resolve_contacts(config: AgentConfig, dialler: Dialler | None = None) -> list[Endpoint]:
     """Return the addresses in --join that resolve in time, with port 0, and tell `dialler` about them."""
     found: list[Endpoint] = []
@@ -88,48 +71,12 @@ async def resolve_contacts(config: AgentConfig, dialler: Dialler | None = None) 
     return found
 
 
-def choose_advertised_address(
-    config: AgentConfig, interfaces: InterfaceReader, saved: SavedState, contacts: Sequence[Endpoint]
-) -> tuple[bytes, str]:
-    """Return the address from which this host reaches the contacts, or else the saved members, and the reason. If the
-    address in `config` is just as good, return that with an empty reason.
-
-    A node whose address was translated stays with that IP version. It still answers at its public address, so the
-    members would refuse another one."""
-    guess, nodes = Identity("", config.advertised_addr, 0), saved.nodes
-    if saved.local_node is not None and saved.local_node.translated_addr:
-        version = ip_address(saved.local_node.translated_addr).version
-        contacts = [contact for contact in contacts if contact.ip.version == version]
-        nodes = tuple(node for node in nodes if ip_address(node.gossip_addr).version == version)
-    found = find_better_address(config, interfaces, guess, contacts, nodes)
-    return (guess.addr, "") if found is None else (encode_address(found), "the route to the other nodes uses it")
-
-
-def find_better_address(
-    config: AgentConfig,
-    interfaces: InterfaceReader,
-    identity: Identity,
-    live: Sequence[Endpoint],
-    remembered: Sequence[SavedNode],
-) -> Address | None:
-    """Return the address to advertise instead of `identity`'s, or None if that should stay or there is no other. `live`
-    holds the endpoints of live members, or at startup those of --join."""
-    advertised = identity.endpoint.ip
-    found, default_sources = interfaces.read(), find_default_route_sources()
-    is_held = advertised in [entry.address for entry in found]
-    entries = list_usable_addresses(
-        found, default_sources, config.bind_iface or None, wants_private=is_private(advertised)
-    )
-    if config.bind_iface:  # rebinding takes a restart, so a brief loss of IPv4 doesn't justify switching to IPv6
-        entries = [entry for entry in entries if entry.address.version == advertised.version]
-        if advertised in [entry.address for entry in entries]:
-            return None
-    usable, vpns = [entry.address for entry in entries], find_vpn_interfaces(found)
-    direct = [entry.address for entry in entries if entry.interface not in vpns or entry.address not in default_sources]
-    host = Host(usable, direct or usable, find_source_address)
-    others = [make_endpoint(ip_address(node.gossip_addr).packed, 0) for node in remembered]
-    better = choose_address(identity, host, live, others, is_held=is_held)
-    return None if better == advertised else better
+def describe_address(identity: Identity) -> CurrentAddress:
+    """Return what the rules need of `identity`. Behind NAT, they only choose the local address."""
+    if identity.local_ip is not None:
+        return CurrentAddress(identity.local_ip, is_reached=True)
+    former_ips = [one.ip for one in identity.former_endpoints]
+    return CurrentAddress(identity.endpoint.ip, identity.is_reached, identity.other_reached_ip, former_ips)
 
 
 class AddressAdvertiser:
@@ -183,12 +130,10 @@ class AddressAdvertiser:
         """Update `problem`, and switch to a better address once several checks in a row have found it, since the old
         one may come back. While members still reach the old one, the number of checks is random, or every node on a
         renumbered network would move in the same second."""
-        identity, config = self._node.identity, self._config
-        if identity.local_ip is not None:
-            identity = Identity("", encode_address(identity.local_ip), identity.port, is_reached=True)
-        advertised = identity.endpoint.ip
+        current, config = describe_address(self._node.identity), self._config
+        advertised = current.ip
         is_held = is_of_this_host(advertised)
-        is_reached = is_held and identity.is_reached
+        is_reached = is_held and current.is_reached
         found = None
         # A reachable IPv4 address is kept. While nothing changes, only every third check compares all addresses.
         is_final = is_reached and advertised.version == 4 and not advertised.is_link_local
@@ -196,7 +141,7 @@ class AddressAdvertiser:
         if config.is_advertised_addr_automatic and is_due and not is_final:
             others = self._node.get_live_others()
             live = [one.endpoint for one in others if not is_hidden(one.endpoint.ip, one.meta)]
-            found = find_better_address(config, self._interfaces, identity, live, self._known_nodes.nodes)
+            found = find_better_address(config, self._interfaces, current, live, self._known_nodes.nodes)
         self.problem = Fault.ADDRESS_LOST.encode(advertised) if self._is_own and not (is_held or found) else ""
         self._confirmations = self._confirmations + 1 if found == self._replacement else 1
         self._replacement = found

@@ -19,8 +19,7 @@ from itertools import islice
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.swim.io import Endpoint, is_private, is_same_link
-from wesher.swim.member import Identity
+from wesher.swim.endpoint import Endpoint, is_private, is_same_link
 
 MAX_ROUTE_LOOKUPS: Final = 32
 """The kernel is asked for the source address towards at most this many members."""
@@ -35,26 +34,36 @@ class Host:
     find_source: Callable[[Address], Address | None]  # returns the source address of packets to a destination
 
 
+@dataclass(frozen=True, slots=True)
+class CurrentAddress:
+    """The advertised address, and where members have reached this node."""
+
+    ip: Address
+    is_reached: bool = False
+    other_reached_ip: Address | None = None
+    former_ips: Collection[Address] = ()
+
+
 def choose_address(
-    identity: Identity, host: Host, live: Sequence[Endpoint], remembered: Sequence[Endpoint], *, is_held: bool
+    current: CurrentAddress, host: Host, live: Sequence[Endpoint], remembered: Sequence[Endpoint], *, is_held: bool
 ) -> Address | None:
-    """Return the address to advertise instead of `identity`'s, or None if that should stay or there is no other.
+    """Return the address to advertise instead of the `current` one, or None if that should stay or there is no other.
 
     `is_held` says whether the host still has that address. `live` holds the endpoints of live members, or at startup
     those of --join, and `remembered` those from the state file."""
-    advertised = identity.endpoint.ip
+    advertised = current.ip
     if advertised not in host.usable:
         best = find_best_source((live, remembered), host.find_source, host.direct, version=advertised.version)
         found = best or next(iter(host.direct), None)
         # While a public address works, a private one cannot replace it, as distant members couldn't reach it.
         return None if found and is_held and is_private(found) and not is_private(advertised) else found
-    untried = [address for address in host.direct if not identity.is_former_ip(address)]
-    if (ipv4 := _find_ipv4(advertised, host, live, untried)) is not None or identity.is_reached:
+    untried = [address for address in host.direct if address not in current.former_ips]
+    if (ipv4 := _find_ipv4(advertised, host, live, untried)) is not None or current.is_reached:
         return ipv4
     source = None
     if advertised not in [host.find_source(member.ip) for member in islice(live, MAX_ROUTE_LOOKUPS)]:
         source = find_best_source((live, remembered), host.find_source, untried, version=advertised.version)
-    reached = identity.other_reached_ip
+    reached = current.other_reached_ip
     # On one link, the kernel's choice is better: the other address may be temporary, or belong to a service.
     if reached and reached in host.usable and not is_same_link(reached, source or advertised):
         return reached

@@ -13,7 +13,7 @@ from privhelper.addressing import Address, Network
 from privhelper.rules import covers
 from wesher.host.addresses import find_source_address
 from wesher.mesh.metadata import decode_or_none
-from wesher.swim.io import is_private, is_same_link
+from wesher.swim.endpoint import is_private, is_same_link
 from wesher.swim.member import Identity
 
 

@@ -30,13 +30,12 @@ from wesher.agent.transport import GossipTransport
 from wesher.agent.waiting import wait_for_event
 from wesher.host.addresses import find_source_address, is_of_this_host
 from wesher.host.clock import monotonic
+from wesher.mesh.address_answers import AddressAnswer, Distance, measure_distance
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import has_claim, is_hidden, is_revoked
 from wesher.mesh.nat import (
-    AddressAnswer,
     Advertisement,
     Decision,
-    Distance,
     Facts,
     Findings,
     is_conclusive,
@@ -44,11 +43,10 @@ from wesher.mesh.nat import (
     judge_answers,
     judge_neighbours,
     judge_request,
-    measure_distance,
     recall_advertisement,
 )
 from wesher.mesh.saved_state import LastState, SavedLocalNode
-from wesher.swim.io import Endpoint, is_private
+from wesher.swim.endpoint import Endpoint, is_private
 from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.wire.extensions import AddressRequest

@@ -36,11 +36,11 @@ from wesher.faults import CommandRefused, Fault
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.metadata import decode_or_none, is_hidden, is_transient
 from wesher.options import describe_value, is_dns_name, list_shared_contacts
-from wesher.swim.io import Endpoint, is_private
+from wesher.swim.endpoint import Endpoint, is_private
 from wesher.swim.member import Identity, Member
-from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.text import escape_name
 from wesher.wire.messages import NodeState
+from wesher.wire.timestamps import MIN_VALID_TIME_S
 
 MAX_CONTACTS: Final = 5  # a token has to fit on one line
 MAX_DNS_NAMES: Final = 2

@@ -29,7 +29,7 @@ from wesher.mesh.peer_selection import Refusal
 from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.mesh.traversal.attempts import RelayReason
-from wesher.swim.io import Endpoint, is_private, make_endpoint
+from wesher.swim.endpoint import Endpoint, is_private, make_endpoint
 from wesher.swim.member import Member
 from wesher.version import VERSION
 from wesher.wire.messages import NodeState

@@ -28,6 +28,7 @@ from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden, is_transient
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.options import Contact
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import (
     Event,
     MemberEvicted,
@@ -36,7 +37,6 @@ from wesher.swim.event import (
     MemberJoined,
     MemberUpdated,
 )
-from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
 from wesher.text import escape_name
 

@@ -29,11 +29,11 @@ from wesher.host.clock import monotonic
 from wesher.mesh.backoff import Backoff
 from wesher.mesh.metadata import decode_or_none
 from wesher.options import Contact
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.swim.event import (
     PushPullFinished,
     TurnedAway,
 )
-from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.text import abbreviate_list

@@ -19,7 +19,7 @@ from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, RetrySched
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import is_hidden, read_public_key
 from wesher.mesh.saved_state import LastState, SavedNode
-from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.swim.node import Node
 
 MAX_CONCURRENT_EXCHANGES: Final = 32

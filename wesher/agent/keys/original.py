@@ -34,8 +34,8 @@ from wesher.host.addresses import is_of_this_host
 from wesher.host.clock import monotonic
 from wesher.mesh.metadata import is_hidden, read_public_key
 from wesher.mesh.saved_state import LastState, SavedLocalNode
+from wesher.swim.endpoint import Endpoint, make_endpoint
 from wesher.swim.event import TurnedAway, ViewQueryFinished
-from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Member
 from wesher.text import escape_name
 from wesher.wire.extensions import TunnelRequest

@@ -6,7 +6,8 @@ import asyncio
 
 from wesher.agent.core import Core
 from wesher.host.clock import monotonic
-from wesher.mesh.revocation_sources import VISIT_INTERVAL_S, RevocationSource, find_revocation_source
+from wesher.mesh.revocation_sources import VISIT_INTERVAL_S, find_revocation_source
+from wesher.mesh.saved_state import RevocationSource
 from wesher.mesh.statements import read_chain
 from wesher.swim.event import PushPullFinished, StatementsReceived
 

@@ -41,10 +41,10 @@ from wesher.mesh.cluster_keys import (
 )
 from wesher.mesh.key_holders import KeyHolders, find_key_holders
 from wesher.mesh.known_nodes import KnownNodes
-from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.swim.node import Node
 from wesher.wire.extensions import KeyPhase, KeyRecord
 from wesher.wire.limits import CLUSTER_KEY_SIZE
+from wesher.wire.timestamps import MIN_VALID_TIME_S
 
 SAVE_RETRY_INTERVAL_S: Final = 5.0
 

@@ -28,8 +28,8 @@ from wesher.mesh.metadata import (
     read_public_key,
 )
 from wesher.mesh.statements import Certificate, Revocation, find_overlapping_tokens, read_statement
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import TurnedAway
-from wesher.swim.io import Endpoint
 from wesher.wire.extensions import SignedStatement
 
 RETRY_INTERVAL_S: Final = 5.0  # for a revocation that the helper could not store, and for a look at the clock

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from wesher.agent.relay.queues import DATA, MIN_DATA_BYTES, RelayQueues
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 
 _INITIATION: Final = b"\x01\0\0\0"
 _RESPONSE: Final = b"\x02\0\0\0"

@@ -19,7 +19,7 @@ from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.reports import TunnelStatusCache
 from wesher.host.clock import monotonic
 from wesher.mesh.traversal.attempts import MAX_PAUSE_S
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.traversal import Go, Locate, Located, Ready, TraversalMessage, encode_traversal
 
 READY_LIFETIME_S: Final = 0.6

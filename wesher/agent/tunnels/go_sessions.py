@@ -27,6 +27,7 @@ from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.waiting import wait_for_event
 from wesher.mesh.metadata import has_claim
 from wesher.options import DISCARD_PORT
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import (
     Event,
     LocalNodeSuspected,
@@ -38,7 +39,6 @@ from wesher.swim.event import (
     UnknownNodeGone,
     UnsignedNodeIgnored,
 )
-from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
 
 REQUEST_INTERVALS_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)  # the wait before each attempt after a change

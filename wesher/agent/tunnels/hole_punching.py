@@ -26,7 +26,7 @@ from wesher.host.clock import monotonic
 from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.traversal import liveness
 from wesher.mesh.traversal.attempts import MAX_PAUSE_S, MIN_INTERVAL_S, PROBING_S, Attempt, RelayReason, Schedule
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.node import Node
 from wesher.wire.traversal import Go, Locate, Located, Offer, Probe, Ready, TraversalMessage, encode_traversal
 

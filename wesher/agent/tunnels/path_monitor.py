@@ -38,7 +38,7 @@ from wesher.mesh.path_order import Path, Reach, RelayPeer
 from wesher.mesh.paths import Paths
 from wesher.mesh.peer_status import PeerStatus
 from wesher.options import DISCARD_PORT
-from wesher.swim.io import Endpoint, is_private, is_same_link
+from wesher.swim.endpoint import Endpoint, is_private, is_same_link
 from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.wire.messages import NodeState

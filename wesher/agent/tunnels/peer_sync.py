@@ -32,7 +32,6 @@ from wesher.agent.tunnels.peer_installer import PeerInstaller
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, read_fault
 from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020
-from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.mesh.doubted_peers import TEST_INTERVAL_S, DoubtedPeers
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import is_revoked, is_transient
@@ -42,6 +41,7 @@ from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.retention import RetainedPeers
 from wesher.swim.member import Member
 from wesher.swim.node import Node
+from wesher.swim.timing import MAX_HANDSHAKE_AGE_S
 
 RETRY_INTERVAL_S: Final = 5.0
 """The wait before resending a set that the kernel has refused in part."""

@@ -21,7 +21,7 @@ from wesher.host.clock import monotonic
 from wesher.mesh.path_mtu import WIDE, Measurement, Watch
 from wesher.mesh.peer_status import PeerStatus
 from wesher.options import MIN_MTU_IPV6
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.traversal import SizeProbe, encode_traversal
 
 MAX_RUNNING_TESTS: Final = 16

@@ -23,6 +23,7 @@ from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.own_address import MoveBackoff
 from wesher.mesh.retention import RetainedPeers, restore_saved_peers
 from wesher.mesh.saved_state import SavedNode
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import (
     AddressesChanged,
     Event,
@@ -37,7 +38,6 @@ from wesher.swim.event import (
     PushPullFinished,
     ReportRequested,
 )
-from wesher.swim.io import Endpoint
 from wesher.wire.extensions import HandshakeRequest, RulesRequest, TunnelRequest
 from wesher.wire.traversal import SizeProbe, TraversalMessage
 

@@ -17,7 +17,7 @@ from wesher.cli.internal import identity
 from wesher.cli.internal.facts import gather_facts, read_own_settings
 from wesher.cli.setup.set import update_forwarding
 from wesher.cli.troubleshooting.status import check_health
-from wesher.control.command_answers import RulesReports
+from wesher.control.rules_reports import RulesReports
 from wesher.control.statements import send_statements
 from wesher.fleet import protocol
 from wesher.fleet.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal

@@ -39,7 +39,7 @@ from wesher.options import (
     parse_owners,
 )
 from wesher.screen import format_prose
-from wesher.swim.io import is_private
+from wesher.swim.endpoint import is_private
 
 
 @click.command()

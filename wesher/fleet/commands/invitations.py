@@ -33,7 +33,7 @@ from wesher.owner.token_ranges import MAX_HOST_BITS
 from wesher.settings.changes import BY_VARIABLE, SETTABLE
 from wesher.settings.inventory import Inventory, check_node_name
 from wesher.settings.mesh_file import ALLOW, MeshFile
-from wesher.swim.io import is_private
+from wesher.swim.endpoint import is_private
 from wesher.text import Name, abbreviate_list
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from wesher.control.command_answers import AskedMember, RulesReports
+from wesher.control.rules_reports import AskedMember, RulesReports
 from wesher.fleet import terminal
 from wesher.fleet.commands import census
 from wesher.fleet.commands.signing import pool_statements

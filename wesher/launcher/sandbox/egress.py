@@ -44,6 +44,7 @@ from privhelper.rules import LOOPBACK, MIN_NAT_PORT
 from wesher import messages
 from wesher.destinations import Destination
 from wesher.dns.files import read_upstreams
+from wesher.host.netfilter import NETLINK_NETFILTER
 from wesher.host.processes import has_processes
 from wesher.host.programs import find_program, run_program
 from wesher.host.users import Credentials, act_as
@@ -140,7 +141,7 @@ def load_table(egress: Egress) -> bool:
 def open_owner() -> socket.socket | None:
     """Return a socket for `load_owned_table`, or None after a warning."""
     try:
-        return connect(nft.NETLINK_NETFILTER)
+        return connect(NETLINK_NETFILTER)
     except OSError as error:
         _warn_of_refusal(error)
         return None

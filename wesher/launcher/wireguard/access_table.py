@@ -42,6 +42,7 @@ from privhelper.rtnetlink import read_addresses, read_links
 from privhelper.rules import own_address
 from privhelper.service_manager import ServiceManager
 from wesher.host.access_names import name_set, name_table
+from wesher.host.netfilter import NETLINK_NETFILTER
 from wesher.launcher import nftables as nft
 from wesher.launcher.nftables import Comparison, Direction, Hook, RouteKey, State, TableFlag
 from wesher.launcher.spawn import LaunchError
@@ -87,7 +88,7 @@ def open_access_table(
     has_store = has_successor and "NOTIFY_SOCKET" in os.environ
     flags = choose_table_flags(has_store=has_store)
     try:
-        owner = stored or connect(nft.NETLINK_NETFILTER)
+        owner = stored or connect(NETLINK_NETFILTER)
         if has_store and stored is None:
             manager.send(f"FDSTORE=1\nFDNAME={STORED_FD_NAME}\nFDPOLL=0", [owner.fileno()])
         owner.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)

@@ -20,7 +20,7 @@ from enum import StrEnum, auto
 from math import ceil, inf
 from typing import Final, NamedTuple
 
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.wire.traversal import Offer
 
 MIN_INTERVAL_S: Final = 10.0

@@ -11,14 +11,15 @@ from typing import cast
 import pytest
 
 from tests.unit.agent.configs import config
-from wesher.agent.address import advertised
-from wesher.agent.address.advertised import choose_advertised_address, find_fixed_address, resolve_contacts
+from wesher.agent.address import advertised, lookup
+from wesher.agent.address.advertised import resolve_contacts
+from wesher.agent.address.lookup import choose_advertised_address, find_fixed_address
 from wesher.host.addresses import InterfaceAddress, InterfaceKind, InterfaceReader
 from wesher.host.bind_address import encode_address
 from wesher.mesh.metadata import MetaFormat
 from wesher.mesh.saved_state import SavedLocalNode, SavedNode, SavedState
 from wesher.options import Contact
-from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.endpoint import Endpoint, make_endpoint
 
 GUESS = "192.168.1.10"
 ROUTES = {  # each member, and the source address of packets to it
@@ -41,8 +42,8 @@ def make_host() -> InterfaceReader:
 def _kernel(monkeypatch):
     ours = {ip_address(source) for source in ROUTES.values()}
     routes = {ip_address(target): ip_address(source) for target, source in ROUTES.items()}
-    monkeypatch.setattr(advertised, "find_source_address", routes.get)
-    monkeypatch.setattr(advertised, "find_default_route_sources", lambda: [ip_address(GUESS)])
+    monkeypatch.setattr(lookup, "find_source_address", routes.get)
+    monkeypatch.setattr(lookup, "find_default_route_sources", lambda: [ip_address(GUESS)])
     monkeypatch.setattr(advertised, "is_of_this_host", ours.__contains__)
 
 

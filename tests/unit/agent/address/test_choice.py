@@ -6,8 +6,9 @@ from ipaddress import ip_address
 
 import pytest
 
+from wesher.agent.address.advertised import describe_address
 from wesher.agent.address.choice import MAX_ROUTE_LOOKUPS, Host, choose_address, find_best_source
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.member import Identity
 
 OLD, NEW, OTHER = (ip_address(f"192.0.2.{number}") for number in (11, 12, 13))
@@ -50,7 +51,7 @@ class Machine:
         """Return the address that takes the place of the announced one, or None."""
         direct = [address for address in self.usable if address not in self.hidden]
         host = Host(self.usable, direct or self.usable, self.find_source)
-        return choose_address(self.identity, host, self.live, self.remembered, is_held=self.is_held)
+        return choose_address(describe_address(self.identity), host, self.live, self.remembered, is_held=self.is_held)
 
 
 # --- the host has lost the announced address

@@ -20,8 +20,8 @@ from tests.lab import bound
 from wesher.agent.api import server as control
 from wesher.agent.api.server import CommandHandler, ControlServer
 from wesher.control import client
-from wesher.control.answers import MemberName
 from wesher.control.client import ControlSocketError, DaemonNotRunning, get, post
+from wesher.control.fields import MemberName
 from wesher.faults import CommandRefused, Fault
 from wesher.text import Name
 

@@ -21,8 +21,8 @@ from wesher.agent.tunnels import reports
 from wesher.agent.tunnels.helper_client import HelperGone
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
 from wesher.mesh.peer_status import PeerStatus
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import ViewQueryFinished
-from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
 from wesher.swim.view_query import HANDSHAKE_REQUEST
 from wesher.wire.extensions import Handshake, HandshakeReport

@@ -8,9 +8,10 @@ from dataclasses import replace
 from tests.unit.agent.owned_node import Other, OwnedNode, approve_me, in_event_loop, running, wait_until
 from tests.unit.real_helper import OWN_KEY, OWNER, PINNED
 from wesher.agent.keys import revocation_polling as module
-from wesher.mesh.revocation_sources import RevocationSource
+from wesher.mesh.saved_state import RevocationSource
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.event import PushPullFinished, StatementsReceived
-from wesher.swim.io import Connect, Endpoint
+from wesher.swim.io import Connect
 from wesher.wire.messages import NodeState, PushNodeState
 
 DB, THIEF = Other("db", 2), Other("thief", 3)

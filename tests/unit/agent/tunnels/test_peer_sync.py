@@ -35,11 +35,11 @@ from wesher.agent.tunnels.peer_sync import AUDIT_INTERVAL_S, MAX_OVERLAPS, RETRY
 from wesher.faults import Fault
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import RELAY_FLAG, AddressClaim
-from wesher.mesh.new_names import MAX_DEFERRAL_S
 from wesher.mesh.peer_selection import Refusal, make_refusal, select_peers
 from wesher.mesh.retention import RetainedPeers
-from wesher.swim.io import Endpoint
+from wesher.swim.endpoint import Endpoint
 from wesher.swim.member import Identity, Member
+from wesher.swim.timing import MAX_DEFERRAL_S
 from wesher.wire.messages import NodeState
 
 MOMENT_S = 0.01

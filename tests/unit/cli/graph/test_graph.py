@@ -17,7 +17,7 @@ from wesher.cli.troubleshooting.graph.dot import RED, format_graph_as_dot, quote
 from wesher.cli.troubleshooting.graph.model import Graph, Pair
 from wesher.cli.troubleshooting.graph.text import MAX_MATRIX_MEMBERS, format_graph_as_text
 from wesher.control.command_answers import GraphReport
-from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
+from wesher.swim.timing import MAX_HANDSHAKE_AGE_S
 
 FORMATTERS = (format_graph_as_text, format_graph_as_dot)
 DOT_TOKEN = re.compile(r'\s+|//[^\n]*\n|(?P<token>"(?:[^"\\]|\\.)*"|->|[][{};,=]|[A-Za-z_0-9]+)')

@@ -14,7 +14,7 @@ from typing import Final
 
 from wesher.cli.troubleshooting.graph.model import Graph, Pair
 from wesher.control.command_answers import GraphReport
-from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
+from wesher.swim.timing import MAX_HANDSHAKE_AGE_S
 from wesher.text import format_duration, shorten
 
 _MAX_LABEL_CHARS: Final = 64

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from wesher.control.command_answers import GraphReport
-from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
+from wesher.swim.timing import MAX_HANDSHAKE_AGE_S
 from wesher.text import Name
 
 ALIVE: Final = "alive"

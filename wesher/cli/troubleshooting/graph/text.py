@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from wesher.cli.troubleshooting.graph.model import ALIVE, SUSPECT, Graph, Pair
 from wesher.control.command_answers import GraphReport
-from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
+from wesher.swim.timing import MAX_HANDSHAKE_AGE_S
 from wesher.text import Colour, Line, Name, Span, abbreviate_list, colour_lines, fold, format_duration, shorten, wrap
 
 MAX_MATRIX_MEMBERS: Final = 30
