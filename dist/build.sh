@@ -237,7 +237,7 @@ run_python() {
 # The `system` directory holds the files that the installer copies to the same paths under /.
 add_wesher() {
   local tree=$work/$1 usr=$work/$1/system/usr row name variable
-  for row in wesher:wesher.cli.main wesher-owner:wesher.cli.owner.main wesher-privhelper:wesher.launcher.helper_service; do
+  for row in wesher:wesher.cli.main wesher-owner:wesher.owner.main wesher-privhelper:wesher.launcher.helper_service; do
     printf '#!%s/bin/python -IB\nfrom %s import main\n\nmain()\n' "$home" "${row#*:}" >"$tree/bin/${row%:*}"
     chmod 755 "$tree/bin/${row%:*}"
   done

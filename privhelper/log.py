@@ -1,4 +1,4 @@
-"""The helper's log, on standard error and in the formats of wesher/log.py. No line contains text from the agent.
+"""The helper's log, on standard error and in the formats of output/log.py. No line contains text from the agent.
 
 A line that doesn't fit into a full pipe is dropped, so that a slow reader can't stall the helper.
 """

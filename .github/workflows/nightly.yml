@@ -52,6 +52,6 @@ jobs:
         run: |
           first=$((${{ matrix.from }} + GITHUB_RUN_NUMBER * ${{ matrix.seeds }}))
           .ci/in-debian sh -ec "
-            dist/test.sh tests/unit/mesh/test_paths.py
+            dist/test.sh tests/unit/agent/mesh/paths/test_selection.py
             /var/cache/wesher/dev/bin/python -m tests.sim ${{ matrix.scenario }} \
               --seeds ${{ matrix.seeds }} --first-seed $first --jobs $(nproc)"

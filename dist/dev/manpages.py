@@ -17,7 +17,7 @@ from typing import NamedTuple
 import click
 
 from wesher.cli.main import cli
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, LOG_OPTIONS, Option, OptionGroup
+from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, LOG_OPTIONS, Option, OptionGroup
 from wesher.version import VERSION
 
 WESHER = r"""

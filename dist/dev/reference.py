@@ -12,7 +12,7 @@ from typing import Final
 
 from dist.dev.manpages import describe_commands
 from tests.golden.interfaces import sample_metrics
-from wesher.options import (
+from wesher.common.config.options import (
     DAEMON_OPTIONS,
     HELPER_OPTIONS,
     LOG_OPTIONS,

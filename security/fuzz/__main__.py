@@ -22,9 +22,9 @@ def main() -> None:
         sys.exit("atheris is not installed here: pip install atheris (it has wheels for some versions of Python only)")
     name = sys.argv.pop(1)
     if name != "lzw":
-        importlib.import_module("wesher.wire.lzw")  # if instrumented, its loops would take most of the time
+        importlib.import_module("wesher.common.wire.lzw")  # if instrumented, its loops would take most of the time
     # Instrument only the code under test. Otherwise coverage of the standard library would count as progress.
-    with atheris.instrument_imports(include=["wesher.wire", "wesher.mesh", "wesher.swim", "wesher.host", "privhelper"]):
+    with atheris.instrument_imports(include=["wesher.common", "wesher.agent.mesh", "wesher.agent.swim", "privhelper"]):
         check = importlib.import_module(TARGETS[name]).check
     given = {option.partition("=")[0] for option in sys.argv}
     sys.argv += [option for option in DEFAULTS if option.partition("=")[0] not in given]

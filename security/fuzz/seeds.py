@@ -22,17 +22,18 @@ from privhelper.protocol import Event, Op, Peer, Topic, encode_reply
 from security.fuzz.targets import TARGETS, door, hosts, packet, state_file, stream
 from tests.lab.compression import compress
 from tests.lab.owner import Owner
+from wesher.agent.mesh.carrier_format import encode_packets
+from wesher.agent.mesh.traversal.datagrams import Go, Locate, Located, Offer, Probe, Ready, SizeProbe, encode_traversal
 from wesher.agent.tunnels.helper_client import encode_request
-from wesher.dns.messages import encode_query
-from wesher.mesh import metadata as node_meta
-from wesher.mesh.advertised_subnets import AdvertisedSubnet
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
-from wesher.mesh.saved_state import RevocationSource, SavedLocalNode, SavedNode, SavedState, render_state
-from wesher.swim.endpoint import Endpoint
-from wesher.wire.carrier import encode_packets
-from wesher.wire.codec import encode
-from wesher.wire.compression import decompress_message
-from wesher.wire.extensions import (
+from wesher.common.dns.messages import encode_query
+from wesher.common.metadata import node as node_meta
+from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta
+from wesher.common.state.saved_state import RevocationSource, SavedLocalNode, SavedNode, SavedState, render_state
+from wesher.common.wire.codec import encode
+from wesher.common.wire.compression import decompress_message
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.extensions import (
     CertificateDigest,
     ForgetMessage,
     Handshake,
@@ -46,10 +47,9 @@ from wesher.wire.extensions import (
     TunnelRequest,
     encode_extensions,
 )
-from wesher.wire.keyring import Keyring
-from wesher.wire.limits import MAX_EXTENSION_MESSAGES
-from wesher.wire.messages import MessageType, PushPull
-from wesher.wire.traversal import Go, Locate, Located, Offer, Probe, Ready, SizeProbe, encode_traversal
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.limits import MAX_EXTENSION_MESSAGES
+from wesher.common.wire.messages import MessageType, PushPull
 
 CORPUS = Path(__file__).parent / "corpus"
 GOLDEN = Path(__file__).parents[2] / "tests" / "golden"

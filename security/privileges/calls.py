@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from types import ModuleType
 from typing import Final
 
-from wesher.host.addresses import IPV6_ADDR_PREFERENCES
+from wesher.common.host.addresses import IPV6_ADDR_PREFERENCES
 from wesher.launcher.sandbox import profiles
 from wesher.launcher.sandbox.profiles import (
     AGENT_PROFILE,

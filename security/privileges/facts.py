@@ -31,7 +31,7 @@ from tests.lab import Lab, Node, children, until
 from tests.lab.backends import USERSPACE
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import ENV
-from wesher.host.users import is_mdwe_supported
+from wesher.common.host.users import is_mdwe_supported
 from wesher.launcher.log_process import COMMAND
 
 COLUMNS: Final = ("agent", "helper", "log process", "wireguard-go")

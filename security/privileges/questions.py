@@ -22,7 +22,7 @@ from security.privileges.asked import Stopped
 from security.privileges.calls import holds
 from tests.e2e.mesh import INTERFACE, KEY_FILE
 from tests.lab import Node
-from wesher.host import users
+from wesher.common.host import users
 from wesher.launcher.sandbox import landlock
 from wesher.launcher.sandbox.profiles import ANY_OTHER, Profile
 

@@ -22,38 +22,38 @@ LAYERS = tuple(  # each may import only those before it
     host dns control gateway agent launcher owner diagnosis check settings joining installer fleet cli __main__
     """.split()
 )
-CORE_WITHOUT_HELPER = ("wesher.wire", "wesher.swim")  # these packages need no module of privhelper
+CORE_WITHOUT_HELPER = ("wesher.common.wire", "wesher.agent.swim")  # these packages need no module of privhelper
 PURE = (
-    "wesher.wire",
-    "wesher.swim",
-    "wesher.mesh",
-    "wesher.options",
-    "wesher.destinations",
-    "wesher.agent.config",
+    "wesher.common.wire",
+    "wesher.agent.swim",
+    "wesher.agent.mesh",
+    "wesher.common.config.options",
+    "wesher.common.config.destinations",
+    "wesher.common.config.agent",
     "wesher.gateway.rules",
     "wesher.gateway.foreign_rules",
     "wesher.gateway.legacy_rules",
     "wesher.gateway.budget",
-    "wesher.gateway.verdicts",
+    "wesher.common.ipc.verdicts",
     "wesher.gateway.names.answers",
-    "wesher.dns.messages",
-    "wesher.diagnosis.health",
-    "wesher.diagnosis.ingress",
+    "wesher.common.dns.messages",
+    "wesher.admin.diagnosis.health",
+    "wesher.common.access.ingress",
     "wesher.cli.troubleshooting.graph.dot",
     "wesher.cli.troubleshooting.graph.model",
     "wesher.cli.troubleshooting.graph.text",
-    "wesher.control.answers",
-    "wesher.control.command_answers",
-    "wesher.control.public_answers",
-    "wesher.advice",
-    "wesher.bounded_json",
-    "wesher.caches",
-    "wesher.faults",
+    "wesher.admin.control.answers",
+    "wesher.admin.control.command_answers",
+    "wesher.admin.control.public_answers",
+    "wesher.common.wording.advice",
+    "wesher.common.parsing.bounded_json",
+    "wesher.common.caches",
+    "wesher.common.wording.faults",
     "wesher.gateway.guests",
-    "wesher.text",
+    "wesher.common.wording.text",
     "wesher.agent.relay.forwarding",
     "wesher.agent.relay.queues",
-    "wesher.launcher.start_options",
+    "wesher.common.config.start_options",
     "wesher.launcher.wireguard.overlay_check",
     "privhelper.addressing",
     "privhelper.lifetime",
@@ -68,21 +68,21 @@ PURE = (
     "privhelper.schedule",
 )
 SHARED = {  # the helper's modules that each part may import; the launcher may import all of them, and other parts none
-    "wesher.mesh": {"addressing", "options", "owner", "protocol", "rules"},
-    "wesher.options": {"addressing", "options"},
-    "wesher.destinations": {"addressing"},
-    "wesher.host": {"addressing", "netlink", "options", "rules", "sandbox", "wireguard"},
-    "wesher.dns": {"addressing"},
-    "wesher.control": {"addressing"},
+    "wesher.agent.mesh": {"addressing", "options", "owner", "protocol", "rules"},
+    "wesher.common.config.options": {"addressing", "options"},
+    "wesher.common.config.destinations": {"addressing"},
+    "wesher.common.host": {"addressing", "netlink", "options", "rules", "sandbox", "wireguard"},
+    "wesher.common.dns": {"addressing"},
+    "wesher.admin.control": {"addressing"},
     "wesher.gateway": {"addressing", "host_networks", "netlink", "options", "rtnetlink", "rules"},
     "wesher.agent": {"addressing", "options", "owner", "protocol", "rules", "sandbox", "service_manager"},
-    "wesher.owner": {"addressing", "options", "owner", "protocol", "rules"},
-    "wesher.diagnosis": {"addressing", "options", "sandbox"},
-    "wesher.check": {"addressing", "hosts", "options", "rules", "sandbox"},
-    "wesher.settings": {"addressing", "hosts", "netlink", "options", "rules", "service_manager"},
-    "wesher.fleet": {"addressing", "options", "owner", "rules"},
+    "wesher.admin.approvals": {"addressing", "options", "owner", "protocol", "rules"},
+    "wesher.admin.diagnosis": {"addressing", "options", "sandbox"},
+    "wesher.admin.readiness": {"addressing", "hosts", "options", "rules", "sandbox"},
+    "wesher.admin.settings": {"addressing", "hosts", "netlink", "options", "rules", "service_manager"},
+    "wesher.owner": {"addressing", "options", "owner", "rules"},
     "wesher.cli": {"addressing", "options", "owner", "rules"},
-    "wesher.joining": {"addressing", "options", "owner", "rules"},
+    "wesher.admin.joining": {"addressing", "options", "owner", "rules"},
 }
 IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a socket, random numbers or another process
     "asyncio ctypes datetime fcntl http importlib io multiprocessing os pathlib random secrets select selectors shutil "
@@ -90,32 +90,37 @@ IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a s
     "pyseccomp landlockpy h11 click".split()
 )
 HOMES = {  # a library, and the only modules that may import it
-    "ctypes": {"privhelper.sandbox", "wesher.host.release", "wesher.host.syscalls", "wesher.launcher.sandbox.sonames"},
-    "prctl": {"privhelper.sandbox", "wesher.host.users"},
+    "ctypes": {
+        "privhelper.sandbox",
+        "wesher.common.host.release",
+        "wesher.common.host.syscalls",
+        "wesher.launcher.sandbox.sonames",
+    },
+    "prctl": {"privhelper.sandbox", "wesher.common.host.users"},
     "pyseccomp": {"wesher.launcher.sandbox.seccomp"},
     "landlockpy": {"wesher.launcher.sandbox.landlock"},
-    "cryptography": {"wesher.wire.keyring"},
+    "cryptography": {"wesher.common.wire.keyring"},
     "nacl": {
         "privhelper.owner",
-        "wesher.wire.envelope",
-        "wesher.fleet.key_proof",
+        "wesher.common.wire.envelope",
+        "wesher.common.rpc.key_proof",
         "wesher.launcher.approved_name",
         "wesher.launcher.wireguard.link_setup",
-        "wesher.owner.grants",
+        "wesher.common.admission.grants",
     },
     "pyroute2": {"wesher.launcher.wireguard.link_setup"},
-    "msgpack": {"wesher.wire.structs", "wesher.wire.codec", "wesher.joining.token"},
-    "jeepney": {"wesher.host.dbus"},
-    "dns": {"wesher.dns.messages", "wesher.gateway.names.answers"},
+    "msgpack": {"wesher.common.wire.structs", "wesher.common.wire.codec", "wesher.common.admission.token"},
+    "jeepney": {"wesher.common.service.dbus"},
+    "dns": {"wesher.common.dns.messages", "wesher.gateway.names.answers"},
     "h11": {"wesher.agent.api.server"},
     "click": {"wesher.cli"},
     "asyncio": {"wesher.agent"},
     "segno": {"wesher.cli.setup.guest"},
-    "pwd": {"wesher.host.users"},
-    "rich": {"wesher.fleet.terminal"},
-    "tomlkit": {"wesher.fleet.local.editor"},
-    "subprocess": {"wesher.host.programs", "wesher.fleet.process"},
-    "shutil": {"wesher.launcher.wireguard.wireguard_go", "wesher.installer", "wesher.fleet.remote.session"},
+    "pwd": {"wesher.common.host.users"},
+    "rich": {"wesher.owner.terminal"},
+    "tomlkit": {"wesher.owner.local.editor"},
+    "subprocess": {"wesher.common.host.programs", "wesher.owner.process"},
+    "shutil": {"wesher.launcher.wireguard.wireguard_go", "wesher.admin.installer", "wesher.owner.remote.session"},
 }
 HELPER_IO = {  # the helper's modules that may import each of these; all but the pure ones may also use `os`
     "socket": {"host_networks", "netlink", "sandbox", "server", "service_manager", "__main__", "wireguard"},
@@ -334,19 +339,19 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
     """An attacker may control the agent, and the commands run as root. So no command can read an answer itself. One
     module makes values of JSON, and returns no dictionaries."""
     trusted = {  # modules that read JSON with json.loads, and where it comes from
-        "wesher.installer.supervisor": "root's own record of an upgrade",
-        "wesher.settings.identity_record": "root's own record of a rename",
-        "wesher.bounded_json": "untrusted processes",
+        "wesher.admin.installer.supervisor": "root's own record of an upgrade",
+        "wesher.admin.settings.identity_record": "root's own record of a rename",
+        "wesher.common.parsing.bounded_json": "untrusted processes",
         "wesher.agent.api.server": "users of the control socket",
-        "wesher.agent.config": "the launcher",
+        "wesher.common.config.agent": "the launcher",
         "wesher.agent.tunnels.helper_client": "the helper",
-        "wesher.diagnosis.firewall": "nft",
-        "wesher.joining.service": "root's own `wesher check`",
-        "wesher.fleet.local.this_node": "the user's own `wesher members`",
-        "wesher.fleet.local.trust": "the user's own record of what they have reviewed",
+        "wesher.admin.diagnosis.host.firewall": "nft",
+        "wesher.admin.joining.service": "root's own `wesher check`",
+        "wesher.owner.local.this_node": "the user's own `wesher members`",
+        "wesher.owner.local.trust": "the user's own record of what they have reviewed",
         "wesher.gateway.state": "root's own `wesher gateway`",
-        "wesher.diagnosis.swarm": "Docker's daemon.json, which is root's",
-        "wesher.mesh.saved_state": "the state file, which has a reader of its own",
+        "wesher.admin.diagnosis.host.swarm": "Docker's daemon.json, which is root's",
+        "wesher.common.state.saved_state": "the state file, which has a reader of its own",
     }
     readers = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts)
@@ -355,19 +360,25 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
     }
     assert readers == trusted.keys()
     modules = build_graph()
-    commands = {"wesher.cli", "wesher.control", "wesher.diagnosis", "wesher.joining", "wesher.owner"}
+    commands = {
+        "wesher.cli",
+        "wesher.admin.control",
+        "wesher.admin.diagnosis",
+        "wesher.admin.joining",
+        "wesher.admin.approvals",
+    }
     connecting = {n for n, targets in modules.items() if is_inside(n, commands) and "socket" in targets}
     assert connecting == {
-        "wesher.control.socket",
-        "wesher.control.client",
-        "wesher.diagnosis.examiner",  # this and the next two only resolve names and connect
-        "wesher.diagnosis.targets",
-        "wesher.diagnosis.proof",
-        "wesher.diagnosis.echo",  # only compares replies with what it sent
-        "wesher.diagnosis.firewall",  # only lists the interfaces
-        "wesher.diagnosis.contacts",  # these read from the network, but in an unprivileged child
-        "wesher.diagnosis.probes",
-        "wesher.joining.mesh_view",
+        "wesher.common.ipc.control_socket",
+        "wesher.admin.control.client",
+        "wesher.admin.diagnosis.examiner",  # this and the next two only resolve names and connect
+        "wesher.admin.diagnosis.targets",
+        "wesher.admin.diagnosis.proof",
+        "wesher.admin.diagnosis.echo",  # only compares replies with what it sent
+        "wesher.admin.diagnosis.host.firewall",  # only lists the interfaces
+        "wesher.admin.diagnosis.contacts",  # these read from the network, but in an unprivileged child
+        "wesher.admin.diagnosis.probes",
+        "wesher.admin.joining.mesh_view",
     }
 
 
@@ -401,10 +412,12 @@ def test_the_helper_imports_only_listed_libraries() -> None:
 
 def test_the_checks_themselves_can_fail() -> None:
     """Each check finds its kind of fault in an invented graph."""
-    assert find_wrong_directions({"wesher.wire.codec": {"wesher.swim.node"}})
-    assert find_impurities({"wesher.swim.node": {"wesher.swim.helper"}, "wesher.swim.helper": {"time"}})
+    assert find_wrong_directions({"wesher.common.wire.codec": {"wesher.agent.swim.node"}})
+    assert find_impurities(
+        {"wesher.agent.swim.node": {"wesher.agent.swim.helper"}, "wesher.agent.swim.helper": {"time"}}
+    )
     assert find_cycles({"a": {"b"}, "b": {"a"}})
-    assert find_misplaced_imports({"wesher.mesh.peer_selection": {"cryptography.hazmat"}})
+    assert find_misplaced_imports({"wesher.agent.mesh.peer_selection": {"cryptography.hazmat"}})
     assert find_forbidden_imports({"wesher.agent": {"privhelper.routes"}})
     assert find_forbidden_imports({"wesher.cli.troubleshooting.status": {"privhelper.server.Server"}})
     assert not find_forbidden_imports({"wesher.agent": {"privhelper", "privhelper.protocol"}})

@@ -12,7 +12,7 @@ import click
 from tests.lab import pages
 from tests.lab.pages import ROOT
 from wesher.cli.main import cli
-from wesher.options import DAEMON_OPTIONS
+from wesher.common.config.options import DAEMON_OPTIONS
 
 _PATTERNS: Final = ("*.md", "docs/**/*.md", "security/*.md", "dist/*.md", "tests/*.md")
 DOCUMENTS: Final = tuple(path for pattern in _PATTERNS for path in ROOT.glob(pattern))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 ROOT = Path(__file__).parent.parent
 

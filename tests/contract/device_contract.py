@@ -17,8 +17,8 @@ from privhelper.options import AcceptedSubnet, Pinned
 from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import list_allowed_ips
 from tests.lab.keys import public_key_of
-from wesher.host.wireguard import Backend, parse_peers
-from wesher.mesh.peer_status import PeerStatus
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.host.wireguard import Backend, parse_peers
 
 PORT = 51820
 KEEPALIVE = 25

@@ -25,10 +25,10 @@ from privhelper.rules import PeerVerdict, Surroundings
 from privhelper.schedule import CHECK_INTERVAL_S
 from privhelper.wireguard import Reading
 from tests.lab.keys import public_key_of
-from wesher.host.wireguard import Backend
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.host.wireguard import Backend
 from wesher.launcher.helper_process import encode_greeting
 from wesher.launcher.wireguard.link import WireGuardLink
-from wesher.mesh.peer_status import PeerStatus
 
 
 class Kernel:

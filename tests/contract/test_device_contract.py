@@ -28,7 +28,7 @@ from tests.contract.device_contract import (
 from tests.contract.fakes import FakeDevice, public_half
 from tests.contract.machine import Machine
 from tests.lab.keys import public_key_of
-from wesher.host.wireguard import Backend
+from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link
 
 IDS = [check.__name__ for check in CLAIMS]

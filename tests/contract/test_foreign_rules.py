@@ -14,8 +14,8 @@ import pytest
 
 from tests.lab import Lab, Node
 from tests.lab.namespaces import inside
-from wesher.diagnosis.ingress import Ingress
-from wesher.diagnosis.ingress_rules import read_ingress
+from wesher.admin.diagnosis.host.ingress_rules import read_ingress
+from wesher.common.access.ingress import Ingress
 
 pytestmark = pytest.mark.root
 

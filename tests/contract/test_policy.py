@@ -29,13 +29,13 @@ from privhelper.rules import list_access_patterns
 from privhelper.service_manager import ServiceManager
 from tests.lab import Lab, Node
 from tests.lab.namespaces import inside
-from wesher.host.access_names import name_set, name_table
+from wesher.common.access.policy import list_gains
+from wesher.common.config.options import is_open_to
+from wesher.common.mesh_file.inventory import matches
+from wesher.common.mesh_file.parser import MeshFile, parse_mesh_file
 from wesher.launcher.wireguard import access_table
+from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import open_access_table
-from wesher.options import is_open_to
-from wesher.settings.inventory import matches
-from wesher.settings.mesh_file import MeshFile, parse_mesh_file
-from wesher.settings.policy import list_gains
 
 pytestmark = pytest.mark.root
 

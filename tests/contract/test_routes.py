@@ -32,7 +32,7 @@ from privhelper.rules import PeerVerdict, Surroundings, is_local_address
 from privhelper.wireguard import UserspaceDevice
 from tests.contract.machine import Machine
 from tests.lab import until
-from wesher.host.wireguard import Backend
+from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_link

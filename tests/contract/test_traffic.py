@@ -17,7 +17,7 @@ from tests.contract.device_contract import PINNED, Device, set_peers
 from tests.contract.machine import Machine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from tests.lab.keys import public_key_of
-from wesher.host.wireguard import Backend
+from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link
 
 pytestmark = pytest.mark.root

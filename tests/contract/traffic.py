@@ -18,7 +18,7 @@ from tests.contract.device_contract import Device, set_peers
 from tests.contract.machine import SET_UP, Machine
 from tests.lab.keys import public_key_of
 from tests.lab.namespaces import Namespaces, inside
-from wesher.host.wireguard import Backend, parse_peers
+from wesher.common.host.wireguard import Backend, parse_peers
 
 INTERFACE = "wgcontract"
 FAMILIES = {

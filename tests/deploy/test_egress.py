@@ -10,7 +10,7 @@ from tests.deploy.releases import LATER, RUN, on_each_debian
 from tests.hostile.local_services import DONE, make_attack
 from tests.lab import until
 from tests.lab.faults import expect_cause
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

@@ -20,7 +20,7 @@ from tests.deploy.releases import LATER, NOW, RUN
 from tests.lab import Lab, pages, until
 from tests.lab.ci import skip_but_in_ci
 from tests.lab.faults import expect
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

@@ -20,7 +20,7 @@ from tests.e2e.guests import FILE, connect, look_up
 from tests.lab import Lab, Node, until
 from tests.lab.namespaces import inside
 from tests.lab.resolver import RESOLVER_ADDRESS, Resolver
-from wesher.dns.messages import encode_query
+from wesher.common.dns.messages import encode_query
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

@@ -12,7 +12,7 @@ from tests.deploy.releases import RUN, on_each_debian
 from tests.e2e.mesh import start, status
 from tests.lab import until
 from tests.lab.faults import expect_cause
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

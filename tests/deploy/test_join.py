@@ -19,13 +19,13 @@ from tests.deploy.quick_start import NETWORKS, has_members, join, pings
 from tests.deploy.releases import RUN, Layers, Way
 from tests.lab import Lab, pages, until
 from tests.lab.owner import Owner, as_argument
+from wesher.admin.control import daemon as control
+from wesher.admin.control.client import post
+from wesher.admin.control.command_answers import AcceptedStatements
 from wesher.cli.setup.join import WAIT_S
-from wesher.control import daemon as control
-from wesher.control.client import post
-from wesher.control.command_answers import AcceptedStatements
-from wesher.joining.token import TokenContact, decode_token, encode_token
-from wesher.owner.encoding import parse_node_keys
-from wesher.wire.extensions import SignedStatement
+from wesher.common.admission.encoding import parse_node_keys
+from wesher.common.admission.token import TokenContact, decode_token, encode_token
+from wesher.common.wire.extensions import SignedStatement
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

@@ -19,7 +19,7 @@ from tests.deploy.quick_start import join, pings
 from tests.deploy.releases import RUN, Layers, Way
 from tests.e2e.firewall import ONLY_ANSWERS
 from tests.lab import Cloud, Lab, Router, until
-from wesher.joining.token import decode_token
+from wesher.common.admission.token import decode_token
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

@@ -16,7 +16,7 @@ from tests.deploy.quick_start import join, pings
 from tests.deploy.releases import LATER, RUN, Layers, Way
 from tests.lab import Lab, Router, make_public, pages, until
 from tests.lab.faults import expect_cause
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

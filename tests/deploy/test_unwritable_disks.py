@@ -16,7 +16,7 @@ from tests.deploy.releases import on_each_debian
 from tests.lab import until
 from tests.lab.faults import assert_reports, expect_cause
 from tests.lab.owner import Owner
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tests.lab import Node, until
 from tests.lab.faults import Wording, as_wording, expect_cause, expect_fix
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 
 class Answer(NamedTuple):

@@ -11,7 +11,7 @@ from pathlib import Path
 from privhelper.addressing import derive
 from tests.e2e.mesh import CLUSTER_KEY
 from tests.lab import Daemon, Node
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
 
 SOURCE = (Path(__file__).parent / "stranger.py").read_text()
 

@@ -11,11 +11,11 @@ from collections.abc import Callable, Sequence, Set
 from typing import Any, TypeVar
 
 from tests.lab import Daemon, Node, bound, until
-from wesher.bounded_json import to_json
-from wesher.control import daemon as control
-from wesher.control.answers import NodeStatus
-from wesher.control.client import Answer, get, post
-from wesher.messages import UserError
+from wesher.admin.control import daemon as control
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.client import Answer, get, post
+from wesher.common.output.messages import UserError
+from wesher.common.parsing.bounded_json import to_json
 
 USERS = "61001:61002"
 AGENT_UID, HELPER_UID = 61001, 61002

@@ -12,9 +12,9 @@ from tests.e2e.mesh import ask, await_mesh, managed_names, peer_keys, public_key
 from tests.lab import Daemon, Node, until
 from tests.lab.faults import Wording, as_wording, expect_cause
 from tests.lab.owner import Owner, as_argument
-from wesher.control.command_answers import AcceptedStatements, MemberList
-from wesher.faults import Fault
-from wesher.wire.extensions import SignedStatement
+from wesher.admin.control.command_answers import AcceptedStatements, MemberList
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wording.faults import Fault
 
 OWNER, OTHER_OWNER = Owner(), Owner(b"another owner has another key ..")
 OWNED = "--owner", OWNER.option

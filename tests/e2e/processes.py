@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.e2e.layouts import Running
 from tests.lab import children
-from wesher.host.running_helper import SETTINGS_DIRECTORY
+from wesher.common.service.running_helper import SETTINGS_DIRECTORY
 
 HELPER_DESCRIPTORS = {
     "/etc/hosts": 1,

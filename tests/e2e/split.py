@@ -18,7 +18,7 @@ from tests.lab.backends import USERSPACE
 from tests.lab.installation import find_wireguard_go
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import command_line, is_asleep
-from wesher.options import HELPER_OPTIONS
+from wesher.common.config.options import HELPER_OPTIONS
 
 LISTENING = 0x10000  # __SO_ACCEPTCON, in the flags of /proc/net/unix
 

@@ -12,15 +12,15 @@ from ipaddress import ip_address
 from random import Random
 
 from wesher.agent import transport
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.member import Identity
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
-from wesher.host import clock
-from wesher.host.clock import monotonic
+from wesher.common.host import clock
+from wesher.common.host.clock import monotonic
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.keyring import Keyring
 from wesher.launcher.sockets import bind
-from wesher.swim.config import SwimConfig
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.member import Identity
-from wesher.swim.node import Node
-from wesher.wire.keyring import Keyring
 
 
 async def main() -> None:

@@ -12,7 +12,7 @@ from tests.e2e.mesh import start, status
 from tests.lab import Lab, Node, until
 from tests.lab.faults import assert_reports, expect_cause
 from tests.lab.office import Office
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

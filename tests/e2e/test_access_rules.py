@@ -20,14 +20,14 @@ from tests.lab.datagrams import stream_datagrams
 from tests.lab.faults import expect_cause
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import inside
-from wesher.control.rules_reports import RulesReports
-from wesher.faults import Fault
-from wesher.fleet import protocol
-from wesher.fleet.protocol import CheckRename, Losses
+from wesher.common.access.rules import digest_rules
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc import protocol
+from wesher.common.rpc.protocol import CheckRename, Losses
+from wesher.common.rpc.rules_reports import RulesReports
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.text import Name
 from wesher.launcher.nftables import NETLINK_NETFILTER
-from wesher.mesh.access_rules import digest_rules
-from wesher.messages import CommandError
-from wesher.text import Name
 
 pytestmark = pytest.mark.root
 

@@ -16,7 +16,7 @@ from tests.e2e.mesh import INTERFACE, await_mesh, managed_names, overlay_address
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect, expect_cause
 from tests.lab.turns import on_ipv4
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -29,9 +29,9 @@ from tests.e2e.split import start_agent, start_split
 from tests.lab import Backbone, Daemon, Lab, Pinging, Router, connect_ipv6, make_public, until
 from tests.lab.faults import expect
 from tests.lab.namespaces import inside
-from wesher.faults import Fault
-from wesher.mesh.carrier_admission import MAX_CARRIERS, Standing
-from wesher.wire.carrier import encode_packets, encode_preamble
+from wesher.agent.mesh.carrier_admission import MAX_CARRIERS, Standing
+from wesher.agent.mesh.carrier_format import encode_packets, encode_preamble
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

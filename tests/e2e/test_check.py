@@ -30,7 +30,7 @@ from tests.lab.backends import USERSPACE
 from tests.lab.faults import expect
 from tests.lab.installation import is_release, remove_kernel_wireguard
 from tests.lab.turns import on_ipv4
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

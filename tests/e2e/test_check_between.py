@@ -11,7 +11,7 @@ from tests.e2e.owned_mesh import Begin, with_and_without_owner
 from tests.lab import Lab, until
 from tests.lab.faults import assert_reports, expect, expect_cause
 from tests.lab.turns import on_ipv4
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, on_ipv4]
 

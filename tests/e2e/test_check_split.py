@@ -20,7 +20,7 @@ from tests.lab.backends import USERSPACE
 from tests.lab.faults import expect
 from tests.lab.installation import remove_kernel_wireguard
 from tests.lab.lab import wesher_command
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

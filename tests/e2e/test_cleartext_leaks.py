@@ -36,7 +36,7 @@ from tests.lab.backends import USERSPACE
 from tests.lab.faults import assert_reports
 from tests.lab.lab import wesher_command
 from wesher.agent.tunnels.helper_client import encode_request
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -15,11 +15,11 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its
 LIE = """
 import base64, secrets, socket, sys
 from ipaddress import ip_address
-from wesher.wire.codec import encode
-from wesher.wire.extensions import AddressRequest, encode_extensions
-from wesher.wire.keyring import Keyring
-from wesher.wire.messages import PushPull
-from wesher.wire.stream import encrypt_stream
+from wesher.common.wire.codec import encode
+from wesher.common.wire.extensions import AddressRequest, encode_extensions
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.messages import PushPull
+from wesher.common.wire.stream import encrypt_stream
 key, member, lie = sys.argv[1:]
 request = PushPull(False, (), encode_extensions([AddressRequest(ip_address(lie), "liar")]))
 stream = socket.create_connection((member, 7946))

@@ -11,7 +11,7 @@ from tests.e2e.split import as_user
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect, expect_cause
 from tests.lab.lab import wesher_command
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -23,7 +23,7 @@ from tests.e2e.owned_mesh import Begin, start_approved
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Kind, Lab, until
 from tests.lab.pinging import Exchange, find_longest_pause
-from wesher.mesh.traversal.attempts import RETRY_DELAY_S
+from wesher.agent.mesh.traversal.attempts import RETRY_DELAY_S
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -19,10 +19,10 @@ from tests.lab import Daemon, Lab, Node, pages, until
 from tests.lab.faults import assert_reports
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import inside
-from wesher.faults import Fault
+from wesher.common.config.options import GUESTS_FILE
+from wesher.common.wording.faults import Fault
 from wesher.gateway.guests import Guest, add_guest
 from wesher.gateway.system import has_rule_for
-from wesher.options import GUESTS_FILE
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the test makes its own networks")]
 

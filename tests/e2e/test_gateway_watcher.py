@@ -11,8 +11,8 @@ import pytest
 
 from tests.lab import Lab, Node, until
 from tests.lab.lab import wesher_command
-from wesher.faults import Fault
-from wesher.gateway.verdicts import VERDICTS_FILE, find_verdict
+from wesher.common.ipc.verdicts import VERDICTS_FILE, find_verdict
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

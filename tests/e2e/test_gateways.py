@@ -13,9 +13,9 @@ from tests.e2e.split import Split, start_agent, start_split
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.faults import expect
 from tests.lab.office import Office
-from wesher.control.command_answers import MemberList
-from wesher.faults import Fault
-from wesher.gateway.verdicts import VERDICTS_FILE
+from wesher.admin.control.command_answers import MemberList
+from wesher.common.ipc.verdicts import VERDICTS_FILE
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

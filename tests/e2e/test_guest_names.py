@@ -20,7 +20,7 @@ from tests.lab import Lab, Node, make_public, until
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import inside
 from tests.lab.resolver import RESOLVER_ADDRESS, Resolver
-from wesher.dns.messages import encode_query
+from wesher.common.dns.messages import encode_query
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

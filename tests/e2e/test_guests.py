@@ -15,7 +15,7 @@ from tests.e2e.guests import FILE, LINK, connect
 from tests.e2e.mesh import await_mesh, managed_names, overlay_addresses, start, start_mesh, status
 from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until
 from tests.lab.faults import expect_cause
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -18,7 +18,7 @@ from tests.e2e.split import start_agent, start_split
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect
 from tests.lab.turns import on_ipv4
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -15,7 +15,7 @@ from tests.lab import Daemon, Lab, Node, make_public, until
 from tests.lab.faults import expect
 from tests.lab.internet import attach
 from tests.lab.resolver import RESOLVER_ADDRESS, Resolver
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

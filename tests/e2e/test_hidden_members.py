@@ -15,7 +15,7 @@ from tests.e2e.owned_mesh import OWNED, Begin, approve, start_signed, with_and_w
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public, until
 from tests.lab.faults import expect_cause
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -14,7 +14,7 @@ from tests.e2e.owned_mesh import OWNED, approve, find, start_signed
 from tests.e2e.split import start_agent, start_helper, start_split, start_wireguard
 from tests.lab import Lab, Node, Pinging, Router, make_public, until, wesher_command
 from tests.lab.faults import expect, expect_cause
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
 

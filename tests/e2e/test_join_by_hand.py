@@ -16,8 +16,8 @@ from tests.e2e.mesh import USERS, await_mesh, start, status
 from tests.e2e.owned_mesh import approve, start_approved
 from tests.lab import Lab, Node, until, wesher_command
 from tests.lab.faults import expect
-from wesher.faults import Fault
-from wesher.joining.token import decode_token, encode_token
+from wesher.common.admission.token import decode_token, encode_token
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
 

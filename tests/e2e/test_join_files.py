@@ -13,7 +13,7 @@ import pytest
 
 from tests.lab import wesher_command
 from tests.lab.owner import Owner
-from wesher.joining.token import Invitation, TokenContact, encode_token
+from wesher.common.admission.token import Invitation, TokenContact, encode_token
 
 pytestmark = pytest.mark.root
 

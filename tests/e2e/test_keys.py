@@ -26,8 +26,8 @@ from tests.e2e.mesh import (
 )
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.faults import expect
-from wesher.control.command_answers import Keys
-from wesher.faults import Fault
+from wesher.admin.control.command_answers import Keys
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -32,8 +32,8 @@ from tests.e2e.split import as_user, start_agent, start_helper, start_split
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.faults import expect
 from tests.lab.installation import find_python
-from wesher.control.command_answers import MemberList
-from wesher.faults import Fault
+from wesher.admin.control.command_answers import MemberList
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -39,7 +39,7 @@ from tests.e2e.split import PREPARE, as_user, start_agent, start_helper, start_s
 from tests.lab import Daemon, Lab, Node, bound, children, command_line, until, wesher_command
 from tests.lab.faults import expect_cause
 from tests.lab.turns import in_turn
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -25,7 +25,7 @@ from tests.e2e.mesh import (
 )
 from tests.lab import Lab, until
 from tests.lab.faults import expect_cause
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -17,10 +17,10 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its
 
 SCRIPT = """
 import json, sys
-from wesher.bounded_json import to_json
-from wesher.joining.mesh_view import view_mesh
-from wesher.host.users import Credentials
-from wesher.options import Contact
+from wesher.common.parsing.bounded_json import to_json
+from wesher.admin.joining.mesh_view import view_mesh
+from wesher.common.host.users import Credentials
+from wesher.common.config.options import Contact
 uid, hosts, key, name, own_key = json.loads(sys.argv[1])
 contacts = [Contact(host, 7946) for host in hosts]
 view = view_mesh(Credentials(uid, uid), contacts, bytes.fromhex(key), name, bytes.fromhex(own_key))

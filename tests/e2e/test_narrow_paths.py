@@ -12,7 +12,7 @@ from tests.e2e.mesh import await_mesh
 from tests.e2e.remedies import Machine
 from tests.lab import Lab, Node, Router, make_public, until
 from tests.lab.faults import expect
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

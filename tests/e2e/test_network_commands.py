@@ -15,7 +15,7 @@ from tests.e2e.mesh import managed_names, start, status
 from tests.e2e.owned_mesh import OWNED, approve
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect, expect_cause, expect_fix
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

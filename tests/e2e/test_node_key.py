@@ -32,7 +32,7 @@ from tests.e2e.split import PREPARE, as_user, start_agent, start_helper, start_s
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.faults import assert_reports
 from tests.lab.lab import wesher_command
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -33,8 +33,8 @@ from tests.lab import Lab, Node, until
 from tests.lab.faults import expect_cause
 from tests.lab.lab import wesher_command
 from tests.lab.turns import on_ipv4
-from wesher.faults import Fault
-from wesher.mesh.metadata import MetaFormat, NodeMeta, encode
+from wesher.common.metadata.node import MetaFormat, NodeMeta, encode
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -27,8 +27,8 @@ from tests.e2e.thief import Thief
 from tests.lab import Lab, until
 from tests.lab.faults import expect_cause
 from tests.lab.owner import Owner, as_argument
-from wesher.faults import Fault
-from wesher.wire.knock import DoorAnswer
+from wesher.common.wire.knock import DoorAnswer
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

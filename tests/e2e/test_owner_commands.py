@@ -28,7 +28,7 @@ from tests.lab.owners_computer import (
     settle_owner_on,
 )
 from tests.lab.terminal import SIGN, run_on_terminal
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -13,7 +13,7 @@ from tests.e2e.mesh import start, status
 from tests.e2e.owned_mesh import OTHER_OWNER, OWNER, certify, find, publish
 from tests.lab import Lab, until
 from tests.lab.faults import expect_cause
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the state file does not depend on the networks")]
 

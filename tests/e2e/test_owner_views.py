@@ -19,10 +19,10 @@ from tests.lab import Lab, Node, until, wesher_command
 from tests.lab.faults import expect, expect_cause
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
-from wesher.control.command_answers import MemberList
-from wesher.faults import Fault
-from wesher.messages import CommandError
-from wesher.owner.encoding import parse_node_keys
+from wesher.admin.control.command_answers import MemberList
+from wesher.common.admission.encoding import parse_node_keys
+from wesher.common.output.messages import CommandError
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="an owner does not depend on the host's networks")]
 

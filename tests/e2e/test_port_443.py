@@ -15,9 +15,9 @@ from tests.e2e.owned_mesh import start_approved
 from tests.e2e.test_tokens import SETTINGS, assert_refused, join
 from tests.lab import Daemon, Lab, Node, Router, make_public, pages, until
 from tests.lab.faults import expect, expect_cause
-from wesher.faults import Fault
-from wesher.joining.token import decode_token
-from wesher.options import Contact
+from wesher.common.admission.token import decode_token
+from wesher.common.config.options import Contact
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -31,7 +31,7 @@ from tests.e2e.split import PREPARE, as_user, helper_socket, start_helper, start
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect
 from tests.lab.installation import is_release, remove_kernel_wireguard
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -61,7 +61,7 @@ SURGE_S = 12  # longer than it takes to declare a silent node failed
 
 PING_AT_FULL_SIZE = """
 import ipaddress, sys
-from wesher.diagnosis.echo import measure_round_trip
+from wesher.admin.diagnosis.echo import measure_round_trip
 sys.exit(measure_round_trip(ipaddress.ip_address(sys.argv[1]), int(sys.argv[2])) is None)
 """
 """What `wesher set` does to confirm a new MTU."""

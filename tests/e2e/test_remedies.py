@@ -16,7 +16,7 @@ from tests.e2e.refusals import occupy
 from tests.e2e.remedies import Machine
 from tests.lab import Lab, until
 from tests.lab.faults import expect
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="a remedy does not depend on the host's networks")]
 

@@ -17,9 +17,9 @@ from tests.e2e.mesh import await_mesh, start, states
 from tests.e2e.owned_mesh import OWNED, OWNER, key_of, knows, list_members, publish, start_signed
 from tests.e2e.thief import GOSSIP_PORT, Thief
 from tests.lab import Lab, Node, Router, make_public, until
-from wesher.host.clock import seconds_since_2020
-from wesher.wire.extensions import ForgetMessage, encode_extensions
-from wesher.wire.messages import Alive, Dead, PacketMessage, UserMessage
+from wesher.common.host.clock import seconds_since_2020
+from wesher.common.wire.extensions import ForgetMessage, encode_extensions
+from wesher.common.wire.messages import Alive, Dead, PacketMessage, UserMessage
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -14,8 +14,8 @@ from tests.e2e.layouts import Layout
 from tests.e2e.mesh import await_direct_paths, await_mesh, start, start_mesh, states, status
 from tests.lab import Lab, Router, make_public, until
 from tests.lab.faults import expect, expect_cause, expect_fix
-from wesher.diagnosis.health import MIN_MISSED_PINGS
-from wesher.faults import Fault
+from wesher.admin.diagnosis.health import MIN_MISSED_PINGS
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

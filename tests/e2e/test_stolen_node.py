@@ -36,18 +36,18 @@ from tests.lab.compression import compress_message
 from tests.lab.faults import expect
 from tests.lab.owner import Owner
 from tests.lab.owners_computer import run_owner_on, settle_owner_on
-from wesher.control.command_answers import Keys
-from wesher.faults import Fault
-from wesher.host.clock import seconds_since_2020
-from wesher.mesh import metadata
-from wesher.swim.view_query import make_view_query
-from wesher.wire.codec import encode
-from wesher.wire.extensions import ForgetMessage, KeyPhase, KeyRecord, encode_extensions
-from wesher.wire.knock import DoorAnswer
-from wesher.wire.messages import Alive, Dead, MessageType, UserMessage
-from wesher.wire.stream import StreamReader
-from wesher.wire.structs import write_struct
-from wesher.wire.timestamps import MIN_VALID_TIME_S
+from wesher.admin.control.command_answers import Keys
+from wesher.common.host.clock import seconds_since_2020
+from wesher.common.metadata import node as metadata
+from wesher.common.wire.codec import encode
+from wesher.common.wire.extensions import ForgetMessage, KeyPhase, KeyRecord, encode_extensions
+from wesher.common.wire.knock import DoorAnswer
+from wesher.common.wire.messages import Alive, Dead, MessageType, UserMessage
+from wesher.common.wire.stream import StreamReader
+from wesher.common.wire.structs import write_struct
+from wesher.common.wire.timestamps import MIN_VALID_TIME_S
+from wesher.common.wire.view_query import make_view_query
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -19,10 +19,10 @@ from tests.e2e.mesh import (
 )
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect_cause
-from wesher.faults import Fault
-from wesher.joining.token import decode_token
-from wesher.mesh.metadata import AddressClaim
-from wesher.wire.timestamps import MAX_VALID_TIME_S
+from wesher.common.admission.token import decode_token
+from wesher.common.metadata.node import AddressClaim
+from wesher.common.wire.timestamps import MAX_VALID_TIME_S
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

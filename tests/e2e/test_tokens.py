@@ -20,12 +20,12 @@ from tests.lab import Daemon, Lab, Node, until, wesher_command
 from tests.lab.faults import Wording, as_wording, expect, expect_cause
 from tests.lab.owner import Owner
 from tests.lab.owners_computer import approve_by_keys, run_owner_on, settle_owner_on
-from wesher.control.command_answers import MemberList
-from wesher.faults import Fault
-from wesher.host.clock import format_date, seconds_since_2020
-from wesher.joining.token import TokenContact, decode_token, encode_token
-from wesher.messages import CommandError
-from wesher.owner.grants import Grant
+from wesher.admin.control.command_answers import MemberList
+from wesher.common.admission.grants import Grant
+from wesher.common.admission.token import TokenContact, decode_token, encode_token
+from wesher.common.host.clock import format_date, seconds_since_2020
+from wesher.common.output.messages import CommandError
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
 

@@ -13,7 +13,7 @@ from tests.lab import bound, until
 from tests.lab.faults import assert_reports
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import ENV
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 

@@ -11,7 +11,7 @@ from tests.e2e.firewall import dropping, rules
 from tests.e2e.mesh import await_mesh, start, states, status
 from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until
 from tests.lab.faults import expect_cause, expect_fix
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

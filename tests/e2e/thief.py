@@ -15,16 +15,16 @@ from tests.e2e.mesh import CLUSTER_KEY, INTERFACE
 from tests.e2e.owned_mesh import certify, gossip_key_of
 from tests.lab import Node, bound, until
 from tests.lab.namespaces import inside
-from wesher.swim.view_query import make_view_query
-from wesher.wire.codec import decode_stream_message, encode
-from wesher.wire.envelope import Envelope, GossipKey
-from wesher.wire.errors import WireError
-from wesher.wire.extensions import Chain
-from wesher.wire.keyring import Keyring
-from wesher.wire.knock import DoorAnswer, is_door_answer
-from wesher.wire.messages import Ack, IndirectPing, PacketMessage, Ping, PushNodeState, PushPull, StreamMessage
-from wesher.wire.packet import decode_packet, decrypt_datagram, encrypt_packet, join_parts
-from wesher.wire.stream import StreamReader, encrypt_stream
+from wesher.common.wire.codec import decode_stream_message, encode
+from wesher.common.wire.envelope import Envelope, GossipKey
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.extensions import Chain
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.knock import DoorAnswer, is_door_answer
+from wesher.common.wire.messages import Ack, IndirectPing, PacketMessage, Ping, PushNodeState, PushPull, StreamMessage
+from wesher.common.wire.packet import decode_packet, decrypt_datagram, encrypt_packet, join_parts
+from wesher.common.wire.stream import StreamReader, encrypt_stream
+from wesher.common.wire.view_query import make_view_query
 
 GOSSIP_PORT, OWN_PORT = 7946, 17946
 KEYRING = Keyring([CLUSTER_KEY])

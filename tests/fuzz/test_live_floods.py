@@ -15,20 +15,20 @@ from random import Random
 
 import pytest
 
-from tests.unit.wire.worst_inputs import PACKETS, STREAMS
+from tests.unit.common.wire.worst_inputs import PACKETS, STREAMS
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.member import Identity
+from wesher.agent.swim.node import Node
+from wesher.agent.swim.streams.table import BASE_STREAM_BYTES, MAX_BUFFERED_BYTES, MAX_STREAMS, STREAM_BYTES_PER_MEMBER
 from wesher.agent.transport import GossipTransport
-from wesher.host.clock import monotonic
+from wesher.common.host.clock import monotonic
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.limits import ENCRYPTION_OVERHEAD_BYTES, MAX_PUSH_PULL_NODES
+from wesher.common.wire.messages import Ack, Ping
+from wesher.common.wire.packet import decrypt_packet, encrypt_packet
 from wesher.launcher.sockets import bind
-from wesher.swim.config import SwimConfig
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.member import Identity
-from wesher.swim.node import Node
-from wesher.swim.stream_table import BASE_STREAM_BYTES, MAX_BUFFERED_BYTES, MAX_STREAMS, STREAM_BYTES_PER_MEMBER
-from wesher.wire.codec import encode
-from wesher.wire.keyring import Keyring
-from wesher.wire.limits import ENCRYPTION_OVERHEAD_BYTES, MAX_PUSH_PULL_NODES
-from wesher.wire.messages import Ack, Ping
-from wesher.wire.packet import decrypt_packet, encrypt_packet
 
 LOOPBACK = IPv4Address("127.0.0.1")
 RING = Keyring([bytes(32)])

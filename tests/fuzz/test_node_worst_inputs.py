@@ -1,6 +1,6 @@
 """Bombs against a whole node: its memory, the packets that it sends, and its answers.
 
-tests/unit/wire/test_wire_bounds.py has the limits of a single packet or stream. These tests have the limits for
+tests/unit/common/wire/test_wire_bounds.py has the limits of a single packet or stream. These tests have the limits for
 everything that can happen at the same time.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab.compression import compress_message
-from tests.unit.swim.single_node import (
+from tests.unit.agent.swim.single_node import (
     RING,
     STRANGER,
     alive,
@@ -23,16 +23,16 @@ from tests.unit.swim.single_node import (
     stream,
     take_messages,
 )
-from tests.unit.swim.virtual_network import PORT, START, endpoint
-from tests.unit.wire.cost import measure_memory
-from tests.unit.wire.worst_inputs import PACKETS, STREAMS, compound, push_pull, struct
-from wesher.swim.event import PushPullFinished
-from wesher.swim.io import CloseStream, Connect, SendDatagram, StreamAccepted, StreamConnected, StreamData
-from wesher.swim.node import MAX_PINGS_PER_PACKET, Node
-from wesher.swim.stream_table import BASE_STREAM_BYTES, MAX_BUFFERED_BYTES, MAX_STREAMS, STREAM_BYTES_PER_MEMBER
-from wesher.wire.codec import encode
-from wesher.wire.limits import MAX_PUSH_PULL_NODES, VSN
-from wesher.wire.messages import Ack, Dead, Ping
+from tests.unit.agent.swim.virtual_network import PORT, START, endpoint
+from tests.unit.common.wire.cost import measure_memory
+from tests.unit.common.wire.worst_inputs import PACKETS, STREAMS, compound, push_pull, struct
+from wesher.agent.swim.event import PushPullFinished
+from wesher.agent.swim.io import CloseStream, Connect, SendDatagram, StreamAccepted, StreamConnected, StreamData
+from wesher.agent.swim.node import MAX_PINGS_PER_PACKET, Node
+from wesher.agent.swim.streams.table import BASE_STREAM_BYTES, MAX_BUFFERED_BYTES, MAX_STREAMS, STREAM_BYTES_PER_MEMBER
+from wesher.common.wire.codec import encode
+from wesher.common.wire.limits import MAX_PUSH_PULL_NODES, VSN
+from wesher.common.wire.messages import Ack, Dead, Ping
 
 MIB = 1 << 20
 PIECE = bytes(64 * 1024)
@@ -90,7 +90,7 @@ def test_a_node_survives_every_stream(bomb):
 
 
 def test_the_longest_stream_of_bad_entries_needs_at_most_seven_times_its_size():
-    """wesher/wire/limits.py has this limit. It includes the memory of the node itself."""
+    """wesher/common/wire/limits.py has this limit. It includes the memory of the node itself."""
     node = make_node_with()
     plain = STREAMS["entries without an address"](get_longest_stream(node))
     head = b"\x0a" + (len(plain) + 29).to_bytes(4, "big")

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.wire.cost import count_lines, measure_memory, report
-from wesher.agent.state_file import StateFile
-from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState, StateError, parse_state
+from tests.unit.common.wire.cost import count_lines, measure_memory, report
+from wesher.common.state.file import StateFile
+from wesher.common.state.saved_state import MAX_STATE_FILE_BYTES, SavedState, StateError, parse_state
 
 SIZE = 1 << 18
 BOMBS = {

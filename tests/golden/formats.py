@@ -14,13 +14,18 @@ from typing import Any, Final, NamedTuple
 from privhelper.addressing import derive
 from privhelper.owner import PROOF
 from tests.lab.owner import NET, Owner
-from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
-from wesher.mesh import metadata
-from wesher.mesh.access_rules import digest_rules
-from wesher.mesh.advertised_subnets import AdvertisedSubnet
-from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
-from wesher.mesh.saved_state import (
+from wesher.agent.mesh import carrier_format as carrier
+from wesher.agent.mesh.traversal import datagrams as traversal
+from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
+from wesher.common.access.rules import digest_rules
+from wesher.common.admission.grants import Grant
+from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
+from wesher.common.config.options import parse_access_rules
+from wesher.common.metadata import node as metadata
+from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta
+from wesher.common.state.cluster_keys import ClusterKeys, DroppedKey, HeldKey
+from wesher.common.state.saved_state import (
     LastState,
     RevocationSource,
     SavedLocalNode,
@@ -29,17 +34,14 @@ from wesher.mesh.saved_state import (
     parse_state,
     render_state,
 )
-from wesher.options import parse_access_rules
-from wesher.owner.grants import Grant
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
-from wesher.wire import carrier, codec, extensions, messages, traversal
-from wesher.wire.envelope import Envelope, GossipKey
-from wesher.wire.extensions import KeyPhase
-from wesher.wire.keyring import Keyring
-from wesher.wire.knock import ApprovalRequest, DoorAnswer, encode_knock, encode_request, read_knock, read_request
-from wesher.wire.packet import decrypt_packet, encrypt_packet
-from wesher.wire.stream import StreamReader, encrypt_stream
+from wesher.common.wire import codec, extensions, messages
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.envelope import Envelope, GossipKey
+from wesher.common.wire.extensions import KeyPhase
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.knock import ApprovalRequest, DoorAnswer, encode_knock, encode_request, read_knock, read_request
+from wesher.common.wire.packet import decrypt_packet, encrypt_packet
+from wesher.common.wire.stream import StreamReader, encrypt_stream
 
 
 class Example(NamedTuple):

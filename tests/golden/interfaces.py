@@ -25,20 +25,20 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from privhelper.rules import PeerVerdict
 from tests.golden.formats import STATE, TOKENS, WIRE
+from wesher.admin.control import answers, command_answers
+from wesher.admin.diagnosis.steps import Step, StepState
+from wesher.admin.guest_link import GuestTunnel
+from wesher.admin.readiness.start import Finding, Level
 from wesher.agent.api.metrics import format_metrics
-from wesher.check.start import Finding, Level
+from wesher.agent.mesh.peer_selection import make_refusal
 from wesher.cli.main import cli
 from wesher.cli.options import make_click_option
-from wesher.cli.owner.main import cli as owner_cli
 from wesher.cli.setup import guest
 from wesher.cli.troubleshooting import check, status, why
-from wesher.control import answers, command_answers
-from wesher.diagnosis.steps import Step, StepState
-from wesher.faults import Fault
-from wesher.gateway.guest_link import GuestTunnel
+from wesher.common.config.options import HELPER_OPTIONS, LOG_OPTIONS
+from wesher.common.wording.faults import Fault
 from wesher.gateway.guests import Guest
-from wesher.mesh.peer_selection import make_refusal
-from wesher.options import HELPER_OPTIONS, LOG_OPTIONS
+from wesher.owner.main import cli as owner_cli
 from wesher.version import VERSION
 
 CURRENT: Final = Path(__file__).parent / ".".join(VERSION.split(".")[:2])
@@ -102,7 +102,7 @@ class _Choice(str):
 
 
 def _make_answer(kind: Any) -> Any:
-    """Return JSON for a type of wesher/control/answers.py, without a null or an empty list."""
+    """Return JSON for a type of wesher/admin/control/answers.py, without a null or an empty list."""
     origin, arguments = get_origin(kind), get_args(kind)
     if is_dataclass(kind):
         hints = get_type_hints(kind, include_extras=True)
@@ -160,8 +160,8 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
     link = {
         "cli.setup.guest.read_guests": guests,
         "gateway.guests.read_guests": guests,
-        "gateway.guest_link.lock_file": MagicMock(),
-        "gateway.guest_link.read_tunnels": {"key": GuestTunnel(_TEXT, 1)},
+        "admin.guest_link.lock_file": MagicMock(),
+        "admin.guest_link.read_tunnels": {"key": GuestTunnel(_TEXT, 1)},
         "cli.troubleshooting.status.read_guests_file": _TEXT,
         "cli.troubleshooting.status._read_status": None,
         "cli.troubleshooting.status.to_json": {},  # the daemon's part is listed above

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from wesher.wire import codec
-from wesher.wire.errors import WireError
-from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, Ping, PushPull, Suspect
-from wesher.wire.structs import Fields, read_struct
+from wesher.common.wire import codec
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, Ping, PushPull, Suspect
+from wesher.common.wire.structs import Fields, read_struct
 
 VECTORS = json.loads((Path(__file__).parent / "vectors.json").read_text())
 CASES = {entry["case"]: entry for entry in VECTORS["decode_acceptance"]}

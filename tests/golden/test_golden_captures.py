@@ -8,10 +8,10 @@ import pytest
 
 from tests.lab.captured_gossip import dissect_line
 from tests.lab.compression import compress_message
-from wesher.wire.codec import encode
-from wesher.wire.compression import decompress_message
-from wesher.wire.keyring import Keyring
-from wesher.wire.messages import (
+from wesher.common.wire.codec import encode
+from wesher.common.wire.compression import decompress_message
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.messages import (
     Ack,
     Alive,
     Dead,
@@ -23,8 +23,8 @@ from wesher.wire.messages import (
     PushPull,
     Suspect,
 )
-from wesher.wire.packet import decrypt_packet
-from wesher.wire.stream import StreamReader, encrypt_stream
+from wesher.common.wire.packet import decrypt_packet
+from wesher.common.wire.stream import StreamReader, encrypt_stream
 
 CLUSTER_KEY = base64.b64decode("ILICZ3yBMCGAWNIq5Pn0bewBVimW3Q2yRVJ/Be+b1Uc=")
 KEYRING = Keyring([CLUSTER_KEY])

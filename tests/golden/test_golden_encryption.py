@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from tests.lab.compression import compress_message
-from wesher.wire.codec import encode
-from wesher.wire.compression import decompress_message
-from wesher.wire.errors import WireError
-from wesher.wire.keyring import Keyring
-from wesher.wire.messages import Ack, Alive, ErrorReply, Ping, PushPull, Suspect
-from wesher.wire.packet import DecryptedPacket, decrypt_packet, encrypt_packet
-from wesher.wire.stream import StreamReader, encrypt_stream
+from wesher.common.wire.codec import encode
+from wesher.common.wire.compression import decompress_message
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.messages import Ack, Alive, ErrorReply, Ping, PushPull, Suspect
+from wesher.common.wire.packet import DecryptedPacket, decrypt_packet, encrypt_packet
+from wesher.common.wire.stream import StreamReader, encrypt_stream
 
 VECTORS = json.loads((Path(__file__).parent / "vectors.json").read_text())
 HEX = {entry["name"]: bytes.fromhex(entry["hex"]) for entry in VECTORS["messages"]}

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.compression import compress
-from wesher.wire.lzw import decompress
+from wesher.common.wire.lzw import decompress
 
 VECTORS = json.loads((Path(__file__).parent / "vectors.json").read_text())
 HUGE = 4 << 20  # longer inputs take seconds in Python, so only one test uses them

@@ -7,17 +7,17 @@ import pytest
 
 from tests.lab.compression import compress_message
 from tests.lab.stream_messages import encode_for_stream
-from wesher.wire.codec import (
+from wesher.common.wire.codec import (
     FIELDS,
     PUSH_PULL_FIELDS,
     decode_packet_message,
     decode_stream_message,
     encode,
 )
-from wesher.wire.compound import join_compound, split_compound
-from wesher.wire.compression import decompress_message
-from wesher.wire.errors import WireError
-from wesher.wire.messages import (
+from wesher.common.wire.compound import join_compound, split_compound
+from wesher.common.wire.compression import decompress_message
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.messages import (
     Ack,
     Alive,
     Dead,
@@ -32,7 +32,7 @@ from wesher.wire.messages import (
     Suspect,
     UserMessage,
 )
-from wesher.wire.structs import read_struct, write_struct
+from wesher.common.wire.structs import read_struct, write_struct
 
 VECTORS = json.loads((Path(__file__).parent / "vectors.json").read_text())
 HEX = {entry["name"]: bytes.fromhex(entry["hex"]) for entry in VECTORS["messages"]}

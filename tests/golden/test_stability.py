@@ -11,11 +11,11 @@ import pytest
 from privhelper.owner import is_signed
 from tests.golden.formats import OWNER, STATE, TOKENS, WIRE
 from tests.golden.interfaces import CURRENT, LISTS, list_commands, list_json_fields
-from wesher.mesh.statements import Certificate, Revocation, Token, read_statement
-from wesher.settings.mesh_file import parse_mesh_file
-from wesher.wire.extensions import ExtensionMessage, UnknownExtension
-from wesher.wire.messages import Message
-from wesher.wire.traversal import TraversalMessage
+from wesher.agent.mesh.traversal.datagrams import TraversalMessage
+from wesher.common.admission.statements import Certificate, Revocation, Token, read_statement
+from wesher.common.mesh_file.parser import parse_mesh_file
+from wesher.common.wire.extensions import ExtensionMessage, UnknownExtension
+from wesher.common.wire.messages import Message
 
 RECORDINGS = sorted(Path(__file__).parent.glob("[0-9]*.[0-9]*"))
 

@@ -15,7 +15,7 @@ import signal
 import sys
 
 from privhelper.sandbox import Sandbox, drop_privileges
-from wesher.host.users import Credentials, set_resource_limits
+from wesher.common.host.users import Credentials, set_resource_limits
 from wesher.launcher.sandbox import prepare, profiles
 from wesher.launcher.sandbox.landlock import Grants
 

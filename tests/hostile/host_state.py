@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from tests.e2e.mesh import INTERFACE, managed_names
 from tests.lab import Node
-from wesher.host.access_names import name_table
+from wesher.launcher.wireguard.access_names import name_table
 
 LISTINGS: Final = {
     "links": "ip -j -d link",

@@ -13,7 +13,7 @@ from tests.lab import Daemon, Lab, Node, until
 from tests.lab.faults import assert_reports
 from tests.lab.installation import patch_package
 from tests.lab.lab import wesher_command
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -174,7 +174,7 @@ def test_by_hand_an_agent_that_closes_its_output_still_dies_with_the_helper(lab:
 @in_each_layout
 def test_without_nftables_the_node_starts_and_warns_once(lab: Lab, begin: Begin) -> None:
     node, other = lab.nodes
-    patch_package(node, "wesher.host", netfilter="NETLINK_NETFILTER = 31")  # a protocol that no kernel has
+    patch_package(node, "wesher.common.host", netfilter="NETLINK_NETFILTER = 31")  # a protocol that no kernel has
     daemon = begin(node)
     start(other, "--join", node.address)
     await_mesh(lab.nodes)

@@ -14,7 +14,7 @@ from tests.e2e.split import as_user, start_split
 from tests.hostile.local_services import DONE, make_attack
 from tests.lab import Lab, until
 from tests.lab.installation import patch_package
-from wesher.joining.token import decode_token
+from wesher.common.admission.token import decode_token
 
 pytestmark = pytest.mark.root
 

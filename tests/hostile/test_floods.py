@@ -19,7 +19,7 @@ from tests.hostile.invented_members import ALPHA, BETA, members
 from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab import until
 from wesher.agent.tunnels.helper_client import PinnedPolicy, encode_request
-from wesher.host.wireguard import parse_peers
+from wesher.common.host.wireguard import parse_peers
 
 pytestmark = pytest.mark.root
 

@@ -26,8 +26,8 @@ from tests.lab import until
 from tests.lab.installation import find_python
 from tests.unit.cli.test_hostile_answers import COMMANDS, make_answers
 from wesher.cli.main import _COMMANDS_THAT_KEEP_ROOT
-from wesher.fleet.protocol import Done, Facts, GetFacts, GetHealth, Health, Refusal, decode, encode
-from wesher.host.users import READER_ID
+from wesher.common.host.users import READER_ID
+from wesher.common.rpc.protocol import Done, Facts, GetFacts, GetHealth, Health, Refusal, decode, encode
 
 pytestmark = pytest.mark.root
 
@@ -213,7 +213,7 @@ def test_a_reader_exits_with_its_command_even_if_root_may_not_signal_it(agent: A
 
 INTERRUPTED_WHILE_ROOT_WORKS = """
 import signal, time
-from wesher.host import reader
+from wesher.common.host import reader
 
 def serve_and_lose_the_cpu(connection, serve=reader._serve):
     try:
@@ -274,7 +274,7 @@ def test_wesher_owner_only_reads_through_a_process_that_has_dropped_root(
     agent: Agent, tmp_path: Path, request_: object
 ) -> None:
     shutil.copytree(Path(wesher.__file__).parent, tmp_path / "lib/wesher")
-    in_container = "import wesher.host.release as release; release.is_in_container = lambda: True"
+    in_container = "import wesher.common.host.release as release; release.is_in_container = lambda: True"
     program = ONLY_ROOT_IMPORTS.replace("runpy.run_module", f"{in_container}\nrunpy.run_module")  # to find this agent
     command = *IN_OWN_NETWORK, sys.executable, "-I", "-c", program, str(tmp_path / "lib"), "rpc"
     done = subprocess.run(
@@ -289,7 +289,7 @@ HIJACKED_READER = r"""
 import fcntl, os, sys, termios
 from contextlib import suppress
 from wesher.cli import main
-from wesher.control import client
+from wesher.admin.control import client
 
 def attack(*_):
     with suppress(OSError):

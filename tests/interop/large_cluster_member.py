@@ -25,20 +25,20 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from wesher.agent.swim.config import SwimConfig, push_pull_interval, retransmit_limit
+from wesher.agent.swim.event import Event, MemberJoined, MemberSuspected
+from wesher.agent.swim.io import Correspondent
+from wesher.agent.swim.member import Identity, Member
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
-from wesher.host.clock import monotonic, seconds_since_2020
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.limits import VSN
+from wesher.common.wire.messages import Ack, Alive, Dead, Message, Ping
+from wesher.common.wire.packet import encrypt_packet
 from wesher.launcher.sockets import bind
-from wesher.swim.config import SwimConfig, push_pull_interval, retransmit_limit
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import Event, MemberJoined, MemberSuspected
-from wesher.swim.io import Correspondent
-from wesher.swim.member import Identity, Member
-from wesher.swim.node import Node
-from wesher.wire.codec import encode
-from wesher.wire.keyring import Keyring
-from wesher.wire.limits import VSN
-from wesher.wire.messages import Ack, Alive, Dead, Message, Ping
-from wesher.wire.packet import encrypt_packet
 
 PORT = 7946
 MESH = SwimConfig.mesh()

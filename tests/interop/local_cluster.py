@@ -18,9 +18,9 @@ from tests.interop.go import GoPeer, GoPeers
 from tests.interop.loopback import Loopback
 from tests.interop.our_peers import KEY, QUICK, OurNode, RawPeer, get_loop
 from tests.lab import until
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.messages import NodeState, PushNodeState
 from wesher.launcher.sockets import bind
-from wesher.swim.endpoint import Endpoint
-from wesher.wire.messages import NodeState, PushNodeState
 
 GO_QUICK: Final = {
     "preset": "lan",

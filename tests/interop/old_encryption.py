@@ -8,7 +8,7 @@ import struct
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from tests.interop.our_peers import KEY
-from wesher.wire.messages import MessageType
+from wesher.common.wire.messages import MessageType
 
 
 def packet(plain: bytes) -> bytes:

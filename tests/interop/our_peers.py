@@ -22,12 +22,8 @@ from random import Random
 from typing import Any, Final, TypeVar
 
 from tests.lab.until import until
-from wesher.agent.transport import GossipTransport
-from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.launcher.sockets import bind
-from wesher.swim.config import SwimConfig
-from wesher.swim.endpoint import Endpoint, make_endpoint
-from wesher.swim.event import (
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.event import (
     Event,
     LeaveFinished,
     MemberGone,
@@ -36,14 +32,17 @@ from wesher.swim.event import (
     NameConflictDetected,
     PushPullFinished,
 )
-from wesher.swim.io import StreamEnded
-from wesher.swim.member import Identity, Member
-from wesher.swim.node import Node
-from wesher.wire.codec import encode
-from wesher.wire.errors import WireError
-from wesher.wire.keyring import Keyring
-from wesher.wire.limits import VSN
-from wesher.wire.messages import (
+from wesher.agent.swim.io import StreamEnded
+from wesher.agent.swim.member import Identity, Member
+from wesher.agent.swim.node import Node
+from wesher.agent.transport import GossipTransport
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint, make_endpoint
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.limits import VSN
+from wesher.common.wire.messages import (
     Ack,
     Alive,
     Message,
@@ -54,8 +53,9 @@ from wesher.wire.messages import (
     PushPull,
     StreamMessage,
 )
-from wesher.wire.packet import decrypt_packet, encrypt_packet
-from wesher.wire.stream import StreamReader, encrypt_stream
+from wesher.common.wire.packet import decrypt_packet, encrypt_packet
+from wesher.common.wire.stream import StreamReader, encrypt_stream
+from wesher.launcher.sockets import bind
 
 KEY: Final = bytes(range(32))
 OTHER_KEY: Final = bytes(range(32, 64))

@@ -15,7 +15,7 @@ from nacl.public import PrivateKey
 from tests.e2e.mesh import CLUSTER_KEY
 from tests.interop.mixed_cluster import Peer, overlay
 from tests.lab import Daemon, Node, until
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
 
 SOURCE = (Path(__file__).parent / "large_cluster_member.py").read_text()
 SILENT = IPv4Address("192.168.80.0")

@@ -13,11 +13,11 @@ import pytest
 from tests.interop.local_cluster import LocalCluster, at, events_about, join, live, until_events
 from tests.interop.our_peers import QUICK
 from tests.lab import until
-from wesher.swim.config import SwimConfig
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import ClockSkewDetected
-from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, NodeState, Ping, Suspect
-from wesher.wire.timestamps import MAX_CLOCK_SKEW_S
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.event import ClockSkewDetected
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.messages import Ack, Alive, Dead, IndirectPing, NodeState, Ping, Suspect
+from wesher.common.wire.timestamps import MAX_CLOCK_SKEW_S
 
 pytestmark = pytest.mark.go
 

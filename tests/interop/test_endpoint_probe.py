@@ -9,8 +9,8 @@ import pytest
 
 from tests.interop.local_cluster import LocalCluster, at
 from tests.interop.our_peers import KEY, OTHER_KEY
-from wesher.diagnosis.probes import EndpointProbe, EndpointResult, OwnPort, ProbeSettings, compute_packet_size
-from wesher.swim.endpoint import Endpoint
+from wesher.admin.diagnosis.probes import EndpointProbe, EndpointResult, OwnPort, ProbeSettings, compute_packet_size
+from wesher.common.wire.endpoint import Endpoint
 
 pytestmark = pytest.mark.go
 

@@ -8,9 +8,9 @@ import pytest
 
 from tests.interop.local_cluster import LocalCluster, at, join
 from tests.lab import until
-from wesher.swim.event import MemberForgotten
-from wesher.wire.extensions import decode_extensions
-from wesher.wire.messages import NodeState
+from wesher.agent.swim.event import MemberForgotten
+from wesher.common.wire.extensions import decode_extensions
+from wesher.common.wire.messages import NodeState
 
 pytestmark = pytest.mark.go
 

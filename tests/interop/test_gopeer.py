@@ -11,8 +11,8 @@ from tests.e2e.mesh import CLUSTER_KEY
 from tests.interop.go import QUICK, GoPeer, GoPeers, WesherMeta, decode
 from tests.interop.loopback import Loopback
 from tests.lab import until
-from wesher.mesh.advertised_subnets import AdvertisedSubnet
-from wesher.mesh.metadata import MAX_ANNOUNCED_KEYS, AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+from wesher.common.metadata.node import MAX_ANNOUNCED_KEYS, AddressClaim, MetaFormat, NodeMeta, encode
 
 pytestmark = pytest.mark.go
 

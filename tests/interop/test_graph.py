@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.mesh import await_mesh, start
 from tests.interop.go import GoPeers, WesherMeta
 from tests.lab import Lab, until
-from wesher.wire.extensions import HandshakeRequest, encode_extensions
+from wesher.common.wire.extensions import HandshakeRequest, encode_extensions
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
 

@@ -11,7 +11,7 @@ from tests.interop.go import WesherMeta
 from tests.interop.local_cluster import GOSSIP_ONLY, LocalCluster, Peer, at, join, meta
 from tests.interop.our_peers import OTHER_KEY, QUICK
 from tests.lab import until
-from wesher.wire.messages import Alive, NodeState
+from wesher.common.wire.messages import Alive, NodeState
 
 pytestmark = pytest.mark.go
 

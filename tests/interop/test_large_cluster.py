@@ -16,7 +16,7 @@ from tests.interop.go import GoPeer, GoPeers
 from tests.interop.mixed_cluster import Peer, device, overlay
 from tests.interop.silent_members import add_gateway, announce, make_silent_members
 from tests.lab import Daemon, Lab, Node, until
-from wesher.swim.timing import MAX_DEFERRAL_S
+from wesher.common.config.timing import MAX_DEFERRAL_S
 
 pytestmark = pytest.mark.root
 

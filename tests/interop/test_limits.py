@@ -11,11 +11,11 @@ import pytest
 from tests.interop.local_cluster import GOSSIP_ONLY, LocalCluster, Peer, at, join
 from tests.interop.our_peers import QUICK, OurNode
 from tests.lab import until
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import PushPullFinished
-from wesher.wire.codec import encode
-from wesher.wire.limits import UDP_BUFFER_SIZE
-from wesher.wire.messages import Ack, MessageType, NodeState, Ping, PushNodeState, PushPull, UserMessage
+from wesher.agent.swim.event import PushPullFinished
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.limits import UDP_BUFFER_SIZE
+from wesher.common.wire.messages import Ack, MessageType, NodeState, Ping, PushNodeState, PushPull, UserMessage
 
 pytestmark = pytest.mark.go
 

@@ -12,8 +12,8 @@ import pytest
 from tests.interop.local_cluster import LocalCluster, Peer, at, events_about, join
 from tests.interop.our_peers import QUICK, OurNode
 from tests.lab import until
-from wesher.swim.event import MemberSuspected
-from wesher.wire.messages import Ack, NodeState, Ping
+from wesher.agent.swim.event import MemberSuspected
+from wesher.common.wire.messages import Ack, NodeState, Ping
 
 pytestmark = pytest.mark.go
 

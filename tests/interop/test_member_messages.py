@@ -12,7 +12,7 @@ import pytest
 from tests.interop.local_cluster import GOSSIP_ONLY, LocalCluster, Peer, at, events_about, join, until_events
 from tests.interop.our_peers import QUICK, RawPeer
 from tests.lab import until
-from wesher.wire.messages import Alive, Dead, Message, NodeState, PushNodeState, Suspect
+from wesher.common.wire.messages import Alive, Dead, Message, NodeState, PushNodeState, Suspect
 
 pytestmark = pytest.mark.go
 

@@ -14,8 +14,8 @@ import pytest
 from tests.interop.local_cluster import LocalCluster, Peer, events_about, join
 from tests.interop.our_peers import QUICK
 from tests.lab import until
-from wesher.swim.endpoint import Endpoint
-from wesher.wire.messages import NodeState
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.messages import NodeState
 
 pytestmark = pytest.mark.go
 

@@ -14,7 +14,7 @@ import pytest
 from tests.interop.local_cluster import LocalCluster, at, events_about, join
 from tests.interop.our_peers import QUICK, OurNode, RawPeer
 from tests.lab import until
-from wesher.wire.messages import Ack, IndirectPing, Nack, NodeState, Ping
+from wesher.common.wire.messages import Ack, IndirectPing, Nack, NodeState, Ping
 
 pytestmark = pytest.mark.go
 

@@ -14,8 +14,8 @@ from tests.interop.local_cluster import LocalCluster
 from tests.interop.our_peers import KEY, OurNode
 from tests.interop.serf import VSN, Serf, Serfs
 from tests.lab import until
-from wesher.swim.endpoint import Endpoint
-from wesher.wire.messages import NodeState, UserMessage
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.messages import NodeState, UserMessage
 
 pytestmark = pytest.mark.serf
 

@@ -16,8 +16,8 @@ from tests.interop.our_peers import OurNode, RawPeer
 from tests.lab import until
 from tests.lab.compression import compress_message
 from tests.lab.stream_messages import encode_for_stream
-from wesher.wire.codec import encode
-from wesher.wire.messages import (
+from wesher.common.wire.codec import encode
+from wesher.common.wire.messages import (
     Ack,
     Alive,
     ErrorReply,
@@ -27,7 +27,7 @@ from wesher.wire.messages import (
     PushPull,
     UserMessage,
 )
-from wesher.wire.stream import encrypt_stream
+from wesher.common.wire.stream import encrypt_stream
 
 pytestmark = pytest.mark.go
 

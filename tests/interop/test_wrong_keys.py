@@ -14,11 +14,11 @@ from tests.interop import old_encryption
 from tests.interop.local_cluster import LocalCluster, at
 from tests.interop.our_peers import OTHER_KEY, RawPeer
 from tests.lab import until
-from wesher.wire.codec import encode
-from wesher.wire.keyring import Keyring
-from wesher.wire.messages import Ack, ErrorReply, Ping, PushPull
-from wesher.wire.packet import encrypt_packet
-from wesher.wire.stream import encrypt_stream
+from wesher.common.wire.codec import encode
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.messages import Ack, ErrorReply, Ping, PushPull
+from wesher.common.wire.packet import encrypt_packet
+from wesher.common.wire.stream import encrypt_stream
 
 pytestmark = pytest.mark.go
 

@@ -10,10 +10,9 @@ import sys
 from dataclasses import fields, is_dataclass
 from enum import IntEnum
 
-from wesher.launcher.keys import read_key_file
-from wesher.wire.errors import WireError
-from wesher.wire.keyring import Keyring
-from wesher.wire.messages import (
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.messages import (
     Ack,
     Alive,
     Dead,
@@ -26,8 +25,9 @@ from wesher.wire.messages import (
     Suspect,
     UserMessage,
 )
-from wesher.wire.packet import decrypt_packet
-from wesher.wire.stream import StreamReader
+from wesher.common.wire.packet import decrypt_packet
+from wesher.common.wire.stream import StreamReader
+from wesher.launcher.keys import read_key_file
 
 _TYPE_NAMES: dict[type, str] = {  # as in the source code of memberlist
     Ping: "ping",

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator
 
-from wesher.wire.messages import MessageType
-from wesher.wire.structs import write_struct
+from wesher.common.wire.messages import MessageType
+from wesher.common.wire.structs import write_struct
 
 _CLEAR = 256
 _END = 257

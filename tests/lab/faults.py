@@ -1,4 +1,4 @@
-"""Expect a fault by its code and values, so that rewording it in wesher/faults.py doesn't break a test.
+"""Expect a fault by its code and values, so that rewording it in wesher/common/wording/faults.py doesn't break a test.
 
     assert_reports(done.stdout, Fault.CLOCK_BEHIND, number=180)
     assert findings(node) == [f"no tunnel to {name}: " + expect(Fault.PEER_TOO_MANY)]
@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from typing import Final, Self
 
-from wesher.faults import Diagnosis, Fault
+from wesher.common.wording.faults import Diagnosis, Fault
 
 _ANYTHING: Final = "…"
 

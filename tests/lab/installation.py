@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.lab.backends import AUTO
 from tests.lab.lab import Node, wesher_command
-from wesher.host import release
+from wesher.common.host import release
 from wesher.launcher.wireguard.link import has_kernel_wireguard
 
 

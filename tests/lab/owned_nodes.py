@@ -18,15 +18,11 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address, derive
 from privhelper.options import Pinned
 from tests.lab.owner import NET, Owner
-from wesher.mesh import metadata
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
-from wesher.mesh.ownership import Ownership
-from wesher.mesh.statements import read_chain
-from wesher.swim.config import SwimConfig
-from wesher.swim.door import Door
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import Event, StatementsReceived
-from wesher.swim.io import (
+from wesher.agent.mesh.ownership import Ownership
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.door import Door
+from wesher.agent.swim.event import Event, StatementsReceived
+from wesher.agent.swim.io import (
     Action,
     CloseStream,
     Connect,
@@ -37,15 +33,19 @@ from wesher.swim.io import (
     StreamData,
     StreamEnded,
 )
-from wesher.swim.member import Identity
-from wesher.swim.node import Node
-from wesher.wire.codec import encode
-from wesher.wire.envelope import NONCE_SIZE, Envelope, GossipKey
-from wesher.wire.extensions import Chain, SignedStatement
-from wesher.wire.keyring import Keyring
-from wesher.wire.limits import UDP_BUFFER_SIZE, VSN
-from wesher.wire.messages import Alive
-from wesher.wire.stream import StreamReader, encrypt_stream
+from wesher.agent.swim.member import Identity
+from wesher.agent.swim.node import Node
+from wesher.common.admission.statements import read_chain
+from wesher.common.metadata import node as metadata
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.envelope import NONCE_SIZE, Envelope, GossipKey
+from wesher.common.wire.extensions import Chain, SignedStatement
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.limits import UDP_BUFFER_SIZE, VSN
+from wesher.common.wire.messages import Alive
+from wesher.common.wire.stream import StreamReader, encrypt_stream
 
 OWNER: Final = Owner()
 RING: Final = Keyring([bytes(range(32))])

@@ -12,8 +12,8 @@ from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 from privhelper.addressing import Network, derive
 from privhelper.owner import PROOF, certificate_statement, revocation_statement, token_statement
 from privhelper.protocol import Peer
-from wesher.options import describe_value
-from wesher.wire.extensions import SignedStatement
+from wesher.common.config.options import describe_value
+from wesher.common.wire.extensions import SignedStatement
 
 NET = ip_network("10.0.0.0/8")
 

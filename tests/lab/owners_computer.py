@@ -14,7 +14,7 @@ from typing import Final
 from tests.lab.lab import Node, wesher_command
 from tests.lab.pages import ROOT
 
-OWNER_COMMAND: Final = (sys.executable, "-c", "from wesher.cli.owner.main import main; main()")
+OWNER_COMMAND: Final = (sys.executable, "-c", "from wesher.owner.main import main; main()")
 
 OWNER_KEY: Final = "/run/owner"
 """Where a test keeps the owner's private key on a node."""

@@ -6,7 +6,7 @@ from dataclasses import fields, replace
 from typing import Any
 
 from privhelper.options import Pinned
-from wesher.mesh.peer_selection import Policy
+from wesher.agent.mesh.peer_selection import Policy
 
 
 def changed(policy: Policy, **others: Any) -> Policy:

@@ -1,8 +1,8 @@
 """Encode messages for a stream, also those that only other applications of memberlist send."""
 
-from wesher.wire.codec import encode
-from wesher.wire.messages import Message, MessageType, UserMessage
-from wesher.wire.structs import write_struct
+from wesher.common.wire.codec import encode
+from wesher.common.wire.messages import Message, MessageType, UserMessage
+from wesher.common.wire.structs import write_struct
 
 
 def encode_for_stream(message: Message) -> bytes:

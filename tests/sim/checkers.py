@@ -34,19 +34,19 @@ from privhelper.rules import HostsVerdict, judge_name, list_access_patterns, lis
 from privhelper.schedule import LONGEST_PAUSE_S
 from tests.sim.helper import Helper
 from tests.sim.machine import Life, Machine
-from wesher.mesh.metadata import is_revoked
-from wesher.swim.admission import MAX_PROBED_NEWCOMERS
-from wesher.swim.name_takeovers import MAX_TAKEOVERS
-from wesher.swim.node import Node
-from wesher.swim.prober import MAX_PROXIED_PINGS
-from wesher.swim.stream_table import MAX_STREAMS
-from wesher.wire import traversal
-from wesher.wire.errors import WireError
-from wesher.wire.extensions import ForgetMessage, KeyRecord, StatementList
-from wesher.wire.limits import MAX_COMPOUND_PARTS, UDP_BUFFER_SIZE
-from wesher.wire.messages import MessageType, NodeState
-from wesher.wire.packet import decode_packet
-from wesher.wire.timestamps import compute_max_valid_time
+from wesher.agent.mesh.traversal import datagrams as traversal
+from wesher.agent.swim.admission import MAX_PROBED_NEWCOMERS
+from wesher.agent.swim.name_takeovers import MAX_TAKEOVERS
+from wesher.agent.swim.node import Node
+from wesher.agent.swim.probing.prober import MAX_PROXIED_PINGS
+from wesher.agent.swim.streams.table import MAX_STREAMS
+from wesher.common.metadata.node import is_revoked
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.extensions import ForgetMessage, KeyRecord, StatementList
+from wesher.common.wire.limits import MAX_COMPOUND_PARTS, UDP_BUFFER_SIZE
+from wesher.common.wire.messages import MessageType, NodeState
+from wesher.common.wire.packet import decode_packet
+from wesher.common.wire.timestamps import compute_max_valid_time
 
 HELD_FOR_S: Final = 3 * 86400.0
 HELD_FOR_TOKEN_S: Final = 600.0

@@ -15,8 +15,8 @@ from tests.sim import checkers
 from tests.sim.machine import OVERLAY_NET, RETAIN_FAILED, Machine
 from tests.sim.network import endpoint
 from tests.sim.underlay import START, Underlay, Weather, nothing_is_cut
-from wesher.swim.endpoint import Endpoint
-from wesher.wire.extensions import SignedStatement
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.extensions import SignedStatement
 
 CHECK_INTERVAL_S: Final = 0.25
 """Seconds between two checks whether the mesh is complete."""

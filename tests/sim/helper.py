@@ -25,7 +25,7 @@ from privhelper.wireguard import Reading
 from tests.contract.fakes import FakeDevice, FakeLink, FakeMachine
 from tests.sim.sockets import LineEnd
 from tests.sim.underlay import Underlay
-from wesher.host.clock import EPOCH_2020
+from wesher.common.host.clock import EPOCH_2020
 
 LINGER_S: Final = 300.0
 """How long a listening helper keeps the tunnels after the agent has disconnected without BYE. It is the default."""

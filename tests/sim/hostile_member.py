@@ -24,16 +24,16 @@ from tests.sim.cluster import Cluster
 from tests.sim.machine import OVERLAY_NET, Machine
 from tests.sim.network import KEY, PORT
 from tests.sim.underlay import Pipe
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
-from wesher.mesh.metadata import encode as encode_meta
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
-from wesher.swim.member import Member
-from wesher.wire.codec import encode
-from wesher.wire.errors import WireError
-from wesher.wire.keyring import Keyring
-from wesher.wire.limits import VSN
-from wesher.wire.messages import (
+from wesher.agent.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
+from wesher.agent.swim.member import Member
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta
+from wesher.common.metadata.node import encode as encode_meta
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.limits import VSN
+from wesher.common.wire.messages import (
     Ack,
     Alive,
     Dead,
@@ -48,9 +48,9 @@ from wesher.wire.messages import (
     Suspect,
     UserMessage,
 )
-from wesher.wire.packet import decrypt_packet, encrypt_packet
-from wesher.wire.stream import StreamReader, encrypt_stream
-from wesher.wire.timestamps import MIN_VALID_TIME_S, compute_max_valid_time
+from wesher.common.wire.packet import decrypt_packet, encrypt_packet
+from wesher.common.wire.stream import StreamReader, encrypt_stream
+from wesher.common.wire.timestamps import MIN_VALID_TIME_S, compute_max_valid_time
 
 MAX_FAKES: Final = 20
 """Number of invented members at the same time. The time limit for recovery depends on it."""

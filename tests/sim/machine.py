@@ -40,23 +40,23 @@ from tests.sim.sockets import LineEnd, Ports
 from tests.sim.underlay import START, TODAY, Underlay
 from wesher.agent.address.advertised import with_advertised_address
 from wesher.agent.agent import Agent
-from wesher.agent.config import AgentConfig
 from wesher.agent.process import _open_session_unless_stopped
 from wesher.agent.signals import Signals
 from wesher.agent.state import prepare_state
-from wesher.agent.state_file import StartError, read_state
+from wesher.agent.swim.node import Node
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import SessionError
-from wesher.faults import CommandRefused
-from wesher.host.addresses import InterfaceAddress
-from wesher.mesh.cluster_keys import ClusterKeys
-from wesher.mesh.saved_state import SavedState, parse_state, render_state
-from wesher.options import Contact, Route
-from wesher.owner.token_ranges import choose_range
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.node import Node
-from wesher.wire.envelope import GossipKey
-from wesher.wire.extensions import SignedStatement
+from wesher.common.config.agent import AgentConfig
+from wesher.common.config.options import Contact, Route
+from wesher.common.host.addresses import InterfaceAddress
+from wesher.common.state.cluster_keys import ClusterKeys
+from wesher.common.state.file import StartError, read_state
+from wesher.common.state.saved_state import SavedState, parse_state, render_state
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.envelope import GossipKey
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wording.faults import CommandRefused
+from wesher.owner.signing.token_ranges import choose_range
 
 ACCESS_RULES: Final = (AccessRule("*1"), AccessRule("*2"), AccessRule("*-*"))
 """For every machine with an owner. No packet is filtered, but checkers.py watches which addresses have which rights."""

@@ -25,16 +25,16 @@ from random import Random
 from typing import Final
 
 from tests.sim.underlay import START, TODAY, Pipe, Underlay, Weather
-from wesher.swim.config import SwimConfig
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import Event
-from wesher.swim.io import CloseStream, Connect, SendDatagram, SendStream, StreamInput
-from wesher.swim.member import Identity, Member
-from wesher.swim.node import Node
-from wesher.wire.keyring import Keyring
-from wesher.wire.limits import MAX_COMPOUND_PARTS, UDP_BUFFER_SIZE
-from wesher.wire.messages import MessageType, NodeState
-from wesher.wire.packet import decrypt_packet
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.event import Event
+from wesher.agent.swim.io import CloseStream, Connect, SendDatagram, SendStream, StreamInput
+from wesher.agent.swim.member import Identity, Member
+from wesher.agent.swim.node import Node
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.limits import MAX_COMPOUND_PARTS, UDP_BUFFER_SIZE
+from wesher.common.wire.messages import MessageType, NodeState
+from wesher.common.wire.packet import decrypt_packet
 
 __all__ = ["KEY", "PORT", "START", "TODAY", "Host", "VirtualNetwork", "Weather", "endpoint", "make_node"]
 

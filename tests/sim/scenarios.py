@@ -31,18 +31,18 @@ from tests.sim.underlay import TODAY
 from tests.sim.world.second_day import second_day
 from tests.sim.world.slow import slow_second_day
 from wesher.agent.keys.rotation import MAX_SWITCH_DELAY_S, MIN_APPLY_INTERVAL_S
+from wesher.agent.mesh.backoff import MAX_DELAY_S
+from wesher.agent.mesh.own_address import INITIAL_MOVE_DELAY_S
+from wesher.agent.swim.config import SwimConfig, suspicion_timeout
+from wesher.agent.swim.name_takeovers import TAKEOVER_TIMEOUT_S
 from wesher.agent.tunnels.peer_sync import RETRY_INTERVAL_S
-from wesher.mesh.backoff import MAX_DELAY_S
-from wesher.mesh.own_address import INITIAL_MOVE_DELAY_S
-from wesher.swim.config import SwimConfig, suspicion_timeout
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.name_takeovers import TAKEOVER_TIMEOUT_S
-from wesher.wire.codec import encode
-from wesher.wire.extensions import KeyPhase, KeyRecord, encode_extensions
-from wesher.wire.limits import CLUSTER_KEY_SIZE, NONCE_SIZE
-from wesher.wire.messages import UserMessage
-from wesher.wire.packet import encrypt_packet
-from wesher.wire.timestamps import MAX_CLOCK_SKEW_S
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.extensions import KeyPhase, KeyRecord, encode_extensions
+from wesher.common.wire.limits import CLUSTER_KEY_SIZE, NONCE_SIZE
+from wesher.common.wire.messages import UserMessage
+from wesher.common.wire.packet import encrypt_packet
+from wesher.common.wire.timestamps import MAX_CLOCK_SKEW_S
 
 MESH: Final = SwimConfig.mesh()
 SPREAD: Final = 2 * MESH.push_pull_interval

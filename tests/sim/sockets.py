@@ -19,9 +19,9 @@ from privhelper.addressing import Address
 from tests.sim.loop import VirtualLoop
 from tests.sim.network import SocketBuffer
 from tests.sim.underlay import Pipe, Underlay
-from wesher.host.addresses import IP_PKTINFO
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
+from wesher.agent.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
+from wesher.common.host.addresses import IP_PKTINFO
+from wesher.common.wire.endpoint import Endpoint
 
 
 class Ports:

@@ -12,12 +12,12 @@ from tests.sim.machine import Machine
 from tests.sim.network import KEY
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
-from wesher.mesh.retention import LEFT_PEER_RETENTION_S
-from wesher.swim.member import Member
-from wesher.wire.codec import encode
-from wesher.wire.keyring import Keyring
-from wesher.wire.messages import Message
-from wesher.wire.packet import encrypt_packet
+from wesher.agent.mesh.retention import LEFT_PEER_RETENTION_S
+from wesher.agent.swim.member import Member
+from wesher.common.wire.codec import encode
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.messages import Message
+from wesher.common.wire.packet import encrypt_packet
 
 ADDRESS_CHANGE_S = 5.0
 """Seconds until the other members have found the old address silent, and use the new one."""

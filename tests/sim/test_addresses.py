@@ -12,9 +12,9 @@ from tests.sim.hostile_member import Attacker, colliding_name
 from tests.sim.machine import Machine
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
-from wesher.wire.messages import Alive, Dead
-from wesher.wire.timestamps import MIN_VALID_TIME_S
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.common.wire.messages import Alive, Dead
+from wesher.common.wire.timestamps import MIN_VALID_TIME_S
 
 KEY = b"\x05" * 31 + b"\x01"
 

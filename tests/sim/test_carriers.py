@@ -12,12 +12,12 @@ from tests.sim.world.internet import Kind, Packet, Site
 from tests.sim.world.second_day import World, lose_agent
 from tests.sim.world.traffic import Traffic
 from wesher.agent import local_node
+from wesher.agent.mesh.carrier_format import HEADER
+from wesher.agent.mesh.paths.tunnel_silence import PATIENCE_S
+from wesher.agent.swim.io import StreamData
+from wesher.agent.swim.streams.server import ADDRESS_CHECK_TIMEOUT_S
 from wesher.agent.tunnels import path_monitor
-from wesher.mesh.tunnel_silence import PATIENCE_S
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.io import StreamData
-from wesher.swim.stream_server import ADDRESS_CHECK_TIMEOUT_S
-from wesher.wire.carrier import HEADER
+from wesher.common.wire.endpoint import Endpoint
 
 IPV4, IPV6, BOTH = (4,), (6,), (4, 6)
 

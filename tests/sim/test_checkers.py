@@ -14,8 +14,8 @@ from tests.sim.cluster import Cluster, Fault
 from tests.sim.run import run
 from tests.sim.scenarios import start_mesh, stop
 from tests.sim.virtual_system import virtual_system
+from wesher.agent.swim.membership import Membership
 from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.swim.membership import Membership
 
 
 def ends_with_fault(fault: str, scenario: str, seeds: Iterable[int] = range(10)) -> bool:
@@ -25,7 +25,7 @@ def ends_with_fault(fault: str, scenario: str, seeds: Iterable[int] = range(10))
 
 def keep_duplicates(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the agent request all peers that members announce, also duplicates."""
-    monkeypatch.setattr("wesher.mesh.peer_selection._remove_duplicates", lambda peers, *_: (list(peers), []))
+    monkeypatch.setattr("wesher.agent.mesh.peer_selection._remove_duplicates", lambda peers, *_: (list(peers), []))
 
 
 def test_a_violation_by_an_honest_agent_is_a_fault(monkeypatch):
@@ -112,13 +112,13 @@ def test_a_restart_with_the_saved_incarnation_is_a_fault(monkeypatch):
 
 def test_a_datagram_above_the_size_limit_is_a_fault(monkeypatch):
     """Gossip packs more messages into a datagram here than memberlist accepts."""
-    monkeypatch.setattr("wesher.swim.outbox._MAX_PAYLOAD_BYTES", 5000)
+    monkeypatch.setattr("wesher.agent.swim.outbox._MAX_PAYLOAD_BYTES", 5000)
     assert ends_with_fault("a datagram of", "all_crash_at_once")
 
 
 def test_a_broadcast_about_a_forgotten_member_is_a_fault(monkeypatch):
     """If there are no other members, nothing else removes an old broadcast."""
-    monkeypatch.setattr("wesher.swim.broadcast.BroadcastQueue.drop", lambda self, about: None)
+    monkeypatch.setattr("wesher.agent.swim.broadcast.BroadcastQueue.drop", lambda self, about: None)
     with virtual_system():
         cluster = Cluster(1)
         _, other = start_mesh(cluster, 2)
@@ -129,7 +129,7 @@ def test_a_broadcast_about_a_forgotten_member_is_a_fault(monkeypatch):
 
 def test_a_timer_in_the_past_is_a_fault(monkeypatch):
     """The timer does not run here, so its deadline does not move. The process would also never rest."""
-    monkeypatch.setattr("wesher.swim.node.Node.handle_timer", lambda self, now: None)
+    monkeypatch.setattr("wesher.agent.swim.node.Node.handle_timer", lambda self, now: None)
     assert ends_with_fault("asks to be woken in the past", "start_together")
 
 
@@ -145,7 +145,7 @@ def test_an_unhandled_error_is_a_fault(monkeypatch):
 
 def test_a_restart_that_loses_tunnels_is_a_fault(monkeypatch):
     """The agent does not take over its helper's peers here."""
-    monkeypatch.setattr("wesher.mesh.retention.RetainedPeers.adopt", lambda self, peers: None)
+    monkeypatch.setattr("wesher.agent.mesh.retention.RetainedPeers.adopt", lambda self, peers: None)
     assert ends_with_fault("has lost the tunnels to", "agents_are_restarted")
 
 
@@ -153,9 +153,9 @@ def test_a_restart_that_loses_tunnels_is_a_fault(monkeypatch):
     ("broken", "scenario", "problem"),
     [
         ("wesher.agent.tunnels.peer_sync.PeerSync.request_sync", "some_crash", "does not have"),
-        ("wesher.swim.membership.Membership._refute", "some_are_paused", "for alive"),
+        ("wesher.agent.swim.membership.Membership._refute", "some_are_paused", "for alive"),
         ("wesher.agent.tunnels.address_conflict.find_better_claimant", "names_collide", "in force as it is"),
-        ("wesher.mesh.known_nodes.KnownNodes.forget", "some_are_forgotten", "still remembers"),
+        ("wesher.agent.mesh.known_nodes.KnownNodes.forget", "some_are_forgotten", "still remembers"),
     ],
 )
 def test_an_incomplete_mesh_is_a_fault(monkeypatch, broken, scenario, problem):
@@ -171,9 +171,9 @@ def test_a_mesh_that_does_not_search_for_lost_members_stays_incomplete(monkeypat
     async def forget_it(self):
         pass
 
-    monkeypatch.setattr("wesher.mesh.known_nodes.KnownNodes.observe", lambda *_: None)
+    monkeypatch.setattr("wesher.agent.mesh.known_nodes.KnownNodes.observe", lambda *_: None)
     monkeypatch.setattr("wesher.agent.discovery.join.ClusterJoin.keep_retrying", forget_it)
-    monkeypatch.setattr("wesher.swim.node.Node._start_push_pull", lambda self, now: None)
+    monkeypatch.setattr("wesher.agent.swim.node.Node._start_push_pull", lambda self, now: None)
     assert ends_with_fault("for alive", "half_is_cut_off", range(30))
 
 

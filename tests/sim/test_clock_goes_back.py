@@ -16,9 +16,9 @@ from tests.sim.world.second_day import HEAL_AFTER_CLOCK_WITHIN_S, World
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from tests.sim.world.wireguard import REJECT_AFTER_TIME_S
-from wesher.mesh.metadata import decode
-from wesher.mesh.unanswered import make_bitmap
-from wesher.swim.endpoint import Endpoint
+from wesher.agent.mesh.unanswered import make_bitmap
+from wesher.common.metadata.node import decode
+from wesher.common.wire.endpoint import Endpoint
 
 HOUR_S, DAY_S, YEAR_S = 3600, 86_400, 365 * 86_400
 IDLE_S = REJECT_AFTER_TIME_S + 20

@@ -11,7 +11,7 @@ from tests.sim.cluster import Cluster
 from tests.sim.machine import Machine
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
-from wesher.wire.timestamps import MAX_CLOCK_SKEW_S
+from wesher.common.wire.timestamps import MAX_CLOCK_SKEW_S
 
 MAX_HEALING_S = 120.0
 """Seconds in which a mesh is complete again. tests/sim/scenarios.py explains the time limits."""

@@ -13,7 +13,7 @@ from tests.sim.world.host import Host
 from tests.sim.world.internet import Kind, Packet
 from tests.sim.world.second_day import World
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
-from wesher.swim.timing import MAX_DEFERRAL_S
+from wesher.common.config.timing import MAX_DEFERRAL_S
 
 STEP_S = 0.05
 INITIATION = b"\x01\0\0\0"

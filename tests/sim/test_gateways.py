@@ -14,8 +14,8 @@ from tests.sim.machine import Machine
 from tests.sim.scenarios import GREETING, SPREAD, SYNC
 from tests.sim.virtual_system import virtual_system
 from wesher.agent import subnets
-from wesher.host.clock import monotonic
-from wesher.options import Route
+from wesher.common.config.options import Route
+from wesher.common.host.clock import monotonic
 
 OFFICE = ip_network("192.168.7.0/24")
 SEEDS = (0, 2)  # these runs fail if a suspicion counts at once

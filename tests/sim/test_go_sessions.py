@@ -14,8 +14,8 @@ from tests.sim import machine
 from tests.sim.cluster import Cluster
 from tests.sim.virtual_system import virtual_system
 from wesher.agent import local_node
-from wesher.mesh.advertised_subnets import AdvertisedSubnet
-from wesher.mesh.metadata import NodeMeta, encode
+from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+from wesher.common.metadata.node import NodeMeta, encode
 
 
 class MixedMesh:

@@ -29,8 +29,8 @@ MAX_PEERS: Final = 3  # the limits of several tables follow from this
 
 LIMITS: Final = (
     "agent.events.MAX_REMEMBERED_FAILURES",
-    "swim.member.MAX_FORMER_ENDPOINTS",
-    "swim.rate_limit.MAX_SOURCES",
+    "agent.swim.member.MAX_FORMER_ENDPOINTS",
+    "agent.swim.rate_limit.MAX_SOURCES",
 )
 """These tables only stop growing when they are full. Here they are so small that this takes less than a week."""
 

@@ -1,4 +1,5 @@
-"""NAT traversal between two laptops, behind every kind of router. wesher/mesh/traversal/ describes the procedure."""
+"""NAT traversal between two laptops, behind every kind of router. wesher/agent/mesh/traversal/ describes the
+procedure."""
 
 from __future__ import annotations
 
@@ -19,10 +20,10 @@ from tests.sim.world.internet import Kind, Packet
 from tests.sim.world.second_day import World
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
+from wesher.agent.mesh.traversal.attempts import MIN_INTERVAL_S, PUNCH_REST_S, RETRY_DELAY_S, STABLE_S
+from wesher.agent.mesh.traversal.datagrams import Go, Located, Offer, Probe, Ready, TraversalMessage, encode_traversal
 from wesher.agent.relay import rendezvous
-from wesher.mesh.traversal.attempts import MIN_INTERVAL_S, PUNCH_REST_S, RETRY_DELAY_S, STABLE_S
-from wesher.swim.endpoint import Endpoint
-from wesher.wire.traversal import Go, Located, Offer, Probe, Ready, TraversalMessage, encode_traversal
+from wesher.common.wire.endpoint import Endpoint
 
 IPV4, BOTH = (4,), (4, 6)
 

@@ -16,8 +16,8 @@ from tests.sim.world.internet import Kind
 from tests.sim.world.owned import PREFIX, OwnedWorld
 from wesher.agent.problems import MIN_SUSPICIONS
 from wesher.agent.transport import GossipTransport
-from wesher.wire.extensions import TunnelRequest
-from wesher.wire.messages import NodeState
+from wesher.common.wire.extensions import TunnelRequest
+from wesher.common.wire.messages import NodeState
 
 IPV4 = (4,)
 

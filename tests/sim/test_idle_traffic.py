@@ -14,10 +14,10 @@ from tests.sim.world.internet import Kind
 from tests.sim.world.meter import measure, start_idle_mesh
 from tests.sim.world.second_day import OFFICE, UNTIL_IDLE_S, World
 from tests.sim.world.traffic import Traffic
-from wesher.options import Route
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.idleness import IDLE_WATCH_S
-from wesher.wire.messages import NodeState
+from wesher.agent.swim.probing.idleness import IDLE_WATCH_S
+from wesher.common.config.options import Route
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.messages import NodeState
 
 
 def get_state(observer: Computer, of: Computer) -> NodeState:

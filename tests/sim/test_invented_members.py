@@ -12,14 +12,14 @@ from tests.sim.machine import OVERLAY_NET, Machine
 from tests.sim.network import KEY, PORT
 from tests.sim.underlay import Pipe
 from tests.sim.virtual_system import virtual_system
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
-from wesher.mesh.metadata import encode as encode_meta
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.io import StreamInput
-from wesher.wire.codec import encode
-from wesher.wire.keyring import Keyring
-from wesher.wire.messages import Ack, Alive, Ping
-from wesher.wire.packet import decrypt_packet, encrypt_packet
+from wesher.agent.swim.io import StreamInput
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta
+from wesher.common.metadata.node import encode as encode_meta
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.messages import Ack, Alive, Ping
+from wesher.common.wire.packet import decrypt_packet, encrypt_packet
 
 MAX_PEERS = 4
 GHOSTS = 12

@@ -9,12 +9,12 @@ from tests.sim.machine import Machine
 from tests.sim.network import KEY
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
-from wesher.mesh.cluster_keys import MAX_HELD_KEYS, MIN_GRACE_S
-from wesher.wire.codec import encode
-from wesher.wire.extensions import KeyPhase, KeyRecord, encode_extensions
-from wesher.wire.keyring import Keyring
-from wesher.wire.messages import UserMessage
-from wesher.wire.packet import encrypt_packet
+from wesher.common.state.cluster_keys import MAX_HELD_KEYS, MIN_GRACE_S
+from wesher.common.wire.codec import encode
+from wesher.common.wire.extensions import KeyPhase, KeyRecord, encode_extensions
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.messages import UserMessage
+from wesher.common.wire.packet import encrypt_packet
 
 MAX_HEALING_S = 120.0
 """Seconds in which a mesh is complete again. tests/sim/scenarios.py explains the time limits."""

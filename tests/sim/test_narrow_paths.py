@@ -1,4 +1,4 @@
-"""Lines that drop large packets without a word. wesher/mesh/path_mtu.py has the rules."""
+"""Lines that drop large packets without a word. wesher/agent/mesh/paths/mtu.py has the rules."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.sim.world.internet import Kind, Line, Packet, Site
 from tests.sim.world.second_day import HEAL_WITHIN_S, World
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
+from wesher.agent.mesh.paths.mtu import AVOID_S
 from wesher.agent.tunnels.size_tests import SizeTester
-from wesher.faults import Fault
-from wesher.mesh.path_mtu import AVOID_S
+from wesher.common.wording.faults import Fault
 
 IPV4, BOTH = (4,), (4, 6)
 

@@ -11,9 +11,9 @@ from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.owned import OwnedWorld
+from wesher.agent.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S
+from wesher.agent.mesh.known_nodes import FORGET_TRANSIENT_AFTER_S
 from wesher.agent.problems import MIN_SUSPICIONS
-from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S
-from wesher.mesh.known_nodes import FORGET_TRANSIENT_AFTER_S
 
 
 def test_halves_that_were_approved_apart_find_each_other():

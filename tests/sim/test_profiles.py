@@ -7,7 +7,7 @@ from statistics import fmean
 import pytest
 
 from tests.tools.timing.runs import death, quiet, starved
-from wesher.swim.config import SwimConfig
+from wesher.agent.swim.config import SwimConfig
 
 
 @pytest.mark.parametrize(("size", "seed"), [(3, 0), (10, 1), (10, 2), (30, 3), (100, 4)])

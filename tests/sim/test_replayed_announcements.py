@@ -9,10 +9,10 @@ from tests.sim.machine import Machine
 from tests.sim.network import KEY
 from tests.sim.scenarios import start_mesh
 from tests.sim.virtual_system import virtual_system
-from wesher.swim.config import SwimConfig
-from wesher.wire.codec import encode
-from wesher.wire.keyring import Keyring
-from wesher.wire.packet import encrypt_packet
+from wesher.agent.swim.config import SwimConfig
+from wesher.common.wire.codec import encode
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.packet import encrypt_packet
 
 FORGOTTEN = 3 * SwimConfig.mesh().gossip_to_the_dead
 """Seconds after which no node has a record of a member that is gone."""

@@ -15,8 +15,8 @@ from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.owned import OwnedWorld
 from tests.sim.world.thief import LIES, Lie, Tactics, Thief
-from wesher.mesh import metadata
-from wesher.swim.member import Member
+from wesher.agent.swim.member import Member
+from wesher.common.metadata import node as metadata
 
 SEED = 1  # its two home routers allow hole punching
 PINGS = 200

@@ -21,9 +21,9 @@ from tests.sim.world.second_day import EVENTS, World, move
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.address.nat_detection import NatDetector
-from wesher.mesh.metadata import decode
-from wesher.mesh.paths import Paths
-from wesher.swim.endpoint import Endpoint
+from wesher.agent.mesh.paths.selection import Paths
+from wesher.common.metadata.node import decode
+from wesher.common.wire.endpoint import Endpoint
 
 IPV4, IPV6, BOTH = (4,), (6,), (4, 6)
 

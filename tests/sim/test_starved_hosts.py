@@ -6,9 +6,9 @@ import pytest
 
 from tests.sim import network as sim
 from tests.sim.network import START, Host, VirtualNetwork
-from wesher.swim.config import SwimConfig
-from wesher.swim.event import MemberGone, MemberSuspected
-from wesher.wire.messages import NodeState
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.event import MemberGone, MemberSuspected
+from wesher.common.wire.messages import NodeState
 
 
 def mesh(size: int, seed: int = 1) -> tuple[VirtualNetwork, list[Host]]:

@@ -17,8 +17,8 @@ from tests.sim.world.internet import Kind
 from tests.sim.world.owned import OwnedWorld
 from tests.sim.world.second_day import World
 from tests.sim.world.thief import Proxy, Tactics, Thief, expect_revocation, restart, steal
-from wesher.mesh.revocation_sources import RevocationSources
-from wesher.wire.extensions import AddressReport
+from wesher.agent.mesh.revocation_sources import RevocationSources
+from wesher.common.wire.extensions import AddressReport
 
 pytestmark = pytest.mark.guards("T-69")
 

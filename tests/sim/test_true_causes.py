@@ -12,7 +12,7 @@ from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.owned import OwnedWorld
 from tests.sim.world.second_day import World
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 IPV4 = (4,)
 

@@ -12,8 +12,8 @@ from collections.abc import Callable
 import pytest
 
 from tests.sim.network import HIDDEN, KEY, VirtualNetwork, endpoint
-from wesher.swim.config import SwimConfig
-from wesher.wire.extensions import AddressRequest, KeyPhase, KeyRecord
+from wesher.agent.swim.config import SwimConfig
+from wesher.common.wire.extensions import AddressRequest, KeyPhase, KeyRecord
 
 NEW_KEY = b"k" * 32
 

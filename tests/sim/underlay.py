@@ -20,8 +20,8 @@ from itertools import count
 from random import Random
 from typing import Final, Protocol
 
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.io import ALL_ON_LINK, StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
+from wesher.agent.swim.io import ALL_ON_LINK, StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
+from wesher.common.wire.endpoint import Endpoint
 
 START: Final = 1000.0
 """The first time of the virtual clock. It is not 0, because 0 would hide clocks that were never set."""

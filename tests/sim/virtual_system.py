@@ -20,8 +20,8 @@ from tests.sim.sockets import Ports
 from tests.sim.underlay import START
 from tests.sim.world.host import TUNNEL_INDEX
 from wesher.agent.relay.forwarding import Index
-from wesher.faults import Fault
-from wesher.host.clock import EPOCH_2020
+from wesher.common.host.clock import EPOCH_2020
+from wesher.common.wording.faults import Fault
 
 
 def _process() -> VirtualLoop:
@@ -115,7 +115,7 @@ class _ToProcess(logging.Handler):
             self._report(f"{process.time() - START:9.3f}      {process.name}: {level}: {text}")
 
 
-_PACKAGES: Final = ("wesher.agent.", "wesher.host.")
+_PACKAGES: Final = ("wesher.agent.", "wesher.common.address.", "wesher.common.host.")
 _EVERYWHERE: Final = {
     "time": _Time,
     "secrets": _Secrets,

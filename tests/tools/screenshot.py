@@ -18,7 +18,7 @@ from tests.e2e.mesh import CLUSTER_KEY_TEXT, KEY_FILE, managed_names, rename
 from tests.lab import Backbone, Lab, Node, Router, make_public, until, wesher_command
 from tests.lab.demo import add_users, describe_processes
 from tests.lab.terminal import run_on_terminal
-from wesher.screen import ERASE_LINE
+from wesher.common.output.screen import ERASE_LINE
 
 COLUMNS: Final = 100
 MAX_LINES: Final = 24

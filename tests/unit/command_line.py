@@ -17,11 +17,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from wesher.advice import Setup, update_setup
-from wesher.agent.address import advertised, lookup
-from wesher.check import start
+from wesher.admin.readiness import start
+from wesher.agent.address import advertised
 from wesher.cli import main as cli
-from wesher.host.addresses import InterfaceAddress
+from wesher.common.address import lookup
+from wesher.common.host.addresses import InterfaceAddress
+from wesher.common.wording.advice import Setup, update_setup
 from wesher.launcher import plan
 
 Run = Callable[..., tuple[int, str, str]]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import ip_network
 
-from wesher.diagnosis.ingress import Firewall, Ingress
-from wesher.mesh.access_rules import ALL_PORTS, subtract_ports
+from wesher.common.access.ingress import Firewall, Ingress
+from wesher.common.access.rules import ALL_PORTS, subtract_ports
 
 
 def make_ingress(open_tcp: Iterable[int] = (), open_udp: Iterable[int] = ()) -> Ingress:

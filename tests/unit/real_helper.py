@@ -17,7 +17,7 @@ from tests.contract.fakes import FakeMachine, public_half
 from tests.lab.owner import NET, Owner
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused, PinnedPolicy, encode_request
 from wesher.agent.tunnels.session import HelperSession
-from wesher.mesh.metadata import AddressClaim
+from wesher.common.metadata.node import AddressClaim
 
 PINNED = Pinned("self", NET, "wgoverlay", 51820, 1420, 1000, 0, True, "/etc/hosts")
 OWNER = Owner()

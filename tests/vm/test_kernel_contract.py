@@ -32,7 +32,7 @@ from tests.contract.device_contract import (
     set_peers,
 )
 from tests.contract.machine import Machine
-from wesher.host.wireguard import Backend
+from wesher.common.host.wireguard import Backend
 from wesher.launcher.wireguard import link
 from wesher.launcher.wireguard.link import is_unconfigured
 

@@ -22,7 +22,6 @@ from privhelper.service_manager import ServiceManager
 from wesher.agent.address.addresses import Addresses
 from wesher.agent.address.advertised import AddressGone
 from wesher.agent.api.handlers import ControlApi
-from wesher.agent.config import AgentConfig
 from wesher.agent.core import Core
 from wesher.agent.discovery.discovery import MemberDiscovery
 from wesher.agent.discovery.missed_leaves import MissedLeaves
@@ -32,17 +31,18 @@ from wesher.agent.keys.original import OriginalSearch
 from wesher.agent.leave import LeaveCommand
 from wesher.agent.problems import ProblemMonitor, put_causes_first
 from wesher.agent.signals import Signals
-from wesher.agent.state_file import StateFile
 from wesher.agent.subnets import Subnets
+from wesher.agent.swim.event import Event, PushPullFinished
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession
 from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import Fault
-from wesher.host.addresses import InterfaceReader
-from wesher.host.clock import monotonic
-from wesher.mesh.saved_state import SavedState
-from wesher.swim.event import Event, PushPullFinished
+from wesher.common.config.agent import AgentConfig
+from wesher.common.host.addresses import InterfaceReader
+from wesher.common.host.clock import monotonic
+from wesher.common.state.file import StateFile
+from wesher.common.state.saved_state import SavedState
+from wesher.common.wording.faults import Fault
 
 HELPER_STOP_TIMEOUT_S: Final = 1.0
 """How long the helper has to report that it is being stopped too. Container engines signal both processes at once."""

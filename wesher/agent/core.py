@@ -11,31 +11,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from privhelper.owner import is_signed
-from wesher.agent.config import AgentConfig
 from wesher.agent.local_node import LocalNode, encode_own_metadata
-from wesher.agent.state_file import StartError, StateFile
-from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.session import HelperSession
-from wesher.caches import trim_caches
-from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.cluster_keys import ClusterKeys
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import (
-    AddressClaim,
-    MetaFormat,
-    check_room_for_token,
-    has_claim,
-    is_hidden,
-    is_same_node,
-    is_transient,
-)
-from wesher.mesh.metadata_format_selection import MetaFormatSelector
-from wesher.mesh.own_address import choose_first_incarnation
-from wesher.mesh.ownership import Ownership
-from wesher.mesh.revocation_sources import RevocationSources
-from wesher.mesh.saved_state import SavedState
-from wesher.swim.config import SwimConfig
-from wesher.swim.event import (
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.metadata_format_selection import MetaFormatSelector
+from wesher.agent.mesh.own_address import choose_first_incarnation
+from wesher.agent.mesh.ownership import Ownership
+from wesher.agent.mesh.revocation_sources import RevocationSources
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.event import (
     AddressesChanged,
     Event,
     LocalNodeUpdated,
@@ -46,13 +29,30 @@ from wesher.swim.event import (
     MemberUpdated,
     PushPullFinished,
 )
-from wesher.swim.member import Identity
-from wesher.swim.node import Node
-from wesher.wire.keyring import Keyring
-from wesher.wire.limits import NONCE_SIZE
+from wesher.agent.swim.member import Identity
+from wesher.agent.swim.node import Node
+from wesher.agent.transport import GossipTransport
+from wesher.agent.tunnels.session import HelperSession
+from wesher.common.caches import trim_caches
+from wesher.common.config.agent import AgentConfig
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.metadata.node import (
+    AddressClaim,
+    MetaFormat,
+    check_room_for_token,
+    has_claim,
+    is_hidden,
+    is_same_node,
+    is_transient,
+)
+from wesher.common.state.cluster_keys import ClusterKeys
+from wesher.common.state.file import StartError, StateFile
+from wesher.common.state.saved_state import SavedState
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.limits import NONCE_SIZE
 
 if TYPE_CHECKING:
-    from wesher.swim.door import Door
+    from wesher.agent.swim.door import Door
 
 TRIM_INTERVAL_S: Final = 300.0  # too short for much to accumulate
 
@@ -179,8 +179,8 @@ def _restore_ownership(session: HelperSession, saved: SavedState) -> tuple[Owner
     pinned = session.pinned
     if not pinned.owners:
         return Ownership(pinned, pinned.public_key, b"", session.address, saved.statements), None
-    from wesher.swim.door import Door  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
-    from wesher.wire.envelope import GossipKey  # noqa: PLC0415
+    from wesher.agent.swim.door import Door  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
+    from wesher.common.wire.envelope import GossipKey  # noqa: PLC0415
 
     key = GossipKey(pinned.private_gossip_key)
     ownership = Ownership(pinned, pinned.public_key, key.public_key, session.address, saved.statements)

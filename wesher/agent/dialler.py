@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.options import Contact
-from wesher.swim.endpoint import Endpoint
+from wesher.common.config.options import Contact
+from wesher.common.wire.endpoint import Endpoint
 
 HEAD_START_S: Final = 0.25
 """How long the cluster port is tried alone. RFC 8305 recommends this delay for the same choice between IP versions."""

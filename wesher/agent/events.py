@@ -17,11 +17,11 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from wesher.faults import Fault
-from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020
-from wesher.swim.event import Event, MemberForgotten, MemberGone, MemberJoined
-from wesher.swim.member import Member
-from wesher.wire.messages import NodeState
+from wesher.agent.swim.event import Event, MemberForgotten, MemberGone, MemberJoined
+from wesher.agent.swim.member import Member
+from wesher.common.host.clock import EPOCH_2020, monotonic, seconds_since_2020
+from wesher.common.wire.messages import NodeState
+from wesher.common.wording.faults import Fault
 
 MAX_AGE_S: Final = 3600.0
 

@@ -17,17 +17,21 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.agent.state_file import StateFile
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.metadata_format_selection import MetaFormatSelector, read_go_format
+from wesher.agent.mesh.ownership import Ownership
+from wesher.agent.mesh.revocation_sources import RevocationSources
+from wesher.agent.swim.event import PushPullFinished, ViewQueryFinished
+from wesher.agent.swim.member import Member
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.session import HelperSession
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import Fault, encode_names
-from wesher.host.bind_address import encode_address
-from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.advertised_subnets import AdvertisedSubnet
-from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import (
+from wesher.common.address.bind import encode_address
+from wesher.common.admission.statements import is_valid_peer_name
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+from wesher.common.metadata.node import (
     CARRIER_FLAG,
     MAX_ANNOUNCED_KEYS,
     MAX_VERSION_CHARS,
@@ -37,17 +41,13 @@ from wesher.mesh.metadata import (
     encode,
     has_claim,
 )
-from wesher.mesh.metadata_format_selection import MetaFormatSelector, read_go_format
-from wesher.mesh.ownership import Ownership
-from wesher.mesh.revocation_sources import RevocationSources
-from wesher.mesh.saved_state import LastState, SavedLocalNode, SavedState
-from wesher.mesh.statements import is_valid_peer_name
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import PushPullFinished, ViewQueryFinished
-from wesher.swim.member import Member
-from wesher.swim.node import Node
+from wesher.common.state.cluster_keys import ClusterKeys, fingerprint
+from wesher.common.state.file import StateFile
+from wesher.common.state.saved_state import LastState, SavedLocalNode, SavedState
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.limits import MAX_SENT_META_BYTES
+from wesher.common.wording.faults import Fault, encode_names
 from wesher.version import VERSION
-from wesher.wire.limits import MAX_SENT_META_BYTES
 
 MIN_SAVE_INTERVAL_S: Final = 1.0
 """Limits the writes while the membership changes quickly."""

@@ -18,13 +18,7 @@ from typing import Final
 
 from wesher.agent.core import Core
 from wesher.agent.events import LogRateLimit
-from wesher.destinations import Destination
-from wesher.faults import Fault, encode_names, read_fault
-from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.metadata import decode_or_none, is_hidden
-from wesher.mesh.saved_state import SavedState
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import (
+from wesher.agent.swim.event import (
     ClockSkewDetected,
     Event,
     LocalNodeSuspected,
@@ -35,9 +29,15 @@ from wesher.swim.event import (
     NamesakeRefuted,
     PushPullFinished,
 )
-from wesher.swim.member import Identity, Member
-from wesher.text import escape_name
-from wesher.wire.messages import NodeState
+from wesher.agent.swim.member import Identity, Member
+from wesher.common.config.destinations import Destination
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.metadata.node import decode_or_none, is_hidden
+from wesher.common.state.saved_state import SavedState
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.messages import NodeState
+from wesher.common.wording.faults import Fault, encode_names, read_fault
+from wesher.common.wording.text import escape_name
 
 SUSPICION_EXPIRY_S: Final = 120.0
 

@@ -27,24 +27,24 @@ from typing import Final, NoReturn
 from privhelper.owner import load_library
 from privhelper.sandbox import NoSandbox, Sandbox, drop_privileges
 from privhelper.service_manager import ServiceManager
-from wesher import log as logs
-from wesher import messages
-from wesher.advice import update_setup
 from wesher.agent.address.advertised import AddressGone, with_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.api.public import PublicFile
 from wesher.agent.api.server import ControlServer
-from wesher.agent.config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
 from wesher.agent.discovery.join import is_host_name
 from wesher.agent.signals import Signals
 from wesher.agent.state import prepare_state
-from wesher.agent.state_file import StartError, StateFile, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession, SessionError, open_session
-from wesher.host.addresses import InterfaceReader, read_interface_index
-from wesher.host.release import is_in_container
-from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState
-from wesher.wire.keyring import Keyring
+from wesher.common.config.agent import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
+from wesher.common.host.addresses import InterfaceReader, read_interface_index
+from wesher.common.host.release import is_in_container
+from wesher.common.output import log as logs
+from wesher.common.output import messages
+from wesher.common.state.file import StartError, StateFile, read_state
+from wesher.common.state.saved_state import MAX_STATE_FILE_BYTES, SavedState
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wording.advice import update_setup
 
 COLLECTION_INTERVAL_S: Final = 300.0  # a full garbage collection takes tens of milliseconds
 
@@ -182,11 +182,11 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
     sandbox = Sandbox(**config.prepared_sandbox)
     _warm_up()
     if config.has_owner:
-        import wesher.swim.door  # noqa: PLC0415 - the sandbox allows no imports
+        import wesher.agent.swim.door  # noqa: PLC0415 - the sandbox allows no imports
 
         load_library()
     if any(is_host_name(contact.host) for contact in config.join):
-        import wesher.dns.contacts  # noqa: F401, PLC0415
+        import wesher.common.dns.contacts  # noqa: F401, PLC0415
 
     drop_privileges()
     remarks = [config.sandbox_remark, sandbox.restrict_files()]

@@ -12,15 +12,15 @@ import logging
 import secrets
 from dataclasses import replace
 
-from wesher.advice import get_setup
-from wesher.agent.config import AgentConfig
-from wesher.agent.state_file import (
+from wesher.common.config.agent import AgentConfig
+from wesher.common.state.cluster_keys import ClusterKeys, apply_configured_key
+from wesher.common.state.file import (
     StartError,
     StateFile,
 )
-from wesher.mesh.cluster_keys import ClusterKeys, apply_configured_key
-from wesher.mesh.saved_state import SavedState
-from wesher.wire.limits import CLUSTER_KEY_SIZE
+from wesher.common.state.saved_state import SavedState
+from wesher.common.wire.limits import CLUSTER_KEY_SIZE
+from wesher.common.wording.advice import get_setup
 
 log = logging.getLogger("agent")
 

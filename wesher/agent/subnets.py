@@ -2,7 +2,7 @@
 
 Once per second, a gateway opens a TCP connection to one host in each of its subnets. A refused connection counts as an
 answer. If the host stays silent, the gateway advertises the subnet as unhealthy, and the other nodes switch to another
-gateway. It does the same while `wesher gateway` doesn't confirm that packets are forwarded (gateway/verdicts.py).
+gateway. It does the same while `wesher gateway` doesn't confirm that packets are forwarded (ipc/verdicts.py).
 
 The service on that host never sees the connection, and so logs nothing. With TCP_QUICKACK off, the kernel delays the
 last packet of the handshake, and the agent resets the connection before it is sent. Neither end keeps any state.
@@ -25,18 +25,18 @@ from privhelper.options import AcceptedSubnet
 from privhelper.rules import matches_name
 from wesher.agent.core import Core
 from wesher.agent.events import EventHistory
+from wesher.agent.mesh.gateways import SubnetHealth
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.swim.node import Node
 from wesher.agent.tunnels.gateways import SubnetGateways
-from wesher.faults import Fault, encode_names, read_fault
-from wesher.gateway.verdicts import VERDICTS_FILE, find_verdict
-from wesher.host.clock import monotonic
-from wesher.mesh.advertised_subnets import AdvertisedSubnet
-from wesher.mesh.gateways import SubnetHealth
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import decode_or_none
-from wesher.mesh.saved_state import LastState
-from wesher.options import Route
-from wesher.swim.node import Node
-from wesher.text import escape_name
+from wesher.common.config.options import Route
+from wesher.common.host.clock import monotonic
+from wesher.common.ipc.verdicts import VERDICTS_FILE, find_verdict
+from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+from wesher.common.metadata.node import decode_or_none
+from wesher.common.state.saved_state import LastState
+from wesher.common.wording.faults import Fault, encode_names, read_fault
+from wesher.common.wording.text import escape_name
 
 INTERVAL_S: Final = 1.0
 """The time between health checks, and also their timeout."""

@@ -19,14 +19,13 @@ from typing import Any, Final, TypeVar
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
 from wesher.agent.dialler import Dialler
+from wesher.agent.mesh import carrier_format as carrier
+from wesher.agent.mesh.traversal import datagrams as traversal
+from wesher.agent.mesh.traversal.demand import Demand
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.relay.queues import Envelope
-from wesher.host.addresses import IP_PKTINFO
-from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.demand import Demand
-from wesher.swim.endpoint import Endpoint, make_endpoint
-from wesher.swim.event import Event, MemberJoined, PushPullFinished, TurnedAway, ViewQueryFinished
-from wesher.swim.io import (
+from wesher.agent.swim.event import Event, MemberJoined, PushPullFinished, TurnedAway, ViewQueryFinished
+from wesher.agent.swim.io import (
     ALL_ON_LINK,
     CONNECTION_REFUSED,
     Action,
@@ -40,12 +39,14 @@ from wesher.swim.io import (
     StreamEnded,
     StreamInput,
 )
-from wesher.swim.node import Node
-from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest
-from wesher.wire import carrier, traversal
-from wesher.wire.errors import WireError
-from wesher.wire.extensions import AddressRequest
-from wesher.wire.limits import MAX_DATAGRAM_BYTES
+from wesher.agent.swim.node import Node
+from wesher.common.host.addresses import IP_PKTINFO
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.wire.endpoint import Endpoint, make_endpoint
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.extensions import AddressRequest
+from wesher.common.wire.limits import MAX_DATAGRAM_BYTES
+from wesher.common.wire.view_query import HANDSHAKE_REQUEST, ReportRequest
 
 _MAX_DATAGRAMS_PER_DRAIN: Final = 256
 """Datagrams read in one go, before the event loop gets to run something else."""

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from wesher.control.answers import NodeStatus
-from wesher.control.client import ControlSocketError, DaemonNotRunning
-from wesher.control.daemon import Daemon
-from wesher.host.programs import find_program
-from wesher.host.running_helper import find_helper
-from wesher.messages import CommandError, NotPossibleInContainer
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.client import ControlSocketError, DaemonNotRunning
+from wesher.admin.control.daemon import Daemon
+from wesher.common.host.programs import find_program
+from wesher.common.output.messages import CommandError, NotPossibleInContainer
+from wesher.common.service.running_helper import find_helper
 
 _LEAVE: Final = "stop and remove wesher's containers (docs/guides/containers.md#upgrade-or-leave)"
 

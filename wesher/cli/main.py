@@ -18,13 +18,13 @@ from typing import Final, NamedTuple, NoReturn
 import click
 from click.shell_completion import CompletionItem
 
-from wesher import messages
-from wesher.advice import update_setup
-from wesher.host.reader import keep_root, read_without_root
-from wesher.host.release import is_in_container
-from wesher.host.signals import obey_stop_signals
-from wesher.messages import UserError, fill_standard_descriptors
-from wesher.options import parse_cluster_key, unquote_variables
+from wesher.common.config.options import parse_cluster_key, unquote_variables
+from wesher.common.host.reader import keep_root, read_without_root
+from wesher.common.host.release import is_in_container
+from wesher.common.host.signals import obey_stop_signals
+from wesher.common.output import messages
+from wesher.common.output.messages import UserError, fill_standard_descriptors
+from wesher.common.wording.advice import update_setup
 from wesher.version import VERSION
 
 _GROUP_OPTIONS: Final = ("--version", "--help", "-h")
@@ -40,8 +40,8 @@ _COMMANDS_THAT_KEEP_ROOT: Final = ("guest", "join", "leave", "service", "set", "
 _LATE_IMPORTS: Final = (
     "encodings.idna",
     "nacl.bindings",
-    "wesher.diagnosis.remedies",
-    "wesher.dns.contacts",
+    "wesher.admin.diagnosis.remedies",
+    "wesher.common.dns.contacts",
     "wesher.gateway.exits",
     "wesher.launcher.keys",
 )
@@ -266,7 +266,7 @@ def restart_without_key() -> None:
             parse_cluster_key(key)
         except ValueError as error:
             raise click.UsageError(f"--cluster-key: {error}") from None
-        from wesher.host.syscalls import make_memfd  # noqa: PLC0415 - most commands don't need ctypes
+        from wesher.common.host.syscalls import make_memfd  # noqa: PLC0415 - most commands don't need ctypes
 
         fd = make_memfd("cluster-key", key.encode("utf-8", "surrogateescape"))
         os.fchmod(fd, 0o600)

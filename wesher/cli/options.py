@@ -1,4 +1,5 @@
-"""Option handling that the commands share: click options built from wesher/options.py, and shell completion.
+"""Option handling that the commands share: click options built from wesher/common/config/options.py, and shell
+completion.
 
 A completion has to be quick, and silent when it fails. The shell inserts the words verbatim and nodes choose their own
 names, so any name with a character that a shell could interpret is left out.
@@ -18,8 +19,15 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem
 
-from wesher.advice import update_setup
-from wesher.options import DAEMON_OPTIONS, GUESTS_FILE, HELPER_OPTIONS, OPTIONS_BY_NAME, Option, OptionGroup
+from wesher.common.config.options import (
+    DAEMON_OPTIONS,
+    GUESTS_FILE,
+    HELPER_OPTIONS,
+    OPTIONS_BY_NAME,
+    Option,
+    OptionGroup,
+)
+from wesher.common.wording.advice import update_setup
 
 HELP_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
 
@@ -70,9 +78,9 @@ def complete_guest(_ctx: click.Context, _param: click.Parameter, incomplete: str
 
 def _read_peer_names(ctx: click.Context, states: Iterable[str]) -> list[str]:
     """Ask the daemon for the names of the peers in these states. Any error gives an empty list."""
-    from wesher.control.answers import NodeStatus  # noqa: PLC0415
-    from wesher.control.client import get  # noqa: PLC0415
-    from wesher.control.daemon import Daemon  # noqa: PLC0415
+    from wesher.admin.control.answers import NodeStatus  # noqa: PLC0415
+    from wesher.admin.control.client import get  # noqa: PLC0415
+    from wesher.admin.control.daemon import Daemon  # noqa: PLC0415
 
     with suppress(Exception):  # a message would appear in the middle of the command line
         socket_path = Daemon(ctx.params["runtime_dir"], ctx.params["interface"]).socket_path
@@ -156,7 +164,7 @@ def pass_daemon(command: Callable[..., None]) -> Callable[..., None]:
 
     @wraps(command)
     def wrapper(runtime_dir: str, interface: str, **others: Any) -> None:
-        from wesher.control.daemon import Daemon  # noqa: PLC0415
+        from wesher.admin.control.daemon import Daemon  # noqa: PLC0415
 
         command(daemon=Daemon(runtime_dir, interface), **others)
 

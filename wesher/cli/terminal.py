@@ -10,9 +10,9 @@ from typing import Final, TypeVar
 
 import click
 
-from wesher.host.reader import delegate
-from wesher.screen import ERASE_LINE, format_prose, has_colours, making_room, measure_width, paint
-from wesher.text import Colour, Line, Name, abbreviate_list, format_table
+from wesher.common.host.reader import delegate
+from wesher.common.output.screen import ERASE_LINE, format_prose, has_colours, making_room, measure_width, paint
+from wesher.common.wording.text import Colour, Line, Name, abbreviate_list, format_table
 
 POLL_INTERVAL_S: Final = 0.3  # between two queries for the nodes' progress
 

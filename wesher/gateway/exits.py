@@ -16,9 +16,9 @@ from privhelper.addressing import Address, Network
 from privhelper.host_networks import ALIAS
 from privhelper.netlink import FAMILY, Netlink, attributes, connect
 from privhelper.rtnetlink import read_addresses, read_links
-from wesher.faults import Diagnosis, Fault
+from wesher.common.host.addresses import find_source_address
+from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.gateway.guests import Guest
-from wesher.host.addresses import find_source_address
 
 _SHORTEST_PREFIX_BITS: Final = 8
 _LINK_DOWN: Final = 0x10  # RTNH_F_LINKDOWN

@@ -18,7 +18,7 @@ from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from wesher.mesh.access_rules import Ports
+from wesher.common.access.rules import Ports
 
 _ALL_TRAFFIC: Final = ((0, 0),)
 """Port 0 stands for every port, and for other protocols too, so no rule about either certainly matches it."""

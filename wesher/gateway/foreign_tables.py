@@ -13,14 +13,14 @@ from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect
+from wesher.common.host.files import read_text
+from wesher.common.host.netfilter import NETLINK_NETFILTER
+from wesher.common.host.programs import run_program
+from wesher.common.host.syscalls import exchange_socket_option
+from wesher.common.output.messages import UserError
 from wesher.gateway.foreign_rules import Chains, parse_nft
 from wesher.gateway.legacy_rules import HOOK_NAMES, LegacyTable, clear_counters, parse_legacy
 from wesher.gateway.rules import TABLE, get_family
-from wesher.host.files import read_text
-from wesher.host.netfilter import NETLINK_NETFILTER
-from wesher.host.programs import run_program
-from wesher.host.syscalls import exchange_socket_option
-from wesher.messages import UserError
 
 NFTABLES: Final = 10 << 8  # the upper half of the type of each nftables message
 

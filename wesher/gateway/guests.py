@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
-from wesher.options import GUESTS_FILE
+from wesher.common.config.options import GUESTS_FILE
 
 GUESTS_INTERFACE: Final = "wesher-guests"
 

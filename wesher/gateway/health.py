@@ -7,7 +7,7 @@ from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import Network
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.exits import Exit, Exits, read_exits, read_uplinks
 from wesher.gateway.foreign_tables import ListingError

@@ -15,14 +15,14 @@ from dataclasses import replace
 
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
+from wesher.common.config.options import GUESTS_FILE, NOBODY, Route, parse_access_rules, parse_interface
+from wesher.common.output.messages import UserError
+from wesher.common.service.instance import Instance, Settings
+from wesher.common.service.running_helper import find_helper
+from wesher.common.service.systemd import has_systemd, show_unit
 from wesher.gateway.guests import read_guests, read_link, read_port
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.state import read_plan
-from wesher.host.instance import Instance, Settings
-from wesher.host.running_helper import find_helper
-from wesher.host.systemd import has_systemd, show_unit
-from wesher.messages import UserError
-from wesher.options import GUESTS_FILE, NOBODY, Route, parse_access_rules, parse_interface
 
 
 def read_forwarding(

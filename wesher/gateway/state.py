@@ -3,7 +3,7 @@
 plan.json   what the latest run was asked to forward, which the watcher maintains
 ip, ip6     the interfaces that didn't forward before; the file exists as long as the table should
 names       see gateway/names/service.py
-verdicts    see gateway/verdicts.py
+verdicts    see ipc/verdicts.py
 
 The watcher's service isn't root, but writes here through root's group, so never follow a symbolic link.
 """
@@ -19,11 +19,11 @@ from ipaddress import ip_address, ip_network
 from typing import Any, Final
 
 from privhelper.options import read_access_rule
+from wesher.common.host.files import umask, write_file
+from wesher.common.ipc.verdicts import GATEWAY_DIR
+from wesher.common.output.messages import UserError
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay
-from wesher.gateway.verdicts import GATEWAY_DIR
-from wesher.host.files import umask, write_file
-from wesher.messages import UserError
 
 PLAN_FILE: Final = f"{GATEWAY_DIR}/plan.json"
 

@@ -9,16 +9,16 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from privhelper.addressing import Network
-from wesher import messages
-from wesher.faults import Fault
+from wesher.common.host.programs import run_program
+from wesher.common.ipc.verdicts import VERDICT_LIFETIME_S, VERDICTS_FILE, format_verdicts
+from wesher.common.output import messages
+from wesher.common.service.systemd import has_systemd
+from wesher.common.wording.faults import Fault
 from wesher.gateway import state
 from wesher.gateway.health import judge, list_subnets, read_plan_exits
 from wesher.gateway.names import service as names
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.system import Tables, apply_forwarding, has_tables
-from wesher.gateway.verdicts import VERDICT_LIFETIME_S, VERDICTS_FILE, format_verdicts
-from wesher.host.programs import run_program
-from wesher.host.systemd import has_systemd
 
 
 class Outcome(NamedTuple):

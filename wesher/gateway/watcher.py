@@ -25,7 +25,9 @@ from typing import Final
 
 from privhelper import netlink
 from privhelper.host_networks import GROUPS
-from wesher import messages
+from wesher.common.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
+from wesher.common.output import messages
+from wesher.common.output.messages import UserError
 from wesher.gateway import state
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.budget import Budget
@@ -36,8 +38,6 @@ from wesher.gateway.rules import TABLE, Forwarding
 from wesher.gateway.settings import adopt_running_rules
 from wesher.gateway.system import VERSIONS, Tables, apply_forwarding, is_forwarding
 from wesher.gateway.upkeep import recording_verdicts
-from wesher.host.netfilter import NETLINK_NETFILTER, NFTABLES_GROUP
-from wesher.messages import UserError
 
 _MIN_PAUSE_S: Final = 0.5  # between two rounds, however many changes there are
 _MAX_PAUSE_S: Final = 5.0

@@ -24,17 +24,17 @@ from nacl.bindings import crypto_scalarmult_base
 from privhelper.addressing import Network
 from privhelper.names import Admission
 from privhelper.record import NAMES_LINE_BYTES, Record
-from wesher.agent.state_file import read_state_bytes
-from wesher.host.reader import call_in_reader, delegate
-from wesher.host.users import Credentials
+from wesher.common.admission.own_certificate import find_approved_name
+from wesher.common.config.options import parse_node_name
+from wesher.common.host.reader import call_in_reader, delegate
+from wesher.common.host.users import Credentials
+from wesher.common.output.messages import UserError
+from wesher.common.state.file import read_state_bytes
+from wesher.common.state.saved_state import StateError, parse_state
 from wesher.launcher.keys import locate_node_key, read_node_key
 from wesher.launcher.node_name import RecordedName, act_as_owner, read_record, record_name
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.blocking import locate_names_record
-from wesher.mesh.own_certificate import find_approved_name
-from wesher.mesh.saved_state import StateError, parse_state
-from wesher.messages import UserError
-from wesher.options import parse_node_name
 
 # What the reader reports in place of a name, which can't contain a space.
 _NO_CERTIFICATE: Final = "no certificate"

@@ -20,10 +20,10 @@ from typing import Final
 
 from privhelper.hosts import MAX_FILE, HostsFile
 from privhelper.options import Pinned
-from wesher import messages
-from wesher.host.users import DAC_OVERRIDE, Credentials, act_as, has_capability
+from wesher.common.host.users import DAC_OVERRIDE, Credentials, act_as, has_capability
+from wesher.common.output import messages
+from wesher.common.output.messages import explain_open_error
 from wesher.launcher.spawn import LaunchError
-from wesher.messages import explain_open_error
 
 _LEGACY_FILE_NAME: Final = "state.json"  # the Go wesher 0.2.6's, which wesher/agent/state.py falls back to
 

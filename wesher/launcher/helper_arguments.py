@@ -18,12 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from privhelper.options import Pinned
-from wesher import messages
-from wesher.host.instance import Settings
-from wesher.launcher.node_name import read_recorded_name
-from wesher.launcher.start_options import StartOptions, build_pinned
-from wesher.log import printable
-from wesher.options import (
+from wesher.common.config.options import (
     FALSE_VALUES,
     HELPER_OPTIONS,
     LOG_OPTIONS,
@@ -36,6 +31,11 @@ from wesher.options import (
     parse_port,
     unquote_variables,
 )
+from wesher.common.config.start_options import StartOptions, build_pinned
+from wesher.common.output import messages
+from wesher.common.output.log import printable
+from wesher.common.service.instance import Settings
+from wesher.launcher.node_name import read_recorded_name
 from wesher.version import VERSION
 
 _OPTIONS: Final = (*HELPER_OPTIONS, *LOG_OPTIONS)

@@ -20,18 +20,18 @@ from privhelper.options import Pinned
 from privhelper.rtnetlink import read_links
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from privhelper.service_manager import ServiceManager
-from wesher import messages
-from wesher.host.access_names import name_set, name_table
-from wesher.host.files import identify_file
-from wesher.host.name_removals import open_removals
-from wesher.host.programs import BASE_ENVIRONMENT
-from wesher.host.running_helper import publish_settings
-from wesher.host.syscalls import IN_ATTRIB, IN_CLOSE_WRITE, make_memfd, watch_file
-from wesher.host.users import Credentials, set_resource_limits
-from wesher.host.wireguard import Backend
-from wesher.journal import JOURNAL
+from wesher.common.config.options import OPTIONS_BY_NAME, SANDBOX_OFF, Contact, describe_value
+from wesher.common.host.files import identify_file
+from wesher.common.host.programs import BASE_ENVIRONMENT
+from wesher.common.host.syscalls import IN_ATTRIB, IN_CLOSE_WRITE, make_memfd, watch_file
+from wesher.common.host.users import Credentials, set_resource_limits
+from wesher.common.host.wireguard import Backend
+from wesher.common.output import messages
+from wesher.common.output.journal import JOURNAL
+from wesher.common.service.running_helper import publish_settings
 from wesher.launcher import spawn
 from wesher.launcher.keys import NodeKeys
+from wesher.launcher.name_removals import open_removals
 from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import (
@@ -39,6 +39,7 @@ from wesher.launcher.sandbox.prepare import (
 )
 from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, reopen_for_append
+from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import empty_sets, open_access_table
 from wesher.launcher.wireguard.blocking import open_names_record, restore_blocks_and_open_record
 from wesher.launcher.wireguard.held_names import disable_lines_outside
@@ -53,7 +54,6 @@ from wesher.launcher.wireguard.link import (
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
 from wesher.launcher.wireguard.notifications import subscribe_to_changes
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
-from wesher.options import OPTIONS_BY_NAME, SANDBOX_OFF, Contact, describe_value
 
 HELPER_MODULE: Final = "privhelper"
 
@@ -276,7 +276,7 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
     if pinned.allow:
         settings["allow"] = describe_value(pinned.allow)
     if pinned.owners:
-        from wesher.wire.envelope import GossipKey  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
+        from wesher.common.wire.envelope import GossipKey  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
 
         gossip_key = GossipKey(config.node_keys.private_gossip_key).public_key
         settings |= {

@@ -17,15 +17,11 @@ from typing import NoReturn
 
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
-from wesher import log as logs
-from wesher import messages
-from wesher.advice import update_setup
-from wesher.faults import Fault
-from wesher.host.files import umask
-from wesher.host.instance import Settings
-from wesher.host.release import is_in_container
-from wesher.host.signals import obey_stop_signals
-from wesher.host.users import (
+from wesher.common.config.options import SANDBOX_OFF, unquote_variables
+from wesher.common.host.files import umask
+from wesher.common.host.release import is_in_container
+from wesher.common.host.signals import obey_stop_signals
+from wesher.common.host.users import (
     CHOWN,
     DAC_OVERRIDE,
     SETUID,
@@ -34,6 +30,12 @@ from wesher.host.users import (
     has_capability,
     resolve_helper_service_users,
 )
+from wesher.common.output import log as logs
+from wesher.common.output import messages
+from wesher.common.output.messages import fill_standard_descriptors
+from wesher.common.service.instance import Settings
+from wesher.common.wording.advice import update_setup
+from wesher.common.wording.faults import Fault
 from wesher.launcher import helper_process, sockets, spawn
 from wesher.launcher.directories import open_hosts_file_or_warn
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
@@ -47,8 +49,6 @@ from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.access_table import STORED_FD_NAME, choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error
-from wesher.messages import fill_standard_descriptors
-from wesher.options import SANDBOX_OFF, unquote_variables
 
 log = logging.getLogger("helper")
 

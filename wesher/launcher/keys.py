@@ -31,14 +31,14 @@ from typing import Final
 
 from privhelper.options import Pinned
 from privhelper.owner import is_signed, revocation_statement
-from wesher import messages
-from wesher.host.files import write_file
-from wesher.host.users import Credentials, act_as
+from wesher.common.config.options import parse_cluster_key
+from wesher.common.host.files import write_file
+from wesher.common.host.users import Credentials, act_as
+from wesher.common.output import messages
+from wesher.common.output.messages import UserError
 from wesher.launcher.directories import hand_over_keys, has_permission
 from wesher.launcher.node_name import read_recorded_name, record_name
 from wesher.launcher.spawn import LaunchError
-from wesher.messages import UserError
-from wesher.options import parse_cluster_key
 
 _MAX_REVOKED_BYTES: Final = 8 << 20  # 43,000 keys, more than any owner will revoke
 

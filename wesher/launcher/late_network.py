@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from wesher import messages
-from wesher.host.addresses import is_of_this_host
-from wesher.host.bind_address import BindAddress
+from wesher.common.address.bind import BindAddress
+from wesher.common.host.addresses import is_of_this_host
+from wesher.common.output import messages
 from wesher.launcher.spawn import LaunchError
 
 ADDRESS_TIMEOUT_S: Final = 30.0

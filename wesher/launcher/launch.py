@@ -30,12 +30,22 @@ from typing import Final, NoReturn
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from privhelper.service_manager import ServiceManager
-from wesher import messages
-from wesher.agent.config import HELPER_FD, AgentConfig
-from wesher.host.programs import BASE_ENVIRONMENT
-from wesher.host.release import is_in_container
-from wesher.host.syscalls import make_memfd
-from wesher.host.users import SETUID, BadUsers, Credentials, act_as, has_capability, resolve_users, set_resource_limits
+from wesher.common.config.agent import HELPER_FD, AgentConfig
+from wesher.common.config.options import SANDBOX_OFF
+from wesher.common.host.programs import BASE_ENVIRONMENT
+from wesher.common.host.release import is_in_container
+from wesher.common.host.syscalls import make_memfd
+from wesher.common.host.users import (
+    SETUID,
+    BadUsers,
+    Credentials,
+    act_as,
+    has_capability,
+    resolve_users,
+    set_resource_limits,
+)
+from wesher.common.output import messages
+from wesher.common.output.messages import fill_standard_descriptors
 from wesher.launcher import helper_process
 from wesher.launcher.directories import (
     check_installation_readable,
@@ -66,8 +76,6 @@ from wesher.launcher.spawn import (
 from wesher.launcher.wireguard import wireguard_go
 from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import try_kernel_wireguard
-from wesher.messages import fill_standard_descriptors
-from wesher.options import SANDBOX_OFF
 
 AGENT_MODULE: Final = "wesher.agent"
 

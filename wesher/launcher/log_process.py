@@ -11,8 +11,9 @@ import os
 from typing import Final
 
 from privhelper.sandbox import drop_privileges
-from wesher.host.programs import BASE_ENVIRONMENT, find_program
-from wesher.host.users import Credentials, set_resource_limits
+from wesher.common.config.options import SANDBOX_OFF
+from wesher.common.host.programs import BASE_ENVIRONMENT, find_program
+from wesher.common.host.users import Credentials, set_resource_limits
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import (
     enter_sandbox,
@@ -20,7 +21,6 @@ from wesher.launcher.sandbox.prepare import (
 )
 from wesher.launcher.sandbox.profiles import LOG_PROFILE
 from wesher.launcher.spawn import block_signals, reopen_for_append, spawn
-from wesher.options import SANDBOX_OFF
 
 COMMAND: Final = ("/bin/sh", "-c", "until cat -v; do sleep 1; done")
 

@@ -21,8 +21,8 @@ from typing import Final
 from privhelper.access import DELETE_ELEMENTS, DELETE_TABLE, commit, encode_table, encode_text
 from privhelper.addressing import Network
 from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, nested
-from wesher.host.files import read_text
-from wesher.host.netfilter import NETLINK_NETFILTER
+from wesher.common.host.files import read_text
+from wesher.common.host.netfilter import NETLINK_NETFILTER
 
 # Messages
 _NEWTABLE, _GETTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0xA00, 0xA01, 0xA03, 0xA06, 0xA08

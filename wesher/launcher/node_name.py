@@ -11,10 +11,10 @@ import os
 from contextlib import AbstractContextManager, suppress
 from typing import Final, NamedTuple
 
-from wesher import messages
-from wesher.host.files import write_file
-from wesher.host.users import Credentials, act_as
-from wesher.options import parse_node_name
+from wesher.common.config.options import parse_node_name
+from wesher.common.host.files import write_file
+from wesher.common.host.users import Credentials, act_as
+from wesher.common.output import messages
 
 _APPROVED: Final = "approved"  # the second line of the file
 

@@ -14,12 +14,26 @@ from typing import Final
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
 from privhelper.service_manager import ServiceManager
-from wesher import messages
-from wesher.agent.config import AgentConfig
-from wesher.control.socket import connect_control_socket
-from wesher.host.addresses import InterfaceReader, find_default_route_sources, find_guest_interfaces
-from wesher.host.bind_address import BindAddress, NoAddress, select_bind_address
-from wesher.host.users import (
+from wesher.common.address.bind import BindAddress, NoAddress, select_bind_address
+from wesher.common.config.agent import AgentConfig
+from wesher.common.config.options import (
+    NODE_NAME_OPTION,
+    OPTIONS_BY_NAME,
+    PINNED_OPTIONS,
+    check_subnets,
+    describe_value,
+    find_unknown_variables,
+    locate_state_file,
+)
+from wesher.common.config.start_options import (
+    HELPER_ONLY_OPTIONS,
+    OptionConflict,
+    StartOptions,
+    build_pinned,
+    check_option_conflicts,
+)
+from wesher.common.host.addresses import InterfaceReader, find_default_route_sources, find_guest_interfaces
+from wesher.common.host.users import (
     SETGID,
     SETPCAP,
     SETUID,
@@ -29,27 +43,13 @@ from wesher.host.users import (
     resolve_agent_user,
     resolve_users,
 )
+from wesher.common.ipc.control_socket import connect_control_socket
+from wesher.common.output import messages
 from wesher.launcher.keys import read_key_file
 from wesher.launcher.late_network import wait_for_address
 from wesher.launcher.launch import LaunchPlan
 from wesher.launcher.sockets import is_for_overlay, open_gossip_sockets, open_with_metrics
 from wesher.launcher.spawn import LaunchError
-from wesher.launcher.start_options import (
-    HELPER_ONLY_OPTIONS,
-    OptionConflict,
-    StartOptions,
-    build_pinned,
-    check_option_conflicts,
-)
-from wesher.options import (
-    NODE_NAME_OPTION,
-    OPTIONS_BY_NAME,
-    PINNED_OPTIONS,
-    check_subnets,
-    describe_value,
-    find_unknown_variables,
-    locate_state_file,
-)
 
 _CAPABILITIES_TO_CHANGE_USER: Final = {"CAP_SETUID": SETUID, "CAP_SETGID": SETGID, "CAP_SETPCAP": SETPCAP}
 """What root needs to start an unprivileged process as another user."""

@@ -16,7 +16,7 @@ from privhelper.host_networks import ALIAS, read_networks, surroundings
 from privhelper.options import Pinned
 from privhelper.rtnetlink import UNICAST
 from privhelper.sandbox import NoSandbox
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard import overlay_check, wireguard_go

@@ -24,12 +24,12 @@ from typing import Final
 
 from privhelper.addressing import Network
 from privhelper.service_manager import ServiceManager
-from wesher import messages
-from wesher.faults import Fault
-from wesher.host.addresses import IP_PKTINFO, IPV6_ADDR_PREFERENCES, PREFER_PUBLIC, is_of_this_host
+from wesher.common.config.options import MetricsEndpoint
+from wesher.common.host.addresses import IP_PKTINFO, IPV6_ADDR_PREFERENCES, PREFER_PUBLIC, is_of_this_host
+from wesher.common.output import messages
+from wesher.common.wording.faults import Fault
 from wesher.launcher import bpf
 from wesher.launcher.spawn import LaunchError
-from wesher.options import MetricsEndpoint
 
 _FIRST_LISTEN_FD: Final = 3
 

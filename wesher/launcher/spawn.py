@@ -8,9 +8,9 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from wesher.host.signals import signal_when_pipe_closes
-from wesher.host.users import close_fds_from
-from wesher.messages import UserError
+from wesher.common.host.signals import signal_when_pipe_closes
+from wesher.common.host.users import close_fds_from
+from wesher.common.output.messages import UserError
 
 HANDLED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2, signal.SIGHUP)
 """The helper handles all of these (`privhelper.server.SIGNALS`). The agent leaves SIGUSR2 blocked."""

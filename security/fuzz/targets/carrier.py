@@ -7,8 +7,8 @@ Promises:
 - The packets are exactly what was sent, wherever TCP has cut the stream.
 """
 
-from wesher.wire.carrier import PacketReader, encode_packets, read_preamble
-from wesher.wire.errors import WireError
+from wesher.agent.mesh.carrier_format import PacketReader, encode_packets, read_preamble
+from wesher.common.wire.errors import WireError
 
 
 def check(data: bytes) -> None:

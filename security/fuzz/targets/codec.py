@@ -8,10 +8,10 @@ Promises:
 """
 
 from tests.lab.stream_messages import encode_for_stream
-from wesher.wire.codec import decode_packet_message, decode_stream_message, encode
-from wesher.wire.errors import Reason, WireError
-from wesher.wire.limits import MAX_ERROR_TEXT_BYTES, MAX_NAME_BYTES, MAX_RECEIVED_META_BYTES
-from wesher.wire.messages import Alive, ErrorReply, Message, PushNodeState, PushPull
+from wesher.common.wire.codec import decode_packet_message, decode_stream_message, encode
+from wesher.common.wire.errors import Reason, WireError
+from wesher.common.wire.limits import MAX_ERROR_TEXT_BYTES, MAX_NAME_BYTES, MAX_RECEIVED_META_BYTES
+from wesher.common.wire.messages import Alive, ErrorReply, Message, PushNodeState, PushPull
 
 _CODES = {reason.value for reason in Reason}
 

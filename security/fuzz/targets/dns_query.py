@@ -10,7 +10,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
-from wesher.dns.messages import parse_query
+from wesher.common.dns.messages import parse_query
 from wesher.gateway.names.answers import add_aliases, answer, encode_failure
 
 _NAMES: Final = add_aliases({"db1": IPv4Address("10.0.0.1"), "web1.corp.example": IPv6Address("fd00::1")})

@@ -25,16 +25,15 @@ from security.fuzz.tape import Tape
 from tests.lab.compression import compress_message
 from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, Machine, Network, make_keys
 from tests.lab.owner import Owner
-from wesher.options import parse_node_name
-from wesher.swim.event import Event, PushPullFinished, StatementsReceived, ViewQueryFinished
-from wesher.swim.io import ALL_ON_LINK
-from wesher.swim.member import Member
-from wesher.swim.view_query import HANDSHAKE_REQUEST, make_view_query
-from wesher.wire.codec import encode
-from wesher.wire.compound import join_compound
-from wesher.wire.envelope import Envelope
-from wesher.wire.errors import WireError
-from wesher.wire.extensions import (
+from wesher.agent.swim.event import Event, PushPullFinished, StatementsReceived, ViewQueryFinished
+from wesher.agent.swim.io import ALL_ON_LINK
+from wesher.agent.swim.member import Member
+from wesher.common.config.options import parse_node_name
+from wesher.common.wire.codec import encode
+from wesher.common.wire.compound import join_compound
+from wesher.common.wire.envelope import Envelope
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.extensions import (
     AddressReport,
     AddressRequest,
     ForgetMessage,
@@ -43,8 +42,9 @@ from wesher.wire.extensions import (
     StatementList,
     encode_extensions,
 )
-from wesher.wire.knock import ApprovalRequest, DoorAnswer, encode_knock, encode_request
-from wesher.wire.messages import Ack, Dead, ErrorReply, IndirectPing, Ping, PushPull, Suspect, UserMessage
+from wesher.common.wire.knock import ApprovalRequest, DoorAnswer, encode_knock, encode_request
+from wesher.common.wire.messages import Ack, Dead, ErrorReply, IndirectPing, Ping, PushPull, Suspect, UserMessage
+from wesher.common.wire.view_query import HANDSHAKE_REQUEST, make_view_query
 
 _TOKEN, _FORGER = Owner(b"t" * 32), Owner(b"f" * 32)
 _VICTIM, _KNOWN, _THIRD, _THIEF = map(make_keys, ("victim", "known", "third-node", "thief"))
@@ -102,7 +102,7 @@ def check(data: bytes) -> None:
     victim.events.clear()
     network.outsider = lambda request: _say(tape, request)
     before = _look_at(victim)
-    with patch("wesher.wire.lzw.decompress", side_effect=AssertionError("decompressed")):
+    with patch("wesher.common.wire.lzw.decompress", side_effect=AssertionError("decompressed")):
         for _ in range(_STEPS):
             if tape:
                 _move(network, victim, tape)

@@ -8,9 +8,9 @@ Promises:
 - Each statement of an owner can be read, or is ignored.
 """
 
-from wesher.mesh.statements import Statements
-from wesher.wire.errors import WireError
-from wesher.wire.extensions import (
+from wesher.common.admission.statements import Statements
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.extensions import (
     ForgetMessage,
     HandshakeReport,
     StatementList,
@@ -18,7 +18,7 @@ from wesher.wire.extensions import (
     encode_extensions,
     is_extension_payload,
 )
-from wesher.wire.limits import MAX_EXTENSION_MESSAGES, MAX_HANDSHAKES, MAX_NAME_BYTES
+from wesher.common.wire.limits import MAX_EXTENSION_MESSAGES, MAX_HANDSHAKES, MAX_NAME_BYTES
 
 
 def check(data: bytes) -> None:

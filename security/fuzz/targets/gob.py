@@ -9,8 +9,8 @@ Promises:
 
 from __future__ import annotations
 
-from wesher.mesh import gob
-from wesher.mesh.gob import GobError, GobValue, Opaque
+from wesher.common.metadata import gob
+from wesher.common.metadata.gob import GobError, GobValue, Opaque
 
 
 def check(data: bytes) -> None:

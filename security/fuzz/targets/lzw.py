@@ -14,8 +14,8 @@ single bytes.
 from __future__ import annotations
 
 from tests.lab.compression import compress
-from wesher.wire.errors import WireError
-from wesher.wire.lzw import decompress
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.lzw import decompress
 
 
 def check(data: bytes) -> None:

@@ -22,17 +22,24 @@ from typing import Final
 
 from security.fuzz.tape import Tape
 from security.fuzz.targets.packet import RING
-from wesher.swim.config import SwimConfig
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.io import Connect, SendDatagram, SendStream, StreamAccepted, StreamConnected, StreamData, StreamEnded
-from wesher.swim.member import Identity
-from wesher.swim.node import Node
-from wesher.swim.timing import PROFILES
-from wesher.swim.view_query import HANDSHAKE_REQUEST, make_handshake_reports
-from wesher.wire.codec import encode
-from wesher.wire.extensions import Handshake
-from wesher.wire.limits import UDP_BUFFER_SIZE
-from wesher.wire.messages import (
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.io import (
+    Connect,
+    SendDatagram,
+    SendStream,
+    StreamAccepted,
+    StreamConnected,
+    StreamData,
+    StreamEnded,
+)
+from wesher.agent.swim.member import Identity
+from wesher.agent.swim.node import Node
+from wesher.common.config.timing import PROFILES
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.extensions import Handshake
+from wesher.common.wire.limits import UDP_BUFFER_SIZE
+from wesher.common.wire.messages import (
     Ack,
     Alive,
     Dead,
@@ -45,8 +52,9 @@ from wesher.wire.messages import (
     PushPull,
     Suspect,
 )
-from wesher.wire.packet import decrypt_packet
-from wesher.wire.stream import StreamReader
+from wesher.common.wire.packet import decrypt_packet
+from wesher.common.wire.stream import StreamReader
+from wesher.common.wire.view_query import HANDSHAKE_REQUEST, make_handshake_reports
 
 HERE: Final = Endpoint(IPv4Address("10.0.0.1"), 7946)
 STRANGER: Final = Endpoint(IPv4Address("192.0.2.9"), 5555)

@@ -7,8 +7,8 @@ Promises:
 - The decoder reads this form as the same metadata.
 """
 
-from wesher.mesh.metadata import MetaError, MetaFault, decode, encode
-from wesher.wire.limits import MAX_SENT_META_BYTES
+from wesher.common.metadata.node import MetaError, MetaFault, decode, encode
+from wesher.common.wire.limits import MAX_SENT_META_BYTES
 
 
 def check(data: bytes) -> None:

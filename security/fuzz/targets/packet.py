@@ -14,12 +14,17 @@ from typing import Final
 
 from tests.lab.captured_gossip import dissect_line
 from tests.lab.compression import compress_message
-from wesher.wire.codec import encode
-from wesher.wire.errors import WireError
-from wesher.wire.keyring import Keyring
-from wesher.wire.limits import MAX_COMPOUND_PARTS, MAX_DATAGRAM_BYTES, MAX_DECOMPRESSED_PACKET_BYTES, MAX_PACKET_PARTS
-from wesher.wire.messages import MessageType, UserMessage
-from wesher.wire.packet import DecryptedPacket, decrypt_packet, encrypt_packet
+from wesher.common.wire.codec import encode
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.limits import (
+    MAX_COMPOUND_PARTS,
+    MAX_DATAGRAM_BYTES,
+    MAX_DECOMPRESSED_PACKET_BYTES,
+    MAX_PACKET_PARTS,
+)
+from wesher.common.wire.messages import MessageType, UserMessage
+from wesher.common.wire.packet import DecryptedPacket, decrypt_packet, encrypt_packet
 
 RAW, CRC, COMPRESS, COMPOUND, PRINT = 0x80, 1, 2, 4, 8
 """Modes: RAW does not encrypt. CRC, COMPRESS and COMPOUND add layers, COMPOUND innermost. PRINT also prints."""

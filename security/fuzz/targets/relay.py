@@ -15,7 +15,7 @@ from typing import Final
 
 from security.fuzz.tape import Tape
 from wesher.agent.relay.forwarding import PacketRelay
-from wesher.swim.endpoint import Endpoint
+from wesher.common.wire.endpoint import Endpoint
 
 NODES: Final = [Endpoint(ip_address(f"10.0.0.{last}"), 51820) for last in range(12)]
 KEYS: Final = {node.ip: bytes([number]) * 32 for number, node in enumerate(NODES)}

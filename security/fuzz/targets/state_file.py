@@ -8,8 +8,8 @@ Promises:
 
 import json
 
-from wesher.mesh.saved_state import StateError, parse_state, render_state
-from wesher.wire.limits import CLUSTER_KEY_SIZE
+from wesher.common.state.saved_state import StateError, parse_state, render_state
+from wesher.common.wire.limits import CLUSTER_KEY_SIZE
 
 SECRET = b"U0VDUkVU"
 """A seed has this text in the place of a key. No reason may quote it."""

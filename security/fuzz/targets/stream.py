@@ -15,11 +15,11 @@ from security.fuzz.targets.packet import RING
 from tests.lab.captured_gossip import dissect_line
 from tests.lab.compression import compress_message
 from tests.lab.stream_messages import encode_for_stream
-from wesher.wire.codec import decode_stream_message
-from wesher.wire.errors import WireError
-from wesher.wire.limits import MAX_PUSH_PULL_NODES
-from wesher.wire.messages import PushPull, StreamMessage
-from wesher.wire.stream import StreamReader, encrypt_stream
+from wesher.common.wire.codec import decode_stream_message
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.limits import MAX_PUSH_PULL_NODES
+from wesher.common.wire.messages import PushPull, StreamMessage
+from wesher.common.wire.stream import StreamReader, encrypt_stream
 
 RAW, COMPRESS, PRINT = 0x80, 1, 8
 """Modes: RAW does not encrypt. COMPRESS compresses before encryption. PRINT also prints the stream."""

@@ -9,9 +9,9 @@ Promises:
 
 from ipaddress import ip_address
 
-from wesher.mesh.traversal.attempts import MAX_PAUSE_S, Attempt, Schedule
-from wesher.wire.errors import WireError
-from wesher.wire.traversal import Offer, decode_traversal, encode_traversal
+from wesher.agent.mesh.traversal.attempts import MAX_PAUSE_S, Attempt, Schedule
+from wesher.agent.mesh.traversal.datagrams import Offer, decode_traversal, encode_traversal
+from wesher.common.wire.errors import WireError
 
 _OWN = Offer(ipv4=(ip_address("44.0.0.1"), 51820), ipv6=(ip_address("2a01::1"), 51820))
 

@@ -19,7 +19,7 @@ from privhelper.options import Pinned
 from privhelper.protocol import Peer
 from privhelper.wireguard import UserspaceDevice
 from security.fuzz.tape import Tape
-from wesher.host.wireguard import Backend, parse_peers
+from wesher.common.host.wireguard import Backend, parse_peers
 
 SECRET: Final = "5ec7e7" * 11
 """An answer may contain this key, and an exception must not. `KEY` in an input stands for it."""

@@ -16,14 +16,14 @@ from tests.sim.machine import Machine
 from tests.sim.network import KEY
 from tests.sim.world.host import Host, Sockets
 from tests.sim.world.wireguard import WireGuard
-from wesher.agent.config import AgentConfig
-from wesher.bounded_json import parse_json
-from wesher.control.answers import NodeStatus
-from wesher.diagnosis.health import find_faults
-from wesher.host.addresses import InterfaceAddress
-from wesher.host.bind_address import select_bind_address
-from wesher.mesh.saved_state import SavedNode, SavedState
-from wesher.options import Contact
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.diagnosis.health import find_faults
+from wesher.common.address.bind import select_bind_address
+from wesher.common.config.agent import AgentConfig
+from wesher.common.config.options import Contact
+from wesher.common.host.addresses import InterfaceAddress
+from wesher.common.parsing.bounded_json import parse_json
+from wesher.common.state.saved_state import SavedNode, SavedState
 
 
 class Computer(Machine):

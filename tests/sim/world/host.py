@@ -19,10 +19,10 @@ from tests.sim.loop import VirtualLoop
 from tests.sim.network import PORT
 from tests.sim.sockets import Ports, UdpSocket, address
 from tests.sim.world.internet import Conntrack, Internet, Packet, Site
-from wesher.host.addresses import IP_PKTINFO, InterfaceAddress
-from wesher.options import DISCARD_PORT
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
+from wesher.agent.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
+from wesher.common.config.options import DISCARD_PORT
+from wesher.common.host.addresses import IP_PKTINFO, InterfaceAddress
+from wesher.common.wire.endpoint import Endpoint
 
 if TYPE_CHECKING:
     from tests.sim.world.wireguard import WireGuard

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from privhelper.addressing import Address
 from tests.sim.underlay import Underlay
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.io import ALL_ON_LINK
+from wesher.agent.swim.io import ALL_ON_LINK
+from wesher.common.wire.endpoint import Endpoint
 
 if TYPE_CHECKING:
     from tests.sim.world.host import Host

@@ -19,7 +19,7 @@ from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
 from tests.sim.world.internet import Internet, Kind, Packet
 from tests.sim.world.second_day import UNTIL_IDLE_S, World
-from wesher.swim.io import StreamData
+from wesher.agent.swim.io import StreamData
 
 _IP_HEADER_BYTES: Final = {4: 20, 6: 40}
 _UDP_HEADER_BYTES: Final = 8

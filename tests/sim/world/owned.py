@@ -20,7 +20,7 @@ from tests.sim.cluster import Cluster, Fault
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.second_day import HEAL_WITHIN_S, World, draw_event
-from wesher.wire.extensions import SignedStatement
+from wesher.common.wire.extensions import SignedStatement
 
 PREFIX: Final = "web-"
 

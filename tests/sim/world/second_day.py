@@ -32,8 +32,8 @@ from tests.sim.world.internet import Internet, Kind, Line, Packet, Site, can_ope
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from tests.sim.world.wireguard import REJECT_AFTER_TIME_S
-from wesher.mesh.traversal.attempts import PUNCH_REST_S
-from wesher.options import Route
+from wesher.agent.mesh.traversal.attempts import PUNCH_REST_S
+from wesher.common.config.options import Route
 
 HEAL_WITHIN_S: Final = 30.0
 

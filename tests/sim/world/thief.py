@@ -25,13 +25,13 @@ from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
 from tests.sim.world.internet import Kind, Packet, Site
 from tests.sim.world.second_day import World
-from wesher.mesh import metadata
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.member import Member
-from wesher.wire.codec import encode
-from wesher.wire.extensions import ForgetMessage, encode_extensions
-from wesher.wire.messages import Alive, Dead, Message, NodeState, PushPull, Suspect, UserMessage
-from wesher.wire.timestamps import MAX_CLOCK_SKEW_S
+from wesher.agent.swim.member import Member
+from wesher.common.metadata import node as metadata
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.extensions import ForgetMessage, encode_extensions
+from wesher.common.wire.messages import Alive, Dead, Message, NodeState, PushPull, Suspect, UserMessage
+from wesher.common.wire.timestamps import MAX_CLOCK_SKEW_S
 
 REVOKED_WITHIN_S: Final = 120.0
 

@@ -20,9 +20,9 @@ from privhelper.protocol import Peer
 from tests.contract.fakes import FakeDevice, Kernel
 from tests.sim.world.host import TUNNEL_INDEX, Host
 from tests.sim.world.internet import Packet
-from wesher.host.clock import EPOCH_2020
-from wesher.mesh.peer_status import PeerStatus
-from wesher.swim.endpoint import Endpoint
+from wesher.common.host.clock import EPOCH_2020
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.wire.endpoint import Endpoint
 
 REKEY_AFTER_TIME_S: Final = 120.0
 REJECT_AFTER_TIME_S: Final = 180.0

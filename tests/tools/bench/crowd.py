@@ -18,9 +18,9 @@ from tests.e2e.mesh import INTERFACE, managed_names, peer_keys
 from tests.interop.mixed_cluster import overlay
 from tests.interop.silent_members import SILENT, SilentMember, make_silent_members, start_announcer
 from tests.lab import Node, bound, until
-from wesher.host.clock import seconds_since_2020
-from wesher.mesh.metadata import AddressClaim
-from wesher.swim.config import SwimConfig, push_pull_interval
+from wesher.agent.swim.config import SwimConfig, push_pull_interval
+from wesher.common.host.clock import seconds_since_2020
+from wesher.common.metadata.node import AddressClaim
 
 RESPONDER: Final = Path(__file__).with_name("responder.py").read_text()
 ORDERS: Final = "/run/orders.sock"

@@ -13,9 +13,9 @@ from typing import Final
 
 from tests.tools.bench.node import Program
 from tests.tools.bench.table import Result
-from wesher.fleet.protocol import Facts, Health, Member, Plan, Running, encode
-from wesher.settings.inventory import OwnerEntry
-from wesher.text import Name
+from wesher.common.mesh_file.inventory import OwnerEntry
+from wesher.common.rpc.protocol import Facts, Health, Member, Plan, Running, encode
+from wesher.common.wording.text import Name
 
 MAX_TIME_S: Final = 60
 MAX_MEMORY_MB: Final = 200

@@ -27,16 +27,16 @@ from privhelper.lifetime import Cause
 from privhelper.names import Admission
 from privhelper.protocol import Event, Op, Topic
 from privhelper.rules import HostsVerdict, PeerVerdict
-from wesher.mesh.cluster_keys import KeyRole
-from wesher.mesh.saved_state import LastState
-from wesher.mesh.traversal.attempts import RelayReason
-from wesher.mesh.tunnel_silence import Verdict
-from wesher.swim.forgetting import ForgetDecision
-from wesher.swim.members import Decision
-from wesher.swim.probe import ProbePurpose
-from wesher.swim.stream_table import StreamPurpose
-from wesher.wire.extensions import KeyPhase
-from wesher.wire.messages import NodeState
+from wesher.agent.mesh.paths.tunnel_silence import Verdict
+from wesher.agent.mesh.traversal.attempts import RelayReason
+from wesher.agent.swim.forgetting import ForgetDecision
+from wesher.agent.swim.members import Decision
+from wesher.agent.swim.probing.probe import ProbePurpose
+from wesher.agent.swim.streams.table import StreamPurpose
+from wesher.common.state.cluster_keys import KeyRole
+from wesher.common.state.saved_state import LastState
+from wesher.common.wire.extensions import KeyPhase
+from wesher.common.wire.messages import NodeState
 
 ALL: Final = None
 
@@ -60,38 +60,38 @@ class Rules:
 SETS: Final = {
     "gossip": Rules(
         modules={
-            "wesher.swim.members": ALL,
-            "wesher.swim.membership": ALL,
-            "wesher.swim.suspicion": ALL,
-            "wesher.swim.name_takeovers": ALL,
-            "wesher.swim.address_change": ALL,
-            "wesher.swim.forgetting": ALL,
-            "wesher.swim.ended_incarnations": ALL,
-            "wesher.swim.view_query": ALL,
-            "wesher.swim.broadcast": ALL,
-            "wesher.swim.outbox": ALL,
-            "wesher.swim.config": ("retransmit_limit", "suspicion_timeout", "push_pull_interval"),
-            "wesher.swim.push_pull": ALL,
-            "wesher.swim.prober": ALL,
-            "wesher.swim.probe": ALL,
-            "wesher.swim.awareness": ALL,
-            "wesher.swim.leaving": ALL,
-            "wesher.swim.member": ALL,
-            "wesher.swim.node": ALL,
-            "wesher.swim.streams": ALL,
-            "wesher.swim.stream_server": ALL,
-            "wesher.swim.door": ALL,
-            "wesher.swim.rate_limit": ALL,
-            "wesher.swim.stream_table": ALL,
-            "wesher.wire.timestamps": ALL,
-            "wesher.swim.endpoint": ("make_endpoint", "_read_address"),
+            "wesher.agent.swim.members": ALL,
+            "wesher.agent.swim.membership": ALL,
+            "wesher.agent.swim.probing.suspicion": ALL,
+            "wesher.agent.swim.name_takeovers": ALL,
+            "wesher.agent.swim.address_change": ALL,
+            "wesher.agent.swim.forgetting": ALL,
+            "wesher.agent.swim.ended_incarnations": ALL,
+            "wesher.common.wire.view_query": ALL,
+            "wesher.agent.swim.broadcast": ALL,
+            "wesher.agent.swim.outbox": ALL,
+            "wesher.agent.swim.config": ("retransmit_limit", "suspicion_timeout", "push_pull_interval"),
+            "wesher.agent.swim.streams.push_pull": ALL,
+            "wesher.agent.swim.probing.prober": ALL,
+            "wesher.agent.swim.probing.probe": ALL,
+            "wesher.agent.swim.probing.awareness": ALL,
+            "wesher.agent.swim.leaving": ALL,
+            "wesher.agent.swim.member": ALL,
+            "wesher.agent.swim.node": ALL,
+            "wesher.agent.swim.streams.client": ALL,
+            "wesher.agent.swim.streams.server": ALL,
+            "wesher.agent.swim.door": ALL,
+            "wesher.agent.swim.rate_limit": ALL,
+            "wesher.agent.swim.streams.table": ALL,
+            "wesher.common.wire.timestamps": ALL,
+            "wesher.common.wire.endpoint": ("make_endpoint", "_read_address"),
             "wesher.agent.relay.forwarding": ALL,
         },
         enums=(ForgetDecision, NodeState, StreamPurpose, Decision, ProbePurpose),
         tests=(
-            "tests/unit/swim",
-            "tests/unit/mesh/test_revocation_sources.py",
-            "tests/unit/mesh/test_transient_nodes.py",
+            "tests/unit/agent/swim",
+            "tests/unit/agent/mesh/test_revocation_sources.py",
+            "tests/unit/agent/mesh/test_transient_nodes.py",
             "tests/unit/agent/relay/test_forwarding.py",
             "tests/unit/agent/relay/test_index_file.py",
             "tests/unit/agent/relay/test_queues.py",
@@ -156,23 +156,23 @@ SETS: Final = {
     ),
     "keys": Rules(
         modules={
-            "wesher.mesh.cluster_keys": ALL,
-            "wesher.mesh.key_holders": ALL,
-            "wesher.mesh.revocation_sources": ALL,
-            "wesher.mesh.statements": ALL,
-            "wesher.mesh.own_certificate": ALL,
-            "wesher.mesh.ownership": ALL,
+            "wesher.common.state.cluster_keys": ALL,
+            "wesher.agent.mesh.key_holders": ALL,
+            "wesher.agent.mesh.revocation_sources": ALL,
+            "wesher.common.admission.statements": ALL,
+            "wesher.common.admission.own_certificate": ALL,
+            "wesher.agent.mesh.ownership": ALL,
             "wesher.agent.keys.revocation_polling": ("RevocationPolling.on_push_pull",),
         },
         enums=(KeyPhase, LastState, NodeState, KeyRole),
         tests=(
             "tests/unit/agent/keys/test_revocation_polling.py",
-            "tests/unit/mesh/test_cluster_keys.py",
-            "tests/unit/mesh/test_key_holders.py",
-            "tests/unit/mesh/test_revocation_sources.py",
-            "tests/unit/mesh/test_ownership.py",
-            "tests/unit/mesh/test_token_expiry.py",
-            "tests/unit/swim/test_door.py",
+            "tests/unit/common/state/test_cluster_keys.py",
+            "tests/unit/agent/mesh/test_key_holders.py",
+            "tests/unit/agent/mesh/test_revocation_sources.py",
+            "tests/unit/agent/mesh/test_ownership.py",
+            "tests/unit/agent/mesh/test_token_expiry.py",
+            "tests/unit/agent/swim/test_door.py",
         ),
         tables=True,
         excuses={
@@ -195,34 +195,34 @@ SETS: Final = {
         },
     ),
     "networks": Rules(
-        modules={"wesher.mesh.gateways": ALL, "wesher.mesh.advertised_subnets": ALL},
+        modules={"wesher.agent.mesh.gateways": ALL, "wesher.common.metadata.advertised_subnets": ALL},
         enums=(),
-        tests=("tests/unit/mesh/test_gateways.py", "tests/unit/mesh/test_advertised_subnets.py"),
+        tests=("tests/unit/agent/mesh/test_gateways.py", "tests/unit/common/metadata/test_advertised_subnets.py"),
         tables=True,
         excuses={"GatewayLiveness.__init__: True -> False": "before the first call of `update`, no suspicion waits"},
     ),
     "paths": Rules(
         modules={
-            "wesher.mesh.demand": ALL,
-            "wesher.mesh.path_order": ALL,
-            "wesher.mesh.paths": ALL,
-            "wesher.mesh.tunnel_rules": ALL,
-            "wesher.mesh.tunnel_silence": ALL,
-            "wesher.mesh.traversal.attempts": ALL,
-            "wesher.mesh.traversal.liveness": ALL,
+            "wesher.agent.mesh.traversal.demand": ALL,
+            "wesher.agent.mesh.paths.order": ALL,
+            "wesher.agent.mesh.paths.selection": ALL,
+            "wesher.agent.mesh.paths.tunnel_rules": ALL,
+            "wesher.agent.mesh.paths.tunnel_silence": ALL,
+            "wesher.agent.mesh.traversal.attempts": ALL,
+            "wesher.agent.mesh.traversal.liveness": ALL,
         },
         enums=(Verdict, RelayReason),
         tests=(
-            "tests/unit/mesh/test_carried_paths.py",
-            "tests/unit/mesh/test_crossed_handshakes.py",
-            "tests/unit/mesh/test_demand.py",
-            "tests/unit/mesh/test_narrow_paths.py",
-            "tests/unit/mesh/test_path_changes.py",
-            "tests/unit/mesh/test_paths.py",
-            "tests/unit/mesh/test_proven_paths.py",
-            "tests/unit/mesh/test_punched_paths.py",
-            "tests/unit/mesh/test_tunnel_silence.py",
-            "tests/unit/mesh/traversal",
+            "tests/unit/agent/mesh/paths/test_carried_paths.py",
+            "tests/unit/agent/mesh/paths/test_crossed_handshakes.py",
+            "tests/unit/agent/mesh/traversal/test_demand.py",
+            "tests/unit/agent/mesh/paths/test_narrow_paths.py",
+            "tests/unit/agent/mesh/paths/test_path_changes.py",
+            "tests/unit/agent/mesh/paths/test_selection.py",
+            "tests/unit/agent/mesh/paths/test_proven_paths.py",
+            "tests/unit/agent/mesh/paths/test_punched_paths.py",
+            "tests/unit/agent/mesh/paths/test_tunnel_silence.py",
+            "tests/unit/agent/mesh/traversal",
         ),
         excuses={
             "Tunnel.on_working: * -> not self.has_better_path": "the first answer to gossip resets the delay too",

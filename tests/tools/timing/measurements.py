@@ -44,7 +44,7 @@ from statistics import fmean, median
 from typing import Any, Final
 
 from tests.tools.timing.runs import Arrival, Death, Quiet, Starved, arrival, death, quiet, starved
-from wesher.swim.config import SwimConfig
+from wesher.agent.swim.config import SwimConfig
 
 FIGURES: Final = Path(__file__).parents[3] / "docs" / "internals" / "figures"
 FILE: Final = FIGURES / "timing.json"

@@ -18,11 +18,11 @@ from typing import Final
 
 from tests.sim.network import Host, VirtualNetwork
 from tests.sim.underlay import FIRST_REPEAT, Party, Pipe
-from wesher.swim.config import SwimConfig, push_pull_interval
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import MemberGone, MemberJoined, MemberSuspected
-from wesher.swim.io import StreamInput
-from wesher.wire import packet
+from wesher.agent.swim.config import SwimConfig, push_pull_interval
+from wesher.agent.swim.event import MemberGone, MemberJoined, MemberSuspected
+from wesher.agent.swim.io import StreamInput
+from wesher.common.wire import packet
+from wesher.common.wire.endpoint import Endpoint
 
 SIZE: Final = 100
 ROUND_TRIP: Final = 0.3

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from wesher.agent.config import AgentConfig
-from wesher.options import (
+from wesher.common.config.agent import AgentConfig
+from wesher.common.config.options import (
     Contact,
 )
 

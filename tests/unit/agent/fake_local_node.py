@@ -11,17 +11,17 @@ from typing import Any
 
 from tests.lab.owner import NET, Owner
 from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.metadata_format_selection import MetaFormatSelector
+from wesher.agent.mesh.ownership import Ownership
+from wesher.agent.mesh.revocation_sources import RevocationSources
+from wesher.agent.swim.io import Connect
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
-from wesher.mesh.cluster_keys import ClusterKeys
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import AddressClaim, MetaFormat
-from wesher.mesh.metadata_format_selection import MetaFormatSelector
-from wesher.mesh.ownership import Ownership
-from wesher.mesh.revocation_sources import RevocationSources
-from wesher.mesh.saved_state import SavedNode, SavedState
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.io import Connect
-from wesher.swim.node import Node
+from wesher.common.metadata.node import AddressClaim, MetaFormat
+from wesher.common.state.cluster_keys import ClusterKeys
+from wesher.common.state.saved_state import SavedNode, SavedState
+from wesher.common.wire.endpoint import Endpoint
 
 TODAY = 217_000_000
 GOSSIP_KEY = b"\x02" * 32

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.unit.swim.single_node import alive, sealed
-from tests.unit.swim.virtual_network import START, endpoint, make_node
-from wesher.swim.node import Node
+from tests.unit.agent.swim.single_node import alive, sealed
+from tests.unit.agent.swim.virtual_network import START, endpoint, make_node
+from wesher.agent.swim.node import Node
 
 
 def make_node_with_members(*numbers: int) -> Node:

@@ -25,16 +25,16 @@ from wesher.agent.events import EventHistory, LogRateLimit, MemberLog
 from wesher.agent.keys.keys import Keys
 from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.agent.tunnels.session import HelperSession
-from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
-from wesher.mesh.saved_state import SavedState
-from wesher.mesh.statements import Certificate, read_chain
-from wesher.swim.endpoint import Endpoint
-from wesher.wire import codec
-from wesher.wire.envelope import NONCE_SIZE, GossipKey
-from wesher.wire.extensions import SignedStatement
-from wesher.wire.messages import Alive
-from wesher.wire.packet import encrypt_packet
+from wesher.common.admission.statements import Certificate, read_chain
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.common.state.saved_state import SavedState
+from wesher.common.wire import codec
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.envelope import NONCE_SIZE, GossipKey
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wire.messages import Alive
+from wesher.common.wire.packet import encrypt_packet
 
 TOKEN = Owner(b"\x05" * 32)
 

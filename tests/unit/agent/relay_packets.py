@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from itertools import count
 
 from wesher.agent.relay.forwarding import PacketRelay
-from wesher.swim.endpoint import Endpoint
+from wesher.common.wire.endpoint import Endpoint
 
 PORT = 51820
 

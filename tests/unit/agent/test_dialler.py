@@ -12,8 +12,8 @@ import pytest
 
 from wesher.agent import dialler as dialler_module
 from wesher.agent.dialler import MAX_ADDRESSES_PER_CONTACT, Dialler
-from wesher.options import Contact
-from wesher.swim.endpoint import Endpoint
+from wesher.common.config.options import Contact
+from wesher.common.wire.endpoint import Endpoint
 
 HOST = ip_address("127.0.0.1")
 

@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from tests.unit.agent.fake_local_node import Transport
-from tests.unit.swim.single_node import make_node_with
-from tests.unit.swim.virtual_network import START, endpoint, make_node
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import MemberJoined, PushPullFinished, ViewQueryFinished
-from wesher.swim.member import Member
-from wesher.wire.extensions import AddressRequest
-from wesher.wire.messages import NodeState
+from tests.unit.agent.swim.single_node import make_node_with
+from tests.unit.agent.swim.virtual_network import START, endpoint, make_node
+from wesher.agent.swim.event import MemberJoined, PushPullFinished, ViewQueryFinished
+from wesher.agent.swim.member import Member
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.extensions import AddressRequest
+from wesher.common.wire.messages import NodeState
 
 
 def with_transport(run: Callable[[Transport], Awaitable[Any]]) -> Any:

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-OWNERS_ONLY = {"nacl", "wesher.swim.door", "wesher.swim.waiting_list", "wesher.wire.envelope"}
+OWNERS_ONLY = {"nacl", "wesher.agent.swim.door", "wesher.agent.swim.waiting_list", "wesher.common.wire.envelope"}
 
 SCRIPT = """
 import asyncio, ipaddress, sys
@@ -16,10 +16,10 @@ from tests.unit.agent.configs import KEY, config
 from wesher.agent.core import Core
 from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.agent.tunnels.session import HelperSession
-from wesher.host.wireguard import Backend
-from wesher.mesh.metadata import AddressClaim
-from wesher.mesh.saved_state import SavedState
-from wesher.wire.extensions import SignedStatement
+from wesher.common.host.wireguard import Backend
+from wesher.common.metadata.node import AddressClaim
+from wesher.common.state.saved_state import SavedState
+from wesher.common.wire.extensions import SignedStatement
 
 async def start(owners):
     net, revocation = ipaddress.ip_network("10.0.0.0/8"), SignedStatement(b"\\2" + KEY, bytes(64))

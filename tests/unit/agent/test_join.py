@@ -12,21 +12,21 @@ from types import SimpleNamespace
 import pytest
 
 from tests.lab import bound
-from tests.unit.swim.virtual_network import START, endpoint, make_node
+from tests.unit.agent.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.discovery.discovery import MemberDiscovery
 from wesher.agent.discovery.join import MAX_CONCURRENT_CONTACTS, ClusterJoin, _find_contact_fault
-from wesher.mesh.backoff import Backoff
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
-from wesher.mesh.metadata import encode as encode_meta
-from wesher.mesh.saved_state import SavedNode
-from wesher.options import Contact, parse_join
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import PushPullFinished
-from wesher.wire.codec import encode
-from wesher.wire.messages import Alive
-from wesher.wire.packet import encrypt_packet
+from wesher.agent.mesh.backoff import Backoff
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.swim.event import PushPullFinished
+from wesher.common.config.options import Contact, parse_join
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta
+from wesher.common.metadata.node import encode as encode_meta
+from wesher.common.state.saved_state import SavedNode
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.messages import Alive
+from wesher.common.wire.packet import encrypt_packet
 
 
 class Dialler:

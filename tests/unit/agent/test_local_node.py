@@ -13,18 +13,18 @@ from unittest.mock import patch
 import pytest
 
 from tests.unit.agent.fake_local_node import Disk, Transport, make_local_node, make_session
+from tests.unit.agent.mesh.members import metadata
 from tests.unit.agent.owned_node import running
-from tests.unit.mesh.members import metadata
-from tests.unit.swim.single_node import make_node_with
-from tests.unit.swim.virtual_network import endpoint, make_node
+from tests.unit.agent.swim.single_node import make_node_with
+from tests.unit.agent.swim.virtual_network import endpoint, make_node
 from tests.unit.virtual_time import in_virtual_time
 from wesher.agent.local_node import GO_START_DELAYS_S, LocalNode
-from wesher.host.clock import monotonic
-from wesher.mesh.cluster_keys import ClusterKeys, fingerprint, install_key
-from wesher.mesh.metadata import AddressClaim, MetaFormat, decode, encode
-from wesher.mesh.saved_state import LastState, SavedNode
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import PushPullFinished, ViewQueryFinished
+from wesher.agent.swim.event import PushPullFinished, ViewQueryFinished
+from wesher.common.host.clock import monotonic
+from wesher.common.metadata.node import AddressClaim, MetaFormat, decode, encode
+from wesher.common.state.cluster_keys import ClusterKeys, fingerprint, install_key
+from wesher.common.state.saved_state import LastState, SavedNode
+from wesher.common.wire.endpoint import Endpoint
 
 FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in range(1, 4))
 

@@ -8,11 +8,11 @@ import logging
 
 import pytest
 
-from tests.unit.mesh.members import member
+from tests.unit.agent.mesh.members import member
 from wesher.agent import events as member_log
 from wesher.agent.events import MAX_LINES_PER_MINUTE, MAX_REMEMBERED_FAILURES, EventHistory, MemberLog
-from wesher.swim.event import Event, MemberForgotten, MemberGone, MemberJoined
-from wesher.wire.messages import NodeState
+from wesher.agent.swim.event import Event, MemberForgotten, MemberGone, MemberJoined
+from wesher.common.wire.messages import NodeState
 
 THERE = MemberJoined(member("a"))
 FAILED = MemberGone(member("a", state=NodeState.DEAD))

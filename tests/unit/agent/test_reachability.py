@@ -6,7 +6,7 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from tests.unit.swim.virtual_network import endpoint
+from tests.unit.agent.swim.virtual_network import endpoint
 from wesher.agent.problems import (
     MAX_TUNNEL_SILENCE_S,
     MIN_ABSENCE_S,
@@ -15,9 +15,9 @@ from wesher.agent.problems import (
     ReachabilityMonitor,
     describe_missing_relay,
 )
-from wesher.mesh.metadata import RELAY_FLAG, AddressClaim, MetaFormat, NodeMeta, encode
-from wesher.swim.member import Identity, Member
-from wesher.wire.messages import NodeState
+from wesher.agent.swim.member import Identity, Member
+from wesher.common.metadata.node import RELAY_FLAG, AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.common.wire.messages import NodeState
 
 PUBLIC = Identity("me", endpoint(1).ip.packed, 7946)
 HIDDEN = Identity("me", IPv4Address("10.59.0.1").packed, 7946, is_hidden=True)

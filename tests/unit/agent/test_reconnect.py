@@ -14,17 +14,17 @@ import pytest
 
 from privhelper.addressing import Address
 from tests.lab import bound
-from tests.unit.swim.virtual_network import START, endpoint, make_node
+from tests.unit.agent.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.discovery.reconnect import MAX_CONCURRENT_EXCHANGES, Reconnector
-from wesher.mesh.backoff import RetrySchedule
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.saved_state import LastState, SavedNode
-from wesher.mesh.statements import Statements
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import PushPullFinished
-from wesher.wire.codec import encode
-from wesher.wire.messages import Alive
-from wesher.wire.packet import encrypt_packet
+from wesher.agent.mesh.backoff import RetrySchedule
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.swim.event import PushPullFinished
+from wesher.common.admission.statements import Statements
+from wesher.common.state.saved_state import LastState, SavedNode
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.messages import Alive
+from wesher.common.wire.packet import encrypt_packet
 
 TODAY = 217_000_000
 

@@ -12,9 +12,9 @@ import pytest
 
 from tests.unit.agent.configs import config as agent_config
 from wesher.agent.state import prepare_state
-from wesher.agent.state_file import EMPTY_STATE, StartError, StateFile, read_state
-from wesher.mesh.cluster_keys import ClusterKeys, HeldKey
-from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState, render_state
+from wesher.common.state.cluster_keys import ClusterKeys, HeldKey
+from wesher.common.state.file import EMPTY_STATE, StartError, StateFile, read_state
+from wesher.common.state.saved_state import MAX_STATE_FILE_BYTES, SavedState, render_state
 
 KEY = b"\x01" * 32
 

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from wesher.agent import subnets
+from wesher.agent.mesh.gateways import FAILURES_UNTIL_SILENT
 from wesher.agent.subnets import SubnetProbe
-from wesher.faults import Fault
-from wesher.gateway.verdicts import format_verdicts
-from wesher.mesh.advertised_subnets import AdvertisedSubnet
-from wesher.mesh.gateways import FAILURES_UNTIL_SILENT
-from wesher.options import Route
+from wesher.common.config.options import Route
+from wesher.common.ipc.verdicts import format_verdicts
+from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+from wesher.common.wording.faults import Fault
 
 LOOPBACK = {4: ip_network("127.0.0.0/8"), 6: ip_network("::1/128")}
 BROADCAST, PODS = ip_network("255.255.255.255/32"), ip_network("10.42.0.0/16")

@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 from privhelper.options import AcceptedSubnet
-from tests.unit.mesh.members import NET, key, member
+from tests.unit.agent.mesh.members import NET, key, member
 from wesher.agent import subnets
 from wesher.agent.events import EventHistory
+from wesher.agent.mesh.gateways import Gateway
 from wesher.agent.subnets import MISSING_AFTER_S, SubnetReport
-from wesher.faults import Fault, read_fault
-from wesher.mesh.advertised_subnets import AdvertisedSubnet
-from wesher.mesh.gateways import Gateway
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
-from wesher.mesh.saved_state import LastState, SavedNode
-from wesher.options import parse_routes
-from wesher.swim.member import Member
+from wesher.agent.swim.member import Member
+from wesher.common.config.options import parse_routes
+from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.common.state.saved_state import LastState, SavedNode
+from wesher.common.wording.faults import Fault, read_fault
 
 OFFICE = ip_network("172.20.7.0/24")
 

@@ -17,19 +17,19 @@ import pytest
 from tests.lab import bound
 from tests.lab.ci import needs
 from wesher.agent.relay.forwarding import Index, PacketRelay
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.event import Event, LeaveFinished, MemberGone, MemberJoined, PushPullFinished
+from wesher.agent.swim.io import Connect
+from wesher.agent.swim.member import Identity
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
-from wesher.host.clock import monotonic
+from wesher.common.host.clock import monotonic
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.messages import Ack, Ping
+from wesher.common.wire.packet import decrypt_packet, encrypt_packet
 from wesher.launcher.sockets import bind
-from wesher.swim.config import SwimConfig
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import Event, LeaveFinished, MemberGone, MemberJoined, PushPullFinished
-from wesher.swim.io import Connect
-from wesher.swim.member import Identity
-from wesher.swim.node import Node
-from wesher.wire.codec import encode
-from wesher.wire.keyring import Keyring
-from wesher.wire.messages import Ack, Ping
-from wesher.wire.packet import decrypt_packet, encrypt_packet
 
 LOOPBACK = IPv4Address("127.0.0.1")
 RING = Keyring([bytes(32)])

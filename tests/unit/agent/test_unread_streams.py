@@ -11,9 +11,9 @@ import pytest
 from tests.lab import bound
 from tests.unit.ports import find_free_port
 from wesher.agent import transport as gossip
+from wesher.agent.swim.io import Action, CloseStream, SendStream, StreamAccepted, StreamInput
+from wesher.agent.swim.member import Identity
 from wesher.launcher.sockets import bind
-from wesher.swim.io import Action, CloseStream, SendStream, StreamAccepted, StreamInput
-from wesher.swim.member import Identity
 
 SIZE = 16_000_000
 

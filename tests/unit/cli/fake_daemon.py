@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from wesher.agent.api.server import CommandHandler, ControlServer, QueryHandler
-from wesher.faults import CommandRefused
+from wesher.common.wording.faults import CommandRefused
 
 
 @contextmanager

@@ -9,12 +9,12 @@ import threading
 from types import TracebackType
 from typing import Self
 
-from wesher.wire.codec import encode
-from wesher.wire.errors import WireError
-from wesher.wire.keyring import Keyring
-from wesher.wire.messages import Ack, ErrorReply, Ping
-from wesher.wire.packet import decrypt_packet, encrypt_packet
-from wesher.wire.stream import StreamReader, encrypt_stream
+from wesher.common.wire.codec import encode
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.messages import Ack, ErrorReply, Ping
+from wesher.common.wire.packet import decrypt_packet, encrypt_packet
+from wesher.common.wire.stream import StreamReader, encrypt_stream
 
 
 class FakeMember:

@@ -6,7 +6,7 @@ import base64
 import os
 from pathlib import Path
 
-from wesher.mesh.saved_state import SavedState, render_state
+from wesher.common.state.saved_state import SavedState, render_state
 
 KEY, OTHER_KEY = bytes(range(32)), bytes(32)
 KEY_TEXT = base64.b64encode(KEY).decode()

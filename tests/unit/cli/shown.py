@@ -7,10 +7,10 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
-from wesher.bounded_json import parse_json
+from wesher.admin.control import answers, command_answers
 from wesher.cli.terminal import style_line
-from wesher.control import answers, command_answers
-from wesher.text import Line
+from wesher.common.parsing.bounded_json import parse_json
+from wesher.common.wording.text import Line
 
 Formatter = Callable[..., Iterable[Line]]
 T = TypeVar("T")

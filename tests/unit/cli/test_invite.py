@@ -12,8 +12,8 @@ from tests.lab.until import until
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.terminal import KEY, Terminal
 from tests.unit.command_line import Run
-from wesher.joining.settings import list_mesh_settings
-from wesher.joining.token import decode_token
+from wesher.admin.joining.settings import list_mesh_settings
+from wesher.common.admission.token import decode_token
 
 PUBLIC, PRIVATE = "45.33.32.11", "172.31.5.2"
 QUESTION = b"In a cloud, enter its public address (the one you use for ssh). Otherwise, press Enter: "

@@ -14,12 +14,12 @@ import pytest
 from tests.lab.owner import Owner
 from tests.unit.cli.saved_state import KEY
 from tests.unit.command_line import Run
+from wesher.admin.joining import containers
+from wesher.admin.joining.self_signing import settle_owners
 from wesher.cli.setup import join
-from wesher.joining import containers
-from wesher.joining.self_signing import settle_owners
-from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
-from wesher.messages import CommandError
-from wesher.owner.grants import Grant
+from wesher.common.admission.grants import Grant
+from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
+from wesher.common.output.messages import CommandError
 
 TOKEN = encode_token(Invitation(KEY, (TokenContact("db1", "192.0.2.1"),), "10.0.0.0/8", 7946, 51820))
 OWNER, SERVER, TOKEN_KEY = (Owner(bytes([seed]) * 32, ip_network("10.0.0.0/8")) for seed in range(3))

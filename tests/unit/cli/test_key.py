@@ -13,9 +13,9 @@ from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.key_answers import answer, entry
 from tests.unit.cli.shown import read
 from tests.unit.command_line import Run
+from wesher.admin.control import daemon as daemon_module
 from wesher.cli import terminal
-from wesher.control import daemon as daemon_module
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 KEY_TEXT = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
 NEW, OLD, OTHER = "a1b2c3d4", "00112233", "ffff0000"

@@ -18,15 +18,15 @@ import pytest
 
 from privhelper.sandbox import NET_ADMIN
 from tests.unit.command_line import set_addresses, subprocess_run
-from wesher.agent.config import AgentConfig
 from wesher.cli import main as cli
 from wesher.cli.daemon import run as daemon_command
 from wesher.cli.main import extract_cluster_key, restart_without_key
-from wesher.host.addresses import InterfaceAddress
+from wesher.common.config.agent import AgentConfig
+from wesher.common.config.options import Contact
+from wesher.common.host.addresses import InterfaceAddress
 from wesher.launcher import plan
 from wesher.launcher.launch import LaunchPlan
 from wesher.launcher.spawn import LaunchError
-from wesher.options import Contact
 
 KEY = bytes(range(32))
 KEY_TEXT = base64.b64encode(KEY).decode()

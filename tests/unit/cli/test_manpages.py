@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, LOG_OPTIONS, Option
+from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, LOG_OPTIONS, Option
 
 CHECKOUT = Path(__file__).parents[3]
 

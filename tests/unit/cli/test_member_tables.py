@@ -14,7 +14,7 @@ from tests.unit.cli.shown import show, show_coloured
 from tests.unit.cli.status_answers import member, peer, refusal, status
 from wesher.cli.troubleshooting.members import format_members
 from wesher.cli.troubleshooting.status import format_status
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 RED, YELLOW, END = "\x1b[31m", "\x1b[33m", "\x1b[0m"
 

@@ -19,15 +19,15 @@ import pytest
 from tests.unit.cli.status_answers import member, peer, refusal, status
 from tests.unit.cli.test_hostile_answers import TRAPS, make_value
 from tests.unit.command_line import Run
+from wesher.admin.control import client
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.command_answers import MemberList
+from wesher.admin.control.public_answers import PublicView
 from wesher.agent.api.public import build_public_view
-from wesher.bounded_json import parse_json, to_json
-from wesher.control import client
-from wesher.control.answers import NodeStatus
-from wesher.control.command_answers import MemberList
-from wesher.control.public_answers import PublicView
-from wesher.control.public_file import STARTING, encode_view
-from wesher.faults import Fault
-from wesher.host import reader
+from wesher.common.host import reader
+from wesher.common.ipc.public_file import STARTING, encode_view
+from wesher.common.parsing.bounded_json import parse_json, to_json
+from wesher.common.wording.faults import Fault
 
 COMMANDS = (["status"], ["members"], ["ip"], ["ip", "node-b"], ["status", "--json"], ["members", "--json"])
 

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from tests.unit.command_line import Run
+from wesher.admin.settings import planning
+from wesher.admin.settings.file import SettingsFile
 from wesher.cli.setup import set as command
-from wesher.host.instance import read_variables
-from wesher.host.systemd import Service
-from wesher.settings import planning
-from wesher.settings.file import SettingsFile
+from wesher.common.service.instance import read_variables
+from wesher.common.service.systemd import Service
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.hosts import BANNER
-from wesher.dns.files import parse_hosts
-from wesher.dns.messages import encode_query, parse_query, parse_response
+from wesher.common.dns.files import parse_hosts
+from wesher.common.dns.messages import encode_query, parse_query, parse_response
 from wesher.gateway.names.answers import add_aliases, answer, encode_failure, select_names
 
 DB, WEB = ip_address("10.0.0.1"), ip_address("10.0.0.2")
@@ -148,7 +148,7 @@ def test_no_type_of_record_makes_dnspython_import_a_module() -> None:
     """An import would kill the agent, once it is in its sandbox."""
     script = """
 import os, sys
-from wesher.dns.messages import encode_query, parse_query, parse_response
+from wesher.common.dns.messages import encode_query, parse_query, parse_response
 sys.addaudithook(lambda event, _: event in ("import", "open", "os.listdir") and os._exit(1))
 query = parse_query(message := encode_query("example.org"))
 for kind in range(300):

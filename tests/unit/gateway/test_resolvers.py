@@ -14,10 +14,10 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from wesher.dns import files, transport
-from wesher.dns.files import Resolver
-from wesher.dns.messages import encode_query, parse_query, parse_response
-from wesher.dns.transport import receive, send
+from wesher.common.dns import files, transport
+from wesher.common.dns.files import Resolver
+from wesher.common.dns.messages import encode_query, parse_query, parse_response
+from wesher.common.dns.transport import receive, send
 from wesher.gateway.names import resolvers, sources
 
 PUBLIC, PRIVATE, OVERLAY = "45.33.80.80", "172.31.16.10", "10.70.0.1"

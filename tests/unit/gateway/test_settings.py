@@ -8,10 +8,10 @@ from subprocess import CompletedProcess
 
 import pytest
 
+from wesher.common.service import instance, systemd
 from wesher.gateway import settings
 from wesher.gateway.guests import Guest, select_rules
 from wesher.gateway.rules import Overlay
-from wesher.host import instance, systemd
 
 
 def test_each_service_has_its_own_networks_and_a_copy_of_the_settings_none(

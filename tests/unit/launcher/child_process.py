@@ -11,7 +11,7 @@ import ctypes, errno, os, socket, sys
 from privhelper.sandbox import NoSandbox, Sandbox, drop_privileges
 from wesher.launcher.sandbox import landlock, prepare as sandbox, seccomp
 from wesher.launcher.sandbox import profiles
-from wesher.host.users import set_no_new_privs, set_resource_limits
+from wesher.common.host.users import set_no_new_privs, set_resource_limits
 from wesher.launcher.sandbox.landlock import Grants
 libc = ctypes.CDLL(None, use_errno=True)
 def restrict(grants):

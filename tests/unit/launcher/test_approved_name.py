@@ -12,11 +12,11 @@ from nacl.bindings import crypto_scalarmult_base
 
 from privhelper.addressing import derive
 from tests.lab.owner import Owner
-from wesher.host.users import READER_ID
+from wesher.common.host.users import READER_ID
+from wesher.common.state.saved_state import SavedLocalNode, SavedState, parse_state, render_state
+from wesher.common.wire.extensions import SignedStatement
 from wesher.launcher import approved_name
 from wesher.launcher.node_name import read_recorded_name
-from wesher.mesh.saved_state import SavedLocalNode, SavedState, parse_state, render_state
-from wesher.wire.extensions import SignedStatement
 
 pytestmark = pytest.mark.root
 

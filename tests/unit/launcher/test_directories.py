@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from wesher.host.users import Credentials
+from wesher.common.host.users import Credentials
 from wesher.launcher import directories as handover
 from wesher.launcher.directories import check_installation_readable, hand_over_runtime, hand_over_state
 from wesher.launcher.spawn import LaunchError
@@ -176,7 +176,7 @@ import os, sys
 sys.path.insert(0, sys.argv[1])
 from privhelper.sandbox import set_capabilities
 from wesher.launcher.directories import hand_over_state
-from wesher.host.users import CHOWN, SETUID, Credentials
+from wesher.common.host.users import CHOWN, SETUID, Credentials
 set_capabilities((CHOWN, SETUID, 6))
 for _ in range(2):
     hand_over_state(sys.argv[2], f"{sys.argv[2]}/wgoverlay.json", Credentials(61001, 61001))
@@ -273,7 +273,7 @@ USER_SCRIPT = """
 import os, sys
 sys.path.insert(0, sys.argv[1])
 from wesher.launcher.directories import hand_over_runtime, hand_over_state
-from wesher.host.users import Credentials
+from wesher.common.host.users import Credentials
 from wesher.launcher.spawn import LaunchError
 me = Credentials(os.getuid(), os.getgid())
 try:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.ci import skip_but_in_ci
-from tests.unit.control.listeners import full_queue, listening
+from tests.unit.admin.control.listeners import full_queue, listening
 from wesher.launcher.plan import is_daemon_running
 
 

@@ -9,8 +9,8 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
+from wesher.common.config.options import MetricsEndpoint
 from wesher.launcher.sockets import bind, open_metrics_socket, open_with_metrics
-from wesher.options import MetricsEndpoint
 
 NET = ip_network("10.0.0.0/8")
 

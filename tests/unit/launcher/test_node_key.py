@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tests.lab.owner import Owner
-from wesher.host.users import Credentials
+from wesher.common.host.users import Credentials
 from wesher.launcher.helper_arguments import parse_arguments
 from wesher.launcher.keys import NodeKeys, open_node_keys
 

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from wesher.host.programs import run_program
+from wesher.common.host.programs import run_program
 
 # Each script runs in a child process, because it forks and changes descriptors.
 PRELUDE = """
 import json, os, sys
-from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.common.host.programs import BASE_ENVIRONMENT
 from wesher.launcher.spawn import *
 from wesher.launcher import spawn as module
-from wesher.messages import fill_standard_descriptors
+from wesher.common.output.messages import fill_standard_descriptors
 def shown():
     return {int(fd): os.readlink(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd")
             if os.path.lexists(f"/proc/self/fd/{fd}")}

@@ -33,7 +33,7 @@ from privhelper.rules import PeerVerdict, Surroundings
 from tests.contract.fakes import FakeDevice, FakeHosts, FakeMachine, Kernel
 from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import DAY_S, LINGER_S, NET, OWNER, PINNED, TOKEN, Helper, line
-from wesher.options import parse_access_rules
+from wesher.common.config.options import parse_access_rules
 
 NAMES = ["web-1", "web-2", "admin", "db", "WEB-1", "localhost"]
 KEYS = [bytes([number]) * 32 for number in range(1, 7)]

@@ -12,8 +12,8 @@ from privhelper.configuration import Configuration
 from privhelper.log import Log
 from privhelper.sandbox import Sandbox
 from tests.unit.privhelper.strategies import addresses, keys, pinned, printable
+from wesher.common.config.options import LOG_LEVELS
 from wesher.launcher.helper_process import encode_configuration
-from wesher.options import LOG_LEVELS
 
 numbers = st.integers(0, 2**31 - 1)
 descriptors = st.none() | numbers

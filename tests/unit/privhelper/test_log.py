@@ -1,4 +1,4 @@
-"""The helper's log, which has the formats of wesher/log.py without loading the logging package."""
+"""The helper's log, which has the formats of wesher/common/output/log.py without loading the logging package."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from unittest import mock
 import pytest
 
 from privhelper.log import Log
-from wesher import log as shared
-from wesher.journal import JOURNAL, file_identity
-from wesher.options import LOG_FORMATS, LOG_LEVELS
+from wesher.common.config.options import LOG_FORMATS, LOG_LEVELS
+from wesher.common.output import log as shared
+from wesher.common.output.journal import JOURNAL, file_identity
 
 
 @pytest.mark.parametrize("form", LOG_FORMATS)

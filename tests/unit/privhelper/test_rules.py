@@ -34,7 +34,7 @@ from privhelper.rules import (
 from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import NET, OWN_ADDRESS, OWN_KEY, PINNED, Helper
 from tests.unit.privhelper.strategies import keys
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 
 NET6 = IPv6Network("fd00::/8")
 

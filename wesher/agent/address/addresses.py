@@ -8,8 +8,7 @@ from typing import Any
 from wesher.agent.address.advertised import AddressAdvertiser
 from wesher.agent.address.nat_detection import NatDetector
 from wesher.agent.core import Core
-from wesher.host.addresses import InterfaceReader
-from wesher.swim.event import (
+from wesher.agent.swim.event import (
     Event,
     LocalNodeSuspected,
     MemberEvicted,
@@ -20,7 +19,8 @@ from wesher.swim.event import (
     PushPullFinished,
     ReportRequested,
 )
-from wesher.wire.extensions import AddressRequest
+from wesher.common.host.addresses import InterfaceReader
+from wesher.common.wire.extensions import AddressRequest
 
 
 class Addresses:

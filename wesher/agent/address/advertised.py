@@ -1,4 +1,4 @@
-"""Keeping the advertised gossip address current, unless the user has set one. choice.py has the rules.
+"""Keeping the advertised gossip address current, unless the user has set one. address/choice.py has the rules.
 
 A running agent can switch addresses only if gossip is bound to the wildcard address, because the sandbox forbids
 bind(2). Otherwise the agent exits, and binds the new address when it is restarted."""
@@ -14,23 +14,23 @@ from random import Random
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.agent.address.choice import CurrentAddress
-from wesher.agent.address.lookup import choose_advertised_address, find_better_address, find_fixed_address
-from wesher.agent.config import AgentConfig
 from wesher.agent.dialler import Dialler
 from wesher.agent.discovery.join import resolve
 from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, Backoff
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.swim.member import Identity
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
-from wesher.faults import Fault
-from wesher.host.addresses import InterfaceReader, find_default_route_sources, is_of_this_host
-from wesher.host.clock import monotonic
-from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, Backoff
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import is_hidden
-from wesher.mesh.saved_state import SavedState
-from wesher.swim.endpoint import Endpoint, is_private
-from wesher.swim.member import Identity
-from wesher.swim.node import Node
+from wesher.common.address.choice import CurrentAddress
+from wesher.common.address.lookup import choose_advertised_address, find_better_address, find_fixed_address
+from wesher.common.config.agent import AgentConfig
+from wesher.common.host.addresses import InterfaceReader, find_default_route_sources, is_of_this_host
+from wesher.common.host.clock import monotonic
+from wesher.common.metadata.node import is_hidden
+from wesher.common.state.saved_state import SavedState
+from wesher.common.wire.endpoint import Endpoint, is_private
+from wesher.common.wording.faults import Fault
 
 MIN_CHECK_INTERVAL_S: Final = 1.0
 

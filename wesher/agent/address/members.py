@@ -11,10 +11,10 @@ from collections.abc import Iterable
 
 from privhelper.addressing import Address, Network
 from privhelper.rules import covers
-from wesher.host.addresses import find_source_address
-from wesher.mesh.metadata import decode_or_none
-from wesher.swim.endpoint import is_private, is_same_link
-from wesher.swim.member import Identity
+from wesher.agent.swim.member import Identity
+from wesher.common.host.addresses import find_source_address
+from wesher.common.metadata.node import decode_or_none
+from wesher.common.wire.endpoint import is_private, is_same_link
 
 
 class MemberAddresses:

@@ -23,17 +23,10 @@ from typing import Final
 
 from privhelper.addressing import Address
 from wesher.agent.address.advertised import resolve_contacts
-from wesher.agent.config import AgentConfig
 from wesher.agent.discovery.join import list_endpoints
 from wesher.agent.local_node import LocalNode
-from wesher.agent.transport import GossipTransport
-from wesher.agent.waiting import wait_for_event
-from wesher.host.addresses import find_source_address, is_of_this_host
-from wesher.host.clock import monotonic
-from wesher.mesh.address_answers import AddressAnswer, Distance, measure_distance
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import has_claim, is_hidden, is_revoked
-from wesher.mesh.nat import (
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.nat import (
     Advertisement,
     Decision,
     Facts,
@@ -45,12 +38,19 @@ from wesher.mesh.nat import (
     judge_request,
     recall_advertisement,
 )
-from wesher.mesh.saved_state import LastState, SavedLocalNode
-from wesher.swim.endpoint import Endpoint, is_private
-from wesher.swim.member import Member
-from wesher.swim.node import Node
-from wesher.wire.extensions import AddressRequest
-from wesher.wire.messages import PushNodeState
+from wesher.agent.swim.member import Member
+from wesher.agent.swim.node import Node
+from wesher.agent.transport import GossipTransport
+from wesher.agent.waiting import wait_for_event
+from wesher.common.address.answers import AddressAnswer, Distance, measure_distance
+from wesher.common.config.agent import AgentConfig
+from wesher.common.host.addresses import find_source_address, is_of_this_host
+from wesher.common.host.clock import monotonic
+from wesher.common.metadata.node import has_claim, is_hidden, is_revoked
+from wesher.common.state.saved_state import LastState, SavedLocalNode
+from wesher.common.wire.endpoint import Endpoint, is_private
+from wesher.common.wire.extensions import AddressRequest
+from wesher.common.wire.messages import PushNodeState
 
 MAX_ASKED: Final = 3  # members that are asked at the same time
 
@@ -188,7 +188,7 @@ class NatDetector:
         referrals: list[Address] = []
         tasks = [asyncio.ensure_future(query) for query in queries]
         try:
-            for task in asyncio.as_completed(tasks):  # swim/view_query.py has the timeouts
+            for task in asyncio.as_completed(tasks):  # wire/view_query.py has the timeouts
                 found = await task
                 referrals += self._list_referrals(found.nodes)
                 asked, report = found.endpoint.ip, found.address

@@ -30,17 +30,17 @@ from wesher.agent.events import EventHistory
 from wesher.agent.keys.keys import Keys
 from wesher.agent.leave import LeaveCommand
 from wesher.agent.subnets import Subnets
+from wesher.agent.swim.member import Identity, Member
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.tunnels import Tunnels
-from wesher.faults import CommandRefused, Fault
-from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.metadata import decode_or_none, is_hidden, is_transient
-from wesher.options import describe_value, is_dns_name, list_shared_contacts
-from wesher.swim.endpoint import Endpoint, is_private
-from wesher.swim.member import Identity, Member
-from wesher.text import escape_name
-from wesher.wire.messages import NodeState
-from wesher.wire.timestamps import MIN_VALID_TIME_S
+from wesher.common.config.options import describe_value, is_dns_name, list_shared_contacts
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.metadata.node import decode_or_none, is_hidden, is_transient
+from wesher.common.wire.endpoint import Endpoint, is_private
+from wesher.common.wire.messages import NodeState
+from wesher.common.wire.timestamps import MIN_VALID_TIME_S
+from wesher.common.wording.faults import CommandRefused, Fault
+from wesher.common.wording.text import escape_name
 
 MAX_CONTACTS: Final = 5  # a token has to fit on one line
 MAX_DNS_NAMES: Final = 2

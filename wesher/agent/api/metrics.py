@@ -18,9 +18,9 @@ from math import inf
 from typing import Any, Final
 
 from wesher.agent.api.status import LIVE_STATES, STATE_NAMES
-from wesher.faults import read_fault
-from wesher.host.clock import monotonic
-from wesher.mesh.statements import is_valid_peer_name
+from wesher.common.admission.statements import is_valid_peer_name
+from wesher.common.host.clock import monotonic
+from wesher.common.wording.faults import read_fault
 
 MIN_UPDATE_INTERVAL_S: Final = 1.0
 """How long a page is cached, so that strangers who request it can't keep the agent and the helper busy."""

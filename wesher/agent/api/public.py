@@ -3,7 +3,7 @@
 The view is an allowlist, so a new field stays private until it is added here and to the `Public` classes in
 control/public_answers.py. Never add a key, an address outside the mesh or a traffic counter.
 
-The agent reads nothing that a user has written. All that a user can do is open the file (control/public_file.py), and
+The agent reads nothing that a user has written. All that a user can do is open the file (ipc/public_file.py), and
 the kernel merges any number of those events into one.
 """
 
@@ -20,10 +20,10 @@ from contextlib import suppress
 from typing import Any, Final
 
 from wesher.agent.tunnels.helper_client import HelperGone
-from wesher.control.public_file import READY, STARTING, encode_view
-from wesher.faults import Fault, read_fault
-from wesher.host.clock import monotonic
-from wesher.host.syscalls import IN_OPEN, watch_file
+from wesher.common.host.clock import monotonic
+from wesher.common.host.syscalls import IN_OPEN, watch_file
+from wesher.common.ipc.public_file import READY, STARTING, encode_view
+from wesher.common.wording.faults import Fault, read_fault
 
 _NODE_FIELDS: Final = (
     "name", "overlay_addr", "hidden", "interface", "wireguard_port", "backend", "uptime_s", "approved",

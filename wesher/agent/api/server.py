@@ -19,8 +19,8 @@ from typing import Any, Final
 import h11
 
 from privhelper.addressing import Network
-from wesher.faults import CommandRefused, Fault
-from wesher.host.addresses import find_source_address
+from wesher.common.host.addresses import find_source_address
+from wesher.common.wording.faults import CommandRefused, Fault
 
 _REQUEST_TIMEOUT_S: Final = 5.0
 """How long a client may take to send its request, and again to read the answer."""

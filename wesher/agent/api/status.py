@@ -21,21 +21,28 @@ from privhelper.addressing import Address
 from privhelper.owner import get_prefix_length
 from privhelper.protocol import Peer
 from privhelper.rules import LOOPBACK
+from wesher.agent.mesh.ownership import Ownership
+from wesher.agent.mesh.peer_selection import Refusal
+from wesher.agent.mesh.traversal.attempts import RelayReason
+from wesher.agent.swim.member import Member
 from wesher.agent.tunnels.session import HelperSession
-from wesher.faults import Fault, read_fault
-from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked, read_prefix_length, read_public_key
-from wesher.mesh.ownership import Ownership
-from wesher.mesh.peer_selection import Refusal
-from wesher.mesh.peer_status import PeerStatus
-from wesher.mesh.saved_state import LastState, SavedNode
-from wesher.mesh.traversal.attempts import RelayReason
-from wesher.swim.endpoint import Endpoint, is_private, make_endpoint
-from wesher.swim.member import Member
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.metadata.node import (
+    NodeMeta,
+    decode_or_none,
+    is_hidden,
+    is_revoked,
+    read_prefix_length,
+    read_public_key,
+)
+from wesher.common.state.saved_state import LastState, SavedNode
+from wesher.common.wire.endpoint import Endpoint, is_private, make_endpoint
+from wesher.common.wire.messages import NodeState
+from wesher.common.wording.faults import Fault, read_fault
 from wesher.version import VERSION
-from wesher.wire.messages import NodeState
 
 if TYPE_CHECKING:
-    from wesher.swim.waiting_list import WaitingNode
+    from wesher.agent.swim.waiting_list import WaitingNode
 
 STATE_NAMES: Final[Mapping[NodeState, str]] = {
     NodeState.ALIVE: "alive",

@@ -17,21 +17,21 @@ from typing import Any, Final
 
 from privhelper.addressing import Address
 from wesher.agent.api.status import STATE_NAMES
+from wesher.agent.swim.event import ViewQueryFinished
+from wesher.agent.swim.member import Member
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.reports import TunnelReporter
-from wesher.faults import Fault
-from wesher.swim.event import ViewQueryFinished
-from wesher.swim.member import Member
-from wesher.swim.node import Node
-from wesher.wire.extensions import Handshake, RulesReport, RulesRequest, TunnelReport, TunnelRequest
-from wesher.wire.messages import NodeState
+from wesher.common.wire.extensions import Handshake, RulesReport, RulesRequest, TunnelReport, TunnelRequest
+from wesher.common.wire.messages import NodeState
+from wesher.common.wording.faults import Fault
 
 MAX_CONCURRENT_QUERIES: Final = 32
 """A quarter of the streams that a node may dial at once. Reconnecting may take another quarter."""
 
 QUERY_TIMEOUT_S: Final = 7.0
 """For all queries together. A command waits 10 s for the control socket. A member may need REPORT_TIMEOUT_S
-(swim/view_query.py), on top of two round trips that take 2 s each between two slow links."""
+(wire/view_query.py), on top of two round trips that take 2 s each between two slow links."""
 
 MAX_VIEW_ENTRIES: Final = 1 << 16
 """For all views together: enough for a mesh of 256 members, at a cost of about a second of CPU time."""

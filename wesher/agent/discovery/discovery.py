@@ -15,21 +15,13 @@ from random import Random
 
 from privhelper.addressing import Address
 from wesher.agent.address.members import MemberAddresses
-from wesher.agent.config import AgentConfig
 from wesher.agent.core import Core
 from wesher.agent.discovery.join import ClusterJoin, list_endpoints
 from wesher.agent.discovery.reconnect import Reconnector
 from wesher.agent.local_node import LocalNode
-from wesher.faults import Fault, encode_names
-from wesher.host.addresses import is_of_this_host
-from wesher.host.clock import seconds_since_2020
-from wesher.mesh.backoff import Backoff, RetrySchedule
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import decode_or_none, is_hidden, is_transient
-from wesher.mesh.saved_state import LastState, SavedNode
-from wesher.options import Contact
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import (
+from wesher.agent.mesh.backoff import Backoff, RetrySchedule
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.swim.event import (
     Event,
     MemberEvicted,
     MemberForgotten,
@@ -37,8 +29,16 @@ from wesher.swim.event import (
     MemberJoined,
     MemberUpdated,
 )
-from wesher.swim.node import Node
-from wesher.text import escape_name
+from wesher.agent.swim.node import Node
+from wesher.common.config.agent import AgentConfig
+from wesher.common.config.options import Contact
+from wesher.common.host.addresses import is_of_this_host
+from wesher.common.host.clock import seconds_since_2020
+from wesher.common.metadata.node import decode_or_none, is_hidden, is_transient
+from wesher.common.state.saved_state import LastState, SavedNode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wording.faults import Fault, encode_names
+from wesher.common.wording.text import escape_name
 
 
 class MemberDiscovery:

@@ -23,20 +23,20 @@ from random import Random
 from typing import Final
 
 from wesher.agent.local_node import LocalNode
-from wesher.agent.waiting import wait_for_event
-from wesher.faults import Fault
-from wesher.host.clock import monotonic
-from wesher.mesh.backoff import Backoff
-from wesher.mesh.metadata import decode_or_none
-from wesher.options import Contact
-from wesher.swim.endpoint import Endpoint, make_endpoint
-from wesher.swim.event import (
+from wesher.agent.mesh.backoff import Backoff
+from wesher.agent.swim.event import (
     PushPullFinished,
     TurnedAway,
 )
-from wesher.swim.member import Member
-from wesher.swim.node import Node
-from wesher.text import abbreviate_list
+from wesher.agent.swim.member import Member
+from wesher.agent.swim.node import Node
+from wesher.agent.waiting import wait_for_event
+from wesher.common.config.options import Contact
+from wesher.common.host.clock import monotonic
+from wesher.common.metadata.node import decode_or_none
+from wesher.common.wire.endpoint import Endpoint, make_endpoint
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.text import abbreviate_list
 
 MAX_CONCURRENT_CONTACTS: Final = 64
 """Half of the streams that a node may dial at once. With more contacts, each attempt takes a random sample."""
@@ -262,8 +262,8 @@ async def resolve(host: str, port: int, interface: str) -> list[Endpoint]:
     UnicodeError if it is not a valid host name."""
     loop = asyncio.get_running_loop()
     if is_host_name(host):
-        from wesher.dns.contacts import ask_name_servers  # noqa: PLC0415 - see process.py
-        from wesher.dns.files import find_own_line  # noqa: PLC0415
+        from wesher.common.dns.contacts import ask_name_servers  # noqa: PLC0415 - see process.py
+        from wesher.common.dns.files import find_own_line  # noqa: PLC0415
 
         own = find_own_line(host, interface)
         if own and (found := await loop.run_in_executor(None, partial(ask_name_servers, host, ignored=own))):

@@ -12,13 +12,13 @@ from collections.abc import Callable
 from typing import Final
 
 from wesher.agent.core import Core
-from wesher.faults import Fault, read_fault
-from wesher.host.clock import monotonic
-from wesher.mesh.metadata import has_claim, is_hidden, is_transient
-from wesher.mesh.saved_state import LastState
-from wesher.swim.event import Event, LocalNodeSuspected, LocalNodeUpdated, MemberGone, MemberJoined
-from wesher.swim.member import Member
-from wesher.wire.extensions import TunnelRequest
+from wesher.agent.swim.event import Event, LocalNodeSuspected, LocalNodeUpdated, MemberGone, MemberJoined
+from wesher.agent.swim.member import Member
+from wesher.common.host.clock import monotonic
+from wesher.common.metadata.node import has_claim, is_hidden, is_transient
+from wesher.common.state.saved_state import LastState
+from wesher.common.wire.extensions import TunnelRequest
+from wesher.common.wording.faults import Fault, read_fault
 
 CATCH_UP_S: Final = 120.0
 """How long after an absence this node asks. It may take most of that to notice that a member no longer answers."""

@@ -13,14 +13,14 @@ from typing import Final
 
 from privhelper.addressing import Address
 from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, RetrySchedule
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.swim.node import Node
 from wesher.agent.waiting import wait_for_event
-from wesher.host.clock import monotonic
-from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, RetrySchedule
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import is_hidden, read_public_key
-from wesher.mesh.saved_state import LastState, SavedNode
-from wesher.swim.endpoint import Endpoint, make_endpoint
-from wesher.swim.node import Node
+from wesher.common.host.clock import monotonic
+from wesher.common.metadata.node import is_hidden, read_public_key
+from wesher.common.state.saved_state import LastState, SavedNode
+from wesher.common.wire.endpoint import Endpoint, make_endpoint
 
 MAX_CONCURRENT_EXCHANGES: Final = 32
 """A quarter of the streams that a node may dial at once, which leaves room for other work."""

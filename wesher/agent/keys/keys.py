@@ -11,9 +11,7 @@ from wesher.agent.events import LogRateLimit, MemberLog
 from wesher.agent.keys.revocation_polling import RevocationPolling
 from wesher.agent.keys.rotation import KeyRotation
 from wesher.agent.keys.statements import StatementExchange
-from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.agent.waiting import wait_for_event
-from wesher.swim.event import (
+from wesher.agent.swim.event import (
     Event,
     KeyRecordReceived,
     PushPullFinished,
@@ -22,6 +20,8 @@ from wesher.swim.event import (
     UnsignedNodeIgnored,
     ViewQueryFinished,
 )
+from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.waiting import wait_for_event
 
 _FIRST_SYNC_TIMEOUT_S: Final = 2.0
 

@@ -28,17 +28,17 @@ from privhelper.addressing import Address
 from wesher.agent.address.advertised import resolve_contacts
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.core import Core
+from wesher.agent.swim.event import TurnedAway, ViewQueryFinished
+from wesher.agent.swim.member import Member
 from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.faults import Fault, read_fault
-from wesher.host.addresses import is_of_this_host
-from wesher.host.clock import monotonic
-from wesher.mesh.metadata import is_hidden, read_public_key
-from wesher.mesh.saved_state import LastState, SavedLocalNode
-from wesher.swim.endpoint import Endpoint, make_endpoint
-from wesher.swim.event import TurnedAway, ViewQueryFinished
-from wesher.swim.member import Member
-from wesher.text import escape_name
-from wesher.wire.extensions import TunnelRequest
+from wesher.common.host.addresses import is_of_this_host
+from wesher.common.host.clock import monotonic
+from wesher.common.metadata.node import is_hidden, read_public_key
+from wesher.common.state.saved_state import LastState, SavedLocalNode
+from wesher.common.wire.endpoint import Endpoint, make_endpoint
+from wesher.common.wire.extensions import TunnelRequest
+from wesher.common.wording.faults import Fault, read_fault
+from wesher.common.wording.text import escape_name
 
 MAX_ASKED: Final = 8  # addresses of remembered nodes per round
 

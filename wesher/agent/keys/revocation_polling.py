@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 
 from wesher.agent.core import Core
-from wesher.host.clock import monotonic
-from wesher.mesh.revocation_sources import VISIT_INTERVAL_S, find_revocation_source
-from wesher.mesh.saved_state import RevocationSource
-from wesher.mesh.statements import read_chain
-from wesher.swim.event import PushPullFinished, StatementsReceived
+from wesher.agent.mesh.revocation_sources import VISIT_INTERVAL_S, find_revocation_source
+from wesher.agent.swim.event import PushPullFinished, StatementsReceived
+from wesher.common.admission.statements import read_chain
+from wesher.common.host.clock import monotonic
+from wesher.common.state.saved_state import RevocationSource
 
 
 class RevocationPolling:

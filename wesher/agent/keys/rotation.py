@@ -1,6 +1,6 @@
 """Key rotation in a running agent. A change comes from a member or from a command, and is applied in four steps:
 
-    1   the rules decide which keys the node holds (mesh/cluster_keys.py)
+    1   the rules decide which keys the node holds (state/cluster_keys.py)
     2   the state file stores them
     3   gossip decrypts with them, passes on their records, and encrypts with the primary key once all members have it
     4   the metadata advertises them, last of all because members rely on an advertised key surviving a restart
@@ -27,11 +27,13 @@ from typing import Any, Final
 
 from wesher.agent.events import EventHistory, LogRateLimit
 from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.key_holders import KeyHolders, find_key_holders
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.swim.node import Node
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import CommandRefused, Fault, encode_names
-from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh import cluster_keys
-from wesher.mesh.cluster_keys import (
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.state import cluster_keys
+from wesher.common.state.cluster_keys import (
     MAX_GRACE_S,
     MIN_GRACE_S,
     UNUSED_KEY_LIFETIME_S,
@@ -39,12 +41,10 @@ from wesher.mesh.cluster_keys import (
     HeldKey,
     KeyRole,
 )
-from wesher.mesh.key_holders import KeyHolders, find_key_holders
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.swim.node import Node
-from wesher.wire.extensions import KeyPhase, KeyRecord
-from wesher.wire.limits import CLUSTER_KEY_SIZE
-from wesher.wire.timestamps import MIN_VALID_TIME_S
+from wesher.common.wire.extensions import KeyPhase, KeyRecord
+from wesher.common.wire.limits import CLUSTER_KEY_SIZE
+from wesher.common.wire.timestamps import MIN_VALID_TIME_S
+from wesher.common.wording.faults import CommandRefused, Fault, encode_names
 
 SAVE_RETRY_INTERVAL_S: Final = 5.0
 

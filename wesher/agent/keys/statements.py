@@ -15,11 +15,12 @@ from typing import Any, Final
 
 from wesher.agent.core import Core
 from wesher.agent.events import MemberLog
+from wesher.agent.swim.event import TurnedAway
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import CommandRefused, Fault, encode_names, read_fault
-from wesher.host.clock import format_date, monotonic, seconds_since_2020
-from wesher.mesh.metadata import (
+from wesher.common.admission.statements import Certificate, Revocation, find_overlapping_tokens, read_statement
+from wesher.common.host.clock import format_date, monotonic, seconds_since_2020
+from wesher.common.metadata.node import (
     check_room_for_token,
     decode_or_none,
     is_revoked,
@@ -27,10 +28,9 @@ from wesher.mesh.metadata import (
     read_expiry,
     read_public_key,
 )
-from wesher.mesh.statements import Certificate, Revocation, find_overlapping_tokens, read_statement
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import TurnedAway
-from wesher.wire.extensions import SignedStatement
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wording.faults import CommandRefused, Fault, encode_names, read_fault
 
 RETRY_INTERVAL_S: Final = 5.0  # for a revocation that the helper could not store, and for a look at the clock
 

@@ -3,10 +3,10 @@
     WireGuard  <- UDP on loopback ->  agent  <- TCP to the relay's gossip port ->  agent  <- loopback ->  WireGuard
 
 To WireGuard, a carrier is the endpoint 127.0.0.1 with the port of its own UDP socket. The hidden node is given that
-endpoint when mesh/paths.py runs out of others, and the relay learns it from the first authentic packet, as it would any
-other. Gossip and relayed packets then travel through the tunnel as usual.
+endpoint when paths/selection.py runs out of others, and the relay learns it from the first authentic packet, as it
+would any other. Gossip and relayed packets then travel through the tunnel as usual.
 
-wire/carrier.py has the format, and mesh/carrier_admission.py decides which carriers a relay keeps.
+mesh/carrier_format.py has the format, and mesh/carrier_admission.py decides which carriers a relay keeps.
 """
 
 from __future__ import annotations
@@ -27,11 +27,8 @@ from privhelper.addressing import Address, is_foreign_unicast
 from privhelper.protocol import Peer
 from privhelper.rules import LOOPBACK
 from wesher.agent.local_node import LocalNode
-from wesher.host.addresses import TCP_NOTSENT_LOWAT, connect_on_loopback, find_source_address
-from wesher.host.clock import monotonic
-from wesher.mesh.carrier_admission import GRACE_S, MAX_NONCES, HandshakeLimit, Standing, find_surplus
-from wesher.mesh.peer_status import PeerStatus
-from wesher.wire.carrier import (
+from wesher.agent.mesh.carrier_admission import GRACE_S, MAX_NONCES, HandshakeLimit, Standing, find_surplus
+from wesher.agent.mesh.carrier_format import (
     MAX_PACKET_BYTES,
     NONCE_BYTES,
     PREAMBLE_BYTES,
@@ -40,8 +37,11 @@ from wesher.wire.carrier import (
     encode_preamble,
     read_preamble,
 )
-from wesher.wire.errors import WireError
-from wesher.wire.keyring import Keyring
+from wesher.common.host.addresses import TCP_NOTSENT_LOWAT, connect_on_loopback, find_source_address
+from wesher.common.host.clock import monotonic
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.keyring import Keyring
 
 _MAX_UNSENT_BYTES: Final = 32 * 1024
 """Both here and in the kernel. Beyond that, packets are dropped as a router would, because a queue only adds delay."""

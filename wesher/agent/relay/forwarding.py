@@ -10,7 +10,7 @@ source address. Each packet goes to one other client or is dropped:
 
 The sender of an initiation or a response chooses a new index and puts it in bytes 4 to 7. A relay can therefore only
 carry sessions whose handshake it has seen. Two things ensure that it has: a peer that moves to a relay starts a new
-session (mesh/tunnel_rules.py), and the indexes outlive the relay's agent (index_file.py).
+session (paths/tunnel_rules.py), and the indexes outlive the relay's agent (index_file.py).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from wesher.agent.relay.queues import DATA, MIN_DATA_BYTES, RelayQueues
-from wesher.swim.endpoint import Endpoint
+from wesher.common.wire.endpoint import Endpoint
 
 _INITIATION: Final = b"\x01\0\0\0"
 _RESPONSE: Final = b"\x02\0\0\0"

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from wesher.agent.relay.forwarding import INDEX_LIFETIME_S, Index
-from wesher.host.clock import monotonic, seconds_since_2020
+from wesher.common.host.clock import monotonic, seconds_since_2020
 
 _RECORD: Final = struct.Struct("!4s32sQ")  # index, public key, and time of expiry in seconds since 2020
 

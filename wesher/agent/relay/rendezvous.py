@@ -14,13 +14,13 @@ from collections import OrderedDict
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
+from wesher.agent.mesh.traversal.attempts import MAX_PAUSE_S
+from wesher.agent.mesh.traversal.datagrams import Go, Locate, Located, Ready, TraversalMessage, encode_traversal
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.reports import TunnelStatusCache
-from wesher.host.clock import monotonic
-from wesher.mesh.traversal.attempts import MAX_PAUSE_S
-from wesher.swim.endpoint import Endpoint
-from wesher.wire.traversal import Go, Locate, Located, Ready, TraversalMessage, encode_traversal
+from wesher.common.host.clock import monotonic
+from wesher.common.wire.endpoint import Endpoint
 
 READY_LIFETIME_S: Final = 0.6
 """An end that is waiting for the signal repeats itself every half second."""

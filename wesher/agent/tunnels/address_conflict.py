@@ -23,17 +23,17 @@ from typing import Final
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive
 from privhelper.rules import own_address
 from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.own_address import MoveBackoff, find_better_claimant, find_free_attempts
+from wesher.agent.swim.members import Subset
+from wesher.agent.swim.node import Node
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import Fault, read_fault
-from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import PINNED_ATTEMPT, AddressClaim, read_overlay_addr
-from wesher.mesh.own_address import MoveBackoff, find_better_claimant, find_free_attempts
-from wesher.swim.members import Subset
-from wesher.swim.node import Node
-from wesher.text import escape_name
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.metadata.node import PINNED_ATTEMPT, AddressClaim, read_overlay_addr
+from wesher.common.wording.faults import Fault, read_fault
+from wesher.common.wording.text import escape_name
 
 MIN_CHECK_INTERVAL_S: Final = 0.1
 """Each check goes through all members, so checks are this far apart however often the membership changes."""

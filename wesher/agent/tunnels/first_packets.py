@@ -6,7 +6,7 @@ as soon as it is ready itself, and the later one gets a response. If the tunnel 
 
 The two handshakes must not cross, or each end would answer the other's and abandon its own. So both ends pause to let
 the other's handshake arrive, and the one with the higher public key pauses longer. A program can still start a
-handshake at the wrong moment, which mesh/tunnel_silence.py detects."""
+handshake at the wrong moment, which paths/tunnel_silence.py detects."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from typing import Final
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
 from wesher.agent.local_node import LocalNode
-from wesher.mesh.tunnel_rules import FIRST_PACKET_SPREAD_PER_PEER_S
-from wesher.options import DISCARD_PORT
+from wesher.agent.mesh.paths.tunnel_rules import FIRST_PACKET_SPREAD_PER_PEER_S
+from wesher.common.config.options import DISCARD_PORT
 
 LOWER_KEY_PACKET_DELAY_S: Final = 0.3
 HIGHER_KEY_PACKET_DELAY_S: Final = 0.9

@@ -7,13 +7,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from privhelper.addressing import Network
 from privhelper.options import AcceptedSubnet
 from privhelper.protocol import Peer
-from wesher.host.clock import monotonic
-from wesher.mesh.gateways import SUSPICION_DELAY_S, Gateway, GatewayLiveness, get_network_bits, rank_gateways
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import decode_or_none
-from wesher.options import Route
-from wesher.swim.node import Node
-from wesher.wire.messages import NodeState
+from wesher.agent.mesh.gateways import SUSPICION_DELAY_S, Gateway, GatewayLiveness, get_network_bits, rank_gateways
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.swim.node import Node
+from wesher.common.config.options import Route
+from wesher.common.host.clock import monotonic
+from wesher.common.metadata.node import decode_or_none
+from wesher.common.wire.messages import NodeState
 
 
 class SubnetGateways:

@@ -20,15 +20,7 @@ from typing import Final
 
 from privhelper.protocol import Peer
 from wesher.agent.local_node import LocalNode
-from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.first_packets import send_into_tunnel
-from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.agent.tunnels.peer_sync import PeerSync
-from wesher.agent.waiting import wait_for_event
-from wesher.mesh.metadata import has_claim
-from wesher.options import DISCARD_PORT
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import (
+from wesher.agent.swim.event import (
     Event,
     LocalNodeSuspected,
     LocalNodeUpdated,
@@ -39,7 +31,15 @@ from wesher.swim.event import (
     UnknownNodeGone,
     UnsignedNodeIgnored,
 )
-from wesher.swim.node import Node
+from wesher.agent.swim.node import Node
+from wesher.agent.transport import GossipTransport
+from wesher.agent.tunnels.first_packets import send_into_tunnel
+from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.tunnels.peer_sync import PeerSync
+from wesher.agent.waiting import wait_for_event
+from wesher.common.config.options import DISCARD_PORT
+from wesher.common.metadata.node import has_claim
+from wesher.common.wire.endpoint import Endpoint
 
 REQUEST_INTERVALS_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)  # the wait before each attempt after a change
 

@@ -25,8 +25,8 @@ from privhelper.addressing import MAX_ATTEMPT, Address, Network
 from privhelper.options import Pinned, parse_pinned
 from privhelper.protocol import LAYOUTS, Event, Op, Peer, Topic
 from privhelper.rules import HostsVerdict, PeerVerdict
-from wesher.host.wireguard import Backend, PeerParser
-from wesher.mesh.peer_status import PeerStatus
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.host.wireguard import Backend, PeerParser
 
 _GONE: Final = -1  # in place of a reply's errno, if the connection was lost
 

@@ -1,7 +1,7 @@
 """A hidden node's part in NAT traversal. mesh/traversal/ describes the procedure and has its rules.
 
 Each hidden peer has at most one task at a time, which either makes an attempt or watches the direct path. The tasks
-don't decide whether such a path exists: mesh/paths.py does, from the endpoint that WireGuard reports. The two ends
+don't decide whether such a path exists: paths/selection.py does, from the endpoint that WireGuard reports. The two ends
 therefore converge whichever messages were lost, and a restarted agent picks up the paths that it finds.
 """
 
@@ -18,17 +18,26 @@ from typing import Final
 from privhelper.protocol import Peer
 from privhelper.rules import is_nat_endpoint
 from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.traversal import liveness
+from wesher.agent.mesh.traversal.attempts import MAX_PAUSE_S, MIN_INTERVAL_S, PROBING_S, Attempt, RelayReason, Schedule
+from wesher.agent.mesh.traversal.datagrams import (
+    Go,
+    Locate,
+    Located,
+    Offer,
+    Probe,
+    Ready,
+    TraversalMessage,
+    encode_traversal,
+)
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.path_monitor import PathMonitor
 from wesher.agent.waiting import wait_for_event
-from wesher.host.addresses import find_ipv6_sender, find_source_address, is_of_this_host
-from wesher.host.clock import monotonic
-from wesher.mesh.peer_status import PeerStatus
-from wesher.mesh.traversal import liveness
-from wesher.mesh.traversal.attempts import MAX_PAUSE_S, MIN_INTERVAL_S, PROBING_S, Attempt, RelayReason, Schedule
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.node import Node
-from wesher.wire.traversal import Go, Locate, Located, Offer, Probe, Ready, TraversalMessage, encode_traversal
+from wesher.common.host.addresses import find_ipv6_sender, find_source_address, is_of_this_host
+from wesher.common.host.clock import monotonic
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.wire.endpoint import Endpoint
 
 REPEAT_INTERVAL_S: Final = 0.5
 MAX_REPEATS: Final = 8  # for each step of the negotiation; the longest takes three round trips to the relay
@@ -279,7 +288,7 @@ class HolePuncher:
             status = await self._read_status(pair, liveness.READING_INTERVAL_S)
             if status is None or not self._is_enabled:  # the helper has refused it, or an earlier agent has left it
                 await self._fall_back(pair)
-            elif self._find_relay(status) is None:  # otherwise, mesh/paths.py is about to follow the peer there
+            elif self._find_relay(status) is None:  # otherwise, paths/selection.py is about to follow the peer there
                 watch = watch or liveness.Liveness(status.rx_bytes, status.tx_bytes)
                 is_in_doubt = watch.needs_test(status.rx_bytes, status.tx_bytes, monotonic())
                 if is_in_doubt and not await self._test(pair, status):

@@ -1,4 +1,5 @@
-"""The task that feeds mesh/paths.py, which chooses each tunnel's path, with counters, addresses and candidate relays.
+"""The task that feeds paths/selection.py, which chooses each tunnel's path, with counters, addresses and candidate
+relays.
 
 It also keeps a hidden node's paths open. NAT and firewalls only let a peer's packets in for a while after this node has
 sent to it. A hidden node therefore sends an empty datagram into each direct tunnel as a keepalive: periodically, after
@@ -25,23 +26,23 @@ from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import is_carried, is_nat_endpoint, needs_certificate
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.paths.order import Path, Reach, RelayPeer
+from wesher.agent.mesh.paths.selection import Paths
 from wesher.agent.relay.carriers import Carriers
+from wesher.agent.swim.member import Member
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.usage import TunnelUsage
 from wesher.agent.waiting import wait_for_event
-from wesher.host.clock import monotonic
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import decode_or_none, is_hidden, read_overlay_addr
-from wesher.mesh.path_order import Path, Reach, RelayPeer
-from wesher.mesh.paths import Paths
-from wesher.mesh.peer_status import PeerStatus
-from wesher.options import DISCARD_PORT
-from wesher.swim.endpoint import Endpoint, is_private, is_same_link
-from wesher.swim.member import Member
-from wesher.swim.node import Node
-from wesher.wire.messages import NodeState
+from wesher.common.config.options import DISCARD_PORT
+from wesher.common.host.clock import monotonic
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.metadata.node import decode_or_none, is_hidden, read_overlay_addr
+from wesher.common.wire.endpoint import Endpoint, is_private, is_same_link
+from wesher.common.wire.messages import NodeState
 
 KEEPALIVE_INTERVAL_S: Final = 25.0
 """Most routers forget a UDP flow after 30 s."""

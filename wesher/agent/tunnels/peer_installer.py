@@ -8,9 +8,9 @@ from contextlib import contextmanager, suppress
 
 from privhelper.protocol import MAX_PEER_RECORDS, Peer
 from privhelper.rules import PeerVerdict
+from wesher.agent.mesh.installed_peers import InstalledPeers, Statuses
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.session import HelperSession
-from wesher.mesh.installed_peers import InstalledPeers, Statuses
 
 log = logging.getLogger("agent")
 

@@ -23,6 +23,13 @@ from privhelper.protocol import Op, Peer
 from privhelper.rules import HostsVerdict, PeerVerdict, covers, needs_certificate
 from wesher.agent.events import LogRateLimit
 from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.doubted_peers import TEST_INTERVAL_S, DoubtedPeers
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.new_names import NewNames
+from wesher.agent.mesh.peer_selection import PeerSelector, Refusal, find_double_names, make_refusal
+from wesher.agent.mesh.retention import RetainedPeers
+from wesher.agent.swim.member import Member
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import schedule_first_packets, send_into_tunnel
 from wesher.agent.tunnels.gateways import SubnetGateways
@@ -30,18 +37,11 @@ from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused, Name
 from wesher.agent.tunnels.path_monitor import PathMonitor
 from wesher.agent.tunnels.peer_installer import PeerInstaller
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import Fault, read_fault
-from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020
-from wesher.mesh.doubted_peers import TEST_INTERVAL_S, DoubtedPeers
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import is_revoked, is_transient
-from wesher.mesh.new_names import NewNames
-from wesher.mesh.peer_selection import PeerSelector, Refusal, find_double_names, make_refusal
-from wesher.mesh.peer_status import PeerStatus
-from wesher.mesh.retention import RetainedPeers
-from wesher.swim.member import Member
-from wesher.swim.node import Node
-from wesher.swim.timing import MAX_HANDSHAKE_AGE_S
+from wesher.common.config.timing import MAX_HANDSHAKE_AGE_S
+from wesher.common.host.clock import EPOCH_2020, monotonic, seconds_since_2020
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.metadata.node import is_revoked, is_transient
+from wesher.common.wording.faults import Fault, read_fault
 
 RETRY_INTERVAL_S: Final = 5.0
 """The wait before resending a set that the kernel has refused in part."""

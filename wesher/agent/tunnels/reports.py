@@ -19,19 +19,17 @@ from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import LOOPBACK, list_access_patterns
 from wesher.agent.dialler import HangUp
 from wesher.agent.local_node import LocalNode
+from wesher.agent.swim.member import Member
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.peer_sync import PeerSync
-from wesher.faults import Fault
-from wesher.host.clock import monotonic
-from wesher.mesh.access_rules import digest_rules, is_wide_open
-from wesher.mesh.peer_status import PeerStatus
-from wesher.options import is_open_to
-from wesher.swim.member import Member
-from wesher.swim.node import Node
-from wesher.swim.view_query import make_handshake_reports
-from wesher.wire.extensions import (
+from wesher.common.access.rules import digest_rules, is_wide_open
+from wesher.common.config.options import is_open_to
+from wesher.common.host.clock import monotonic
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.wire.extensions import (
     ExtensionMessage,
     Handshake,
     HandshakeRequest,
@@ -40,6 +38,8 @@ from wesher.wire.extensions import (
     TunnelReport,
     TunnelRequest,
 )
+from wesher.common.wire.view_query import make_handshake_reports
+from wesher.common.wording.faults import Fault
 
 MIN_READ_INTERVAL_S: Final = 1.0
 """Keeps members from tying up the helper with requests for reports."""
@@ -47,7 +47,7 @@ MIN_READ_INTERVAL_S: Final = 1.0
 DIAL_TIMEOUT_S: Final = 1.5
 MAX_DIAL_TIMEOUT_S: Final = 2.3
 """The time allowed for connecting to the member, and what its lag can raise that to. The whole report is due within
-REPORT_TIMEOUT_S (swim/view_query.py)."""
+REPORT_TIMEOUT_S (wire/view_query.py)."""
 
 MAX_RUNNING_REPORTS: Final = 8
 """The limit on concurrent reports about different members. Each opens a connection, and any member can ask for one."""

@@ -15,14 +15,14 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
-from wesher.agent.config import AgentConfig
+from wesher.agent.mesh.own_address import order_first_attempts, restore_address_claim
+from wesher.agent.mesh.peer_selection import Policy
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused, PinnedPolicy
-from wesher.host.clock import seconds_since_2020
-from wesher.mesh.metadata import AddressClaim
-from wesher.mesh.own_address import order_first_attempts, restore_address_claim
-from wesher.mesh.peer_selection import Policy
-from wesher.mesh.saved_state import SavedState
-from wesher.options import describe_value
+from wesher.common.config.agent import AgentConfig
+from wesher.common.config.options import describe_value
+from wesher.common.host.clock import seconds_since_2020
+from wesher.common.metadata.node import AddressClaim
+from wesher.common.state.saved_state import SavedState
 
 HELPER_WARNING_DELAY_S: Final = 5.0
 """How long to wait for the helper's greeting before logging a warning. The agent keeps waiting afterwards."""

@@ -1,4 +1,4 @@
-"""The task that tests whether tunnels carry full-sized packets. mesh/path_mtu.py has the rules."""
+"""The task that tests whether tunnels carry full-sized packets. paths/mtu.py has the rules."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
+from wesher.agent.mesh.paths.mtu import WIDE, Measurement, Watch
+from wesher.agent.mesh.traversal.datagrams import SizeProbe, encode_traversal
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.path_monitor import PathMonitor
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import Fault, encode_names
-from wesher.host.clock import monotonic
-from wesher.mesh.path_mtu import WIDE, Measurement, Watch
-from wesher.mesh.peer_status import PeerStatus
-from wesher.options import MIN_MTU_IPV6
-from wesher.swim.endpoint import Endpoint
-from wesher.wire.traversal import SizeProbe, encode_traversal
+from wesher.common.config.options import MIN_MTU_IPV6
+from wesher.common.host.clock import monotonic
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wording.faults import Fault, encode_names
 
 MAX_RUNNING_TESTS: Final = 16
 """Tests only start when WireGuard's counters are read, so this also limits what they cost in a large mesh."""

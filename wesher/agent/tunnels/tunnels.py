@@ -6,25 +6,13 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from wesher.agent.core import Core
+from wesher.agent.mesh.own_address import MoveBackoff
+from wesher.agent.mesh.retention import RetainedPeers, restore_saved_peers
+from wesher.agent.mesh.traversal.datagrams import SizeProbe, TraversalMessage
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.relay.index_file import RelayIndexFile
 from wesher.agent.relay.rendezvous import Rendezvous
-from wesher.agent.tunnels.address_conflict import AddressConflictResolver
-from wesher.agent.tunnels.gateways import SubnetGateways
-from wesher.agent.tunnels.go_sessions import GoSessionRenewal
-from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.agent.tunnels.hole_punching import HolePuncher
-from wesher.agent.tunnels.peer_sync import PeerSync
-from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
-from wesher.agent.tunnels.size_tests import SizeTester
-from wesher.agent.tunnels.unanswered import HandshakeRecovery
-from wesher.host.addresses import read_interface_index
-from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.own_address import MoveBackoff
-from wesher.mesh.retention import RetainedPeers, restore_saved_peers
-from wesher.mesh.saved_state import SavedNode
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import (
+from wesher.agent.swim.event import (
     AddressesChanged,
     Event,
     LocalNodeSuspected,
@@ -38,8 +26,20 @@ from wesher.swim.event import (
     PushPullFinished,
     ReportRequested,
 )
-from wesher.wire.extensions import HandshakeRequest, RulesRequest, TunnelRequest
-from wesher.wire.traversal import SizeProbe, TraversalMessage
+from wesher.agent.tunnels.address_conflict import AddressConflictResolver
+from wesher.agent.tunnels.gateways import SubnetGateways
+from wesher.agent.tunnels.go_sessions import GoSessionRenewal
+from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.tunnels.hole_punching import HolePuncher
+from wesher.agent.tunnels.peer_sync import PeerSync
+from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
+from wesher.agent.tunnels.size_tests import SizeTester
+from wesher.agent.tunnels.unanswered import HandshakeRecovery
+from wesher.common.host.addresses import read_interface_index
+from wesher.common.host.clock import monotonic, seconds_since_2020
+from wesher.common.state.saved_state import SavedNode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.extensions import HandshakeRequest, RulesRequest, TunnelRequest
 
 
 class Tunnels:

@@ -7,12 +7,12 @@ from math import inf
 from typing import Final
 
 from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.unanswered import RequestedResets, UnansweredPeers, make_bitmap
+from wesher.agent.swim.member import Member
+from wesher.agent.swim.node import Node
 from wesher.agent.tunnels.path_monitor import PathMonitor
-from wesher.host.clock import monotonic
-from wesher.mesh.metadata import decode, decode_or_none
-from wesher.mesh.unanswered import RequestedResets, UnansweredPeers, make_bitmap
-from wesher.swim.member import Member
-from wesher.swim.node import Node
+from wesher.common.host.clock import monotonic
+from wesher.common.metadata.node import decode, decode_or_none
 
 MIN_ADVERTISING_INTERVAL_S: Final = 5.0  # each change is gossiped to the whole mesh
 

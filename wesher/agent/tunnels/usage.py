@@ -1,4 +1,4 @@
-"""Which of a hidden node's tunnels other programs are using. While any is, gossip stays alert (swim/idleness.py)."""
+"""Which of a hidden node's tunnels other programs are using. While any is, gossip stays alert (probing/idleness.py)."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
+from wesher.agent.mesh.traversal.demand import Demand
+from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
-from wesher.host.clock import monotonic
-from wesher.mesh.demand import Demand
-from wesher.mesh.metadata import decode_or_none
-from wesher.mesh.peer_status import PeerStatus
-from wesher.swim.node import Node
+from wesher.common.host.clock import monotonic
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.metadata.node import decode_or_none
 
 ALERT_AFTER_USE_S: Final = 60.0
 """Bridges the pauses of somebody who is typing, and those of a program whose path has just broken."""

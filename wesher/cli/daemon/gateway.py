@@ -9,17 +9,17 @@ import click
 
 from wesher.cli.options import OptionType
 from wesher.cli.terminal import show
+from wesher.common.config.options import OPTIONS_BY_NAME, Route
+from wesher.common.ipc.verdicts import VERDICT_LIFETIME_S
+from wesher.common.output.messages import UserError
+from wesher.common.service.instance import SETTINGS_FILE
+from wesher.common.service.systemd import has_systemd
 from wesher.gateway import upkeep, watcher
 from wesher.gateway.guests import describe_reach
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.settings import read_forwarding
 from wesher.gateway.state import PLAN_FILE
 from wesher.gateway.system import VERSIONS, is_forwarding
-from wesher.gateway.verdicts import VERDICT_LIFETIME_S
-from wesher.host.instance import SETTINGS_FILE
-from wesher.host.systemd import has_systemd
-from wesher.messages import UserError
-from wesher.options import OPTIONS_BY_NAME, Route
 
 
 @click.command()

@@ -9,10 +9,10 @@ import click
 from click.core import ParameterSource
 
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, make_click_option
+from wesher.common.config.options import DAEMON_OPTIONS
+from wesher.common.config.start_options import OptionConflict, StartOptions
 from wesher.launcher.launch import launch, launch_agent, launch_wireguard_go
 from wesher.launcher.plan import make_plan
-from wesher.launcher.start_options import OptionConflict, StartOptions
-from wesher.options import DAEMON_OPTIONS
 from wesher.version import VERSION
 
 _WIREGUARD_GO_OPTIONS: Final = ("interface", "user", "sandbox")

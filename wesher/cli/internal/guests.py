@@ -10,13 +10,13 @@ import os
 
 import click
 
+from wesher.common.config.options import GUESTS_FILE, SANDBOX_AVAILABLE
+from wesher.common.host.files import read_text
+from wesher.common.host.users import choose_guests_user
+from wesher.common.output.messages import UserError
+from wesher.common.service.instance import Instance
 from wesher.gateway.guests import GUESTS_INTERFACE, read_link
-from wesher.host.files import read_text
-from wesher.host.instance import Instance
-from wesher.host.users import choose_guests_user
 from wesher.launcher.wireguard.wireguard_go import start_detached
-from wesher.messages import UserError
-from wesher.options import GUESTS_FILE, SANDBOX_AVAILABLE
 
 
 @click.command(hidden=True)

@@ -1,4 +1,4 @@
-"""`wesher rpc`: this node's side of wesher-owner (wesher/fleet/protocol.py).
+"""`wesher rpc`: this node's side of wesher-owner (wesher/common/rpc/protocol.py).
 
 Each process takes one request, so that those which only read can drop root before they hear from the agent.
 """
@@ -12,26 +12,33 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from wesher.advice import update_setup
-from wesher.cli.internal import identity
-from wesher.cli.internal.facts import gather_facts, read_own_settings
+from wesher.admin.control.statements import send_statements
+from wesher.admin.rpc import identity
+from wesher.admin.rpc.facts import gather_facts, read_own_settings
+from wesher.admin.settings.applying import apply_plan
+from wesher.admin.settings.container import require_settings
+from wesher.admin.settings.file import SettingsFile
+from wesher.admin.settings.planning import (
+    CutsConnections,
+    SettingsPlan,
+    get_daemon,
+    plan_changes,
+    review,
+    review_first_rules,
+)
+from wesher.admin.settings.service import undo_abandoned_trial
 from wesher.cli.setup.set import update_forwarding
 from wesher.cli.troubleshooting.status import check_health
-from wesher.control.rules_reports import RulesReports
-from wesher.control.statements import send_statements
-from wesher.fleet import protocol
-from wesher.fleet.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
-from wesher.host.instance import Instance
-from wesher.host.reader import keep_root
-from wesher.host.release import is_in_container
-from wesher.host.systemd import NoUnit
-from wesher.messages import CommandError, NeedsForce, NotPossibleInContainer, UserError
-from wesher.settings.applying import apply_plan
-from wesher.settings.changes import BY_VARIABLE, check_changes, check_value, list_differences
-from wesher.settings.container import require_settings
-from wesher.settings.file import SettingsFile
-from wesher.settings.planning import CutsConnections, SettingsPlan, get_daemon, plan_changes, review, review_first_rules
-from wesher.settings.service import undo_abandoned_trial
+from wesher.common.config.changes import BY_VARIABLE, check_changes, check_value, list_differences
+from wesher.common.host.reader import keep_root
+from wesher.common.host.release import is_in_container
+from wesher.common.output.messages import CommandError, NeedsForce, NotPossibleInContainer, UserError
+from wesher.common.rpc import protocol
+from wesher.common.rpc.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
+from wesher.common.rpc.rules_reports import RulesReports
+from wesher.common.service.instance import Instance
+from wesher.common.service.systemd import NoUnit
+from wesher.common.wording.advice import update_setup
 
 
 @click.command(hidden=True)

@@ -11,17 +11,17 @@ from contextlib import suppress
 
 import click
 
-from wesher.advice import adapt_commands
-from wesher.host.release import find_release
-from wesher.host.signals import ignore_signals
-from wesher.host.systemd import NoUnit
+from wesher.admin.settings.file import SettingsFile
+from wesher.admin.settings.identity_record import IdentityRecord
+from wesher.admin.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
+from wesher.common.host.release import find_release
+from wesher.common.host.signals import ignore_signals
+from wesher.common.output.messages import UserError
+from wesher.common.service.systemd import NoUnit
+from wesher.common.wording.advice import adapt_commands
+from wesher.launcher.egress_unit import confine_agent
 from wesher.launcher.sandbox.egress import NO_TABLE_STATUS
-from wesher.messages import UserError
-from wesher.settings.egress_unit import confine_agent
-from wesher.settings.file import SettingsFile
-from wesher.settings.identity_record import IdentityRecord
-from wesher.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
-from wesher.settings.units import block_known_addresses, refresh_helper, remove_abandoned_tunnels, restore_held_names
+from wesher.launcher.units import block_known_addresses, refresh_helper, remove_abandoned_tunnels, restore_held_names
 
 
 @click.group(hidden=True)
@@ -76,7 +76,7 @@ def guard(unit: str) -> None:
     with file.locked(on_wait=lambda: None):
         undo_abandoned_trial(unit, file, click.echo)
     if IdentityRecord.load(file) is not None:
-        from wesher.settings.identity import retire_loser_when_possible  # noqa: PLC0415
+        from wesher.admin.settings.identity import retire_loser_when_possible  # noqa: PLC0415
 
         retire_loser_when_possible(file)
 
@@ -87,7 +87,7 @@ def guard(unit: str) -> None:
 @click.option("--no-hints", is_flag=True, help="Do not print the commands to run next.")
 def install(package: bool, take_over: bool, no_hints: bool) -> None:
     """Make this release the installed one."""
-    from wesher.installer.install import install, list_next_steps  # noqa: PLC0415
+    from wesher.admin.installer.install import install, list_next_steps  # noqa: PLC0415
 
     ignore_signals()
     install(require_release(), is_packaged=package, take_over=take_over, say=_echo_if_possible)
@@ -98,8 +98,8 @@ def install(package: bool, take_over: bool, no_hints: bool) -> None:
 @service.command()
 def remove() -> None:
     """Stop everything before dpkg or rpm deletes the files."""
-    from wesher.installer.uninstall import shut_down  # noqa: PLC0415
-    from wesher.owner.reminders import remind_of_installed_approvals  # noqa: PLC0415
+    from wesher.admin.approvals.reminders import remind_of_installed_approvals  # noqa: PLC0415
+    from wesher.admin.installer.uninstall import shut_down  # noqa: PLC0415
 
     ignore_signals()
     reminders = remind_of_installed_approvals()

@@ -1,4 +1,4 @@
-"""`wesher upgrade`: the steps that wesher-owner and its trial run on a node (wesher/installer/upgrade.py).
+"""`wesher upgrade`: the steps that wesher-owner and its trial run on a node (wesher/admin/installer/upgrade.py).
 
 They aren't meant to be typed, so --help leaves them out. wesher-owner, the previous release and the new one call each
 other's steps, so these must stay compatible. An answer is a line `upgrade WORD...`, and remarks go to standard error.
@@ -12,19 +12,19 @@ import sys
 
 import click
 
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.command_answers import MemberList
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.diagnosis.health import list_expected_tunnels
+from wesher.admin.diagnosis.proof import prove_tunnels
+from wesher.admin.installer import layout, progress, release_file, supervisor
+from wesher.admin.installer import upgrade as steps
+from wesher.admin.installer.install import install_on_trial
+from wesher.admin.installer.progress import Answer, Progress, Stage
 from wesher.cli.options import pass_daemon
-from wesher.control.answers import NodeStatus
-from wesher.control.command_answers import MemberList
-from wesher.control.daemon import Daemon
-from wesher.diagnosis.health import list_expected_tunnels
-from wesher.diagnosis.proof import prove_tunnels
-from wesher.host.reader import keep_root
-from wesher.host.release import find_release, is_in_container
-from wesher.installer import layout, progress, release_file, supervisor
-from wesher.installer import upgrade as steps
-from wesher.installer.install import install_on_trial
-from wesher.installer.progress import Answer, Progress, Stage
-from wesher.messages import UserError
+from wesher.common.host.reader import keep_root
+from wesher.common.host.release import find_release, is_in_container
+from wesher.common.output.messages import UserError
 
 
 def _check_release_name(_ctx: click.Context, _param: click.Parameter, name: str) -> str:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
+from wesher.admin.approvals.reminders import find_member, remind_of_approval
+from wesher.admin.control.command_answers import Forgotten
+from wesher.admin.control.daemon import Daemon
 from wesher.cli.options import complete_missing_member, pass_daemon
 from wesher.cli.terminal import show
-from wesher.control.command_answers import Forgotten
-from wesher.control.daemon import Daemon
-from wesher.owner.reminders import find_member, remind_of_approval
-from wesher.text import (
+from wesher.common.wording.text import (
     escape_name,
 )
 

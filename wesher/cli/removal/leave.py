@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import click
 
-from wesher.advice import adapt_commands
+from wesher.admin.approvals.reminders import remind_of_own_approval
+from wesher.admin.control.client import DaemonNotRunning
+from wesher.admin.control.command_answers import Left
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.joining.next_boot import NextBoot
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import show
 from wesher.cli.troubleshooting.status import read_guests_file
-from wesher.control.client import DaemonNotRunning
-from wesher.control.command_answers import Left
-from wesher.control.daemon import Daemon
-from wesher.host.release import is_in_container
-from wesher.joining.next_boot import NextBoot
+from wesher.common.host.release import is_in_container
+from wesher.common.output.messages import UserError
+from wesher.common.wording.advice import adapt_commands
 from wesher.launcher.sandbox.egress import delete_table_after_agent
 from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root
-from wesher.messages import UserError
-from wesher.owner.reminders import remind_of_own_approval
 
 
 @click.command()

@@ -10,15 +10,15 @@ from typing import Final
 
 import click
 
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.joining.next_boot import NextBoot
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import show
-from wesher.control.daemon import Daemon
-from wesher.host.programs import run_program
-from wesher.host.running_helper import find_helper, list_hosts_files
-from wesher.joining.next_boot import NextBoot
+from wesher.common.host.programs import run_program
+from wesher.common.output.messages import CommandError
+from wesher.common.service.running_helper import find_helper, list_hosts_files
+from wesher.common.wording.text import Name
 from wesher.launcher.wireguard.held_names import WrittenName, disable_line, erase_from_record, list_written_names
-from wesher.messages import CommandError
-from wesher.text import Name
 
 _TUNNEL_REMOVAL_TIMEOUT_S: Final = 10.0
 _POLL_INTERVAL_S: Final = 0.2

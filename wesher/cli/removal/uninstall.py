@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
+from wesher.admin.approvals.reminders import remind_of_installed_approvals
+from wesher.admin.installer.uninstall import uninstall as remove_installation
 from wesher.cli.internal.service import require_release
 from wesher.cli.terminal import show
-from wesher.host.signals import ignore_signals
-from wesher.installer.uninstall import uninstall as remove_installation
-from wesher.owner.reminders import remind_of_installed_approvals
+from wesher.common.host.signals import ignore_signals
 
 
 @click.command()

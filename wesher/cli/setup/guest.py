@@ -18,13 +18,19 @@ from typing import Any, Final, TypeVar
 import click
 
 from privhelper.addressing import Network
-from wesher import messages
-from wesher.advice import adapt_commands
+from wesher.admin import guest_link
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.cli.terminal import say, show, show_table
-from wesher.control.daemon import Daemon
-from wesher.diagnosis.firewall import find_closed_guest_port
-from wesher.gateway import guest_link
+from wesher.common.config.options import describe_value, parse_port, parse_subnet
+from wesher.common.host.files import is_output_exposed
+from wesher.common.output import messages
+from wesher.common.output.messages import CommandError
+from wesher.common.service.running_helper import find_helper, list_hosts_files
+from wesher.common.service.systemd import has_systemd
+from wesher.common.wording.advice import adapt_commands
+from wesher.common.wording.text import Name, escape_name, format_duration
 from wesher.gateway.exits import read_exits
 from wesher.gateway.guests import (
     DOMAIN,
@@ -41,13 +47,7 @@ from wesher.gateway.guests import (
 )
 from wesher.gateway.rules import WEB_PORTS
 from wesher.gateway.settings import read_forwarding
-from wesher.host.files import is_output_exposed
-from wesher.host.running_helper import find_helper, list_hosts_files
-from wesher.host.systemd import has_systemd
 from wesher.launcher.wireguard.link import check_port
-from wesher.messages import CommandError
-from wesher.options import describe_value, parse_port, parse_subnet
-from wesher.text import Name, escape_name, format_duration
 
 _T = TypeVar("_T")
 

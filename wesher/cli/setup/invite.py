@@ -16,19 +16,12 @@ from ipaddress import ip_address
 import click
 
 from privhelper.addressing import Network
-from wesher.advice import adapt_commands, update_setup
+from wesher.admin.control.command_answers import InvitationData
+from wesher.admin.control.daemon import Daemon
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import say, show
-from wesher.control.command_answers import InvitationData
-from wesher.control.daemon import Daemon
-from wesher.host.instance import Settings
-from wesher.host.reader import delegate, keep_root
-from wesher.host.release import find_release
-from wesher.host.running_helper import ConfiguredSettings, find_helper_service
-from wesher.installer.repack import write_installer
-from wesher.joining.token import Invitation, TokenContact, encode_token
-from wesher.messages import UserError, warn
-from wesher.options import (
+from wesher.common.admission.token import Invitation, TokenContact, encode_token
+from wesher.common.config.options import (
     Contact,
     is_dns_name,
     list_shared_contacts,
@@ -38,8 +31,15 @@ from wesher.options import (
     parse_overlay_net,
     parse_owners,
 )
-from wesher.screen import format_prose
-from wesher.swim.endpoint import is_private
+from wesher.common.host.reader import delegate, keep_root
+from wesher.common.host.release import find_release
+from wesher.common.host.repack import write_installer
+from wesher.common.output.messages import UserError, warn
+from wesher.common.output.screen import format_prose
+from wesher.common.service.instance import Settings
+from wesher.common.service.running_helper import ConfiguredSettings, find_helper_service
+from wesher.common.wire.endpoint import is_private
+from wesher.common.wording.advice import adapt_commands, update_setup
 
 
 @click.command()

@@ -22,25 +22,22 @@ from typing import Final
 
 import click
 
-from wesher.advice import adapt_commands, update_setup
-from wesher.cli.options import complete_service
-from wesher.cli.setup.secret import read_secret
-from wesher.cli.terminal import say, show
-from wesher.control.answers import NodeStatus
-from wesher.control.client import ControlSocketError, DaemonNotRunning
-from wesher.diagnosis.examiner import TunnelExaminer
-from wesher.diagnosis.ingress_rules import read_configured_ingress
-from wesher.diagnosis.proof import prove_tunnels
-from wesher.diagnosis.remedies import complete_remedies
-from wesher.faults import Fault
-from wesher.host.clock import seconds_since_2020
-from wesher.host.files import read_text
-from wesher.host.instance import Settings, read_variables
-from wesher.host.programs import make_start_command
-from wesher.joining.containers import write_container_files
-from wesher.joining.identity import FOREIGN_KEY_FAULTS, choose_node, delete_node_key, list_faults, read_settled_status
-from wesher.joining.pod import admit_pod, write_pod_files
-from wesher.joining.preflight import (
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.client import ControlSocketError, DaemonNotRunning
+from wesher.admin.diagnosis.examiner import TunnelExaminer
+from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
+from wesher.admin.diagnosis.proof import prove_tunnels
+from wesher.admin.diagnosis.remedies import complete_remedies
+from wesher.admin.joining.containers import write_container_files
+from wesher.admin.joining.identity import (
+    FOREIGN_KEY_FAULTS,
+    choose_node,
+    delete_node_key,
+    list_faults,
+    read_settled_status,
+)
+from wesher.admin.joining.pod import admit_pod, write_pod_files
+from wesher.admin.joining.preflight import (
     MeshContacts,
     check_configured_key,
     check_previous_mesh,
@@ -48,20 +45,29 @@ from wesher.joining.preflight import (
     is_partitioned,
     probe_mesh,
 )
-from wesher.joining.self_signing import SelfSigning, settle_owners
-from wesher.joining.service import Finding, InstalledService, ManualService, find_service
-from wesher.joining.settings import check_owner, list_mesh_settings, merge_settings, strip_join_settings
-from wesher.joining.token import Invitation, decode_token, is_token
+from wesher.admin.joining.self_signing import SelfSigning, settle_owners
+from wesher.admin.joining.service import Finding, InstalledService, ManualService, find_service
+from wesher.admin.joining.settings import check_owner, list_mesh_settings, merge_settings, strip_join_settings
+from wesher.admin.settings.clients import list_clients
+from wesher.admin.settings.service import settle_trial
+from wesher.cli.options import complete_service
+from wesher.cli.setup.secret import read_secret
+from wesher.cli.terminal import say, show
+from wesher.common.admission.token import Invitation, decode_token, is_token
+from wesher.common.config.options import Contact, describe_value, parse_cluster_key, parse_join, parse_owners
+from wesher.common.host.clock import seconds_since_2020
+from wesher.common.host.files import read_text
+from wesher.common.host.programs import make_start_command
+from wesher.common.output.messages import CommandError, UserError, warn
+from wesher.common.output.screen import progress
+from wesher.common.service.instance import Settings, read_variables
+from wesher.common.state.cluster_keys import ClusterKeys, merge_record
+from wesher.common.state.saved_state import SavedNode, SavedState
+from wesher.common.wire.extensions import KeyPhase, KeyRecord
+from wesher.common.wording.advice import adapt_commands, update_setup
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.text import Name, replace_unprintable
 from wesher.launcher.wireguard.blocking import has_record
-from wesher.mesh.cluster_keys import ClusterKeys, merge_record
-from wesher.mesh.saved_state import SavedNode, SavedState
-from wesher.messages import CommandError, UserError, warn
-from wesher.options import Contact, describe_value, parse_cluster_key, parse_join, parse_owners
-from wesher.screen import progress
-from wesher.settings.clients import list_clients
-from wesher.settings.service import settle_trial
-from wesher.text import Name, replace_unprintable
-from wesher.wire.extensions import KeyPhase, KeyRecord
 
 WAIT_S: Final = 30.0  # until the command gives up and explains why no tunnel works
 

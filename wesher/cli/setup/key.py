@@ -17,17 +17,17 @@ from typing import Final, Literal
 import click
 from click.core import ParameterSource
 
-from wesher.bounded_json import to_json
+from wesher.admin.control.command_answers import Key, Keys, ReplacedKey, Rotation, UsedKey
+from wesher.admin.control.daemon import Daemon
 from wesher.cli.options import OptionType, pass_daemon
 from wesher.cli.terminal import MAX_NAMES, POLL_INTERVAL_S, show, show_text, wait_for_nodes
-from wesher.control.command_answers import Key, Keys, ReplacedKey, Rotation, UsedKey
-from wesher.control.daemon import Daemon
-from wesher.host.clock import EPOCH_2020
+from wesher.common.config.options import OPTIONS_BY_NAME
+from wesher.common.host.clock import EPOCH_2020
+from wesher.common.output.messages import CommandError
+from wesher.common.output.screen import paint
+from wesher.common.parsing.bounded_json import to_json
+from wesher.common.wording.text import Colour, Name, abbreviate_list, format_duration, format_table
 from wesher.launcher.keys import read_key_file
-from wesher.messages import CommandError
-from wesher.options import OPTIONS_BY_NAME
-from wesher.screen import paint
-from wesher.text import Colour, Name, abbreviate_list, format_duration, format_table
 
 _Lacking = Literal["without", "not_using"]
 """The field of a ListedKey that names the nodes which don't have it, or don't use it yet."""

@@ -11,31 +11,12 @@ from typing import BinaryIO, Final
 
 import click
 
-from wesher.cli.daemon.gateway import gateway
-from wesher.cli.options import complete_service
-from wesher.cli.terminal import say, show
-from wesher.control.command_answers import MemberList
-from wesher.diagnosis.ingress import Severity
-from wesher.diagnosis.ingress_rules import judge_planned_ingress
-from wesher.host.instance import Settings, read_variables
-from wesher.host.release import is_in_container
-from wesher.host.systemd import NoUnit
-from wesher.messages import CommandError, UserError, warn
-from wesher.options import describe_value
-from wesher.screen import progress
-from wesher.settings.applying import apply_plan
-from wesher.settings.changes import (
-    SETTABLE,
-    check_changes,
-    list_differences,
-    list_marked,
-    list_settings,
-    parse_changes,
-)
-from wesher.settings.container import read_container_settings, require_settings
-from wesher.settings.file import SettingsFile
-from wesher.settings.mesh_file import ALLOW, MAX_FILE_BYTES, MeshFile, parse_mesh_file
-from wesher.settings.planning import (
+from wesher.admin.control.command_answers import MemberList
+from wesher.admin.diagnosis.host.ingress_rules import judge_planned_ingress
+from wesher.admin.settings.applying import apply_plan
+from wesher.admin.settings.container import read_container_settings, require_settings
+from wesher.admin.settings.file import SettingsFile
+from wesher.admin.settings.planning import (
     SettingsPlan,
     find_own_name,
     find_service,
@@ -45,7 +26,26 @@ from wesher.settings.planning import (
     read_settings,
     review,
 )
-from wesher.settings.service import undo_abandoned_trial
+from wesher.admin.settings.service import undo_abandoned_trial
+from wesher.cli.daemon.gateway import gateway
+from wesher.cli.options import complete_service
+from wesher.cli.terminal import say, show
+from wesher.common.access.ingress import Severity
+from wesher.common.config.changes import (
+    SETTABLE,
+    check_changes,
+    list_differences,
+    list_marked,
+    list_settings,
+    parse_changes,
+)
+from wesher.common.config.options import describe_value
+from wesher.common.host.release import is_in_container
+from wesher.common.mesh_file.parser import ALLOW, MAX_FILE_BYTES, MeshFile, parse_mesh_file
+from wesher.common.output.messages import CommandError, UserError, warn
+from wesher.common.output.screen import progress
+from wesher.common.service.instance import Settings, read_variables
+from wesher.common.service.systemd import NoUnit
 
 _UNCHANGED: Final = "nothing has changed"
 

@@ -10,19 +10,19 @@ from typing import Any
 
 import click
 
-from wesher.advice import update_setup
-from wesher.check.checks import run_checks
-from wesher.check.machine import check_service
-from wesher.check.start import Finding, Level, format_findings
+from wesher.admin.readiness.checks import run_checks
+from wesher.admin.readiness.machine import check_service
+from wesher.admin.readiness.start import Finding, Level, format_findings
 from wesher.cli.daemon.run import collect_options
 from wesher.cli.options import HELP_SETTINGS, GroupedCommand, complete_service, make_click_option
 from wesher.cli.terminal import render, show_text
-from wesher.host.running_helper import find_helper
-from wesher.host.systemd import NoUnit, can_run_services, extract_option, is_installed, read_service
-from wesher.launcher.start_options import OptionConflict
-from wesher.messages import ProblemFound
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME
-from wesher.screen import progress
+from wesher.common.config.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME
+from wesher.common.config.start_options import OptionConflict
+from wesher.common.output.messages import ProblemFound
+from wesher.common.output.screen import progress
+from wesher.common.service.running_helper import find_helper
+from wesher.common.service.systemd import NoUnit, can_run_services, extract_option, is_installed, read_service
+from wesher.common.wording.advice import update_setup
 
 
 class CheckCommand(GroupedCommand):

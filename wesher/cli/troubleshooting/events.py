@@ -7,11 +7,11 @@ from datetime import datetime
 
 import click
 
-from wesher.bounded_json import to_json
+from wesher.admin.control.client import DaemonNotRunning
+from wesher.admin.control.command_answers import Event
+from wesher.admin.control.daemon import Daemon
 from wesher.cli.options import pass_daemon
-from wesher.control.client import DaemonNotRunning
-from wesher.control.command_answers import Event
-from wesher.control.daemon import Daemon
+from wesher.common.parsing.bounded_json import to_json
 
 
 @click.command()

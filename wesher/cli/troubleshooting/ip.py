@@ -11,16 +11,16 @@ from contextlib import closing
 import click
 
 from privhelper.addressing import Address
-from wesher.advice import adapt_commands
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.command_answers import MemberList
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.public_answers import PublicStatus
 from wesher.cli.options import complete_member, pass_daemon
-from wesher.control.answers import NodeStatus
-from wesher.control.command_answers import MemberList
-from wesher.control.daemon import Daemon
-from wesher.control.public_answers import PublicStatus
-from wesher.faults import Fault
-from wesher.host.addresses import InterfaceReader, find_source_address
-from wesher.messages import CommandError
-from wesher.text import Name
+from wesher.common.host.addresses import InterfaceReader, find_source_address
+from wesher.common.output.messages import CommandError
+from wesher.common.wording.advice import adapt_commands
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.text import Name
 
 
 @click.command()

@@ -8,14 +8,14 @@ from typing import Final
 
 import click
 
-from wesher.bounded_json import to_json
+from wesher.admin.control.command_answers import ListedMember, MemberList
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.public_answers import PublicMember, PublicView
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import render, show_text
 from wesher.cli.troubleshooting.tables import URGENCY, format_ranked_table
-from wesher.control.command_answers import ListedMember, MemberList
-from wesher.control.daemon import Daemon
-from wesher.control.public_answers import PublicMember, PublicView
-from wesher.text import (
+from wesher.common.parsing.bounded_json import to_json
+from wesher.common.wording.text import (
     Line,
     format_duration,
 )

@@ -14,23 +14,23 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import click
 
-from wesher.advice import adapt_commands, update_setup
-from wesher.bounded_json import to_json
+from wesher.admin.control.answers import ListedPeer, ListedRoute, ListedSubnet, NodeStatus
+from wesher.admin.control.client import ControlSocketError, DaemonNotRunning
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.control.public_answers import PublicPeer, PublicStatus
+from wesher.admin.diagnosis.health import find_admission_fault, is_peer_degraded, list_stale_tunnels
+from wesher.admin.diagnosis.paths import summarize_path
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import render, show_text
 from wesher.cli.troubleshooting.tables import DEGRADED_URGENCY, URGENCY, format_ranked_table
-from wesher.control.answers import ListedPeer, ListedRoute, ListedSubnet, NodeStatus
-from wesher.control.client import ControlSocketError, DaemonNotRunning
-from wesher.control.daemon import Daemon
-from wesher.control.public_answers import PublicPeer, PublicStatus
-from wesher.diagnosis.health import find_admission_fault, is_peer_degraded, list_stale_tunnels
-from wesher.diagnosis.paths import summarize_path
-from wesher.faults import Diagnosis, Fault
-from wesher.host.reader import delegate
-from wesher.messages import ProblemFound, UserError, warn
-from wesher.options import GUESTS_FILE, parse_access_rules
-from wesher.screen import progress
-from wesher.text import (
+from wesher.common.config.options import GUESTS_FILE, parse_access_rules
+from wesher.common.host.reader import delegate
+from wesher.common.output.messages import ProblemFound, UserError, warn
+from wesher.common.output.screen import progress
+from wesher.common.parsing.bounded_json import to_json
+from wesher.common.wording.advice import adapt_commands, update_setup
+from wesher.common.wording.faults import Diagnosis, Fault
+from wesher.common.wording.text import (
     Colour,
     Line,
     Name,
@@ -134,7 +134,7 @@ def _describe_approval(status: NodeStatus, daemon: Daemon) -> str:
         or daemon.settings.find("address-range")
     ):
         return ""
-    from wesher.diagnosis.remedies import explain_approval  # noqa: PLC0415 - most meshes have at most one owner
+    from wesher.admin.diagnosis.remedies import explain_approval  # noqa: PLC0415 - most meshes have at most one owner
 
     return str(explain_approval(status, daemon).values.get("approval", ""))
 
@@ -185,8 +185,8 @@ def _tabulate_guests() -> tuple[list[tuple[str, ...]], str]:
     """Return the guests' table with its headings, and what is wrong with their link. Either may be empty."""
     if not (text := read_guests_file()):
         return [], ""
+    from wesher.admin import guest_link  # noqa: PLC0415
     from wesher.cli.setup.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
-    from wesher.gateway import guest_link  # noqa: PLC0415
     from wesher.gateway.guests import read_guests  # noqa: PLC0415
 
     try:
@@ -200,7 +200,7 @@ def _read_status(daemon: Daemon) -> NodeStatus | PublicStatus:
     answer = daemon.get_or_public_view(NodeStatus)
     if isinstance(answer, NodeStatus):
         return _drop_stale_paths(_complete_status(answer, daemon))
-    from wesher.host.running_helper import find_helper_service  # noqa: PLC0415 - would slow down root's status
+    from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415 - would slow down root's status
 
     update_setup(service=find_helper_service(daemon.interface))
     return _drop_stale_paths(answer.status)
@@ -219,25 +219,25 @@ def _complete_status(status: NodeStatus, daemon: Daemon) -> NodeStatus:
     """Return `status`, passed through `complete_remedies` if it has any problems or refusals."""
     if not status.problems and not status.refused:
         return status
-    from wesher.diagnosis.remedies import complete_remedies  # noqa: PLC0415 - a healthy node doesn't need it
+    from wesher.admin.diagnosis.remedies import complete_remedies  # noqa: PLC0415 - a healthy node doesn't need it
 
     return complete_remedies(status, daemon)
 
 
 def _find_host_problems(interface: str) -> list[str]:
     """Return the findings of `status --check` that come from root's files, and don't involve the agent."""
-    from wesher.diagnosis.boot import find_blocking_failure  # noqa: PLC0415 - would slow down every other status
-    from wesher.diagnosis.disks import find_read_only_disk  # noqa: PLC0415
-    from wesher.diagnosis.egress import find_lost_egress_table  # noqa: PLC0415
-    from wesher.diagnosis.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
-    from wesher.host.name_removals import find_repeated_removals  # noqa: PLC0415
-    from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
+    from wesher.admin.diagnosis.host.boot import find_blocking_failure  # noqa: PLC0415 - would slow down every other status
+    from wesher.admin.diagnosis.host.disks import find_read_only_disk  # noqa: PLC0415
+    from wesher.admin.diagnosis.host.egress import find_lost_egress_table  # noqa: PLC0415
+    from wesher.admin.diagnosis.host.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
+    from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415
+    from wesher.launcher.name_removals import find_repeated_removals  # noqa: PLC0415
 
     update_setup(service=find_helper_service(interface))
     findings = [*map(str, find_read_only_disk(interface))]
     if text := read_guests_file():
-        from wesher.diagnosis.firewall import find_closed_guest_port  # noqa: PLC0415
-        from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
+        from wesher.admin.diagnosis.host.firewall import find_closed_guest_port  # noqa: PLC0415
+        from wesher.admin.guest_link import find_problems  # noqa: PLC0415
         from wesher.gateway.guests import read_link  # noqa: PLC0415
 
         findings += map(adapt_commands, find_problems(text))
@@ -257,13 +257,13 @@ class HealthReport(NamedTuple):
 
 def check_health(daemon: Daemon) -> HealthReport:
     """Return the findings of `status --check`. This tests the tunnels, which may take seconds."""
-    from wesher.diagnosis.conntrack import find_full_table  # noqa: PLC0415
-    from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
-    from wesher.diagnosis.ingress import Severity  # noqa: PLC0415
-    from wesher.diagnosis.ingress_rules import read_configured_ingress  # noqa: PLC0415
-    from wesher.diagnosis.stale_mounts import find_stale_mounts, list_stale_containers  # noqa: PLC0415
-    from wesher.diagnosis.swarm import find_swarm_conflict, is_in_swarm  # noqa: PLC0415
-    from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
+    from wesher.admin.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
+    from wesher.admin.diagnosis.host.conntrack import find_full_table  # noqa: PLC0415
+    from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress  # noqa: PLC0415
+    from wesher.admin.diagnosis.host.stale_mounts import find_stale_mounts, list_stale_containers  # noqa: PLC0415
+    from wesher.admin.diagnosis.host.swarm import find_swarm_conflict, is_in_swarm  # noqa: PLC0415
+    from wesher.common.access.ingress import Severity  # noqa: PLC0415
+    from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415
 
     find_host_problems = delegate(_find_host_problems, daemon.interface)
     list_containers = delegate(list_stale_containers, daemon.interface)

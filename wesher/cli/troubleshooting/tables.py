@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from wesher.text import (
+from wesher.common.wording.text import (
     Colour,
     Line,
     Span,

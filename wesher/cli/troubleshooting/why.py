@@ -7,22 +7,22 @@ import sys
 
 import click
 
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
+from wesher.admin.diagnosis.examiner import TunnelExaminer, find_hosts_name
+from wesher.admin.diagnosis.paths import describe_path
+from wesher.admin.diagnosis.proof import Proof, prove_tunnels
+from wesher.admin.diagnosis.steps import Step, StepState, find_cause, format_steps
+from wesher.admin.diagnosis.targets import examine_pair, examine_target, try_direct_path
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import render, show, show_text
 from wesher.cli.troubleshooting.status import is_guest
-from wesher.control.answers import NodeStatus
-from wesher.control.daemon import Daemon
-from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
-from wesher.diagnosis.examiner import TunnelExaminer, find_hosts_name
-from wesher.diagnosis.paths import describe_path
-from wesher.diagnosis.proof import Proof, prove_tunnels
-from wesher.diagnosis.steps import Step, StepState, find_cause, format_steps
-from wesher.diagnosis.targets import examine_pair, examine_target, try_direct_path
-from wesher.dns.files import find_own_line
-from wesher.host.addresses import find_source_address
-from wesher.messages import CommandError, ProblemFound
-from wesher.screen import progress
-from wesher.text import Name, abbreviate_list
+from wesher.common.dns.files import find_own_line
+from wesher.common.host.addresses import find_source_address
+from wesher.common.output.messages import CommandError, ProblemFound
+from wesher.common.output.screen import progress
+from wesher.common.wording.text import Name, abbreviate_list
 
 
 @click.command()

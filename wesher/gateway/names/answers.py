@@ -9,7 +9,7 @@ from typing import Final
 from dns import flags, rcode, rdataclass, rdatatype
 
 from privhelper.addressing import Address, Network
-from wesher.dns.messages import ADDRESS_TYPES, Query, encode_response
+from wesher.common.dns.messages import ADDRESS_TYPES, Query, encode_response
 from wesher.gateway.guests import DOMAIN
 
 _MAX_ADDRESSES: Final = 8  # with the longest name, as many fit into the 512 bytes that every client accepts

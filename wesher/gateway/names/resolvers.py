@@ -12,9 +12,9 @@ from collections.abc import Collection
 from functools import partial
 
 from privhelper.addressing import Network
-from wesher.dns import files
-from wesher.dns.messages import Query, Response
-from wesher.dns.transport import ask_in_turn
+from wesher.common.dns import files
+from wesher.common.dns.messages import Query, Response
+from wesher.common.dns.transport import ask_in_turn
 from wesher.gateway.names import sources
 from wesher.gateway.names.answers import encode_addresses, encode_failure, is_host_only
 

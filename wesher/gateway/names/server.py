@@ -19,15 +19,15 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.netlink import FAMILY
-from wesher.dns.messages import parse_query
-from wesher.dns.transport import MAX_MESSAGE_BYTES, receive, send
+from wesher.common.dns.messages import parse_query
+from wesher.common.dns.transport import MAX_MESSAGE_BYTES, receive, send
+from wesher.common.host.users import drop_all_privileges
+from wesher.common.output.messages import UserError
 from wesher.gateway.names.answers import Names, answer, select_names
 from wesher.gateway.names.resolvers import resolve
 from wesher.gateway.names.service import Client, read_clients
 from wesher.gateway.names.sources import read_names
 from wesher.gateway.rules import NAMES_PORT
-from wesher.host.users import drop_all_privileges
-from wesher.messages import UserError
 
 _IP_FREEBIND: Final = 15  # from ip(7); IPv6 sockets take it too
 _RECEIVE_BUFFER_BYTES: Final = 1 << 18  # several times the burst that the firewall allows a guest

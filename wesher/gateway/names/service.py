@@ -19,11 +19,11 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
 from privhelper.netlink import FAMILY
+from wesher.common.host.programs import run_program, start_detached
+from wesher.common.ipc.verdicts import GATEWAY_DIR
+from wesher.common.service.systemd import has_systemd
 from wesher.gateway import state
 from wesher.gateway.rules import NAMES_PORT, Forwarding
-from wesher.gateway.verdicts import GATEWAY_DIR
-from wesher.host.programs import run_program, start_detached
-from wesher.host.systemd import has_systemd
 
 SERVICE: Final = "wesher-names"
 

@@ -9,10 +9,10 @@ from contextlib import closing, suppress
 from privhelper.addressing import Address
 from privhelper.netlink import Netlink, connect
 from privhelper.rtnetlink import read_addresses
-from wesher.dns.files import parse_hosts
+from wesher.common.dns.files import parse_hosts
+from wesher.common.host.files import read_text
+from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.gateway.names.answers import Names, add_aliases
-from wesher.host.files import read_text
-from wesher.host.running_helper import find_helper, list_hosts_files
 
 
 def read_names(interface: str) -> Names:

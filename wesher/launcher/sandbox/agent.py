@@ -17,16 +17,16 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Final
 
-from wesher.agent.config import FIRST_SOCKET_FD, AgentConfig
-from wesher.gateway.verdicts import GATEWAY_DIR
-from wesher.host.files import umask
+from wesher.common.config.agent import FIRST_SOCKET_FD, AgentConfig
+from wesher.common.config.options import DNS_PORT
+from wesher.common.host.files import umask
+from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import (
     PreparedSandbox,
     prepare_sandbox,
 )
 from wesher.launcher.sandbox.profiles import AGENT_PROFILE
-from wesher.options import DNS_PORT
 
 _RESOLV_CONF: Final = "/etc/resolv.conf"
 

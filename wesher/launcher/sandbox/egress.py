@@ -41,16 +41,16 @@ from privhelper.access import commit
 from privhelper.addressing import Network
 from privhelper.netlink import Change, Netlink, connect
 from privhelper.rules import LOOPBACK, MIN_NAT_PORT
-from wesher import messages
-from wesher.destinations import Destination
-from wesher.dns.files import read_upstreams
-from wesher.host.netfilter import NETLINK_NETFILTER
-from wesher.host.processes import has_processes
-from wesher.host.programs import find_program, run_program
-from wesher.host.users import Credentials, act_as
+from wesher.common.config.destinations import Destination
+from wesher.common.config.options import DISCARD_PORT, DNS_PORT
+from wesher.common.dns.files import read_upstreams
+from wesher.common.host.netfilter import NETLINK_NETFILTER
+from wesher.common.host.processes import has_processes
+from wesher.common.host.programs import find_program, run_program
+from wesher.common.host.users import Credentials, act_as
+from wesher.common.output import messages
 from wesher.launcher import nftables as nft
 from wesher.launcher.nftables import Comparison, Hook, TableFlag
-from wesher.options import DISCARD_PORT, DNS_PORT
 
 METADATA_SERVICES: Final = tuple(
     map(
@@ -105,7 +105,7 @@ class Egress:
 
 def name_table(name: str) -> str:
     """Return the name of the table for an interface or a unit. Its trailing space has the same purpose as in
-    host/access_names.py."""
+    wireguard/access_names.py."""
     return f"wesher-egress/{re.sub(r'[^A-Za-z0-9_.-]', '_', name)} "
 
 

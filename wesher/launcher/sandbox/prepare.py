@@ -15,11 +15,11 @@ from itertools import count
 from typing import Final
 
 from privhelper.sandbox import NoSandbox, Sandbox, describe_layer_failure
-from wesher.host import users
+from wesher.common.config.options import SANDBOX_OFF, SANDBOX_STRICT
+from wesher.common.host import users
 from wesher.launcher.sandbox import landlock, seccomp
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.profiles import Profile
-from wesher.options import SANDBOX_OFF, SANDBOX_STRICT
 
 _MDWE: Final = "MDWE (Linux 6.3)"
 

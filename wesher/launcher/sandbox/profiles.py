@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from privhelper.sandbox import SO_PASSRIGHTS
-from wesher.host.addresses import (
+from wesher.common.host.addresses import (
     IP_PKTINFO,
     IPV6_ADDR_PREFERENCES,
     SIOCGIFCONF,

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from wesher.host.syscalls import make_memfd
+from wesher.common.host.syscalls import make_memfd
 from wesher.launcher.sandbox.profiles import ANY_OTHER, OWN_PID, Comparison, Profile
 from wesher.launcher.sandbox.sonames import skip_library_search
 

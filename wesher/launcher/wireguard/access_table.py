@@ -41,13 +41,13 @@ from privhelper.options import Pinned
 from privhelper.rtnetlink import read_addresses, read_links
 from privhelper.rules import own_address
 from privhelper.service_manager import ServiceManager
-from wesher.host.access_names import name_set, name_table
-from wesher.host.netfilter import NETLINK_NETFILTER
+from wesher.common.config.options import DISCARD_PORT
+from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.launcher import nftables as nft
 from wesher.launcher.nftables import Comparison, Direction, Hook, RouteKey, State, TableFlag
 from wesher.launcher.spawn import LaunchError
+from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, TRUSTED_PREFIXES, is_lookalike
-from wesher.options import DISCARD_PORT
 
 STORED_FD_NAME: Final = "access"
 

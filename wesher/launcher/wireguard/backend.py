@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from typing import Final
 
-from wesher.faults import Fault
+from wesher.common.wording.faults import Fault
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
 

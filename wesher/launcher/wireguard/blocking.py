@@ -19,10 +19,10 @@ from privhelper.netlink import Netlink
 from privhelper.options import Pinned
 from privhelper.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record
 from privhelper.routes import Routes
-from wesher import messages
-from wesher.host.files import sync_directory
-from wesher.host.syscalls import preallocate
-from wesher.host.users import Credentials, act_as
+from wesher.common.host.files import sync_directory
+from wesher.common.host.syscalls import preallocate
+from wesher.common.host.users import Credentials, act_as
+from wesher.common.output import messages
 from wesher.launcher.directories import hand_over_keys
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.link import open_rtnetlink

@@ -21,8 +21,8 @@ from privhelper.names import Names
 from privhelper.netlink import Netlink, attributes
 from privhelper.options import Pinned
 from privhelper.record import MAX_LINES, NAMES_LINE_BYTES, Record
-from wesher.dns.files import parse_hosts
-from wesher.host.files import read_text
+from wesher.common.dns.files import parse_hosts
+from wesher.common.host.files import read_text
 from wesher.launcher.wireguard.blocking import locate_names_record
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.launcher.wireguard.unblocking import read_blocked

@@ -12,7 +12,7 @@ from privhelper.netlink import Netlink
 from privhelper.options import Pinned
 from privhelper.routes import Routes
 from privhelper.wireguard import Device, KernelDevice, UserspaceDevice
-from wesher.host.wireguard import parse_peers
+from wesher.common.host.wireguard import parse_peers
 from wesher.launcher.wireguard.link import WireGuardLink
 
 

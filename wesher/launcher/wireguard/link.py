@@ -36,9 +36,9 @@ from privhelper.rtnetlink import (
     read_links,
 )
 from privhelper.wireguard import LISTEN_PORT, PEERS, PRIVATE_KEY, PUBLIC_KEY, UserspaceDevice, read_device
-from wesher.faults import Fault
-from wesher.host.processes import list_processes
-from wesher.host.wireguard import Backend
+from wesher.common.host.processes import list_processes
+from wesher.common.host.wireguard import Backend
+from wesher.common.wording.faults import Fault
 
 WIREGUARD: Final = "wireguard"
 TUN: Final = "tun"

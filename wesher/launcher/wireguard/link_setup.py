@@ -22,8 +22,8 @@ from privhelper.host_networks import ALIAS
 from privhelper.options import Pinned
 from privhelper.rtnetlink import MAIN_TABLE
 from privhelper.wireguard import UserspaceDevice
-from wesher.faults import Fault
-from wesher.host.wireguard import Backend
+from wesher.common.host.wireguard import Backend
+from wesher.common.wording.faults import Fault
 from wesher.launcher.wireguard.link import WIREGUARD, WireGuardLink, read_userspace_device
 
 _NO_LINK_LOCAL_ADDRESS: Final = {"attrs": [("AF_INET6", {"attrs": [("IFLA_INET6_ADDR_GEN_MODE", 1)]})]}

@@ -13,9 +13,9 @@ import shlex
 from contextlib import closing
 from typing import Final
 
-from wesher.faults import Diagnosis, Fault
-from wesher.host.addresses import InterfaceKind, InterfaceReader, find_guest_interfaces
-from wesher.host.files import read_text
+from wesher.common.host.addresses import InterfaceKind, InterfaceReader, find_guest_interfaces
+from wesher.common.host.files import read_text
+from wesher.common.wording.faults import Diagnosis, Fault
 
 TRUSTED_GROUP: Final = 7946
 """The administrator's way to add an interface: `ip link set dev NAME group 7946`."""

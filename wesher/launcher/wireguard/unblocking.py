@@ -20,13 +20,13 @@ from privhelper.hosts import make_banner
 from privhelper.netlink import Netlink, attribute, attributes, u32, unpack_int
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
-from wesher.host.running_helper import find_helper, list_hosts_files
-from wesher.host.syscalls import open_pidfd, signal_pidfd
-from wesher.host.users import has_capability
+from wesher.common.host.syscalls import open_pidfd, signal_pidfd
+from wesher.common.host.users import has_capability
+from wesher.common.output.messages import UserError
+from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.launcher.directories import remove_names
 from wesher.launcher.helper_arguments import parse_arguments
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
-from wesher.messages import UserError
 
 _STOP_TIMEOUT_S: Final = 60.0
 """The agent has ten seconds to leave the mesh, after which the helper may have thousands of peers to remove."""

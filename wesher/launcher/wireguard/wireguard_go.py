@@ -22,18 +22,19 @@ from typing import Final, NoReturn
 
 from privhelper.sandbox import NET_ADMIN, drop_privileges
 from privhelper.service_manager import ServiceManager
-from wesher.faults import Fault
-from wesher.host.files import umask
-from wesher.host.processes import list_processes
-from wesher.host.programs import BASE_ENVIRONMENT, run_program
-from wesher.host.release import find_release, is_in_container
-from wesher.host.users import (
+from wesher.common.config.options import SANDBOX_OFF
+from wesher.common.host.files import umask
+from wesher.common.host.processes import list_processes
+from wesher.common.host.programs import BASE_ENVIRONMENT, run_program
+from wesher.common.host.release import find_release, is_in_container
+from wesher.common.host.users import (
     NET_BIND_SERVICE,
     Credentials,
     set_no_new_privs,
     set_parent_death_signal,
     set_resource_limits,
 )
+from wesher.common.wording.faults import Fault
 from wesher.launcher.sandbox import seccomp
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import (
@@ -44,7 +45,6 @@ from wesher.launcher.sandbox.profiles import WIREGUARD_GO_PROFILE
 from wesher.launcher.sockets import read_lowest_unprivileged_port
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, spawn
 from wesher.launcher.wireguard.link import UAPI_DIRECTORY, locate_uapi_socket
-from wesher.options import SANDBOX_OFF
 
 _TUN: Final = "/dev/net/tun"
 _TUN_SYSFS_ENTRY: Final = "/sys/class/misc/tun"
@@ -248,7 +248,7 @@ def _create_tun(interface: str, flags: int) -> int:
 
 def make_taken_error(interface: str) -> LaunchError:
     """Return the error for a link that is in the way. The installer may have started the wireguard-go that has it."""
-    from wesher.host.systemd import find_instance_with_wireguard_go  # noqa: PLC0415 - a good start doesn't need it
+    from wesher.common.service.systemd import find_instance_with_wireguard_go  # noqa: PLC0415 - a good start doesn't need it
 
     instance = find_instance_with_wireguard_go(interface)
     if instance is None:

@@ -11,15 +11,16 @@ from typing import cast
 import pytest
 
 from tests.unit.agent.configs import config
-from wesher.agent.address import advertised, lookup
+from wesher.agent.address import advertised
 from wesher.agent.address.advertised import resolve_contacts
-from wesher.agent.address.lookup import choose_advertised_address, find_fixed_address
-from wesher.host.addresses import InterfaceAddress, InterfaceKind, InterfaceReader
-from wesher.host.bind_address import encode_address
-from wesher.mesh.metadata import MetaFormat
-from wesher.mesh.saved_state import SavedLocalNode, SavedNode, SavedState
-from wesher.options import Contact
-from wesher.swim.endpoint import Endpoint, make_endpoint
+from wesher.common.address import lookup
+from wesher.common.address.bind import encode_address
+from wesher.common.address.lookup import choose_advertised_address, find_fixed_address
+from wesher.common.config.options import Contact
+from wesher.common.host.addresses import InterfaceAddress, InterfaceKind, InterfaceReader
+from wesher.common.metadata.node import MetaFormat
+from wesher.common.state.saved_state import SavedLocalNode, SavedNode, SavedState
+from wesher.common.wire.endpoint import Endpoint, make_endpoint
 
 GUESS = "192.168.1.10"
 ROUTES = {  # each member, and the source address of packets to it

@@ -7,11 +7,11 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from tests.unit.mesh import members
+from tests.unit.agent.mesh import members
 from wesher.agent.address import members as member_addresses
 from wesher.agent.address.members import MemberAddresses
-from wesher.mesh.metadata import AddressClaim, decode, encode
-from wesher.swim.member import Identity
+from wesher.agent.swim.member import Identity
+from wesher.common.metadata.node import AddressClaim, decode, encode
 
 META = decode(members.metadata("b", claim=AddressClaim(0, 1)))
 PUBLIC, FORMER, IPV6 = map(ip_address, ("44.0.0.2", "44.0.0.3", "2a01:4f8::2"))

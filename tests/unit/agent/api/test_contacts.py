@@ -7,9 +7,9 @@ from ipaddress import ip_address
 import pytest
 
 from wesher.agent.api.handlers import MAX_CONTACTS, choose_contacts
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
-from wesher.swim.member import Identity, Member
-from wesher.wire.messages import NodeState
+from wesher.agent.swim.member import Identity, Member
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.common.wire.messages import NodeState
 
 OVERLAY = ip_address("10.59.0.9")
 PUBLIC, PRIVATE = "45.33.32.11", "10.0.1.5"

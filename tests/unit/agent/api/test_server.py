@@ -17,13 +17,13 @@ from typing import Any, ClassVar
 import pytest
 
 from tests.lab import bound
+from wesher.admin.control import client
+from wesher.admin.control.client import ControlSocketError, DaemonNotRunning, get, post
 from wesher.agent.api import server as control
 from wesher.agent.api.server import CommandHandler, ControlServer
-from wesher.control import client
-from wesher.control.client import ControlSocketError, DaemonNotRunning, get, post
-from wesher.control.fields import MemberName
-from wesher.faults import CommandRefused, Fault
-from wesher.text import Name
+from wesher.common.parsing.fields import MemberName
+from wesher.common.wording.faults import CommandRefused, Fault
+from wesher.common.wording.text import Name
 
 ANSWER = {"name": "node-\udcff\n", "size": 3}
 

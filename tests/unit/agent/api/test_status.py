@@ -16,18 +16,18 @@ from tests.unit.agent.owned_node import TOKEN, Other
 from tests.unit.cli import status_answers
 from tests.unit.real_helper import OWNED, OWNER
 from wesher.agent.api import status as report
+from wesher.agent.mesh.ownership import Ownership
+from wesher.agent.mesh.peer_selection import Refusal
+from wesher.agent.mesh.traversal.attempts import RelayReason
+from wesher.agent.swim.member import Member
 from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.agent.tunnels.session import HelperSession
-from wesher.host.wireguard import Backend
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
-from wesher.mesh.ownership import Ownership
-from wesher.mesh.peer_selection import Refusal
-from wesher.mesh.peer_status import PeerStatus
-from wesher.mesh.saved_state import LastState, SavedNode
-from wesher.mesh.traversal.attempts import RelayReason
-from wesher.swim.member import Member
-from wesher.wire.extensions import SignedStatement
-from wesher.wire.messages import NodeState
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.host.wireguard import Backend
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.common.state.saved_state import LastState, SavedNode
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wire.messages import NodeState
 
 NOW, CALENDAR = 1000.0, 1_800_000_000.0
 TODAY = 217_000_000

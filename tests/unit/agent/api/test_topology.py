@@ -13,20 +13,20 @@ import pytest
 
 from privhelper.protocol import Peer
 from tests.unit.agent.known_members import make_node_with_members
-from tests.unit.swim.single_node import sealed
-from tests.unit.swim.virtual_network import START, endpoint
+from tests.unit.agent.swim.single_node import sealed
+from tests.unit.agent.swim.virtual_network import START, endpoint
 from wesher.agent.api import topology
 from wesher.agent.api.topology import MAX_CONCURRENT_QUERIES, TopologyQuery
+from wesher.agent.swim.event import ViewQueryFinished
+from wesher.agent.swim.node import Node
 from wesher.agent.tunnels import reports
 from wesher.agent.tunnels.helper_client import HelperGone
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
-from wesher.mesh.peer_status import PeerStatus
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import ViewQueryFinished
-from wesher.swim.node import Node
-from wesher.swim.view_query import HANDSHAKE_REQUEST
-from wesher.wire.extensions import Handshake, HandshakeReport
-from wesher.wire.messages import Dead, Suspect
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.extensions import Handshake, HandshakeReport
+from wesher.common.wire.messages import Dead, Suspect
+from wesher.common.wire.view_query import HANDSHAKE_REQUEST
 
 
 class Adapter:

@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
+from tests.unit.agent.swim.virtual_network import PORT, START, endpoint
 from tests.unit.cli import graphs
 from tests.unit.cli.shown import read
-from tests.unit.swim.virtual_network import PORT, START, endpoint
+from wesher.admin.control.command_answers import GraphReport
 from wesher.agent.api.topology import MAX_UNKNOWN_NAMES, build_graph
-from wesher.control.command_answers import GraphReport
-from wesher.swim.event import ViewQueryFinished
-from wesher.swim.member import Member
-from wesher.wire.extensions import Handshake
-from wesher.wire.messages import NodeState, PushNodeState
+from wesher.agent.swim.event import ViewQueryFinished
+from wesher.agent.swim.member import Member
+from wesher.common.wire.extensions import Handshake
+from wesher.common.wire.messages import NodeState, PushNodeState
 
 
 def member(name: str, number: int, state: NodeState = NodeState.ALIVE) -> Member:

@@ -1,4 +1,5 @@
-"""Saving revocation sources, and visiting them. tests/unit/mesh/test_revocation_sources.py shows what makes one."""
+"""Saving revocation sources, and visiting them. tests/unit/agent/mesh/test_revocation_sources.py shows what makes
+one."""
 
 from __future__ import annotations
 
@@ -8,11 +9,11 @@ from dataclasses import replace
 from tests.unit.agent.owned_node import Other, OwnedNode, approve_me, in_event_loop, running, wait_until
 from tests.unit.real_helper import OWN_KEY, OWNER, PINNED
 from wesher.agent.keys import revocation_polling as module
-from wesher.mesh.saved_state import RevocationSource
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.event import PushPullFinished, StatementsReceived
-from wesher.swim.io import Connect
-from wesher.wire.messages import NodeState, PushNodeState
+from wesher.agent.swim.event import PushPullFinished, StatementsReceived
+from wesher.agent.swim.io import Connect
+from wesher.common.state.saved_state import RevocationSource
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.messages import NodeState, PushNodeState
 
 DB, THIEF = Other("db", 2), Other("thief", 3)
 

@@ -12,18 +12,18 @@ import pytest
 from tests.lab import bound
 from tests.unit.agent.fake_local_node import Disk, Transport, make_local_node
 from tests.unit.agent.owned_node import OwnedNode, approve_me, in_event_loop
-from tests.unit.swim.single_node import alive
-from tests.unit.swim.virtual_network import START, endpoint, make_node
+from tests.unit.agent.swim.single_node import alive
+from tests.unit.agent.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.events import EventHistory, LogRateLimit
 from wesher.agent.keys import rotation as module
 from wesher.agent.keys.rotation import KeyRotation
-from wesher.faults import CommandRefused
-from wesher.mesh.cluster_keys import UNUSED_KEY_LIFETIME_S, ClusterKeys, fingerprint
-from wesher.mesh.key_holders import KeyHolders
-from wesher.swim.event import KeyRecordReceived
-from wesher.wire.codec import encode
-from wesher.wire.extensions import KeyPhase, KeyRecord
-from wesher.wire.packet import encrypt_packet
+from wesher.agent.mesh.key_holders import KeyHolders
+from wesher.agent.swim.event import KeyRecordReceived
+from wesher.common.state.cluster_keys import UNUSED_KEY_LIFETIME_S, ClusterKeys, fingerprint
+from wesher.common.wire.codec import encode
+from wesher.common.wire.extensions import KeyPhase, KeyRecord
+from wesher.common.wire.packet import encrypt_packet
+from wesher.common.wording.faults import CommandRefused
 
 TODAY = 217_000_000
 DAY = 86_400

@@ -12,10 +12,10 @@ from tests.lab.owner import Owner, as_argument
 from tests.unit.agent.owned_node import ME, TOKEN, Other, OwnedNode, approve_me, in_event_loop, running, wait_until
 from tests.unit.real_helper import OWN_KEY, OWNER, PINNED
 from wesher.agent.keys import statements as module
-from wesher.faults import CommandRefused
-from wesher.mesh.statements import read_advertised_certificate
-from wesher.swim.event import PushPullFinished, StatementsReceived, TurnedAway, UnsignedNodeIgnored
-from wesher.wire.extensions import SignedStatement
+from wesher.agent.swim.event import PushPullFinished, StatementsReceived, TurnedAway, UnsignedNodeIgnored
+from wesher.common.admission.statements import read_advertised_certificate
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wording.faults import CommandRefused
 
 DB, THIEF, WEB = Other("db", 2), Other("thief", 3), Other("web", 4, has_token=True)
 STRANGER = Owner(b"\x07" * 32)
@@ -224,7 +224,7 @@ async def test_the_certificate_of_a_node_that_is_already_a_member_is_not_reporte
 
 @in_event_loop
 async def test_a_flood_of_signed_statements_does_not_push_this_nodes_certificate_out_of_the_state(monkeypatch) -> None:
-    monkeypatch.setattr("wesher.mesh.ownership.MAX_NODES", 3)
+    monkeypatch.setattr("wesher.agent.mesh.ownership.MAX_NODES", 3)
     node = OwnedNode()
     await post(node, *(OWNER.revoke(bytes([number]) * 32) for number in range(100, 105)), approve_me())
     assert len(node.disk.saved.statements) == 3

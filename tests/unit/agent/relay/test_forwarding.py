@@ -8,7 +8,7 @@ from itertools import combinations
 import pytest
 
 from tests.unit.agent.relay_packets import PORT, Fixture, make_data, make_initiation, new_index
-from wesher.swim.endpoint import Endpoint
+from wesher.common.wire.endpoint import Endpoint
 
 KEY = bytes.fromhex("25a426d5707991e2b2ab91279c570ef16eb5882bfdc52a269bcfb6b68bbdd874")
 REAL_INITIATION = bytes.fromhex(

@@ -18,8 +18,8 @@ from tests.unit.agent.relay_packets import Fixture, make_data, make_initiation, 
 from wesher.agent import transport
 from wesher.agent.relay.forwarding import INDEX_LIFETIME_S
 from wesher.agent.relay.queues import BACKLOG_BYTES, MAX_FLOWS
-from wesher.host.addresses import IP_PKTINFO
-from wesher.swim.endpoint import Endpoint
+from wesher.common.host.addresses import IP_PKTINFO
+from wesher.common.wire.endpoint import Endpoint
 
 OWN = ip_address("10.0.0.100")
 TUNNEL, ETHERNET = 7, 2

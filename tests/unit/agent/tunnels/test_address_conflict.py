@@ -23,10 +23,10 @@ from tests.unit.agent.owned_node import (
     wait_until,
 )
 from tests.unit.real_helper import OWNED, OWNER
+from wesher.agent.mesh import own_address
+from wesher.agent.mesh.own_address import MoveBackoff
 from wesher.agent.tunnels.address_conflict import AddressConflictResolver
-from wesher.mesh import own_address
-from wesher.mesh.own_address import MoveBackoff
-from wesher.mesh.statements import read_advertised_certificate
+from wesher.common.admission.statements import read_advertised_certificate
 
 RIVAL = Other("rival", given_address=ME.address)
 STATIC = replace(OWNED, static_addresses=True)  # lets the rival have an address that isn't derived from its name

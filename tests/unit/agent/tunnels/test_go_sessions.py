@@ -9,13 +9,13 @@ import pytest
 
 from privhelper.protocol import Peer
 from tests.unit.agent.fake_local_node import make_session
-from tests.unit.swim.single_node import alive, discard_output, make_node_with, sealed, take_messages
-from tests.unit.swim.virtual_network import START, endpoint
+from tests.unit.agent.swim.single_node import alive, discard_output, make_node_with, sealed, take_messages
+from tests.unit.agent.swim.virtual_network import START, endpoint
+from wesher.agent.swim.event import LocalNodeUpdated
 from wesher.agent.tunnels import go_sessions
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
-from wesher.mesh.peer_status import PeerStatus
-from wesher.swim.event import LocalNodeUpdated
-from wesher.wire.messages import IndirectPing
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.metadata.node import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.common.wire.messages import IndirectPing
 
 
 @pytest.mark.guards("C-95")

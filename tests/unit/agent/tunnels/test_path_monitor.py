@@ -7,19 +7,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.unit.mesh.members import POLICY, hide, member, metadata
-from tests.unit.swim.single_node import make_node_with, sealed
-from tests.unit.swim.virtual_network import START, endpoint
+from tests.unit.agent.mesh.members import POLICY, hide, member, metadata
+from tests.unit.agent.swim.single_node import make_node_with, sealed
+from tests.unit.agent.swim.virtual_network import START, endpoint
 from wesher.agent.dialler import Dialler
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.paths.selection import HIGHER_KEY_PATH_DELAY_S
+from wesher.agent.mesh.peer_selection import select_peers
+from wesher.agent.swim.member import Member
 from wesher.agent.tunnels import path_monitor
 from wesher.agent.tunnels.path_monitor import SUSPECT_RELAY_S, PathMonitor
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import RELAY_FLAG, AddressClaim
-from wesher.mesh.paths import HIGHER_KEY_PATH_DELAY_S
-from wesher.mesh.peer_selection import select_peers
-from wesher.mesh.peer_status import PeerStatus
-from wesher.swim.member import Member
-from wesher.wire.messages import Suspect
+from wesher.common.host.peer_status import PeerStatus
+from wesher.common.metadata.node import RELAY_FLAG, AddressClaim
+from wesher.common.wire.messages import Suspect
 
 
 def make_relay(name: str) -> Member:

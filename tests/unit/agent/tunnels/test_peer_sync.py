@@ -21,26 +21,26 @@ from hypothesis import strategies as st
 from privhelper.addressing import Address, derive
 from privhelper.protocol import Op, Peer
 from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
+from tests.unit.agent.mesh.members import NET, POLICY, hide, key, member, metadata
 from tests.unit.agent.owned_node import running
 from tests.unit.agent.relay_packets import make_initiation, new_index
-from tests.unit.mesh.members import NET, POLICY, hide, key, member, metadata
 from tests.unit.real_helper import DirectClient, Helper
 from tests.unit.steps import counting_steps
 from tests.unit.virtual_time import TURN_S, in_virtual_time
+from wesher.agent.mesh.known_nodes import KnownNodes
+from wesher.agent.mesh.peer_selection import Refusal, make_refusal, select_peers
+from wesher.agent.mesh.retention import RetainedPeers
 from wesher.agent.relay.forwarding import PacketRelay
+from wesher.agent.swim.member import Identity, Member
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels import peer_sync
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.peer_sync import AUDIT_INTERVAL_S, MAX_OVERLAPS, RETRY_INTERVAL_S, PeerSync
-from wesher.faults import Fault
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import RELAY_FLAG, AddressClaim
-from wesher.mesh.peer_selection import Refusal, make_refusal, select_peers
-from wesher.mesh.retention import RetainedPeers
-from wesher.swim.endpoint import Endpoint
-from wesher.swim.member import Identity, Member
-from wesher.swim.timing import MAX_DEFERRAL_S
-from wesher.wire.messages import NodeState
+from wesher.common.config.timing import MAX_DEFERRAL_S
+from wesher.common.metadata.node import RELAY_FLAG, AddressClaim
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.messages import NodeState
+from wesher.common.wording.faults import Fault
 
 MOMENT_S = 0.01
 NAMES_WRITTEN_S = MAX_DEFERRAL_S + 2

@@ -61,7 +61,7 @@ def test_the_limits_cannot_be_raised_again() -> None:
     output = run_in_child(
         """
         import resource
-        from wesher.host.users import set_resource_limits
+        from wesher.common.host.users import set_resource_limits
         set_resource_limits(32)
         names = ("NOFILE", "NPROC", "CORE", "MEMLOCK", "MSGQUEUE")
         print([resource.getrlimit(getattr(resource, "RLIMIT_" + name)) for name in names])
@@ -76,7 +76,7 @@ def test_a_limit_that_is_already_lower_stays() -> None:
         """
         import resource
         resource.setrlimit(resource.RLIMIT_NOFILE, (20, 20))
-        from wesher.host.users import set_resource_limits
+        from wesher.common.host.users import set_resource_limits
         set_resource_limits(32)
         print(resource.getrlimit(resource.RLIMIT_NOFILE))
         """

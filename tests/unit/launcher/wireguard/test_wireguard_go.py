@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from wesher.host.users import Credentials
+from wesher.common.host.users import Credentials
 from wesher.launcher import launch
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import wireguard_go

@@ -6,13 +6,13 @@ import json
 
 import click
 
-from wesher.bounded_json import to_json
+from wesher.admin.control.command_answers import GraphReport
+from wesher.admin.control.daemon import Daemon
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import render, show_text
 from wesher.cli.troubleshooting.graph.dot import format_graph_as_dot
 from wesher.cli.troubleshooting.graph.text import format_graph_as_text
-from wesher.control.command_answers import GraphReport
-from wesher.control.daemon import Daemon
+from wesher.common.parsing.bounded_json import to_json
 
 
 @click.command()

@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from wesher.admin.control.command_answers import GraphReport
 from wesher.cli.troubleshooting.graph.model import Graph, Pair
-from wesher.control.command_answers import GraphReport
-from wesher.swim.timing import MAX_HANDSHAKE_AGE_S
-from wesher.text import format_duration, shorten
+from wesher.common.config.timing import MAX_HANDSHAKE_AGE_S
+from wesher.common.wording.text import format_duration, shorten
 
 _MAX_LABEL_CHARS: Final = 64
 

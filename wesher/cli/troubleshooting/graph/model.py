@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from wesher.control.command_answers import GraphReport
-from wesher.swim.timing import MAX_HANDSHAKE_AGE_S
-from wesher.text import Name
+from wesher.admin.control.command_answers import GraphReport
+from wesher.common.config.timing import MAX_HANDSHAKE_AGE_S
+from wesher.common.wording.text import Name
 
 ALIVE: Final = "alive"
 SUSPECT: Final = "suspect"

@@ -10,10 +10,21 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from wesher.admin.control.command_answers import GraphReport
 from wesher.cli.troubleshooting.graph.model import ALIVE, SUSPECT, Graph, Pair
-from wesher.control.command_answers import GraphReport
-from wesher.swim.timing import MAX_HANDSHAKE_AGE_S
-from wesher.text import Colour, Line, Name, Span, abbreviate_list, colour_lines, fold, format_duration, shorten, wrap
+from wesher.common.config.timing import MAX_HANDSHAKE_AGE_S
+from wesher.common.wording.text import (
+    Colour,
+    Line,
+    Name,
+    Span,
+    abbreviate_list,
+    colour_lines,
+    fold,
+    format_duration,
+    shorten,
+    wrap,
+)
 
 MAX_MATRIX_MEMBERS: Final = 30
 """As many columns as fit next to the names."""

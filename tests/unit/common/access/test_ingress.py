@@ -1,0 +1,42 @@
+"""How much it matters that another firewall drops what comes out of the tunnels."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.firewalls import make_ingress
+from wesher.common.access.ingress import Severity
+from wesher.common.access.policy import parse_rules
+
+
+@pytest.mark.parametrize(
+    ("tcp", "udp", "rules", "expected"),
+    [
+        ((), (), "", Severity.PROBLEM),
+        ((7946,), (68, 7946, 51820), "web1:22", Severity.PROBLEM),
+        ((), (), "none", None),
+        ((), (), "web1:192.168.7.0/24:443", None),
+        ((22,), (), "", Severity.NOTE),
+        ((), (53,), "", Severity.NOTE),
+        ((22,), (), "admin*", Severity.NOTE),
+        ((22,), (53,), "web1:22+53", None),
+        ((22,), (), "web1:22+5432", Severity.WARNING),
+        ((22, 8000), (), "web1:8000-8001", Severity.WARNING),
+    ],
+)
+def test_the_access_rules_say_what_is_intended(
+    tcp: tuple[int, ...], udp: tuple[int, ...], rules: str, expected: Severity | None
+) -> None:
+    found = dict(make_ingress(tcp, udp).judge(parse_rules(rules), has_owner=True, is_gateway=False))
+    assert next(iter(found), None) is expected
+
+
+def test_a_gateway_need_not_accept_connections_itself() -> None:
+    assert [*dict(make_ingress().judge((), has_owner=True, is_gateway=True))] == [Severity.WARNING]
+
+
+@pytest.mark.parametrize(("rules", "is_exposed"), [("", True), ("*", True), ("web1:22", False)])
+def test_the_form_for_one_port_is_offered_unless_access_rules_protect_the_host(rules: str, is_exposed: bool) -> None:
+    ((_, text),) = make_ingress().judge(parse_rules(rules), has_owner=False, is_gateway=False)
+    assert text.endswith(" sudo ufw allow in on wgoverlay")
+    assert ("ufw allow in on wgoverlay to any port" in text, "allow=none" in text) == (is_exposed, False)

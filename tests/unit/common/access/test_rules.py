@@ -1,0 +1,32 @@
+"""The digest of a node's rules. tests/contract/test_policy.py compares the rest with the kernel."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+from itertools import combinations, product
+
+import pytest
+
+from privhelper.rules import matches_name
+from wesher.common.access.rules import digest_rules
+from wesher.common.config.options import is_open_to, parse_access_rules
+
+NAMES = ("web", "web*", "*", "db1+WEB")
+RULES = [*map("".join, product(NAMES, ("", ":192.168.7.0/24", ":192.168.7.5"), ("", ":22", ":23", ":22-23")))]
+PROBES = [
+    *product(("web", "web1", "db1", "other"), (None, *map(ip_address, ("192.168.7.5", "192.168.7.6"))), (22, 23, 24))
+]
+
+
+@pytest.mark.full
+def test_rules_have_the_same_digest_exactly_if_they_allow_the_same() -> None:
+    found = set()
+    for text in ("none", *RULES, *map(",".join, combinations(RULES, 2))):
+        rules = parse_access_rules(text)
+        passed = tuple(
+            any(matches_name(one.names, name) and is_open_to(one, *target) for one in rules) for name, *target in PROBES
+        )
+        found.add((digest_rules(rules), passed))
+    digests, behaviours = map(set, zip(*found, strict=True))
+    assert len(digests) == len(behaviours) == len(found) > 300
+    assert digest_rules(()) not in digests

@@ -1,0 +1,33 @@
+from __future__ import annotations
+
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.unit.owner.desk import Desk
+from wesher.common.service.running_helper import RunningHelper
+from wesher.owner import process, terminal
+from wesher.owner.local import this_node
+from wesher.owner.remote import connection, session, ssh
+
+
+@pytest.fixture
+def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Desk:
+    """This computer is the node `laptop`, and every wait takes a few rounds."""
+    desk = Desk(tmp_path, capsys)
+    monkeypatch.setattr(ssh, "exchange", desk.network.exchange)
+    monkeypatch.setattr(connection, "exchange", desk.network.exchange)
+    monkeypatch.setattr(terminal, "ask", desk.ask)
+    monkeypatch.setattr(terminal, "read_password", desk.read_password)
+    monkeypatch.setattr(terminal, "has_terminal", lambda: desk.has_terminal)
+    monkeypatch.setattr(this_node, "find_helper", lambda _: RunningHelper(1, {"node-name": "laptop"}))
+    monkeypatch.setattr(this_node, "_list_members", list)
+    monkeypatch.setattr(session, "_RETRY_INTERVAL_S", 0)
+    monkeypatch.setattr(session, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=desk.pauses_s.append))
+    monkeypatch.setattr(
+        "wesher.owner.local.key.run_on_terminal",
+        lambda words: process.exchange([*words, *["-N", ""] * ("-t" in words)]),
+    )
+    return desk

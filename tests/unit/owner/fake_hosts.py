@@ -1,0 +1,347 @@
+"""Hosts for wesher-owner to log in to, behind a stand-in for ssh. The signatures are real.
+
+Like an agent, a host forgets revoked approvals and whatever a former owner has signed, refuses a batch with a foreign
+signature, and shows only one certificate. Gossip only carries statements to those that have no login.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import shlex
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from typing import Any, Final
+
+from nacl.public import PrivateKey
+
+from privhelper.addressing import Address, Network, derive
+from privhelper.owner import is_signed
+from wesher.common.access import rules as access_rules
+from wesher.common.access.ingress import Ingress
+from wesher.common.access.policy import parse_rules
+from wesher.common.admission.statements import Certificate, Statements
+from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
+from wesher.common.config.changes import parse_changes
+from wesher.common.config.options import describe_value, parse_owners
+from wesher.common.rpc import protocol, rules_reports
+from wesher.common.rpc.key_proof import prove_possession
+from wesher.common.rpc.protocol import Applicant, Done, Facts, Guest, Member, Refusal, Running
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wording.text import Name
+from wesher.owner.process import Outcome
+
+NET: Final = ip_network("10.70.0.0/16")
+OK: Final = Outcome(0, b"", "")
+TIMED_OUT: Final = Outcome(255, b"", "ssh: connect to host 192.0.2.1 port 22: Connection timed out\r\n")
+WINDOW_TITLE: Final = "\x1b]0;title\a"
+
+_MERGING: Final = threading.Lock()
+_REQUESTS: Final = [kind for kind in vars(protocol).values() if isinstance(kind, type)]
+
+
+def make_key() -> bytes:
+    return secrets.token_bytes(32)
+
+
+@dataclass(eq=False)
+class FakeHost:
+    """`lie` changes its answers to `wesher rpc`. `faults` replace the commands or requests that begin with a text, and
+    may return None to let one through. `log` has those, and `received` all input."""
+
+    hostname: str
+    network: FakeNetwork
+    is_installed: bool = True
+    is_joined: bool = True
+    is_container: bool = False
+    is_hidden: bool = False
+    has_login: bool = True
+    token: str = ""
+    root: int = 10
+    password: str = ""
+    release: str = "1.0.0-1"
+    need: str = "amd64.run"
+    settings: dict[str, str] = field(default_factory=lambda: {"WESHER_OVERLAY_NET": str(NET)})
+    from_file: set[str] = field(default_factory=set)
+    key: bytes = field(default_factory=make_key)
+    gossip_key: bytes = field(default_factory=make_key)
+    next_key: PrivateKey = field(default_factory=PrivateKey.generate)
+    statements: set[SignedStatement] = field(default_factory=set)
+    guests: Sequence[Guest] = ()
+    ingress: Ingress | None = None
+    others: Sequence[Member] = ()
+    lost: set[str] = field(default_factory=set)
+    lie: Callable[[Any], Any] = lambda answer: answer
+    faults: dict[str, Callable[[], Outcome | None]] = field(default_factory=dict)
+    log: list[str] = field(default_factory=list)
+    received: list[bytes] = field(default_factory=list)
+    rules_at_approval: str | None = None
+
+    @property
+    def name(self) -> str:
+        return self.settings.get("WESHER_NODE_NAME") or self.hostname
+
+    @property
+    def net(self) -> Network:
+        return ip_network(self.settings.get("WESHER_OVERLAY_NET", "10.0.0.0/8"))
+
+    @property
+    def owners(self) -> tuple[bytes, ...]:
+        return parse_owners(text) if (text := self.settings.get("WESHER_OWNER")) else ()
+
+    def verify(self, owners: Sequence[bytes]) -> Statements:
+        return Statements(
+            one for one in [*self.statements] if is_signed((*owners,), self.net, one.statement, one.signature)
+        )
+
+    def find_certificate(self, owners: Sequence[bytes]) -> Certificate | None:
+        return next(
+            (one for one in self.verify(owners).certificates if (one.name, one.public_key) == (self.name, self.key)),
+            None,
+        )
+
+    @property
+    def address(self) -> Address:
+        if fixed := self.settings.get("WESHER_ADDRESS"):
+            return ip_address(fixed)
+        certificate = self.find_certificate(self.owners)
+        return certificate.address if certificate else derive(self.net, self.name.encode(), 0)
+
+    @property
+    def signer(self) -> bytes | None:
+        """The owner whose certificate or token it shows."""
+        return next((owner for owner in self.owners if self.token or self.find_certificate([owner])), None)
+
+    def merge(self, statements: Sequence[SignedStatement] = ()) -> None:
+        with _MERGING:
+            self.statements = {*self.statements, *statements}
+            self.statements = {*self.verify(self.owners)}
+
+    def _list_members(self) -> Iterator[Member]:
+        for other in (one for one in self.network.hosts.values() if one is not self and one.is_joined):
+            member = Member(name=Name(other.name), state="alive", address=other.address, public_key=other.key)
+            if other.key in self.verify(self.owners).revoked:
+                yield replace(member, state="revoked")
+            elif (signer := other.signer) in self.owners:
+                yield replace(member, signer=signer, token=Name(other.token) if other.token else None)
+            elif not self.owners or self.settings.get("WESHER_UNSIGNED") == "all":
+                yield member
+        yield from self.others
+
+    def _ask_member(self, name: Name) -> rules_reports.AskedMember:
+        report = None
+        if (other := self.network.hosts.get(name.raw)) and name.raw not in self.lost:
+            rules = tuple(parse_rules(other.settings.get("WESHER_ALLOW", "")))
+            digest, is_wide_open = access_rules.digest_rules(rules), access_rules.is_wide_open(rules)
+            report = rules_reports.ReportedRules(digest=digest, is_wide_open=is_wide_open, owners=other.owners)
+        is_live = any(one.name == name and one.is_live for one in self._list_members())
+        return rules_reports.AskedMember(name=name, is_live=is_live, rules=report)
+
+    def run(self, words: list[str], data: bytes) -> Outcome:
+        self.received.append(data)
+        words = words[2:] if words[:2] == ["env", "LC_ALL=C"] else words
+        if words[:2] == ["sudo", "-kS"]:
+            password, _, data = data.partition(b"\n")
+            if password.decode() != self.password:
+                return Outcome(1, b"", "Sorry, try again.\n")
+        words = words[words.index("env") + 1 :] if "env" in words else words
+        words = words[words.index("wesher") :] if self.is_container and "wesher" in words else words
+        request = protocol.decode(data, *_REQUESTS) if words == ["wesher", "rpc"] else None
+        line = type(request).__name__ if request else "probe" if "id -u" in words[-1] else " ".join(words)
+        self.log.append(line)
+        self.network.log.append((self.hostname, line))
+        for start, fault in self.faults.items():
+            if line.startswith(start) and (outcome := fault()) is not None:
+                return outcome
+        if words[0] == "wesher" and not self.is_installed:
+            return Outcome(127, b"", "env: wesher: No such file or directory\n")
+        if request is not None:
+            return Outcome(0, b"Welcome!\n" + protocol.encode(self.lie(self._answer(request))), "")
+        return Outcome(self.root, b"", "") if line == "probe" else self._run_command(words, data)
+
+    def _run_command(self, words: list[str], data: bytes) -> Outcome:
+        output = ""
+        match words:
+            case ["sh", "-c", script] if "command -v wesher" in script:
+                return Outcome(0 if self.is_installed else 12, b"", "")
+            case ["sh", "-c", script] if "uname" in script:
+                output = "x86_64\n/usr/bin/dpkg\n"
+            case ["sh"] | ["sh", "-ec", *_]:
+                self.is_installed = True
+            case ["systemctl", *_]:
+                self.is_joined = True
+            case ["wesher", "set", *_] if self.is_container:
+                return Outcome(5, b"", "wesher: error: recreate both of wesher's\n")
+            case ["wesher", "set", *changes]:
+                self.settings |= parse_changes([word for word in changes if word != "--force"], self.settings)
+                self.merge()
+            case ["wesher", "invite", "--installer"]:
+                output = "Welcome!\n#!/bin/sh\ntoken=wesher1_x # the member's\n"
+            case ["wesher", "invite", *_]:
+                contacts = (TokenContact(self.name, "192.0.2.1"),)
+                output = "Welcome!\n" + encode_token(
+                    Invitation(bytes(32), contacts, str(self.net), 7946, 51820, "", self.owners)
+                )
+            case ["wesher", "join", _]:
+                token, self.is_joined = decode_token(data.decode()), True
+                self.settings |= {"WESHER_OWNER": describe_value(token.owners), "WESHER_OVERLAY_NET": token.overlay_net}
+            case ["wesher", "leave"]:
+                self.is_joined = False
+            case ["wesher", "upgrade", *step]:
+                output = "".join(f"upgrade {line}\n" for line in self._take_upgrade_step(step))
+        return Outcome(0, output.encode(), "")
+
+    def _take_upgrade_step(self, step: list[str]) -> Iterator[str]:
+        match step:
+            case ["tunnels"]:
+                yield from (f"tunnel {one.name}" for one in self._list_members() if one.name.raw not in self.lost)
+            case ["plan", _] if self.is_container:
+                yield "skip"
+            case ["plan", release]:
+                need = "current" if release == self.release else self.need
+                yield f"{need} {'hidden' if self.is_hidden else 'public'}"
+            case ["start", release]:
+                self.network.trial = release
+            case ["wait"]:
+                yield "ready"
+            case ["keep"]:
+                self.release = self.network.trial
+                yield "done"
+            case ["undo"]:
+                yield "failed"
+
+    def _answer(self, request: Any) -> object:
+        match request:
+            case protocol.GetFacts():
+                return self._describe()
+            case protocol.GetHealth():
+                return protocol.Health(problems=())
+            case protocol.Deliver():
+                if not all(
+                    is_signed(self.owners, self.net, one.statement, one.signature) for one in request.statements
+                ):
+                    return Refusal(text="the signature is not an owner's")
+                for host in (one for one in self.network.hosts.values() if one is self or not one.has_login):
+                    host.merge(request.statements)
+                if self.rules_at_approval is None and self.find_certificate(self.owners):
+                    self.rules_at_approval = self.settings.get("WESHER_ALLOW", "")
+            case protocol.Apply() if request.digest != self._digest:
+                return Refusal(text="its settings have changed")
+            case protocol.Apply() | protocol.Enrol():
+                self.settings |= dict.fromkeys(self.from_file, "") | dict(
+                    (*request.values, *getattr(request, "identity", ()))
+                )
+                self.from_file = {variable for variable, value in request.values if value}
+            case protocol.GetPlan():
+                wanted = dict.fromkeys(self.from_file, "") | dict(request.values)
+                present = (
+                    (one, self.settings.get(one, "")) for one in wanted if self.settings.get(one, "") != wanted[one]
+                )
+                return protocol.Plan(present=(*present,), digest=None if self.is_container else self._digest)
+            case protocol.CheckRename():
+                return protocol.Losses()
+            case protocol.ChangeIdentity():
+                self.settings |= {"WESHER_NODE_NAME": request.name.raw, "WESHER_ADDRESS": str(request.address or "")}
+                self.key, self.next_key = bytes(self.next_key.public_key), PrivateKey.generate()
+                self.merge(request.statements[:2])
+                return protocol.Trying()
+            case protocol.PrepareIdentity():
+                proof = prove_possession(bytes(self.next_key), request.challenge)
+                return protocol.NewKeys(
+                    public_key=bytes(self.next_key.public_key), gossip_key=self.gossip_key, proof=proof
+                )
+            case protocol.GetIdentity():
+                return protocol.Identity(
+                    name=Name(self.name), address=self.address, public_key=self.key if self.owners else None
+                )
+            case protocol.AskMembers():
+                return rules_reports.RulesReports(members=(*map(self._ask_member, request.names),))
+        return Done()
+
+    @property
+    def _digest(self) -> str:
+        return sha256(repr(self.settings).encode()).hexdigest()
+
+    def _describe(self) -> Facts:
+        waiting = (one for one in self.network.hosts.values() if one.is_joined and one.signer not in self.owners)
+        running = Running(
+            net=self.net,
+            owners=self.owners,
+            unsigned=self.settings.get("WESHER_UNSIGNED", ""),
+            allow=self.settings.get("WESHER_ALLOW", ""),
+            public_key=self.key if self.owners else None,
+            gossip_key=self.gossip_key if self.owners else None,
+            address=self.address,
+            is_hidden=self.is_hidden,
+            is_approved=self.find_certificate(self.owners) is not None,
+            members=(*self._list_members(),),
+            applicants=(
+                *(Applicant(name=Name(one.name), public_key=one.key, gossip_key=one.gossip_key) for one in waiting),
+            ),
+            statements=(*self.statements,),
+        )
+        return Facts(
+            version=self.release,
+            name=Name(self.name),
+            is_container=self.is_container,
+            is_member=self.is_joined,
+            settings=(*self.settings.items(),),
+            from_file=(*self.from_file,),
+            guests=(*self.guests,),
+            ingress=self.ingress,
+            running=running if self.is_joined else None,
+        )
+
+    def lie_about_itself(self, **changes: Any) -> None:
+        """Have it report these fields of `Running`."""
+
+        def lie(answer: object) -> object:
+            is_running = isinstance(answer, Facts) and answer.running
+            return replace(answer, running=replace(answer.running, **changes)) if is_running else answer
+
+        self.lie = lie
+
+
+@dataclass(eq=False)
+class FakeNetwork:
+    """`hosts` are by their destinations, and `configurations` are what `ssh -G` says about them."""
+
+    hosts: dict[str, FakeHost] = field(default_factory=dict)
+    configurations: dict[str, str] = field(default_factory=dict)
+    log: list[tuple[str, str]] = field(default_factory=list)
+    calls: list[tuple[Sequence[str], dict[str, Any]]] = field(default_factory=list)
+    trial: str = ""
+
+    def exchange(self, command: Sequence[str], data: bytes = b"", _timeout_s: float = 0, **options: Any) -> Outcome:
+        self.calls.append((command, options))
+        if command[0] != "ssh":
+            return self.hosts["local"].run([*command], data)
+        destination = command[command.index("--") + 1]
+        if "-G" in command:
+            return Outcome(0, self.configurations.get(destination, f"hostname {destination}\n").encode(), "")
+        socket = Path(next(word for word in command if word.startswith("-oControlPath=")).partition("=")[2])
+        if "-Oexit" in command:
+            socket.unlink()
+            return OK
+        if destination not in self.hosts:
+            return TIMED_OUT
+        was_open = socket.exists()
+        socket.touch()
+        if "-fN" in command:
+            return OK
+        _, _, frame, _, *words = shlex.split(command[-1])
+        done = self.hosts[destination].run(words, data)
+        if done.status == 255:
+            if not was_open:
+                socket.unlink()
+            return done
+        begin, end = re.findall(r"mark ([\w-]+)", frame)
+        before, after = f"{WINDOW_TITLE}{begin}\n", f"{end}\n{WINDOW_TITLE}"
+        return Outcome(done.status, before.encode() + done.output + after.encode(), before + done.errors + after)
+
+    def list_hosts_that_ran(self, start: str) -> list[str]:
+        return [name for name, line in self.log if line.startswith(start)]

@@ -1,0 +1,1 @@
+"""Signing for a mesh with the owner's SSH key."""

@@ -1,0 +1,40 @@
+"""Whose fault it is that a tunnel runs over TCP (agent/relay/carriers.py), for `wesher status --check` and `why`.
+
+TCP gets a laptop out of a network that blocks UDP, which is nothing to report. But it would just as well hide that a
+relay's UDP ports are closed, and only other tunnels can tell the two apart:
+
+    seen from          evidence                                        verdict
+    the hidden node    its own UDP reaches another node                the relay's ports are closed
+                       another hidden node's UDP reaches the relay     this network blocks UDP, so no fault
+                       neither                                         it may be either
+    the relay          it has a tunnel over UDP                        left to the hidden node
+                       it has none                                     it may be either
+"""
+
+from __future__ import annotations
+
+from wesher.admin.control.answers import ListedPeer, NodeStatus
+from wesher.admin.diagnosis.health import SESSION_LIFETIME_S
+from wesher.common.wire.endpoint import is_private
+from wesher.common.wording.text import Name
+
+
+def list_carried(status: NodeStatus) -> list[ListedPeer]:
+    """Return the live peers whose own tunnels run over TCP."""
+    return [peer for peer in status.peers if peer.is_carried and peer.state == "alive"]
+
+
+def find_udp_peer(status: NodeStatus, carried: ListedPeer) -> Name | None:
+    """Return a peer whose tunnel shows that this node's UDP gets as far as the `carried` one. A neighbour's says
+    nothing about the Internet."""
+    is_near = carried.endpoint is not None and is_private(carried.endpoint)
+
+    def is_proof(peer: ListedPeer) -> bool:
+        is_fresh = peer.last_handshake_s is not None and peer.last_handshake_s <= SESSION_LIFETIME_S
+        is_answering = peer.state == "alive" and peer.rtt_ms is not None and not peer.missed_pings
+        # A tunnel between public nodes may be idle for days, but their gossip is UDP too.
+        is_working = is_answering and (is_fresh or not (peer.is_hidden or status.node.hidden))
+        is_udp = peer.path == "direct" and not peer.is_carried
+        return is_udp and is_working and peer.endpoint is not None and (is_near or not is_private(peer.endpoint))
+
+    return next((peer.name for peer in status.peers if is_proof(peer)), None)

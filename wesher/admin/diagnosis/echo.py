@@ -1,0 +1,115 @@
+"""Send ICMP echo requests (RFC 792, RFC 4443), so that a diagnosis doesn't depend on which ping(8) the host has.
+
+Many hosts only let root ping, so root does it for a reader. It can't lend it the socket instead, because a raw socket
+can send any packet, from any address.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import struct
+import time
+from contextlib import suppress
+from functools import partial
+from ipaddress import IPv4Address, IPv6Address
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Address
+from wesher.common.host.reader import delegate, delegate_with_record
+
+
+class _Icmp(NamedTuple):
+    family: int
+    protocol: int
+    request_type: int
+    reply_type: int
+    ip_header_bytes: int
+    do_not_fragment: tuple[int, int, int]
+    """MTU_DISCOVER = PMTUDISC_PROBE, which Python has no names for. It ignores the smaller MTU of a relayed route."""
+
+
+_ICMP: Final = {
+    4: _Icmp(socket.AF_INET, socket.IPPROTO_ICMP, 8, 0, 20, (socket.IPPROTO_IP, 10, 3)),
+    6: _Icmp(socket.AF_INET6, socket.IPPROTO_ICMPV6, 128, 129, 40, (socket.IPPROTO_IPV6, 23, 3)),
+}
+
+_HEADER: Final = struct.Struct("!BxHHH")  # type, checksum, identifier, sequence number
+_REQUEST: Final = struct.Struct("!?16sHH")  # is IPv6, address, packet size, timeout in milliseconds
+_SMALL_PACKET_BYTES: Final = 84
+_MAX_PACKET_BYTES: Final = 0xFFFF
+_TIMEOUT_S: Final = 3.0  # an idle tunnel needs a handshake first, which a single lost packet delays
+_INTERVAL_S: Final = 0.4
+
+
+def measure_round_trip(
+    address: Address, packet_bytes: int | None = None, timeout_s: float = _TIMEOUT_S
+) -> float | None:
+    """Ping `address` with unfragmented IP packets of `packet_bytes`, and return the round-trip time in milliseconds.
+    Return None if there is no answer, or if this process may not send echo requests."""
+    size = min(packet_bytes or _SMALL_PACKET_BYTES, _MAX_PACKET_BYTES)
+    return _ping(_REQUEST.pack(address.version == 6, address.packed, size, round(timeout_s * 1000)))
+
+
+@partial(delegate_with_record, is_slow=True)
+def _ping(record: bytes) -> float | None:
+    is_ipv6, packed, packet_bytes, timeout_ms = _REQUEST.unpack(record)
+    address = IPv6Address(packed) if is_ipv6 else IPv4Address(packed[:4])
+    icmp, times_ms = _ICMP[address.version], list[float]()
+    payload_bytes = packet_bytes - icmp.ip_header_bytes - _HEADER.size
+    sent_at: dict[bytes, float] = {}  # by payload, which is random and so identifies the reply
+    with suppress(OSError), _open_socket(icmp) as sock:
+        sock.setsockopt(*icmp.do_not_fragment)
+        sock.connect((str(address), 0))
+        now = due = time.monotonic()
+        deadline = now + timeout_ms / 1000
+        while now < deadline and len(times_ms) < 2:  # the first packet may have waited for the handshake
+            with suppress(OSError):  # an ICMP error or this host's firewall; the next packet may fare better
+                if now >= due:
+                    payload, due = os.urandom(payload_bytes), now + _INTERVAL_S
+                    request = _make_request(icmp, len(sent_at), payload)
+                    sent_at[payload] = time.monotonic()
+                    sock.send(request, socket.MSG_DONTWAIT)
+                if select.select([sock], [], [], min(due, deadline) - now)[0]:
+                    # A raw IPv4 socket includes the IP header, so count from the end.
+                    reply = sock.recv(1 << 16, socket.MSG_DONTWAIT)[-_HEADER.size - payload_bytes :]
+                    if reply[_HEADER.size :] in sent_at and reply[0] == icmp.reply_type:
+                        times_ms.append((time.monotonic() - sent_at[reply[_HEADER.size :]]) * 1000)
+            now = time.monotonic()
+    return times_ms[-1] if times_ms else None
+
+
+def can_ping(address: Address) -> bool:
+    """Return whether this process may send echo requests. If not, silence says nothing about `address`."""
+    return address.version in _list_usable_versions()
+
+
+@delegate
+def _list_usable_versions() -> list[int]:
+    usable = []
+    for version, icmp in _ICMP.items():
+        with suppress(OSError), _open_socket(icmp):
+            usable.append(version)
+    return usable
+
+
+@delegate
+def describe_ping_ban() -> str:
+    return f"group {os.getegid()} may not send pings here (see net.ipv4.ping_group_range)"
+
+
+def _open_socket(icmp: _Icmp) -> socket.socket:
+    """Open a ping socket if net.ipv4.ping_group_range allows it, or else a raw one, which takes CAP_NET_RAW."""
+    try:
+        return socket.socket(icmp.family, socket.SOCK_DGRAM, icmp.protocol)
+    except OSError:
+        return socket.socket(icmp.family, socket.SOCK_RAW, icmp.protocol)
+
+
+def _make_request(icmp: _Icmp, sequence: int, payload: bytes) -> bytes:
+    """The checksum (RFC 1071) only matters to a raw IPv4 socket. For the others, the kernel computes its own."""
+    identifier = os.getpid() & 0xFFFF
+    words = _HEADER.pack(icmp.request_type, 0, identifier, sequence) + payload + bytes(len(payload) % 2)
+    checksum = -int.from_bytes(words) % 0xFFFF  # a number and the sum of its 16-bit words are equal modulo 0xFFFF
+    return _HEADER.pack(icmp.request_type, checksum, identifier, sequence) + payload

@@ -1,0 +1,30 @@
+"""Find out whether wesher-block.service failed during this boot.
+
+The unit's state doesn't tell, because it runs again whenever the agent starts. So it leaves a file in /run, which names
+the mount that it couldn't wait for, or else is empty.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+
+from wesher.common.host.files import read_text
+from wesher.common.service.instance import Instance
+from wesher.common.service.running_helper import find_helper_service
+from wesher.common.wording.faults import Diagnosis, Fault
+
+
+def find_blocking_failure(interface: str) -> Iterator[Diagnosis]:
+    service = find_helper_service(interface)
+    unit = Instance(service.partition("@")[2]).get_unit("block")
+    path, directory = f"/run/{unit}.failed", ""
+    if not service or not os.path.exists(path):
+        return
+    with suppress(PermissionError):
+        directory = read_text(path).strip()
+    if directory:
+        yield Fault.MOUNTED_TOO_LATE(directory=directory, path=path)
+    else:
+        yield Fault.NOT_BLOCKED_AT_BOOT(unit=unit, path=path)

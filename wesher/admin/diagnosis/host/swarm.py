@@ -1,0 +1,38 @@
+"""Detect that wesher has the port that Docker Swarm needs.
+
+Both gossip on memberlist's default port, and Swarm's can't be changed. If it is taken, Docker only says so in its log,
+while `docker swarm init` and `docker swarm join` report success.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from wesher.common.host.files import read_text
+from wesher.common.wording.faults import Diagnosis, Fault
+
+_SWARM_PORT: Final = 7946
+
+
+def is_in_swarm() -> bool:
+    """Only root can tell. Asking Docker instead of looking at its files would start it if it is socket-activated."""
+    try:
+        data_root = json.loads(read_text("/etc/docker/daemon.json"))["data-root"]
+    except (OSError, ValueError, KeyError, TypeError):
+        data_root = "/var/lib/docker"
+    return os.path.exists(f"{data_root}/swarm/docker-state.json")
+
+
+def find_swarm_conflict(cluster_port: int) -> Iterator[Diagnosis]:
+    """Yield the fault for a host in a swarm, unless the agent is bound to one address, which leaves Swarm the rest."""
+    if cluster_port == _SWARM_PORT and _is_bound_to_all_addresses(cluster_port):
+        yield Fault.SWARM_PORT_TAKEN(port=cluster_port)
+
+
+def _is_bound_to_all_addresses(port: int) -> bool:
+    sockets = read_text("/proc/net/tcp") + read_text("/proc/net/tcp6")
+    return re.search(rf"(?m)^ *\d+: 0+:{port:04X} ", sockets) is not None

@@ -1,0 +1,437 @@
+"""Probe the path to a node outside the tunnel: over TCP, over UDP in both directions, and with full-size packets.
+
+A probe is a memberlist ping without a node name. Every node with the cluster key answers it, Go nodes included, and it
+reveals nothing about the sender, so a host can probe before it has joined (docs/internals/memberlist-protocol.md,
+1.10). There are four kinds, and an answer to each shows something else:
+
+    over TCP                      The TCP port is open there, and the cluster key is right.
+    from any UDP port             The UDP port is open there. A firewall here lets the answer in as a reply.
+    with our gossip port as       The UDP port is open here too, because a stateful firewall doesn't see this answer as
+    the reply address             a reply. We have to listen on the port, so it must be free.
+    padded, never fragmented      The path carries packets of this size. Nodes skip the unknown field.
+
+The third kind is inconclusive if the node replies to the source port anyway, as it does if it has memberlist before 0.2
+or sees this host at another address. Broadcasts that ride on an answer are dropped, since nodes send each several
+times.
+
+If this node would ask others for its address (mesh/nat.py), the probe asks too. The other node then connects back and
+pings this one by name, and while no daemon is running, `OwnPort` answers in its place. Go nodes ignore the question.
+"""
+
+from __future__ import annotations
+
+import errno
+import secrets
+import select
+import socket
+import threading
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from types import TracebackType
+from typing import Final, Self
+
+from wesher.admin.control.command_answers import ErrorNumber
+from wesher.common.parsing.fields import Address, GossipAddress
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.errors import Reason, WireError
+from wesher.common.wire.extensions import AddressRequest
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.knock import DoorAnswer, is_door_answer
+from wesher.common.wire.limits import MAX_DATAGRAM_BYTES, NONCE_SIZE
+from wesher.common.wire.messages import (
+    RATE_LIMIT_ERROR_TEXT,
+    Ack,
+    ErrorReply,
+    MessageType,
+    Ping,
+    PushPull,
+    StreamMessage,
+)
+from wesher.common.wire.packet import decrypt_packet, encrypt_packet
+from wesher.common.wire.stream import StreamReader, encrypt_stream
+from wesher.common.wire.structs import write_struct
+from wesher.common.wire.view_query import CALLBACK_TIMEOUT_S, make_view_query, read_address_report
+from wesher.launcher.sockets import bind
+
+_REQUEST_TIMEOUT_S: Final = 1.0  # for receiving a whole ping at our own port
+
+TCP_TIMEOUT_S: Final = 2.0  # for connecting to any address of one name, and again for the answer
+
+MAX_UDP_ATTEMPTS: Final = 3  # per kind of probe
+
+UDP_RETRY_INTERVAL_S: Final = 0.4
+
+PORT_UNREACHABLE_TIMEOUT_S: Final = 0.2  # for the ICMP error that a closed port returns
+
+_COMMON_PACKET_SIZES: Final = (
+    *(1500, 1492, 1480, 1460, 1440, 1420, 1400, 1380, 1360, 1320, 1280, 1200, 1100, 1000, 800, 656),
+)
+"""The sizes to try, in bytes, if the path MTU is too small and no router reports it: those of Ethernet, PPPoE and
+various tunnels, the IPv6 minimum of 1280, and some smaller ones."""
+
+# The bytes that WireGuard adds to a packet (header, counter, tag), and those of the UDP and IP headers.
+_WIREGUARD_OVERHEAD_BYTES: Final = 32
+_IP_UDP_HEADER_BYTES: Final = {4: 28, 6: 48}
+
+# From ip(7) and ipv6(7). The first refuses datagrams larger than the known path MTU. The second reads that MTU.
+_DO_NOT_FRAGMENT: Final = {4: (socket.IPPROTO_IP, 10, 2), 6: (socket.IPPROTO_IPV6, 23, 2)}
+_PATH_MTU_OPTION: Final = {4: (socket.IPPROTO_IP, 14), 6: (socket.IPPROTO_IPV6, 24)}
+
+
+class OtherClusterKey(Exception):
+    """The answer is a well-formed encrypted message that none of our keys decrypts. A node sends one when it can't read
+    a request, and nothing else counts as evidence that the keys differ."""
+
+
+def compute_packet_size(overlay_mtu: int, version: int) -> int:
+    """Return the size of the largest packet, in bytes, that a tunnel with `overlay_mtu` sends over IPv4 or IPv6."""
+    return overlay_mtu + _WIREGUARD_OVERHEAD_BYTES + _IP_UDP_HEADER_BYTES[version]
+
+
+def compute_overlay_mtu(packet_bytes: int, version: int) -> int:
+    """Return the MTU of a tunnel whose largest packets have `packet_bytes` on the wire."""
+    return packet_bytes - _WIREGUARD_OVERHEAD_BYTES - _IP_UDP_HEADER_BYTES[version]
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointResult:
+    """What the probes of one endpoint have shown. A field is None if it was untested or inconclusive."""
+
+    endpoint: GossipAddress
+    tcp_errno: ErrorNumber  # why TCP failed, or 0
+    has_cluster_key: bool | None = None  # False if a node answers over TCP, but with another key
+    is_udp_answered: bool | None = None
+    is_own_port_reached: bool | None = None  # the node's datagrams reach our gossip port
+    max_packet_bytes: int | None = None  # the path MTU, up to the size that the tunnels need
+    is_wireguard_port_closed: bool = False  # the other host reports this by ICMP
+    own_ip: Address | None = None  # this host's address as the node sees it
+    is_own_ip_reached: bool | None = None  # the node can connect back to that address
+    is_foreign: bool = False  # something accepts the connection, but doesn't answer as a node would
+
+    @property
+    def is_node(self) -> bool:
+        """Whether a node of this mesh answers over TCP. Without a key, whatever accepts the connection counts."""
+        return not self.tcp_errno and not self.is_foreign and self.has_cluster_key is not False
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeSettings:
+    """The settings of the running node, or of one that would start with the options being checked."""
+
+    keys: tuple[bytes, ...]  # the primary key first; without a key no ping is sent
+    bind_addr: IPv4Address | IPv6Address
+    advertised_addr: IPv4Address | IPv6Address | None  # None if it depends on the hosts in --join
+    gossip_port: int
+    wireguard_port: int
+    overlay_mtu: int
+    node_name: str = ""  # empty if this node does not ask others for its address
+    interface: str = ""  # the mesh's, whose lines in the hosts file don't say where a contact is
+
+
+class OwnPort:
+    """Holds this host's gossip port for the duration of a `with` block, and answers TCP pings for the node `name`.
+
+    `udp` is None if the port can't be bound, or if there are no `keys` to read pings with. `is_answering` tells whether
+    pings are answered at all, by this object or by a daemon that already has the port.
+    """
+
+    def __init__(self, address: IPv4Address | IPv6Address, port: int, name: str, keys: Sequence[bytes]) -> None:
+        self.udp: socket.socket | None = None
+        self._tcp: socket.socket | None = None
+        self._name = name
+        self._keys = keys
+        self._thread = threading.Thread(target=self._answer_pings, daemon=True)
+        self.is_answering = bool(keys)
+        try:
+            if keys:
+                self.udp, self._tcp = bind(address, port)
+        except OSError as error:
+            self.is_answering = error.errno == errno.EADDRINUSE
+
+    def __enter__(self) -> Self:
+        if self._tcp is not None:
+            self._tcp.setblocking(True)
+            self._thread.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._tcp is not None and self.udp is not None:
+            self._tcp.shutdown(socket.SHUT_RDWR)  # interrupts accept(2)
+            self._thread.join(_REQUEST_TIMEOUT_S)
+            self._tcp.close()
+            self.udp.close()
+
+    def _answer_pings(self) -> None:
+        with suppress(OSError):
+            while self._tcp is not None:
+                stream, _ = self._tcp.accept()
+                with stream, suppress(OSError, WireError):
+                    self._answer_ping(stream, time.monotonic() + _REQUEST_TIMEOUT_S)
+
+    def _answer_ping(self, stream: socket.socket, deadline: float) -> None:
+        keyring = Keyring(self._keys)
+        reader, request = StreamReader(keyring), None
+        while request is None and (left := deadline - time.monotonic()) > 0:
+            stream.settimeout(left)
+            request = reader.feed(stream.recv(MAX_DATAGRAM_BYTES))
+        if isinstance(request, Ping) and request.node == self._name:
+            answer = encode(Ack(request.seq_no))
+            stream.sendall(encrypt_stream(answer, keyring, secrets.token_bytes(NONCE_SIZE), key=reader.key))
+
+
+class EndpointProbe:
+    """Sends probes with fixed settings. Several threads can share one."""
+
+    def __init__(self, settings: ProbeSettings, own_port: OwnPort) -> None:
+        self._settings = settings
+        self._own_port = own_port
+        self._keyring = Keyring(settings.keys) if settings.keys else None
+        self._own_port_lock = threading.Lock()
+
+    def probe_endpoints(self, endpoints: Sequence[Endpoint]) -> list[EndpointResult]:
+        """Try the endpoints of one name over TCP until a node answers, and run the other probes on that one. Return a
+        result for each endpoint tried. If no connection succeeds, still try UDP on the first two."""
+        deadline = time.monotonic() + TCP_TIMEOUT_S
+        tried: list[EndpointResult] = []
+        for endpoint in endpoints:
+            result = self._probe_tcp(endpoint, deadline)
+            if result.is_node:
+                return [*tried, self._probe_udp(self._ask_for_own_address(result))]
+            tried.append(result)
+        if self._keyring is not None and all(result.tcp_errno for result in tried):
+            tried = [self._probe_udp(result) for result in tried[:2]] + tried[2:]
+        return tried
+
+    # --- TCP
+
+    def _probe_tcp(self, endpoint: Endpoint, deadline: float) -> EndpointResult:
+        """Connect and, if we have a key, send a ping, whose answer shows whether this is a node with our key."""
+        try:
+            stream = socket.create_connection((str(endpoint.ip), endpoint.port), timeout=_timeout_until(deadline))
+        except OSError as error:
+            return EndpointResult(endpoint, error.errno or errno.ETIMEDOUT)
+        with stream:
+            if self._keyring is None:
+                return EndpointResult(endpoint, 0)
+            number, answer = _new_sequence_number(), None
+            try:
+                with suppress(OSError):
+                    answer = exchange(stream, Ping(number, ""), self._keyring, time.monotonic() + TCP_TIMEOUT_S)
+            except OtherClusterKey:
+                return EndpointResult(endpoint, 0, has_cluster_key=False)
+        if isinstance(answer, ErrorReply):  # unless it rate-limits this host, the node has only one of our older keys
+            return EndpointResult(endpoint, 0, has_cluster_key=answer.error == RATE_LIMIT_ERROR_TEXT)
+        if isinstance(answer, Ack) and answer.seq_no == number:
+            return EndpointResult(endpoint, 0, has_cluster_key=True)
+        return EndpointResult(endpoint, 0, is_foreign=True)
+
+    def _ask_for_own_address(self, reached: EndpointResult) -> EndpointResult:
+        """Return `reached` plus our address as the node sees it and whether it can connect back, if it tells us."""
+        name, answer = self._settings.node_name, None
+        if name and self._keyring is not None and self._own_port.is_answering:
+            request = make_view_query(AddressRequest(reached.endpoint.ip, name))
+            with (
+                suppress(OSError, OtherClusterKey),
+                socket.create_connection((str(reached.endpoint.ip), reached.endpoint.port), TCP_TIMEOUT_S) as stream,
+            ):
+                answer = exchange(stream, request, self._keyring, time.monotonic() + CALLBACK_TIMEOUT_S)
+        report = read_address_report(answer) if isinstance(answer, PushPull) else None
+        return (
+            reached if report is None else replace(reached, own_ip=report.source, is_own_ip_reached=report.is_reached)
+        )
+
+    # --- UDP
+
+    def _probe_udp(self, reached: EndpointResult) -> EndpointResult:
+        """Return `reached` plus the UDP results: gossip in both directions, the path MTU and the WireGuard port."""
+        endpoint = reached.endpoint
+        wanted = compute_packet_size(self._settings.overlay_mtu, endpoint.ip.version)
+        try:
+            with _open_connected_udp(endpoint) as udp:
+                answered = None if self._keyring is None else self._ping(udp) is not None
+                if not answered:
+                    path_mtu = min(_read_path_mtu(udp, endpoint), wanted)
+                    return replace(reached, is_udp_answered=answered, max_packet_bytes=path_mtu)
+                return replace(
+                    reached,
+                    is_udp_answered=True,
+                    is_own_port_reached=self._probe_own_port(udp, reached),
+                    max_packet_bytes=self._measure_max_packet(udp, endpoint, wanted),
+                    is_wireguard_port_closed=_probe_if_closed(Endpoint(endpoint.ip, self._settings.wireguard_port)),
+                )
+        except OSError:  # no route for a datagram: TCP has failed for the same reason
+            return reached
+
+    def _ping(
+        self,
+        udp: socket.socket,
+        size: int = 0,
+        source: tuple[bytes, int] = (b"", 0),
+        others: Sequence[socket.socket] = (),
+    ) -> socket.socket | None:
+        """Send a ping, optionally padded to `size` bytes, and return the socket that gets the answer: `udp`, or one of
+        `others` if `source` names its address. Return None without an answer. Raises OSError if it is too large."""
+        numbers: set[int] = set()
+        for _ in range(MAX_UDP_ATTEMPTS):
+            number = _new_sequence_number()
+            numbers.add(number)
+            try:
+                udp.send(self._make_encrypted_ping(number, source, size))
+            except OSError as error:  # left over from an earlier datagram, so carry on
+                if error.errno == errno.EMSGSIZE:
+                    raise
+            for _, receiver in self._receive_acks([*others, udp], numbers, UDP_RETRY_INTERVAL_S):
+                return receiver
+        return None
+
+    def _probe_own_port(self, udp: socket.socket, reached: EndpointResult) -> bool | None:
+        """Ping with our gossip port as the reply address, and return whether the answer arrives there. Return None if
+        this cannot be tried, or if the node only replies to the source port."""
+        ours, own = self._own_port.udp, ip_address(udp.getsockname()[0].partition("%")[0])
+        if ours is None or self._settings.advertised_addr not in (None, own):
+            return None  # a NAT may be in between, so other nodes send to another address
+        if reached.is_own_ip_reached is False:
+            return None if reached.own_ip != own else False
+        source = (reached.own_ip or own).packed, self._settings.gossip_port
+        with self._own_port_lock:
+            receiver = self._ping(udp, source=source, others=[ours])
+        return None if receiver is udp else receiver is ours
+
+    def _measure_max_packet(self, udp: socket.socket, endpoint: Endpoint, wanted: int) -> int | None:
+        """Return the path MTU in bytes, up to `wanted`, or None if it cannot be determined."""
+        headers = _IP_UDP_HEADER_BYTES[endpoint.ip.version]
+        try:
+            if _read_path_mtu(udp, endpoint) >= wanted and self._ping(udp, wanted - headers):
+                return wanted
+        except OSError as error:  # a router has reported its limit, or this host has a lower one
+            if error.errno != errno.EMSGSIZE:
+                raise
+        known = min(_read_path_mtu(udp, endpoint), wanted - 1)
+        answered = self._find_answered_sizes(
+            udp, [known, *(size for size in _COMMON_PACKET_SIZES if size < known)], headers
+        )
+        return max(answered, default=known if known < wanted - 1 else None)
+
+    def _find_answered_sizes(self, udp: socket.socket, sizes: Collection[int], headers: int) -> set[int]:
+        """Send a ping of each packet size at once, and return the answered sizes. If there are none, try again."""
+        sent: dict[int, int] = {}
+        for _ in range(MAX_UDP_ATTEMPTS):
+            for size in sizes:
+                number = _new_sequence_number()
+                try:
+                    udp.send(self._make_encrypted_ping(number, size=size - headers))
+                except OSError:
+                    continue
+                sent[number] = size
+            answered = {
+                sent[number] for number, _ in self._receive_acks([udp], sent.keys(), UDP_RETRY_INTERVAL_S, every=True)
+            }
+            if answered:
+                return answered
+        return set()
+
+    def _make_encrypted_ping(self, number: int, source: tuple[bytes, int] = (b"", 0), size: int = 0) -> bytes:
+        assert self._keyring is not None  # noqa: S101 - the caller checks this
+        if not size:
+            return encrypt_packet([encode(Ping(number, "", *source))], self._keyring, _new_nonce())
+        bare = len(encrypt_packet([_encode_padded_ping(number, 256)], self._keyring, _new_nonce())) - 256
+        return encrypt_packet([_encode_padded_ping(number, size - bare)], self._keyring, _new_nonce())
+
+    def _receive_acks(
+        self, sockets: Sequence[socket.socket], numbers: Collection[int], within: float, *, every: bool = False
+    ) -> Iterator[tuple[int, socket.socket]]:
+        """Yield those of `numbers` that are acknowledged, each with the socket it arrived on, for `within` seconds.
+        Other traffic does not extend that time, but one packet is always read. Stop at the first unless `every` is set.
+        """
+        assert self._keyring is not None  # noqa: S101 - the caller checks this
+        deadline = time.monotonic() + within
+        while True:
+            readable = select.select(sockets, [], [], max(0.0, deadline - time.monotonic()))[0]
+            if not readable:
+                return
+            try:
+                packet = decrypt_packet(readable[0].recv(MAX_DATAGRAM_BYTES, socket.MSG_DONTWAIT), self._keyring)
+            except (OSError, WireError):  # the error of an earlier datagram, or a stranger's packet
+                packet = None
+            for message in packet.messages if packet is not None else ():
+                if isinstance(message, Ack) and message.seq_no in numbers:
+                    yield message.seq_no, readable[0]
+                    if not every:
+                        return
+            if time.monotonic() >= deadline:
+                return
+
+
+def exchange(
+    stream: socket.socket, request: Ping | PushPull, keyring: Keyring, deadline: float
+) -> StreamMessage | DoorAnswer | None:
+    """Send a request over TCP and return the answer, or None if the other side doesn't speak the gossip protocol. A
+    node with an owner gives the door's answer to most requests (swim/door.py). Raises OtherClusterKey, and OSError."""
+    reader = StreamReader(keyring)
+    stream.settimeout(_timeout_until(deadline))
+    stream.sendall(encrypt_stream(encode(request), keyring, _new_nonce()))
+    try:
+        while data := stream.recv(MAX_DATAGRAM_BYTES):
+            if (plain := reader.decrypt(data)) is not None:
+                return DoorAnswer.from_bytes(plain) if is_door_answer(plain) else reader.decode(plain)
+            if time.monotonic() >= deadline:
+                raise TimeoutError
+            stream.settimeout(_timeout_until(deadline))
+    except WireError as error:
+        if error.code == Reason.UNDECRYPTABLE:
+            raise OtherClusterKey from None
+    return None
+
+
+def _encode_padded_ping(number: int, padding_bytes: int) -> bytes:
+    fields = {b"SeqNo": number, b"Node": b"", b"Ballast": bytes(padding_bytes)}
+    return bytes([MessageType.PING]) + write_struct(fields)
+
+
+@contextmanager
+def _open_connected_udp(endpoint: Endpoint) -> Iterator[socket.socket]:
+    """Open a UDP socket that receives only from `endpoint`, and never fragments its datagrams."""
+    version = endpoint.ip.version
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
+    with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as udp:
+        udp.setsockopt(*_DO_NOT_FRAGMENT[version])
+        udp.connect((str(endpoint.ip), endpoint.port))
+        yield udp
+
+
+def _read_path_mtu(udp: socket.socket, endpoint: Endpoint) -> int:
+    return udp.getsockopt(*_PATH_MTU_OPTION[endpoint.ip.version])
+
+
+def _probe_if_closed(tunnel: Endpoint) -> bool:
+    """Send a datagram, and return whether ICMP reports the port as closed. WireGuard itself never answers."""
+    try:
+        with _open_connected_udp(tunnel) as udp:
+            udp.send(b"\0")
+            udp.settimeout(PORT_UNREACHABLE_TIMEOUT_S)
+            udp.recv(1)
+    except ConnectionRefusedError:
+        return True
+    except OSError:
+        pass
+    return False
+
+
+def _timeout_until(deadline: float) -> float:
+    """Return the seconds left, but at least 10 ms, even after `deadline`."""
+    return max(0.01, deadline - time.monotonic())
+
+
+def _new_sequence_number() -> int:
+    """Return a random sequence number. Its top bit is set, so that every number encodes to the same length."""
+    return secrets.randbits(31) | 1 << 31
+
+
+def _new_nonce() -> bytes:
+    return secrets.token_bytes(NONCE_SIZE)

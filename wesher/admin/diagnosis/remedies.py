@@ -1,0 +1,89 @@
+"""Fill in the parts of a fix that depend on this host: its service, and its name, key and key file.
+
+For a node that is unapproved or revoked, the agent reports only the fault's code. A compromised agent could otherwise
+get another key approved, or another file deleted, so the values come from the helper (service/running_helper.py).
+
+If the helper isn't visible, for example because it runs in another container, we fall back on the agent's values, and
+the fix tells the user to compare the key with the interface's.
+"""
+
+from __future__ import annotations
+
+import shlex
+from base64 import b64decode
+from dataclasses import replace
+from ipaddress import ip_address
+
+from privhelper.addressing import Address, Network, derive, is_derived
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.daemon import Daemon
+from wesher.common.admission.fingerprint import make_fingerprint
+from wesher.common.config.options import parse_address_range, parse_overlay_net
+from wesher.common.host.release import is_in_container
+from wesher.common.service.running_helper import ConfiguredSettings, find_helper_service
+from wesher.common.wording.advice import update_setup
+from wesher.common.wording.faults import Diagnosis, Fault
+from wesher.common.wording.text import Name
+
+
+def complete_remedies(status: NodeStatus, daemon: Daemon) -> NodeStatus:
+    """Return `status` with its fixes filled in for this host. From now on, all fixes name this host's service."""
+    update_setup(service=find_helper_service(daemon.interface))
+    return replace(status, problems=tuple(_complete_remedy(problem, status, daemon) for problem in status.problems))
+
+
+def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> Diagnosis:
+    """Fill in the key file for a revoked node, or the approve command for an unapproved one. Others are unchanged."""
+    settings, interface = daemon.settings, daemon.interface
+    if problem.fault is Fault.KEY_REVOKED_HERE:
+        from wesher.launcher.keys import locate_node_key  # noqa: PLC0415 - loads much of the launcher
+
+        file = settings.find("key-file") or locate_node_key(settings.get_text("key-dir"), interface)
+        return Fault.KEY_REVOKED_IN_FILE(file=shlex.quote(file))
+    if problem.fault is not Fault.NOT_SIGNED_HERE:
+        return problem
+    return explain_approval(status, daemon)
+
+
+def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
+    """Return how an owner approves this node. The values include a short `approval` if the helper confirms the keys."""
+    settings, interface = daemon.settings, daemon.interface
+    node, net = status.node, parse_overlay_net(settings.get_text("overlay-net"))
+    name, key, gossip_key = (settings.find(one) for one in ("node-name", "public-key", "gossip-key"))
+    if name is None or key is None or gossip_key is None:
+        if is_in_container():  # the images have no `wg` to check the agent's answer with
+            return Fault.NOT_SIGNED_UNSEEN()
+        address = _describe_given_address(net, node.name, node.overlay_addr)
+        command = _make_approve_command(node.name, _join_keys(node.public_key, node.gossip_key or ""), address)
+        return Fault.NOT_SIGNED_UNPROVEN(command=command, interface=interface)
+    address = settings.find("address") or ""
+    is_possible = is_derived(_read_own_range(settings, net), name.encode(), node.overlay_addr)
+    if not address and is_possible:  # the agent picks one of these, and no other
+        address = _describe_given_address(net, Name(name), node.overlay_addr)
+    signed_address = ip_address(address) if address else derive(net, name.encode(), 0)
+    fingerprint = make_fingerprint(name, b64decode(key), b64decode(gossip_key), signed_address)
+    return Fault.NOT_SIGNED_YET(
+        approval=_make_approve_command(Name(name), fingerprint, address).removeprefix("wesher-owner "),
+        command=_make_approve_command(Name(name), _join_keys(key, gossip_key), address),
+    )
+
+
+def _read_own_range(settings: ConfiguredSettings, net: Network) -> Network:
+    """Return the network in which this node derives its addresses, given the overlay net."""
+    text = settings.find("address-range")
+    return parse_address_range(text) if text else net
+
+
+def _join_keys(public_key: str, gossip_key: str) -> str:
+    """Return the KEY of `wesher-owner approve`: a node's two public keys, each in base64, as one word."""
+    return f"{public_key}{gossip_key}"
+
+
+def _describe_given_address(net: Network, name: Name, address: Address) -> str:
+    """Return the address as an argument for `wesher-owner approve`, or "" if it is the name's first choice."""
+    return "" if address == derive(net, name.raw.encode(), 0) else str(address)
+
+
+def _make_approve_command(name: Name, keys: str, address: str) -> str:
+    """Return the command with which the owner approves a node. `keys` may be a fingerprint, and `address` empty."""
+    return " ".join(filter(None, ("wesher-owner approve", name.argument, keys, address)))

@@ -1,0 +1,407 @@
+"""The rules of `wesher why`: the chain of things that a tunnel between two nodes depends on.
+
+Each rule turns the facts that examiner.py has gathered into one step of the chain. A rule never guesses: if its facts
+are missing, the step is UNKNOWN. The first broken step is the one to fix, because it may well explain the later ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Address
+from wesher.admin.control.command_answers import End
+from wesher.admin.diagnosis.contacts import find_contact_fault
+from wesher.admin.diagnosis.health import MIN_MISSED_PINGS, SESSION_LIFETIME_S, classify_broken_tunnel
+from wesher.admin.diagnosis.probes import EndpointResult, compute_overlay_mtu
+from wesher.admin.diagnosis.proof import Proof
+from wesher.common.wording.advice import adapt_commands
+from wesher.common.wording.faults import Diagnosis, Fault
+from wesher.common.wording.text import Colour, Line, Name, format_columns, format_duration
+
+_SAFE_PACKET_BYTES: Final = 1360  # nearly every path on the internet carries packets of this size
+_LOWEST_MTU: Final = 576
+
+
+class StepState(StrEnum):
+    """The values are those of `wesher why --json`."""
+
+    GOOD = "ok"
+    BROKEN = "broken"
+    UNKNOWN = "unknown"
+
+
+_LABELS: Final = {StepState.GOOD: "ok", StepState.BROKEN: "BROKEN", StepState.UNKNOWN: "?"}
+_COLOURS: Final = {StepState.BROKEN: Colour.WRONG, StepState.UNKNOWN: Colour.DOUBTFUL}
+
+
+class Step(NamedTuple):
+    """One step of the chain. Only a broken one has a fault."""
+
+    state: StepState
+    text: str
+    fault: Diagnosis | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LocalTests:
+    """Results of tests from this host, which are only possible if it is one end of the tunnel.
+
+    outer            how the far end's gossip port answers outside the tunnel; None if it can't be reached that way
+    answers_echo     whether the far end answers ping outside the tunnel
+    route_source     the source address that this host picks for the far overlay address; None without a route
+    proof            whether the tunnel works
+    ping_ban         why this process can't send pings, or empty if it can
+    tunnel_ms        round-trip time of a ping through the tunnel; None without an answer
+    full_size_ms     the same for a packet of `mtu` bytes
+    fitting_mtu      the MTU that the agent recommends, if it has found narrow paths
+    hosts_name       the far end's name in the hosts file
+    named_addr       what that resolves to on this host
+    has_other_hosts_file    whether that answer came from a container's own hosts file, and so means nothing
+    """
+
+    outer: EndpointResult | None = None
+    answers_echo: bool = False
+    route_source: Address | None
+    proof: Proof
+    ping_ban: str = ""
+    tunnel_ms: float | None
+    full_size_ms: float | None
+    mtu: int
+    fitting_mtu: int | None = None
+    hosts_name: Name
+    named_addr: str | None
+    has_other_hosts_file: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TunnelFacts:
+    """Everything known about the tunnel from `near` to `far`. `local` is None unless `near` is this node.
+
+    near_addr, far_addr     the overlay addresses, if this node knows them
+    far_since_s             time since the gossip state of `far` last changed
+    relay                   the node that relays this node's packets to `far`
+    path                    whether the tunnel is direct or relayed, and why; empty unless `near` is this node
+    is_punched              whether it is direct through both ends' NATs
+    is_over_tcp             whether this node has a working tunnel to the public `far` thanks to a carrier
+    udp_fault               what that may be hiding; None if it is this host's network that blocks UDP
+    relay_fault             the first fault on the relayed path
+    witness                 a node behind NAT whose tunnel to `far` works while this node's does not
+    firewall_fault          set if this host's firewall keeps `far`, which is behind NAT, from opening its tunnel
+    has_public_member       whether this node knows a live public node
+    hosts_refusal           why this host has no hosts entry for `far`
+    rule_in_front           a routing rule that diverts packets from the tunnels
+    interface               this node's overlay interface
+    port_advice             how to open the gossip and WireGuard ports on this host
+    """
+
+    near: End
+    far: End
+    local: LocalTests | None
+    near_addr: Address | None
+    far_addr: Address | None
+    far_since_s: float | None
+    relay: Name | None
+    path: str = ""
+    is_punched: bool = False
+    is_over_tcp: bool = False
+    udp_fault: Diagnosis | None = None
+    relay_fault: Diagnosis | None = None
+    witness: Name | None = None
+    firewall_fault: Diagnosis | None = None
+    has_public_member: bool
+    hosts_refusal: Diagnosis | None
+    rule_in_front: Diagnosis | None
+    interface: str
+    gossip_port: int
+    wireguard_port: int
+    port_advice: str
+
+    def is_hidden(self, end: End) -> bool:
+        """Return whether this end is behind NAT, which it shows by advertising its overlay address for gossip."""
+        return end.addr is not None and end.addr.ip == (self.near_addr if end is self.near else self.far_addr)
+
+
+def good(text: str) -> Step:
+    return Step(StepState.GOOD, text)
+
+
+def broken(fault: Diagnosis, prefix: str = "") -> Step:
+    return Step(StepState.BROKEN, f"{prefix}{fault.cause}", fault)
+
+
+def unknown(text: str) -> Step:
+    """Return a step that could not be tested."""
+    return Step(StepState.UNKNOWN, adapt_commands(text))
+
+
+def is_ignoring(end: End) -> bool:
+    """Return whether this end discards the other's gossip because of its clock, or for lack of a valid approval."""
+    fault = None if end.tunnel is None else end.tunnel.refusal.fault
+    by_owner = Fault.PEER_NOT_SIGNED, Fault.PEER_REVOKED, Fault.PEER_TOKEN_REVOKED, Fault.PEER_TOKEN_EXPIRED
+    return fault in (Fault.CLOCK, *by_owner)
+
+
+# --- the steps
+
+
+def _check_member(facts: TunnelFacts) -> Step:
+    """The far end must be a member of the mesh."""
+    far, near = facts.far, facts.near
+    for here, there in ((near, far), (far, near)):
+        if here.tunnel is not None and is_ignoring(here):
+            return _make_refusal_step(here, there, here.tunnel.refusal)
+    if near.state is None and near.failure:
+        return unknown(f"{near.name} could not be asked: {near.failure}")
+    if near.state is None:
+        return broken(Fault.STRANGER(near=near.name, far=far.name))
+    age = "" if facts.far_since_s is None else format_duration(facts.far_since_s)
+    if near.state == "left":
+        return broken(Fault.LEFT(name=far.name, since=age and f" {age} ago"))
+    return good(f"{far.name} is a member: {near.state}" + (age and f" for {age}"))
+
+
+def _check_gossip(facts: TunnelFacts) -> Step:
+    """The near end must reach the gossip port of the far end."""
+    far, near, local = facts.far, facts.near, facts.local
+    if facts.is_over_tcp:
+        return _check_udp(facts)
+    outer = None if local is None else local.outer
+    if local is None or outer is None:
+        return _check_reported_ports(near, far, facts)
+    is_silent = outer.tcp_errno != 0 and not outer.is_udp_answered
+    if is_silent and (source := _get_proven_source(facts, near)) is not None:
+        return _make_undetected_nat_step(far, source)
+    ports = facts.gossip_port, facts.wireguard_port
+    fault = find_contact_fault(far.name, outer, ports, lambda: facts.port_advice, answers_echo=local.answers_echo)
+    if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # the tunnel step reports that
+        return good(f"{far.addr} responds over TCP and UDP")
+    return broken(_blame_own_network(facts) if fault.fault is Fault.UDP_CLOSED and facts.witness else fault)
+
+
+def _check_udp(facts: TunnelFacts) -> Step:
+    """Return the step for gossip that depends on a carrier. It isn't broken just because this network blocks UDP."""
+    fault = facts.udp_fault
+    if fault is None and facts.relay is not None:
+        return good("gossip goes through the tunnel")
+    if fault is None:
+        return good(f"{facts.far.name} accepts UDP, but from this network it failed at the last attempt")
+    return unknown(str(fault)) if fault.fault is Fault.OVER_TCP else broken(fault)
+
+
+def _blame_own_network(facts: TunnelFacts) -> Diagnosis:
+    """Return the fault that UDP is blocked at this end: the witness got through, so the far end's port is open."""
+    ports = {"port": facts.gossip_port, "wireguard_port": facts.wireguard_port}
+    return Fault.UDP_BLOCKED(name=facts.far.name, other=facts.witness, **ports)
+
+
+def _get_proven_source(facts: TunnelFacts, reporting: End) -> Address | None:
+    """Return the source address of the other end's packets, if it differs from the advertised one.
+
+    WireGuard learns it from every packet, but an attacker could hold packets back and replay them from anywhere once
+    the node has failed. It therefore only counts if the two ends have just talked through the tunnel.
+    """
+    proof = None if facts.local is None else facts.local.proof
+    return reporting.tunnel.source_ip if proof and proof.answer_ms and reporting.tunnel else None
+
+
+def _make_undetected_nat_step(node: End, source: Address | None) -> Step:
+    values = {"name": node.name, "ip": node.addr and node.addr.ip, "source": source or "another address"}
+    return broken(Fault.HIDDEN(**values))
+
+
+def _check_return_path(facts: TunnelFacts) -> Step:
+    """The far end must reach the gossip port of the near end."""
+    near, far = facts.near, facts.far
+    if far.failure:
+        reason = "it has failed" if near.state == "failed" else far.failure
+        return unknown(
+            f"{far.name} could not be asked ({reason}); run this on that node: sudo wesher why {near.name.argument}"
+        )
+    if far.tunnel is None:
+        return unknown(f"{far.name} runs the Go wesher, which does not report this")
+    if far.tunnel.is_tcp_open is False and far.tunnel.source_ip is not None and not facts.is_hidden(near):
+        return _make_undetected_nat_step(near, _get_proven_source(facts, far))
+    return _check_reported_ports(far, near, facts)
+
+
+def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
+    """Return the step for the gossip port of `target`, as `asking` reports it."""
+    if asking.tunnel is None or asking.tunnel.is_tcp_open is None:
+        return unknown(f"{asking.name} has not reported whether it reaches {target.name}")
+    closed = [] if asking.tunnel.is_tcp_open else ["TCP"]
+    is_over_tcp = facts.is_over_tcp or asking.tunnel.is_over_tcp  # which it only is after many pings were missed
+    closed += ["UDP"] if asking.tunnel.missed_pings >= MIN_MISSED_PINGS and not is_over_tcp else []
+    if not closed:
+        how = "through the tunnel" if is_over_tcp or facts.is_hidden(target) else "over TCP and UDP"
+        return good(f"{asking.name} reaches {target.name} {how}")
+    if facts.is_hidden(target) and not (facts.local and facts.local.proof.works):
+        return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")
+    if facts.is_hidden(target) and asking.state == "failed":  # not a firewall, because that node sends first
+        return broken(Fault.NOT_RUNNING(endpoint=target.addr, name=target.name))
+    if facts.is_hidden(target) and target is facts.far and facts.local and facts.local.proof.answer_ms is None:
+        return broken(Fault.TUNNELLED_DROPPED(name=target.name, interface=facts.interface))  # not just this port
+    is_here = facts.local is not None and target is facts.near
+    return broken(
+        (Fault.CLOSED_HERE if is_here else Fault.CLOSED_THERE)(
+            asking=asking.name,
+            ports=" and ".join(closed),
+            port=facts.gossip_port,
+            name=target.name,
+            open_ports=facts.port_advice,
+        )
+    )
+
+
+def _check_acceptance(facts: TunnelFacts) -> Step:
+    """Both nodes must accept the tunnel."""
+    for here, there in ((facts.near, facts.far), (facts.far, facts.near)):
+        if here.tunnel is not None and here.tunnel.refusal:
+            return _make_refusal_step(here, there, here.tunnel.refusal)
+    if facts.near.tunnel is None or facts.far.tunnel is None:
+        silent = facts.near if facts.near.tunnel is None else facts.far
+        return unknown(f"{silent.name} has not reported whether it accepts the tunnel")
+    return good(f"both nodes accept the tunnel, with {facts.near_addr} and {facts.far_addr}")
+
+
+def _make_refusal_step(here: End, there: End, reason: Diagnosis) -> Step:
+    return broken(reason, f"{here.name} has no tunnel to {there.name}: ")
+
+
+def _check_route(facts: TunnelFacts) -> Step:
+    """The kernel must send packets for the overlay address into the tunnel."""
+    if facts.local is None or facts.far_addr is None:
+        return unknown(f"only {facts.near.name} itself can see its routes")
+    if facts.rule_in_front is not None:
+        return broken(facts.rule_in_front)
+    source = facts.local.route_source
+    if source == facts.near_addr:
+        return good(f"{facts.far_addr} is routed through {facts.interface}")
+    path = f"packets leave from {source}" if source else "there is no route"
+    return broken(Fault.OTHER_ROUTE(address=facts.far_addr, interface=facts.interface, path=path))
+
+
+def _check_tunnel(facts: TunnelFacts) -> Step:
+    """WireGuard must carry packets in both directions."""
+    near, far, local, port = facts.near, facts.far, facts.local, facts.wireguard_port
+    if local is None:
+        if facts.is_hidden(far) and not facts.is_hidden(near) and _lacks_recent_handshake(near):
+            return broken(Fault.HIDDEN_SILENT(name=far.name, other=near.name))
+        return unknown(f"to test the tunnel, run on {near.name}: sudo wesher ping {far.name.argument}")
+    if local.proof.answer_ms is not None:
+        return good(f"{far.name} responded through the tunnel in {local.proof.answer_ms:.1f} ms")
+    if facts.relay == far.name:
+        return broken(Fault.TUNNEL_LOOPS(name=far.name))
+    if facts.witness and not local.proof.arrives:
+        return broken(_blame_own_network(facts))
+    if not local.proof.works and (found := _find_hidden_fault(facts, local.proof)) is not None:
+        relay = f"the relay {facts.relay}" if facts.relay else "any relay"
+        return broken(found, f"no response through {relay}: " if found is facts.relay_fault else "")
+    if near.state == "failed":
+        return unknown(f"no response through the tunnel because {far.name} has failed")
+    if local.proof.works and local.ping_ban:  # its firewall may be dropping nothing but gossip
+        return unknown(f"packets are arriving at both ends, but only a ping could show more, and {local.ping_ban}")
+    if local.proof.works:
+        return broken(Fault.TUNNELLED_DROPPED(name=far.name, interface=facts.interface))
+    if local.outer is not None and local.outer.is_wireguard_port_closed:
+        return broken(Fault.WIREGUARD_CLOSED(name=far.name, wireguard_port=port))
+    fault = classify_broken_tunnel(local.proof)
+    return broken(fault(names=far.name, port=port, open_ports=facts.port_advice))
+
+
+def _lacks_recent_handshake(end: End) -> bool:
+    """Return whether `end` has the tunnel but no recent handshake. Behind NAT, keepalives rule out mere idleness."""
+    age = None if end.tunnel is None else end.tunnel.last_handshake_s
+    return end.tunnel is not None and (age is None or age > SESSION_LIFETIME_S)
+
+
+def _find_hidden_fault(facts: TunnelFacts, proof: Proof) -> Diagnosis | None:
+    """Return the relay's fault, or why an end behind NAT has not opened a silent tunnel. None if neither applies."""
+    near, far, relay = facts.near, facts.far, facts.relay
+    if facts.relay_fault is not None:
+        return facts.relay_fault
+    if facts.is_hidden(near) and facts.is_hidden(far) and relay is None and not facts.is_punched:
+        fault = Fault.NO_RELAY if facts.has_public_member else Fault.NO_PUBLIC_MEMBER
+        return fault(names=far.name, other_name=near.name)
+    if facts.is_hidden(far):
+        return facts.firewall_fault or Fault.HIDDEN_SILENT(name=far.name, other=near.name)
+    if facts.is_hidden(near) and not proof.arrives and near.state != "failed":
+        return Fault.HIDDEN_BLOCKED(name=far.name, hidden=near.name, port=facts.wireguard_port)
+    return None
+
+
+def _check_packet_size(facts: TunnelFacts) -> Step:
+    """The path must carry the tunnel's largest packets."""
+    local = facts.local
+    if local is None:
+        return unknown(f"only {facts.near.name} itself can test this")
+    if local.ping_ban:
+        return unknown(f"not tested because {local.ping_ban}")
+    if local.tunnel_ms is None:
+        reason = "" if local.proof.answer_ms is None else f"; its firewall may drop pings from {facts.interface}"
+        return unknown(f"not tested because {facts.far.name} is not responding to ping{reason}")
+    if local.full_size_ms is not None:
+        return good("full-size packets get through too")
+    path_mtu = None if local.outer is None else local.outer.max_packet_bytes
+    version = 4 if facts.far.addr is None else facts.far.addr.ip.version
+    # The probe outside the tunnel only covers one direction, so it may find nothing wrong.
+    guesses = (compute_overlay_mtu(size, version) for size in (path_mtu, _SAFE_PACKET_BYTES) if size)
+    mtu = local.fitting_mtu or next((guess for guess in guesses if guess < local.mtu), _LOWEST_MTU)
+    return broken(Fault.LARGE_PACKETS_LOST(mtu=mtu))
+
+
+def _check_name(facts: TunnelFacts) -> Step:
+    """The name must resolve to the overlay address."""
+    local, far = facts.local, facts.far
+    if facts.hosts_refusal:
+        return broken(facts.hosts_refusal, f"the hosts file has no entry for {far.name}: ")
+    if local is None:
+        return unknown(f"only {facts.near.name} itself can resolve the name")
+    if local.has_other_hosts_file:
+        return unknown("not tested because this container doesn't have the helper's hosts file mounted at /etc/hosts")
+    if local.named_addr == str(facts.far_addr):
+        return good(f"{local.hosts_name} resolves to {facts.far_addr}")
+    return unknown(f"{local.hosts_name} resolves to {local.named_addr or 'nothing'} here, not to its overlay address")
+
+
+RULES: Final[Mapping[str, Callable[[TunnelFacts], Step]]] = {
+    "member": _check_member,
+    "gossip": _check_gossip,
+    "return path": _check_return_path,
+    "peers": _check_acceptance,
+    "route": _check_route,
+    "tunnel": _check_tunnel,
+    "packet size": _check_packet_size,
+    "name": _check_name,
+}
+"""The steps in the order in which to fix them. The names also appear in the JSON output."""
+
+
+def examine(facts: TunnelFacts) -> dict[str, Step]:
+    """Apply the rules in order. If the far end is not a member, the later steps would be meaningless, so stop there."""
+    steps: dict[str, Step] = {}
+    for name, rule in RULES.items():
+        steps[name] = rule(facts)
+        if name == "member" and facts.near.state in (None, "left"):
+            break
+        if name == "tunnel" and facts.path and steps[name].state is StepState.GOOD:
+            steps["path"] = good(facts.path)  # a relayed path is slower, but not broken
+    return steps
+
+
+def find_cause(steps: Mapping[str, Step]) -> Diagnosis | None:
+    """Return the fault of the first broken step, or None. If the user has asked about a port, and the tunnel works,
+    a closed gossip port isn't what keeps them from it."""
+    states = {name: step.state for name, step in steps.items()}
+    if states.get("tunnel") is StepState.GOOD and states.get("connection") is StepState.BROKEN:
+        steps = {name: step for name, step in steps.items() if name not in ("gossip", "return path")}
+    return next((step.fault for step in steps.values() if step.fault is not None), None)
+
+
+def format_steps(steps: Mapping[str, Step], max_width: int | None = None) -> Iterator[Line]:
+    """Yield the table that `wesher why` prints."""
+    width = max(map(len, _LABELS.values()))
+    rows = [(_LABELS[step.state].ljust(width), name, step.text) for name, step in steps.items()]
+    return format_columns(rows, (_COLOURS.get(step.state) for step in steps.values()), max_width)

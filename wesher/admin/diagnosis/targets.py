@@ -1,0 +1,220 @@
+"""Work out what the argument of `wesher why` refers to, and examine the path to it.
+
+A node gets the steps of its tunnel (steps.py), followed by "connection" if a port is given. A host in a subnet gets:
+
+    subnet        this node accepts the subnet route, or is a gateway for it
+    gateway       some node advertises the subnet
+    tunnel        the tunnel to that gateway works
+    health check  the gateway's health check passes
+    route         the kernel routes the address into the tunnels, unless a local network takes precedence
+    connection    the host answers
+
+The agent reports on the first, second and fourth. The others are tested here.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from ipaddress import ip_address
+from typing import Final
+
+from wesher.admin.control.answers import ListedRoute, ListedSubnet, NodeStatus
+from wesher.admin.control.command_answers import ListedMember, MemberList, StatusAfterTraversal
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
+from wesher.admin.diagnosis.examiner import TunnelExaminer, resolve
+from wesher.admin.diagnosis.steps import Step, StepState, broken, find_cause, good, unknown
+from wesher.common.config.options import DISCARD_PORT, Contact, parse_join
+from wesher.common.host.addresses import find_source_address
+from wesher.common.output.messages import CommandError
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wording.faults import Diagnosis, Fault
+from wesher.common.wording.text import Name, abbreviate_list
+from wesher.launcher.sandbox.egress import is_confined
+
+_ANSWER_TIMEOUT_S: Final = 3.0
+
+_CONFINED: Final = "not tested because this command runs as the agent's user, who may not connect to other services"
+
+_HOPELESS: Final = ("blocked", "disabled", "over_tcp")
+
+
+def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Name, dict[str, Step]]:
+    """Test the path from this node to `target`, and return its name and the steps. It may be a node, a host in a subnet
+    or any other host, with or without a port. Raises CommandError."""
+    examiner, members = TunnelExaminer(daemon, status), daemon.get(MemberList).members
+    by_name = {member.name.raw: member for member in members}
+    host, port = (target, 0) if target in by_name else _split_port(target)
+    member, steps = by_name.get(host), {}
+    if member is None and (address := resolve(host)) is not None:
+        endpoint = Endpoint(ip_address(address), port)
+        member, steps = _find_member(members, endpoint), _examine_subnet_host(examiner, status, members, endpoint)
+    far = Name(target) if member is None else member.name
+    if steps and far != examiner.own_name:
+        return far, steps
+    is_lost = member is not None and member.token and member.approved and member.state == "failed"  # not just expired
+    if is_lost and examiner.find_peer(far) is None:
+        return far, {"member": broken(Fault.INSTANCE_GONE(name=far))}
+    steps = examine_pair(examiner, examiner.own_name, far)
+    if member is None and (cause := find_cause(steps)) is not None and cause.fault is Fault.NOT_RUNNING:
+        return far, {"member": broken(Fault.NO_NODE_THERE(name=far, endpoint=cause.values["endpoint"]))}
+    if port and member is not None and Contact(host, port) in examiner.list_port_contacts():
+        steps["connection"] = examiner.examine_port_contact(Contact(host, port))
+    elif port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
+        steps["connection"] = _examine_tcp_port(far, Endpoint(member.overlay_addr, port), daemon.interface)
+        if (silence := steps["connection"].fault) and silence.fault is Fault.SERVICE_SILENT:
+            steps["connection"] = broken(examiner.find_forbidding_rule(far, port) or silence)
+    return far, steps
+
+
+def examine_pair(examiner: TunnelExaminer, near: Name, far: Name) -> dict[str, Step]:
+    """Return the steps of the tunnel between two nodes that the user has named. Raises CommandError."""
+    if near == far:
+        raise CommandError(f"{far} has no tunnel to itself; specify another node")
+    return examiner.examine_tunnel(near, far)
+
+
+def _split_port(target: str) -> tuple[str, int]:
+    """Split HOST[:PORT]. A missing port is 0."""
+    try:
+        (contact,) = parse_join(target)
+    except ValueError:
+        if target.count(":") == 1:
+            raise CommandError("write NODE:PORT with a port number from 1 to 65535, such as db1:5432") from None
+        return target, 0
+    return contact
+
+
+def _find_member(members: Sequence[ListedMember], target: Endpoint) -> ListedMember | None:
+    """Return the member that has this address, inside the overlay or outside. If several share it, the port decides."""
+    found = [one for one in members if target.ip in (one.overlay_addr, one.gossip_addr and one.gossip_addr.ip)]
+    return min(found, key=lambda one: one.gossip_addr != target, default=None)
+
+
+def _examine_subnet_host(
+    examiner: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], target: Endpoint
+) -> dict[str, Step]:
+    """Return the steps to `target`, whose port may be 0. There are none if it isn't in a known subnet."""
+    for route in status.routes:
+        if target.ip in route.subnet:
+            return _examine_own_subnet(status, route, target)
+    for accepted in status.subnets:
+        if target.ip in accepted.subnet:
+            return _examine_accepted_subnet(examiner, status, members, accepted, target)
+    for member in members:
+        for found in member.subnets:
+            if target.ip in found:
+                return {"subnet": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=found))}
+    return {}
+
+
+def _examine_tcp_port(member: Name, service: Endpoint, interface: str) -> Step:
+    """Connect to a TCP port at a node's overlay address, and return the result as a step."""
+    if is_confined(os.geteuid()):
+        return unknown(_CONFINED)
+    values = {"name": member, "address": service.ip, "port": service.port, "interface": interface}
+    try:
+        socket.create_connection((str(service.ip), service.port), _ANSWER_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        return broken(Fault.SERVICE_REFUSES(**values))
+    except OSError as error:
+        return broken(Fault.SERVICE_SILENT(**values, error=os.strerror(error.errno or errno.ETIMEDOUT)))
+    return good(f"{service} accepts connections")
+
+
+def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
+    steps = {"subnet": good(f"this node is a gateway for {route.subnet}")}
+    for problem in status.problems:
+        if problem.fault.name.startswith("GATEWAY_") and problem.values["address"] == str(route.subnet):
+            steps["gateway"] = broken(problem)
+    if route.failing_for_s is not None:
+        steps["health check"] = broken(Fault.NETWORK_SILENT(address=route.subnet, asked_address=route.health_check))
+    elif route.health_check is not None:
+        steps["health check"] = good(f"{route.health_check} passes the health check")
+    silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
+    answer = _probe_host(target)
+    return steps | {"connection": answer or _judge_silence(target, silence)}
+
+
+def _examine_accepted_subnet(
+    examiner: TunnelExaminer,
+    status: NodeStatus,
+    members: Iterable[ListedMember],
+    accepted: ListedSubnet,
+    target: Endpoint,
+) -> dict[str, Step]:
+    steps, gateway = {"subnet": good(f"this node accepts {accepted.subnet}")}, accepted.gateway
+    if gateway is None:
+        problems = (one for one in status.problems if one.values.get("address") == str(accepted.subnet))
+        problem = next(problems, None)
+        live = (member for member in members if member.state in ("alive", "suspect"))
+        if problem is None and not any(accepted.subnet in member.subnets for member in live):
+            problem = accepted.explain_absence()  # which a newly started agent doesn't report yet
+        return steps | {"gateway": unknown("no gateway for it yet") if problem is None else broken(problem)}
+    failed = {peer.name for peer in status.peers if peer.state == "failed"}
+    others = abbreviate_list([one.name for one in accepted.others if not one.unhealthy and one.name not in failed])
+    steps["gateway"] = good(f"routed through {gateway}" + (f", with {others} on standby" if others else ""))
+    steps["tunnel"] = _summarize_tunnel(examiner.examine_tunnel(examiner.own_name, gateway))
+    steps["health check"] = good(f"{gateway} reports the subnet as healthy")
+    if gateway in failed:
+        steps["health check"] = unknown(f"{gateway} has failed, so it reports nothing")
+    elif accepted.unhealthy:
+        steps["health check"] = broken(Fault.NETWORK_SILENT_THERE(address=accepted.subnet, name=gateway))
+    answer, source = _probe_host(target), find_source_address(target.ip)
+    if source == status.node.overlay_addr:
+        steps["route"] = good(f"{target.ip} is routed through {status.node.interface}")
+    elif answer is not None:
+        steps["route"] = good(f"this host reaches {target.ip} from {source}, without a tunnel")
+    else:
+        path = f"packets leave from {source}" if source else "there is no route"
+        steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, path=path))
+    if answer is not None:
+        return steps | {"connection": answer}
+    if forbidden := examiner.find_forbidding_rule(gateway, target.port, target.ip):
+        return steps | {"connection": broken(forbidden)}
+    return steps | {"connection": _judge_silence(target, Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))}
+
+
+def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
+    """Return the step that decides whether packets of all sizes reach the gateway."""
+    tunnel, size = steps.get("tunnel"), steps.get("packet size")
+    if tunnel is None or size is None or tunnel.state is not StepState.GOOD:
+        cause = find_cause(steps)
+        return tunnel or unknown("not tested") if cause is None else broken(cause)
+    return size if size.state is StepState.BROKEN else tunnel
+
+
+def _judge_silence(target: Endpoint, fault: Diagnosis) -> Step:
+    """Return the step for a host that `_probe_host` got no answer from. Many hosts answer nothing but a ping."""
+    if is_confined(os.geteuid()) and (target.port or not can_ping(target.ip)):
+        return unknown(_CONFINED)
+    if target.port or can_ping(target.ip):
+        return broken(fault)
+    return unknown(f"not tested because {describe_ping_ban()}; add a TCP port to the address to test that instead")
+
+
+def _probe_host(target: Endpoint) -> Step | None:
+    """Ping the target or connect to it, and return the step "connection", or None if it stays silent."""
+    if target.port == 0 and (round_trip := measure_round_trip(target.ip)) is not None:
+        return good(f"{target.ip} responded in {round_trip:.1f} ms")
+    begin = time.monotonic()
+    try:
+        socket.create_connection((str(target.ip), target.port or DISCARD_PORT), _ANSWER_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        refusal = Fault.SERVICE_REFUSES(name=Name(str(target.ip)), address=target.ip, port=target.port)
+        return broken(refusal) if target.port else good(f"{target.ip} responded")
+    except OSError:
+        return None
+    return good(f"{target.ip} responded on port {target.port} in {(time.monotonic() - begin) * 1000:.1f} ms")
+
+
+def try_direct_path(daemon: Daemon, status: NodeStatus, name: Name) -> NodeStatus:
+    """Have the agent attempt NAT traversal to a relayed peer, as traffic would, and return the status afterwards."""
+    peer = next((peer for peer in status.peers if peer.name == name), None)
+    if peer is None or peer.state != "alive" or peer.path != "relayed" or peer.path_reason in _HOPELESS:
+        return status
+    return daemon.post(StatusAfterTraversal, {"name": name.raw})

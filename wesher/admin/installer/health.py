@@ -1,0 +1,60 @@
+"""Does the node work as well with another release as it did before? The standard is that of `wesher set`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.installer import services
+from wesher.admin.settings.clients import Client, list_clients
+from wesher.admin.settings.trial import WAIT_S, observe_baseline
+from wesher.admin.settings.verdict import Observation, find_regression, observe
+from wesher.common.service.systemd import NoUnit, read_service
+
+_RETRY_INTERVAL_S: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Baseline:
+    """What works in one of this host's meshes."""
+
+    daemon: Daemon
+    clients: Sequence[Client]
+    before: Observation
+
+
+def list_daemons() -> Iterator[tuple[Daemon, str]]:
+    """Yield each agent that systemd runs or is trying to start, with its cluster port."""
+    for unit in services.list_agents():
+        with suppress(NoUnit):
+            options = read_service(unit).options
+            yield (
+                Daemon(options.get_text("runtime-dir"), options.get_text("interface")),
+                options.get_text("cluster-port"),
+            )
+
+
+def take_baselines() -> list[Baseline]:
+    baselines = []
+    for daemon, cluster_port in list_daemons():
+        clients = [client for client in list_clients() if str(client.port) != cluster_port]
+        baselines.append(Baseline(daemon, clients, observe_baseline(daemon, clients)))
+    return baselines
+
+
+def await_health(baselines: Sequence[Baseline], steady_s: float = 0) -> str:
+    """Return "" once every mesh has worked as before for `steady_s`, or else what is still wrong when time is up."""
+    began = last_fault_at = time.monotonic()
+    while True:
+        faults = (find_regression(one.before, observe(one.daemon, one.clients, one.before)) for one in baselines)
+        fault, now = next(filter(None, faults), ""), time.monotonic()
+        if not fault and now >= last_fault_at + steady_s:
+            return ""
+        if fault and now > began + WAIT_S:
+            return fault
+        last_fault_at = now if fault else last_fault_at
+        time.sleep(_RETRY_INTERVAL_S)

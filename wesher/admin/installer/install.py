@@ -1,0 +1,201 @@
+"""Make an unpacked release the installed one, and move the running services over to it.
+
+Every step is idempotent, so running the installer again completes a run that was interrupted.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from wesher.admin.installer import layout, location, selinux, services
+from wesher.admin.installer.accounts import create_users
+from wesher.admin.installer.take_over import run_take_over
+from wesher.common.config.options import GUESTS_FILE
+from wesher.common.host.files import prepare_file, read_text, umask
+from wesher.common.host.programs import make_start_command, run_program
+from wesher.common.host.release import ROOT
+from wesher.common.output.messages import UserError, warn
+from wesher.common.service.instance import SETTINGS_FILE, read_variables
+from wesher.common.service.systemd import MIN_SYSTEMD_VERSION, can_run_services, is_unbooted_image, systemctl
+from wesher.common.wording.faults import Fault
+from wesher.launcher.sandbox import landlock
+from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
+
+_WIREGUARD_GO: Final = "wesher-wireguard-go"
+
+
+def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[str], None]) -> None:
+    """Install `release`, the directory that this process runs from. Raises UserError.
+
+    If a service doesn't start with it, the previous version is restored. A package manager has already deleted that
+    version, and an error would only leave the package half-configured, so there it is a warning.
+    """
+    with layout.lock(), umask(0o022):
+        go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
+        _check_location(release, is_packaged=is_packaged)
+        outdated = services.find_outdated(release) if can_run_services() else {}
+        if mistake := services.find_mistake_in_settings(outdated):
+            if not is_packaged:
+                raise UserError(f"{mistake}, and try again; nothing was changed")
+            warn(f"{mistake}. Until then, the previous version keeps running")
+            outdated = {}
+        try:
+            _put_in_place(release, take_over=take_over)
+        except OSError as error:
+            raise UserError(f"cannot write {error.filename or 'to /etc or /usr'}: {error.strerror}") from None
+        if can_run_services():
+            _restart_services(outdated, release, say, can_roll_back=not is_packaged)
+            _renew_one_shot_services()
+            if take_over or not go_files:
+                _provide_wireguard(start=not go_files)
+        if not is_packaged:
+            layout.remove_old_releases()
+        if take_over:
+            run_take_over(release)
+        elif go_files:
+            warn(f"a Go wesher is installed ({' '.join(go_files)}); to replace it, run: {layout.CURRENT}/take-over.sh")
+    say(f"wesher {os.path.basename(release)} is installed.")
+
+
+def install_on_trial(release: str) -> None:
+    """Like `install`, for a supervisor that holds the lock, and that goes back if this raises UserError or OSError."""
+    _check_location(release, is_packaged=False)
+    outdated = services.find_outdated(release)
+    if mistake := services.find_mistake_in_settings(outdated):
+        raise UserError(mistake)
+    _put_in_place(release, is_trial=True)
+    _load_system_files()
+    if failed := services.restart([*outdated]):
+        raise UserError(f"{failed[0]} failed to start; see: sudo journalctl -u {failed[0]}")
+    _renew_one_shot_services()
+
+
+def list_next_steps() -> list[str]:
+    """Return the commands that put this node into a mesh, or nothing if it is running or enabled."""
+    start = "sudo systemctl enable --now wesher"
+    if is_unbooted_image():
+        return [
+            "systemd isn't running. If this is an image, boot it and then run:  sudo wesher join",
+            f"To run wesher without systemd:  {make_start_command(SETTINGS_FILE)}",
+        ]
+    if not can_run_services():
+        start = f"{make_start_command(SETTINGS_FILE)}  # the services need systemd {MIN_SYSTEMD_VERSION} or newer"
+    elif services.is_in_use():
+        return []
+    if any(Path("/var/lib/wesher").glob("*.json")):
+        return [f"To rejoin the mesh, if wesher isn't running:  {start}"]
+    return [
+        "To join a mesh:      sudo wesher join",
+        "To start a new one:  sudo wesher set overlay-net=10.70.0.0/16  # or any range that you don't use",
+        f"                     {start}",
+    ]
+
+
+def _check_location(release: str, *, is_packaged: bool) -> None:
+    """Raise UserError if the services couldn't run `release`. For a package, that is only a warning (see `install`)."""
+    if not can_run_services() and not is_unbooted_image():
+        return
+    obstacle = location.find_obstacle(release)
+    if obstacle and not is_packaged:
+        raise UserError(f"{obstacle}, and try again; nothing was changed")
+    if obstacle := obstacle or location.find_obstacle_after_boot(release):
+        warn(obstacle)
+
+
+def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> list[str]:
+    """Raise UserError if another installation is in the way, and otherwise return the files of a Go wesher. A package
+    is already unpacked at this point, and has done its own checks before."""
+    package = layout.get_package_format()
+    if package and not is_packaged:
+        raise UserError(f"wesher is installed as a .{package} package; upgrade that, or run: sudo wesher uninstall")
+    go_files = run_take_over(release, "--list")
+    if take_over:
+        run_take_over(release, "--check")
+    elif go_files and not package:
+        raise UserError(
+            f"another wesher is installed ({' '.join(go_files)}); if it is the Go program, add --take-over to replace "
+            "it and stay in its mesh"
+        )
+    for path, target in layout.COMMANDS.items():
+        if (
+            os.path.lexists(path)
+            and path not in go_files
+            and not (os.path.islink(path) and os.readlink(path) == target)
+        ):
+            raise UserError(f"{path} belongs to another installation; remove that first")
+    return go_files
+
+
+def _put_in_place(release: str, *, take_over: bool = False, is_trial: bool = False) -> None:
+    settings = read_text(SETTINGS_FILE if os.path.exists(SETTINGS_FILE) else f"{release}/default")
+    lacks_landlock = landlock.get_abi_version() == 0 and "WESHER_SANDBOX" not in read_variables(settings)
+    if lacks_landlock:
+        settings += "\n# Added by the installer, because this kernel has no Landlock.\nWESHER_SANDBOX=available\n"
+    os.makedirs(os.path.dirname(SETTINGS_FILE), exist_ok=True)
+    selinux.restore_labels(ROOT)
+    with (
+        prepare_file(SETTINGS_FILE, settings) as write_settings,
+        layout.prepare_switch(release, is_trial=is_trial) as switch,
+    ):
+        create_users(release)
+        if take_over:
+            run_take_over(release, "--aside")
+        write_settings()
+        switch()
+    selinux.add_drop_ins(release)
+    selinux.restore_labels(SETTINGS_FILE, *layout.list_system_files())
+    if lacks_landlock:
+        warn(f"this kernel has no Landlock, so {SETTINGS_FILE} now has WESHER_SANDBOX=available; seccomp still applies")
+
+
+def _load_system_files() -> None:
+    run_program("systemd-tmpfiles", "--create", "wesher.conf")
+    systemctl("daemon-reload")
+
+
+def _restart_services(
+    outdated: dict[str, str], release: str, say: Callable[[str], None], *, can_roll_back: bool
+) -> None:
+    """The previous version is the one that was running. After an interrupted upgrade, `current` no longer shows it."""
+    units = list(outdated)
+    _load_system_files()
+    if units:
+        say("Restarting wesher. This node's own tunnels stay up; any traffic that it relays for others pauses briefly.")
+    failed = services.restart(units)
+    if not failed:
+        return
+    problem = f"{failed[0]} failed to start with wesher {os.path.basename(release)}"
+    previous = outdated[failed[0]]
+    if not can_roll_back or not os.path.isdir(previous):
+        warn(f"{problem}; see: sudo journalctl -u {failed[0]}")
+        return
+    with layout.prepare_switch(previous) as switch:
+        switch()
+    systemctl("daemon-reload")
+    outcome = "was restored, but failed to start too" if services.restart(units) else "is running again"
+    raise UserError(f"{problem}. {os.path.basename(previous)} {outcome}; see: sudo journalctl -u {failed[0]}")
+
+
+def _renew_one_shot_services() -> None:
+    """These run no Python that would show them to be outdated, but what they have set up lasts."""
+    run_program("systemctl", "try-restart", "wesher-443.service")
+    if os.path.exists(GUESTS_FILE):
+        from wesher.admin.guest_link import renew_service  # noqa: PLC0415 - most hosts have no guests
+
+        try:
+            renew_service()
+        except UserError as error:
+            warn(str(error))
+
+
+def _provide_wireguard(*, start: bool) -> None:
+    """Enable the bundled wireguard-go if the kernel has no WireGuard. It can't start while a Go wesher has the link."""
+    if try_kernel_wireguard("auto"):
+        return
+    if are_modules_removed():
+        warn(str(Fault.MODULES_REMOVED()))
+    elif run_program("systemctl", "enable", *["--now"] * start, _WIREGUARD_GO).returncode != 0:
+        warn(f"this kernel has no WireGuard, and wireguard-go failed to start; see: sudo journalctl -u {_WIREGUARD_GO}")

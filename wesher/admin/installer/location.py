@@ -1,0 +1,44 @@
+"""Check that the services will be able to run a release from where it is, now and after the next boot."""
+
+from __future__ import annotations
+
+import stat
+from pathlib import Path
+from typing import Final
+
+from wesher.common.host.files import read_text
+from wesher.common.host.release import ROOT
+from wesher.common.service.systemd import has_systemd
+
+_HIDDEN_FROM_SERVICES: Final = ("/home", "/root", "/tmp", "/var/tmp")  # noqa: S108 - by the units' sandboxes
+
+
+def find_obstacle(release: str) -> str:
+    """Return why the services can't run `release`, with the fix, or ""."""
+    parents = Path(release).resolve().parents
+    for directory in parents:
+        if str(directory) in _HIDDEN_FROM_SERVICES:
+            return (
+                f"{ROOT} leads to {parents[0]}, but wesher's services cannot see {directory}; replace the symbolic "
+                "link with a bind mount"
+            )
+    for directory in parents:
+        if not directory.stat().st_mode & stat.S_IXOTH:
+            return f"wesher's users cannot enter {directory}; run `sudo chmod o+x {directory}`"
+    return ""
+
+
+def find_obstacle_after_boot(release: str) -> str:
+    """Return why /etc/fstab will keep the services from running `release`, with the fix, or ""."""
+    entries = (line.partition("#")[0].split() for line in read_text("/etc/fstab").splitlines())
+    mounts = {Path(fields[1]): fields[3].split(",") for fields in entries if len(fields) > 3}
+    parents = Path(release).resolve().parents
+    mount = next((directory for directory in parents if directory in mounts), None)
+    if mount is None or "noauto" in mounts[mount]:
+        return ""
+    if "noexec" in mounts[mount]:
+        return f"wesher will not start after a reboot, because /etc/fstab mounts {mount} noexec; remove that option"
+    mounted = [line.split()[1] for line in read_text("/proc/self/mounts").splitlines()]
+    if has_systemd() and str(mount) not in mounted:  # in an image, nothing is mounted yet
+        return f"the next boot will mount {mount} over wesher's files; uninstall wesher, mount it, and install again"
+    return ""

@@ -1,0 +1,55 @@
+"""Leave the mesh and remove the installation, however it was made."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from wesher.admin.installer import layout, selinux, services
+from wesher.admin.installer.take_over import run_take_over
+from wesher.common.host.files import read_text
+from wesher.common.host.programs import run_program
+from wesher.common.output.messages import UserError
+from wesher.common.service.systemd import has_systemd, systemctl
+
+_REMOVE_PACKAGE: Final = {"deb": ("dpkg", "--remove"), "rpm": ("rpm", "--erase")}
+
+
+def uninstall(release: str, *, purge: bool) -> None:
+    """Remove wesher, and with `purge` also its state, keys, settings and users. Raises UserError."""
+    purge_script = read_text(f"{release}/purge.sh")
+    if package := layout.get_package_format():
+        _run(*(("dpkg", "--purge") if purge and package == "deb" else _REMOVE_PACKAGE[package]), "wesher")
+    else:
+        with layout.lock():
+            shut_down(release)
+            layout.remove_files(kept=run_take_over(release, "--list"))
+        if has_systemd():
+            systemctl("daemon-reload")
+    if purge:
+        _run("sh", "-ec", purge_script)
+
+
+def shut_down(release: str) -> None:
+    """Do all that must happen while the program is still there, which includes restoring a Go wesher."""
+    run_take_over(release, "--back")
+    services.stop_everything()
+    selinux.remove_drop_ins()
+    for directory in ("/run/wesher", "/run/wesher-priv", "/run/wesher.gateway", "/run/wesher.upgrade"):
+        shutil.rmtree(directory, ignore_errors=True)
+    for note in Path("/run").glob("wesher-block*.failed"):
+        note.unlink()
+    with suppress(OSError):  # other tunnels may have their sockets here
+        os.chmod("/run/wireguard", 0o755)  # noqa: S103 - as wireguard-go creates it
+        os.rmdir("/run/wireguard")
+
+
+def _run(*command: str) -> None:
+    done = run_program(*command)
+    if done.returncode != 0:
+        raise UserError(f"{command[0]} failed: {done.stderr.strip()}")
+    sys.stderr.write(done.stderr)

@@ -1,0 +1,85 @@
+"""What `wesher leave` has to undo so that the next boot neither rejoins the mesh nor blocks its addresses."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.joining.service import InstalledService
+from wesher.common.output.messages import CommandError
+from wesher.common.service.instance import Instance, Settings
+from wesher.common.service.running_helper import find_helper
+from wesher.common.service.systemd import systemctl
+from wesher.launcher.units import stop_guarding_at_boot
+from wesher.launcher.wireguard.blocking import erase_record
+
+
+@dataclass(frozen=True, slots=True)
+class NextBoot:
+    """`service` is the installed service that runs the daemon of `interface`, if there is one."""
+
+    interface: str
+    key_dir: str
+    service: InstalledService | None
+
+    @classmethod
+    def read(cls, daemon: Daemon) -> NextBoot:
+        """Find the daemon's service and --key-dir. Call this before leaving, while the helper is still running."""
+        service, helper = _find_service(daemon), find_helper(daemon.interface)
+        if helper is not None and "key-dir" in helper.settings:
+            key_dir = helper.settings["key-dir"]
+        else:
+            key_dir = (Settings(os.environ) if service is None else service.unit.options).get_text("key-dir")
+        return cls(daemon.interface, key_dir, service)
+
+    def disable_service(self) -> bool:
+        """As root, disable and stop the service, and return whether it had been enabled. Raises UserError."""
+        if self.service is None or self.service.unit.helper is None or os.geteuid() != 0:
+            return False
+        systemctl("disable", "--quiet", self.service.name)
+        systemctl("stop", self.service.name, self.service.unit.helper["Id"])
+        stop_guarding_at_boot(self.service.unit.helper["Id"].removesuffix(".service"))
+        return _was_enabled_when_read(self.service)
+
+    def describe(self) -> list[str]:
+        """Return lines that tell the user what to expect of the next boot, after `disable_service`."""
+        if self.service is None:
+            return []
+        name, settings, lines = self.service.name, self.service.unit.settings, []
+        if _was_enabled_when_read(self.service) and os.geteuid() == 0:
+            lines.append(f"{name}.service is disabled; to rejoin, run: sudo systemctl enable --now {name}")
+        elif _was_enabled_when_read(self.service):
+            lines.append(f"{name}.service rejoins at the next boot, unless you run: sudo systemctl disable {name}")
+        others = sorted({*settings["WantedBy"], *settings["RequiredBy"]} - {"multi-user.target"})
+        if others:
+            lines.append(f"these units still start it, until you remove their dependency: {', '.join(others)}")
+        return lines
+
+    def forget_addresses(self) -> None:
+        """Delete the record of blocked addresses, unless a helper is still using it. Raises CommandError."""
+        if find_helper(self.interface) is not None:
+            return
+        try:
+            erase_record(self.key_dir, self.interface)
+        except OSError as error:
+            if os.geteuid() == 0:
+                raise CommandError(
+                    f"cannot delete {error.filename}: {error.strerror}; the next start blocks its addresses again"
+                ) from None
+
+
+def _was_enabled_when_read(service: InstalledService) -> bool:
+    return bool(service.unit.settings["UnitFileState"] == "enabled")
+
+
+def _find_service(daemon: Daemon) -> InstalledService | None:
+    """Return the installed service that uses this daemon's control socket, or None."""
+    instance = replace(daemon, runtime_dir=f"{daemon.runtime_dir}-{daemon.interface}")
+    for name in (Instance().get_unit(), Instance(daemon.interface).get_unit()):
+        with suppress(CommandError):
+            service = InstalledService.read(name)
+            if service.unit.helper and service.daemon in (daemon, instance):
+                return service
+    return None

@@ -1,0 +1,174 @@
+"""The checks that `wesher join` runs before it changes anything.
+
+The mesh must answer, this node's name must be free in it, and joining must not cut the host off from another mesh.
+"""
+
+from __future__ import annotations
+
+import base64
+import errno
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import ip_address
+from typing import NoReturn
+
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.joining.mesh_view import NOT_WESHER, OTHER_KEY, UNRESOLVED, MeshView, hash_claim, view_mesh
+from wesher.admin.joining.self_signing import SelfSigning
+from wesher.admin.joining.service import InstalledService
+from wesher.common.config.options import Contact
+from wesher.common.output.messages import CommandError
+from wesher.common.state.cluster_keys import ClusterKeys, fingerprint
+from wesher.common.state.saved_state import SavedState
+from wesher.common.wire.endpoint import is_private
+from wesher.common.wording.faults import Diagnosis, Fault
+from wesher.common.wording.text import abbreviate_list
+from wesher.launcher.keys import read_key_file
+
+
+@dataclass(frozen=True, slots=True)
+class MeshContacts:
+    """The contacts from a token or the command line, and the mesh's cluster port."""
+
+    given: Sequence[Contact]
+    cluster_port: int
+
+    @property
+    def with_other_port(self) -> list[Contact]:
+        return [contact for contact in self.given if contact.port not in (0, self.cluster_port)]
+
+    @property
+    def attempts(self) -> list[Contact]:
+        """Every host at the port that it names, and at the cluster port, as the agent will try them."""
+        ports = ((host, one) for host, port in self.given for one in (port or self.cluster_port, self.cluster_port))
+        return [Contact(*pair) for pair in dict.fromkeys(ports)]
+
+    def list_for_check(self, view: MeshView) -> str:
+        """Return the --join for `wesher check`: the members that have answered, and all contacts with another port, so
+        that a port which doesn't answer gets a warning."""
+        covered = {at.ip for at in view.answered if at.port != self.cluster_port}
+        members = [member.addr for member in view.contacts if member.addr not in covered]
+        return ",".join(map(str, [*self.with_other_port, *members]))
+
+    def describe(self, contact: Contact) -> str:
+        """Return one of `attempts` for a message, with its port if that isn't always the same."""
+        return str(contact) if self.with_other_port else contact.host
+
+
+def _refuse_to_join(fault: Diagnosis) -> NoReturn:
+    raise CommandError(f"nothing was changed, because {fault}")
+
+
+def has_held_key(saved: SavedState, key: bytes) -> bool:
+    """Return whether `key` is a current or former cluster key of the mesh in the saved state."""
+    if saved.cluster_key is None:
+        return False
+    keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
+    return key in keys.raw_keys or fingerprint(key) in {gone.fingerprint for gone in keys.dropped}
+
+
+def is_partitioned(service: InstalledService, status: NodeStatus, contacts: MeshContacts, key: bytes) -> bool:
+    """Query the contacts, and return whether some answer but none of those is among this node's live peers. That
+    happens when neighbours lose their server and still have each other. A node without live peers gets False."""
+    live = {peer.name for peer in status.peers if peer.state in ("alive", "suspect")}
+    if not live:
+        return False
+    with suppress(OSError, ValueError):
+        view = view_mesh(
+            service.user, contacts.attempts, key, status.node.name.raw, base64.b64decode(status.node.public_key)
+        )
+        return bool(view.contacts) and live.isdisjoint(contact.name for contact in view.contacts)
+    return False
+
+
+def probe_mesh(
+    service: InstalledService,
+    contacts: MeshContacts,
+    key: bytes,
+    own_name: str,
+    status: NodeStatus | None,
+    signing: SelfSigning | None,
+) -> MeshView:
+    """Return the mesh as a contact sees it, or raise CommandError if this host can't join it as `own_name`. If the host
+    is already a member, `status` is its daemon's."""
+    own_public_key = b"" if status is None else base64.b64decode(status.node.public_key)
+    token_key = b"" if signing is None else signing.grant.public_key
+    try:
+        view = view_mesh(service.user, contacts.attempts, key, own_name, own_public_key, token_key)
+    except (OSError, ValueError) as error:
+        raise CommandError(f"cannot query the mesh: {error}; nothing was changed, so try again") from None
+    if view.cluster_key is None:
+        _refuse_to_join(_diagnose_silence(contacts, view.failures, signing))
+    if signing is not None:
+        signing.check_revocations(view.revocations)
+    if view.namesake is not None:
+        fault = Fault.NAMESAKE_BY_OPTION if service.get_option("WESHER_NODE_NAME") else Fault.NAMESAKE
+        _refuse_to_join(fault(ip=view.namesake.addr, name=view.namesake.name))
+    if not view.contacts:
+        _refuse_to_join(Fault.ONLY_MEMBER())
+    if view.unreached is not None:
+        _refuse_to_join(Fault.IN_OTHER_NETWORK(name=view.unreached.name, ip=view.unreached.addr))
+    return view
+
+
+def _diagnose_silence(contacts: MeshContacts, errors: Sequence[int], signing: SelfSigning | None) -> Diagnosis:
+    """Return the most specific reason why no contact answered. `errors` are the failures of a MeshView."""
+    hosts, port = [contact.host for contact in contacts.attempts], contacts.cluster_port
+    shown = [contacts.describe(contact) for contact in contacts.attempts]
+    if OTHER_KEY in errors:
+        return Fault.OLD_TOKEN(host=hosts[errors.index(OTHER_KEY)])
+    if NOT_WESHER in errors:
+        return Fault.NOT_WESHER(endpoint=shown[errors.index(NOT_WESHER)])
+    reasons = {number: os.strerror(number) for number in errors} | {UNRESOLVED: "unknown name"}
+    failures = abbreviate_list([f"{host}: {reasons[number]}" for host, number in zip(shown, errors, strict=True)])
+    versions = {_describe_ip_version(host) for host in hosts}
+    if set(errors) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL} and len(versions) == 1:
+        return Fault.NO_ROUTE_TO_CONTACTS(version=versions.pop(), failures=failures)
+    if contacts.with_other_port:
+        return Fault.NO_PORT_ANSWERS(failures=failures, other_port=contacts.with_other_port[0].port, port=port)
+    if signing is not None:
+        return Fault.NO_TOKEN_CONTACT_ANSWERS(failures=failures, port=port, prefix=signing.grant.prefix)
+    fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if all(map(_is_private_address, hosts)) else Fault.NO_CONTACT_ANSWERS
+    return fault(failures=failures, port=port)
+
+
+def _describe_ip_version(host: str) -> str:
+    """Return IPv4 or IPv6 for an address, and IP for a DNS name."""
+    try:
+        return f"IPv{ip_address(host).version}"
+    except ValueError:
+        return "IP"
+
+
+def _is_private_address(host: str) -> bool:
+    try:
+        return is_private(ip_address(host))
+    except ValueError:
+        return False
+
+
+def check_previous_mesh(service: InstalledService, saved: SavedState, view: MeshView) -> None:
+    """Raise CommandError if the saved state, which lacks the key of `view`, may belong to another mesh.
+
+    A node that has always been alone has nothing to lose: its service was just started too early. One that merely
+    missed a key rotation finds a rotated key, and a member that it knows. Names and addresses don't show that, because
+    a rebuilt server has the same ones.
+    """
+    has_had_company = saved.nodes or saved.ended_incarnations or saved.statements
+    if saved.cluster_key is None or not has_had_company:
+        return
+    if view.epoch > 0 and any(hash_claim(node.name, node.meta) in view.claims for node in saved.nodes):
+        return
+    _refuse_to_join(Fault.IN_OTHER_MESH(interface=service.interface, path=service.state_file.path))
+
+
+def check_configured_key(service: InstalledService, key: bytes) -> None:
+    """Raise CommandError if the service is configured with a different cluster key, with which it would found a mesh of
+    its own."""
+    text, path = (service.get_option(f"WESHER_CLUSTER_KEY{end}") for end in ("", "_FILE"))
+    is_other = text != base64.b64encode(key).decode("ascii") if text else bool(path) and read_key_file(path) != key
+    if is_other:
+        source = "WESHER_CLUSTER_KEY" if text else path
+        raise CommandError(f"{source} holds a different cluster key, which the service would use; remove it")

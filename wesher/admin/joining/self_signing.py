@@ -1,0 +1,151 @@
+"""Signing this node with the key in a token (admission/grants.py), which never leaves the memory of `wesher join`.
+
+A certificate is valid for one overlay address, and a conflict may only show up later: when two nodes start at once, a
+partition heals, or an owner approves another node for that address. So the node gets a certificate for each of the
+sixteen addresses that follow from its name in the token's range, and can still move once the key is forgotten.
+
+The name and keys to sign come from the running helper, because the agent could ask for any.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from ipaddress import ip_network
+from typing import Final
+
+from privhelper.addressing import MAX_ATTEMPT, Network, derive
+from privhelper.owner import certificate_statement, is_signed
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.command_answers import StatementSet
+from wesher.admin.control.statements import send_statements
+from wesher.admin.joining.service import InstalledService
+from wesher.admin.settings.service import START_TIMEOUT_S
+from wesher.common.admission.encoding import parse_public_key
+from wesher.common.admission.grants import Grant
+from wesher.common.admission.token import Invitation
+from wesher.common.config.options import parse_owners, parse_routes
+from wesher.common.host.clock import format_date, seconds_since_2020
+from wesher.common.metadata.node import check_room_for_token
+from wesher.common.output.messages import CommandError
+from wesher.common.wording.text import Name
+
+_CERTIFICATES_PER_REQUEST: Final = 8  # the agent reads 4 KiB
+
+_POLL_INTERVAL_S: Final = 0.2
+
+
+def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitation:
+    """Return `invitation` with the owners that this host is to obey. Raises CommandError unless it comes from the
+    `pinned` ones, if there are any.
+
+    The node that printed the token could have added itself to the list, so of a signed token's owners, only the signer
+    counts.
+    """
+    grant, net = invitation.grant, ip_network(invitation.overlay_net)
+    if grant is None:
+        if pinned and {*pinned} != {*invitation.owners}:
+            raise CommandError("the token's owners do not match --owner; nothing was changed")
+        return invitation
+    owners = pinned or invitation.owners
+    signers = tuple(owner for owner in owners if is_signed((owner,), net, grant.signed.statement, grant.signature))
+    if not signers and pinned:
+        raise CommandError(
+            "the token is not signed by an owner in --owner; compare that option with the second word of the owner's "
+            "public key file, and if it is right, don't trust the node that created the token"
+        )
+    if not signers:
+        raise CommandError("the token is not signed by its owner; get a new one")
+    return replace(invitation, owners=pinned or signers[:1])
+
+
+def check_expiry(grant: Grant) -> None:
+    """Raise CommandError if the token has expired by this host's clock."""
+    if 0 < grant.expires_at <= seconds_since_2020():
+        raise CommandError(
+            f"this token expired at {format_date(grant.expires_at)}, so nothing was changed; get a new one, or if that "
+            "time has yet to come, set this host's clock"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class SelfSigning:
+    """The `grant` of a token for the mesh with these `owners` and this `net`, and the `service` that it is to admit."""
+
+    service: InstalledService
+    grant: Grant
+    owners: tuple[bytes, ...]
+    net: Network
+
+    @classmethod
+    def of(cls, service: InstalledService, invitation: Invitation) -> SelfSigning | None:
+        """Return None for a plain token."""
+        if invitation.grant is None:
+            return None
+        return cls(service, invitation.grant, invitation.owners, ip_network(invitation.overlay_net))
+
+    @classmethod
+    def prepare(cls, service: InstalledService, invitation: Invitation, name: str) -> SelfSigning | None:
+        """Like `of`, but raise CommandError or ValueError if the token can't admit this host as `name`."""
+        signing = cls.of(service, invitation)
+        if signing is not None:
+            signing._check_host(name)
+        return signing
+
+    def _check_host(self, name: str) -> None:
+        check_expiry(self.grant)
+        if not name.startswith(self.grant.prefix):
+            raise CommandError(
+                f"the token only admits nodes named {self.grant.prefix}*, but this one is {Name(name)}; choose a "
+                "matching NAME, run `sudo wesher set node-name=NAME`, and try again"
+            )
+        if self.service.get_option("WESHER_ADDRESS"):
+            raise CommandError("a token cannot sign a static address; run `sudo wesher set address=`, and try again")
+        if routes := self.service.get_option("WESHER_ROUTES"):
+            check_room_for_token([route.network for route in parse_routes(routes)])
+
+    def check_revocations(self, signatures: Iterable[bytes]) -> None:
+        """Raise CommandError if one of `signatures`, which anybody may have made up, revokes the token."""
+        if any(is_signed(self.owners, self.net, self.grant.revocation, signature) for signature in signatures):
+            raise CommandError(
+                "an owner has revoked this token, so nothing was changed; have them run: "
+                f"wesher-owner invite --for '{self.grant.prefix}*'"
+            )
+
+    def is_other_range(self) -> bool:
+        """Return whether the helper has to be restarted before it can take an address in the token's range."""
+        return self.service.daemon.settings.find("address-range") != str(self.grant.addresses)
+
+    def sign(self, status: NodeStatus | None) -> bool:
+        """Give the daemon its certificates, starting with the one for its current address. Return False if there is no
+        `status`, or the helper doesn't run with a name, an owner and a range that fit the token. Raises UserError."""
+        daemon, grant, net = self.service.daemon, self.grant, self.net
+        settings = daemon.settings
+        name, owners = settings.find("node-name") or "", settings.find("owner")
+        is_same_mesh = owners and self._is_granted_by(parse_owners(owners)) and settings.find("overlay-net") == str(net)
+        if status is None or not is_same_mesh or not name.startswith(grant.prefix) or self.is_other_range():
+            return False
+        known, revocation = daemon.get(StatementSet).statements, grant.revocation
+        self.check_revocations(one.signature for one in known if one.statement == revocation)
+        public_key, gossip_key = (parse_public_key(settings.find(key) or "") for key in ("public-key", "gossip-key"))
+        addresses = [derive(grant.addresses, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1)]
+        addresses.sort(key=lambda address: address != status.node.overlay_addr)
+        certificates = [grant.sign(net, certificate_statement(name, public_key, gossip_key, one)) for one in addresses]
+        for start in range(0, len(certificates), _CERTIFICATES_PER_REQUEST):
+            send_statements(daemon, [grant.signed, *certificates[start : start + _CERTIFICATES_PER_REQUEST]])
+        return True
+
+    def sign_once_running(self) -> None:
+        """Wait for the daemon, whose first start creates the keys to sign. Raises UserError."""
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while not self.sign(self.service.read_status()):
+            if time.monotonic() > deadline:
+                raise CommandError(
+                    "the service has not started, so the token has not signed this node; see `journalctl -u "
+                    f"{self.service.name}`, and try again"
+                )
+            time.sleep(_POLL_INTERVAL_S)
+
+    def _is_granted_by(self, owners: tuple[bytes, ...]) -> bool:
+        return is_signed(owners, self.net, self.grant.signed.statement, self.grant.signature)

@@ -1,0 +1,225 @@
+"""The service that `wesher join` configures: either the systemd unit, which it also starts, or a manual setup."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import signal
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.client import ControlSocketError, DaemonNotRunning, get
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.joining.settings import strip_join_settings
+from wesher.admin.settings.service import START_TIMEOUT_S
+from wesher.common.config.options import DEFAULT_USERS
+from wesher.common.host.files import prepare_file, read_text
+from wesher.common.host.programs import run_program
+from wesher.common.host.users import BadUsers, Credentials, act_as, resolve_agent_user
+from wesher.common.output.messages import CommandError, UserError
+from wesher.common.service.instance import SETTINGS_FILE, read_variables
+from wesher.common.service.systemd import (
+    NoUnit,
+    Service,
+    can_run_services,
+    has_systemd,
+    is_installed,
+    read_service,
+    systemctl,
+)
+from wesher.common.state.cluster_keys import ClusterKeys
+from wesher.common.state.file import EMPTY_STATE, StateFile
+from wesher.common.state.saved_state import SavedNode, SavedState, StateError
+
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+class Finding(NamedTuple):
+    """An entry in the output of `wesher check --json`."""
+
+    level: str
+    what: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class InstalledService:
+    """`unit` holds only the administrator's settings, not those that an earlier `wesher join` wrote to
+    `settings_file`."""
+
+    name: str
+    unit: Service
+    settings_file: str
+    user: Credentials
+
+    @classmethod
+    def read(cls, name: str) -> InstalledService:
+        """Ask systemd about the service. Raises CommandError."""
+        if not has_systemd():
+            raise CommandError(f"this host has no systemd to run the service {name}")
+        try:
+            unit = read_service(name, strip_join_settings)
+            user = resolve_agent_user(str(unit.settings["User"]) or DEFAULT_USERS)
+        except (NoUnit, BadUsers) as error:
+            raise CommandError(str(error)) from None
+        return cls(name, unit, os.path.realpath(unit.settings["EnvironmentFiles"][-1][0]), user)
+
+    def get_option(self, variable: str) -> str:
+        """Return what the administrator has set an option to, on the command line or as `variable`, or else ""."""
+        return self.unit.options.variables.get(variable, "")
+
+    def find_setting(self, variable: str, settings: str) -> str:
+        """Return `variable` from `settings`, the text of an environment file, or else as `get_option` does."""
+        return read_variables(settings).get(variable) or self.get_option(variable)
+
+    @property
+    def daemon(self) -> Daemon:
+        return Daemon(self.unit.options.get_text("runtime-dir"), self.interface)
+
+    @property
+    def interface(self) -> str:
+        return self.unit.options.get_text("interface")
+
+    @property
+    def state_file(self) -> StateFile:
+        return StateFile(self.unit.options.state_file)
+
+    def read_status(self) -> NodeStatus | None:
+        """Return the daemon's status, or None if it doesn't answer."""
+        try:
+            return get(self.daemon.socket_path, NodeStatus)
+        except (DaemonNotRunning, ControlSocketError):
+            return None
+
+    def load_state(self) -> SavedState:
+        """Return the saved state, which is empty if there is no file. Raises CommandError."""
+        file = self.state_file
+        try:
+            return file.load() or EMPTY_STATE
+        except StateError as error:
+            raise CommandError(f"state file {file.path}: {error}; move it away") from None
+
+    def check_start(self, variables: Mapping[str, str], key: bytes) -> list[Finding]:
+        """Run `wesher check` with these settings and this cluster key, and return its errors and warnings. Raises
+        CommandError if the check itself fails."""
+        command = [sys.executable, "-I", "-m", "wesher", "check", "--json", *self._list_check_options()]
+        command += [f"{_get_option_name(variable)}={value}" for variable, value in variables.items() if value]
+        if not self.get_option("WESHER_CLUSTER_KEY"):
+            command.append("--cluster-key-file=/dev/stdin")
+        done = run_program(*command, given=base64.b64encode(key).decode("ascii"), variables=self.unit.variables)
+        try:
+            findings = [Finding(one["level"], one["what"], one["text"]) for one in json.loads(done.stdout)["findings"]]
+        except (ValueError, KeyError):
+            raise CommandError(f"`wesher check` failed: {done.stderr.strip()}; nothing was changed") from None
+        # A warning about the cluster key compares it with the state file, but `wesher join` decides which key counts.
+        # It also has more to say about the firewall.
+        skipped = "cluster key", "firewall"
+        return [one for one in findings if one.level == "error" or (one.level == "warning" and one.what not in skipped)]
+
+    def _list_check_options(self) -> list[str]:
+        return ["--unit", self.name]
+
+    def start(self, settings: str, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
+        """Stop the service, write `settings` and the state file, then enable and start it. The saved cluster keys stay
+        if `keys` is None.
+
+        If either file can't be written, neither changes. Ctrl-C is deferred until everything is done. Raises UserError.
+        """
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        try:
+            with prepare_file(self.settings_file, settings) as replace_settings:
+                was_running = self._stop()
+                try:
+                    self._write_state(members, keys)
+                    replace_settings()
+                except (OSError, StateError):
+                    if was_running:
+                        systemctl("start", "--no-block", self.name)
+                    raise
+            self._enable_and_start()
+        except OSError as error:
+            raise CommandError(
+                f"cannot write the settings or the state file: {error.strerror}; fix that and try again"
+            ) from None
+        finally:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+
+    def await_start(self) -> None:
+        """Wait until the start has succeeded or failed, but at most START_TIMEOUT_S."""
+        with suppress(UserError):  # systemd keeps trying, and the caller reports a daemon that doesn't answer
+            systemctl("start", self.name, timeout_s=START_TIMEOUT_S)
+
+    def _enable_and_start(self) -> None:
+        systemctl("enable", "--quiet", self.name)
+        systemctl("start", "--no-block", self.name)
+
+    def _stop(self) -> bool:
+        """Stop the service, and return whether it was running. The nodes' addresses stay blocked."""
+        now = read_service(self.name).settings
+        systemctl("stop", self.name)
+        return now["ActiveState"] not in ("inactive", "failed")
+
+    def _write_state(self, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
+        """Put `members` and any `keys` in the state file, creating its directory if need be. The service must be
+        stopped, or it would overwrite them."""
+        file = self.state_file
+        directory = os.path.dirname(file.path)
+        if not os.path.isdir(directory):
+            os.makedirs(directory, 0o700)
+            os.chown(directory, self.user.uid, self.user.gid)
+        with act_as(self.user):
+            state = replace(file.load() or EMPTY_STATE, nodes=members)
+            file.save(state if keys is None else replace(state, cluster_key=keys.primary.key, keys=keys))
+
+
+class ManualService(InstalledService):
+    """wesher on a host that can't run its units. It has the same files, but the administrator starts and stops it.
+
+    A shell then reads the settings. That is safe, because no value in a valid token means anything to a shell.
+    """
+
+    @classmethod
+    def read(cls, name: str) -> ManualService:
+        """Read the settings file. Raises CommandError."""
+        variables = read_variables(strip_join_settings(read_text(SETTINGS_FILE)))
+        ours = {variable: value for variable, value in variables.items() if variable.startswith("WESHER_")}
+        try:
+            user = resolve_agent_user(ours.get("WESHER_USER") or DEFAULT_USERS)
+        except BadUsers as error:
+            raise CommandError(str(error)) from None
+        return cls(name, Service((), ours, {}, None), os.path.realpath(SETTINGS_FILE), user)
+
+    def start(self, settings: str, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
+        """Only write the files. Raises UserError."""
+        if self.read_status() is not None:
+            raise CommandError("wesher is running and would overwrite the state file; stop it and try again")
+        os.makedirs(os.path.dirname(self.settings_file), exist_ok=True)
+        super().start(settings, members, keys)
+
+    def _list_check_options(self) -> list[str]:
+        return []
+
+    def _stop(self) -> bool:
+        return False
+
+    def _enable_and_start(self) -> None:
+        pass
+
+
+def find_service(name: str) -> InstalledService:
+    """Return systemd's service `name` or, if that is the default one and can't run here, the manual one. Raises
+    CommandError."""
+    try:
+        is_manual = name == "wesher" and not (can_run_services() and is_installed(name))
+    except NoUnit as error:
+        raise CommandError(str(error)) from None
+    return (ManualService if is_manual else InstalledService).read(name)
+
+
+def _get_option_name(variable: str) -> str:
+    return "--" + variable.removeprefix("WESHER_").lower().replace("_", "-")

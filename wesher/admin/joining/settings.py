@@ -1,0 +1,126 @@
+"""The settings that `wesher join` writes to an environment file.
+
+A token may come from a stranger, so it only fills in what the administrator hasn't set. To recognise our own lines
+later, we put a comment above each that repeats it. The next `join` replaces only intact pairs, so editing either half
+makes the line the administrator's. Our lines go first, because the last assignment wins.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from ipaddress import ip_network
+from typing import Final
+
+from wesher.common.admission.token import Invitation
+from wesher.common.config.changes import JOIN_MARK
+from wesher.common.config.options import DAEMON_OPTIONS, OPTIONS_BY_NAME, describe_value
+from wesher.common.output.messages import CommandError
+from wesher.common.service.instance import SETTINGS_FILE, read_variables
+
+_OPTIONS: Final = {option.env_var: option for option in DAEMON_OPTIONS}
+
+_PAIR: Final = re.compile(rf"^{JOIN_MARK}((\w+)=.*)\n\1(?:\n|\Z)", re.MULTILINE)
+_HEAD: Final = rf"\A(?:(?!{JOIN_MARK})#.*\n)*"
+"""The leading comments stay on top, because a purge recognises the packaged file by its first line."""
+
+_PRIVATE_NETS: Final = tuple(
+    map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
+)
+"""RFC 1918, RFC 6598 and RFC 4193: no server on the Internet has an address here."""
+
+_UNUSED_DOMAINS: Final = ("alt", "example", "lab", "mesh", "test")
+"""Top-level domains without real servers. Others, such as `internal` and `lan`, are used in clouds and offices."""
+
+
+def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
+    """Return the token's settings as variables. WESHER_JOIN only gets DNS names and contacts with a port, because
+    addresses go to the state file. A plain token says nothing about the range, so a node that another one has admitted
+    keeps its address."""
+    settings = {
+        "WESHER_JOIN": ",".join(map(str, invitation.lasting_contacts)),
+        "WESHER_OVERLAY_NET": invitation.overlay_net,
+        "WESHER_CLUSTER_PORT": str(invitation.cluster_port),
+        "WESHER_WIREGUARD_PORT": str(invitation.wireguard_port),
+        "WESHER_HOSTS_SUFFIX": invitation.hosts_suffix,
+        "WESHER_OWNER": describe_value(invitation.owners),
+    }
+    if invitation.grant is not None:
+        settings["WESHER_ADDRESS_RANGE"] = str(invitation.grant.addresses)
+    return settings
+
+
+def strip_join_settings(text: str) -> str:
+    """Return an environment file's text without the lines that `wesher join` wrote."""
+    return _PAIR.sub("", text)
+
+
+def merge_settings(path: str, text: str, values: Mapping[str, str], others: Mapping[str, str]) -> str:
+    """Return `text`, the content of the environment file `path`, with `values` added. An empty value only removes what
+    an earlier `join` wrote. `others` are the administrator's settings from elsewhere.
+
+    Raises CommandError if a value conflicts with one of the administrator's, or is an overlay net or hosts suffix that
+    is too risky to accept from a token.
+    """
+    own = read_variables(strip_join_settings(text))
+    for source, settings in ((path, own), ("the service", others)):
+        for name, value in values.items():
+            if value and settings.get(name) and not _parse_to_same_value(name, settings[name], value):
+                raise CommandError(
+                    f"{source} has {name}={settings[name]}, but the mesh needs {value}; nothing was changed. If you "
+                    "trust the mesh, remove that setting and try again"
+                )
+    wanted = {name: value for name, value in values.items() if value and not own.get(name) and not others.get(name)}
+    net = wanted.get("WESHER_OVERLAY_NET")
+    if net and not _is_private_net(net):
+        raise CommandError(
+            f"the token has the public overlay net {net}, which would divert traffic for servers in that range to the "
+            f"mesh; nothing was changed. To accept it, {_suggest_setting(path, 'overlay-net', net)} and try again"
+        )
+    suffix = wanted.get("WESHER_HOSTS_SUFFIX")
+    if suffix and suffix.lower().rpartition(".")[2] not in _UNUSED_DOMAINS:
+        raise CommandError(
+            f"the token has the hosts suffix {suffix}, which would let nodes impersonate servers in that domain; "
+            f"nothing was changed. To accept it, {_suggest_setting(path, 'hosts-suffix', suffix)} and try again"
+        )
+    text = _PAIR.sub(lambda pair: "" if pair[2] in values else pair[0], text)
+    lines = [f"{name}={value}\n" for name, value in wanted.items() if value != _OPTIONS[name].default]
+    if not lines:
+        return text
+    # An empty assignment sets nothing, but it would count if it came after the new lines.
+    before = rf"{_HEAD}|^[ \t]*(?:{'|'.join(wanted)})[ \t]*=.*(?:\n|\Z)"
+    end = [found.end() for found in re.finditer(before, text, re.MULTILINE)][-1]
+    head = text[:end] + ("" if text[:end].endswith("\n") or not end else "\n")
+    return head + "".join(f"{JOIN_MARK}{line}{line}" for line in lines) + text[end:]
+
+
+def check_owner(place: str, text: str, invited: str) -> None:
+    """Raise CommandError if `text`, the WESHER_OWNER in `place`, differs from the token's. Even an owner from an
+    earlier `join` is kept, because anyone with the cluster key can forge a token with another one."""
+    if text and not _parse_to_same_value("WESHER_OWNER", text, invited):
+        raise CommandError(
+            f"the token has {'a different' if invited else 'no'} owner, but {place} has WESHER_OWNER={text}; nothing "
+            "was changed. Get a new token or, if this one is up to date, remove that setting"
+        )
+
+
+def _suggest_setting(path: str, name: str, value: str) -> str:
+    """`path` may also be a container's file, which `wesher set` doesn't know."""
+    if path.startswith(SETTINGS_FILE):
+        return f"run `sudo wesher set {name}={value}`"
+    return f"add {OPTIONS_BY_NAME[name].env_var}={value} to {path}"
+
+
+def _parse_to_same_value(name: str, text: str, value: str) -> bool:
+    parse = _OPTIONS[name].parse
+    try:
+        if name == "WESHER_OWNER":  # each node may list them in its own order
+            return {*parse(text)} == {*parse(value)}
+        return bool(parse(text) == parse(value))
+    except ValueError:
+        return False
+
+
+def _is_private_net(text: str) -> bool:
+    net = ip_network(text)
+    return any(net[0] in private and net[-1] in private for private in _PRIVATE_NETS)

@@ -1,0 +1,28 @@
+"""Who has admitted a member, according to its certificate. The agent that reports it may be compromised."""
+
+from __future__ import annotations
+
+import struct
+
+from privhelper.addressing import Network
+from privhelper.owner import PROOF, Proof, is_certified
+from privhelper.protocol import Peer
+from wesher.admin.control.command_answers import ListedMember
+from wesher.common.admission.encoding import parse_public_key
+
+
+def is_signed_by(owner: bytes, net: Network, member: ListedMember) -> bool:
+    """Return whether the member advertises a certificate from `owner`, or from one of their tokens."""
+    name, address, proof = member.name.raw, member.overlay_addr, member.certificate
+    if not proof or not member.public_key or address is None:
+        return False
+    try:
+        return is_certified((owner,), net, Peer(parse_public_key(member.public_key), address, address, name, proof))
+    except (ValueError, struct.error):
+        return False
+
+
+def read_token_key(member: ListedMember) -> bytes:
+    """Return the key of the token that a member says has admitted it, or nothing."""
+    proof = Proof.unpack((member.certificate or b"")[: PROOF.size])
+    return proof.token_key if proof.prefix_length else b""

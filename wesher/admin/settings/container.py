@@ -1,0 +1,33 @@
+"""The settings of a node in containers. They come from the environment, so a command can only compare them."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Mapping
+from typing import Final
+
+from wesher.common.config.changes import list_differences
+from wesher.common.config.options import OPTIONS_BY_NAME
+from wesher.common.output.messages import NotPossibleInContainer
+from wesher.common.service.instance import Settings
+from wesher.common.service.running_helper import find_helper
+
+_PUBLISHED: Final = ("owner", "unsigned", "allow", "accept-routes", "hosts-suffix", "overlay-net", "wireguard-port")
+"""The helper's container has an environment of its own, and for these, what it has published is what counts."""
+
+
+def read_container_settings() -> Settings:
+    variables = dict(os.environ)
+    if helper := find_helper(Settings(os.environ).get_text("interface")):
+        variables |= {OPTIONS_BY_NAME[name].env_var: helper.settings.get(name, "") for name in _PUBLISHED}
+    return Settings(variables)
+
+
+def require_settings(settings: Settings, changes: Mapping[str, str]) -> None:
+    """Raise NotPossibleInContainer, with the variables to set, unless the `changes` have been made already."""
+    if missing := list_differences(settings.variables, changes):
+        words = " ".join(f"{one.option.env_var}={shlex.quote(one.new)}" for one in missing)
+        raise NotPossibleInContainer(
+            f"a container takes its settings from its environment; recreate both of wesher's with {words}"
+        )

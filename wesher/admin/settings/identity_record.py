@@ -1,0 +1,85 @@
+"""The record of a change of name or address (identity.py), from which any later process can finish or undo it.
+
+It is written before anything changes, and removed once the identity that has lost is retired. The settings file's trial
+decides which one that is: the node key goes back whenever the settings do.
+
+Every start of the service imports this module, so keep its imports light.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from typing import NamedTuple, Self
+
+from wesher.admin.settings.file import SettingsFile
+from wesher.common.host.files import sync_directory, write_file
+from wesher.launcher.node_name import act_as_owner, record_name
+
+
+class Identity(NamedTuple):
+    """Only with an owner does it have a key, and the signed statement that revokes it. Both are in base64."""
+
+    name: str
+    public_key: str = ""
+    revocation: str = ""
+
+
+class IdentityRecord(NamedTuple):
+    """The methods raise OSError. Hold the lock of the settings file to call those that change anything."""
+
+    old: Identity
+    new: Identity
+    runtime_dir: str
+    key_dir: str
+    interface: str
+
+    @classmethod
+    def load(cls, file: SettingsFile) -> Self | None:
+        try:
+            with open(_locate(file), "rb") as stream:
+                old, new, *rest = json.load(stream)
+        except FileNotFoundError:
+            return None
+        return cls(Identity(*old), Identity(*new), *rest)
+
+    def save(self, file: SettingsFile) -> None:
+        write_file(_locate(file), json.dumps(self).encode("ascii"))
+
+    def remove(self, file: SettingsFile) -> None:
+        self.discard_old_key()
+        os.unlink(_locate(file))
+
+    @property
+    def key_file(self) -> str:
+        return f"{self.key_dir}/{self.interface}.key"
+
+    @property
+    def _old_key_file(self) -> str:
+        return f"{self.key_file}.before-set"
+
+    def install_key(self, content: bytes) -> None:
+        """Replace the node key, but keep the present one for `restore_old_key`."""
+        with act_as_owner(self.key_dir):
+            os.link(self.key_file, self._old_key_file, follow_symlinks=False)
+            sync_directory(self.key_dir)
+            write_file(self.key_file, content)
+
+    def restore_old_key(self) -> None:
+        """Undo `install_key`, if that has happened. This needs no free space."""
+        with suppress(FileNotFoundError), act_as_owner(self.key_dir):
+            os.rename(self._old_key_file, self.key_file)
+            sync_directory(self.key_dir)
+        if self.old.public_key:
+            record_name(self.key_dir, self.interface, self.old.name, is_approved=True)
+
+    def discard_old_key(self) -> None:
+        """Call this once the trial is over, or the rollback of a later one could bring a revoked key back."""
+        with suppress(FileNotFoundError), act_as_owner(self.key_dir):
+            os.unlink(self._old_key_file)
+            sync_directory(self.key_dir)
+
+
+def _locate(file: SettingsFile) -> str:
+    return f"{file.path}.identity"

@@ -1,0 +1,129 @@
+"""Restart a service, report how its start went, and clean up after an abandoned trial.
+
+Every start of the service imports this module, so keep its imports light.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from wesher.admin.settings.file import SettingsFile
+from wesher.admin.settings.identity_record import IdentityRecord
+from wesher.admin.settings.journal import read_messages, refer_to_journal
+from wesher.common.host.programs import run_program
+from wesher.common.output.messages import CommandError
+from wesher.common.service.instance import Instance
+from wesher.common.service.systemd import IGNORE_DEPENDENCIES, show_unit, systemctl
+
+GATEWAY_UNIT: Final = "wesher-gateway.service"
+
+START_TIMEOUT_S: Final = 60.0
+"""The agent waits up to 30 s for an address and 10 s for another node before it reports that it is ready."""
+
+STOP_TIMEOUT_S: Final = 35.0
+"""systemd kills an agent after 30 s, but a hostile one can ask for more time forever, and so never be replaced."""
+
+_POLL_INTERVAL_S: Final = 0.3
+
+_GOOD_RESULTS: Final = ("success", "exec-condition")  # the gateway's unit is skipped if it has nothing to do
+
+
+def list_units(unit: str) -> list[str]:
+    """Return the helper's and the agent's units. Restarting both applies any setting, and keeps the tunnels."""
+    return [f"{Instance.of_unit(unit).get_unit(part)}.service" for part in ("privhelper", "")]
+
+
+def restart(unit: str, others: Sequence[str] = ()) -> str:
+    """Restart `unit` and its helper, and wait until both are ready. Return "", or why they or `others`, which their
+    start pulls in, have failed. Raises UserError."""
+    units, since = list_units(unit), time.time()
+    previous = {name: _show(name)["InvocationID"] for name in (*units, *others)}
+    systemctl("restart", "--no-block", *units)
+    deadline, kill_at = time.monotonic() + START_TIMEOUT_S, time.monotonic() + STOP_TIMEOUT_S
+    while time.monotonic() < deadline:
+        time.sleep(_POLL_INTERVAL_S)
+        if time.monotonic() > kill_at and kill_if_stopping(unit):
+            deadline, kill_at = time.monotonic() + START_TIMEOUT_S, inf
+        # Until a unit has a new invocation, its state is that of the previous settings.
+        started = {name: now for name in previous if (now := _show(name))["InvocationID"] not in ("", previous[name])}
+        if failed := [name for name, now in started.items() if now["Result"] not in _GOOD_RESULTS]:
+            return f"{failed[0]} fails: {_read_error(failed[0], since)}"
+        if all(name in started and started[name]["ActiveState"] == "active" for name in units):
+            return ""
+    return f"{unit}.service did not start within {START_TIMEOUT_S:.0f} s: {_read_error(unit, since)}"
+
+
+def kill_if_stopping(unit: str) -> bool:
+    """Kill an agent that has had STOP_TIMEOUT_S to stop, and return whether that was necessary."""
+    is_stopping = _show(unit)["ActiveState"] == "deactivating"
+    if is_stopping:
+        run_program("systemctl", "kill", "--signal=KILL", unit)  # which fails if it has just exited
+    return is_stopping
+
+
+def _show(unit: str) -> dict[str, str]:
+    return show_unit(unit, "InvocationID", "ActiveState", "Result")
+
+
+def _read_error(unit: str, since: float) -> str:
+    return next(iter(read_messages(unit, "error", since)), refer_to_journal(unit))
+
+
+def start_guard(unit: str) -> None:
+    """Start `wesher service guard` as a unit of its own, which outlives this process and its login session. It waits
+    for the lock, which the caller must hold if it is about to begin a trial. Raises CommandError."""
+    options = ("--quiet", "--collect", "--service-type=exec", "--description=wesher: undo an interrupted wesher set")
+    done = run_program("systemd-run", *options, sys.executable, "-I", "-m", "wesher", "service", "guard", unit)
+    if done.returncode != 0:
+        raise CommandError(f"systemd-run failed: {done.stderr.strip()}; nothing was changed")
+
+
+def undo_abandoned_trial(unit: str, file: SettingsFile, report: Callable[[str], None]) -> None:
+    """If a trial was left open, go back to the previous settings. The caller must hold the lock. This waits for the
+    restart, or the next `wesher set` would take the broken node as its baseline."""
+    record = IdentityRecord.load(file)
+    if file.is_on_trial:
+        _restore(file, report)
+        verb = "try-restart" if record is None else "restart"  # the agent may have left, and not yet come back
+        run_program("systemctl", verb, *list_units(unit))  # if that fails, there is nothing better
+        file.end_trial()
+    if record is not None:
+        record.discard_old_key()
+
+
+def settle_trial(unit: str, report: Callable[[str], None]) -> None:
+    """Wait for a running trial to end, or undo an abandoned one. Going back later would discard the caller's edits."""
+    with suppress(CommandError):  # the administrator's own unit
+        file = SettingsFile.of_service(unit)
+        if file.is_on_trial:
+            with file.locked(lambda: report("waiting for `wesher set` to finish")):
+                undo_abandoned_trial(unit.removesuffix(".service"), file, report)
+
+
+def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> None:
+    """Undo it from within the start of `unit`, which needs no restart: systemd rereads the file for each step."""
+    with suppress(BlockingIOError, CommandError):  # the trial is still running, or this is the administrator's own unit
+        file = SettingsFile.of_service(unit)
+        if file.is_on_trial:
+            with file.locked(None):
+                if file.is_on_trial:
+                    _restore(file, report)
+                    # These two have already run, with the wrong settings.
+                    systemctl("start", "--no-block", GATEWAY_UNIT)
+                    egress = Instance.of_unit(unit).get_unit("egress")
+                    run_program("systemctl", IGNORE_DEPENDENCIES, "try-restart", egress)
+                    file.end_trial()
+        if not file.is_on_trial and IdentityRecord.load(file) is not None:
+            start_guard(unit.removesuffix(".service"))  # retiring an identity takes a running agent
+
+
+def _restore(file: SettingsFile, report: Callable[[str], None]) -> None:
+    if (record := IdentityRecord.load(file)) is not None:
+        record.restore_old_key()
+    file.restore()
+    report(f"restored {file.path}, because `wesher set` was interrupted before it had checked its change")

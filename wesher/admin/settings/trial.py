@@ -1,0 +1,102 @@
+"""Try new settings on a running node, and roll them back if they make anything worse.
+
+The administrator may be logged in through the very tunnels that are at stake. So the trial survives a hangup, and
+nothing here prints, because writing to a stalled terminal can block.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.settings.clients import Client
+from wesher.admin.settings.file import SettingsFile
+from wesher.admin.settings.service import restart, start_guard
+from wesher.admin.settings.verdict import (
+    NAMESAKE_FAULTS,
+    Observation,
+    find_lost_tunnels,
+    find_regression,
+    list_new_faults,
+    observe,
+)
+from wesher.common.host.signals import ignore_signals
+from wesher.common.output.messages import NeedsForce
+from wesher.common.wording.text import Name
+
+WAIT_S: Final = 20.0
+"""How long a node has to recover once its services are ready."""
+
+REROUTING_WAIT_S: Final = 45.0
+"""The same for the last of its tunnels, which may have to try several paths."""
+
+NAMESAKE_WAIT_S: Final = 75.0
+"""The same after its advertised address has changed. The others take up to a minute to give up the previous one."""
+
+SETTLE_S: Final = 2.0
+"""How long a node must keep working, because it only notices some problems after its first exchanges."""
+
+BASELINE_WAIT_S: Final = 10.0
+"""How long a node that has just started gets to come up, before whatever doesn't work counts as already broken."""
+
+_RETRY_INTERVAL_S: Final = 0.5
+
+
+def observe_baseline(daemon: Daemon, clients: Sequence[Client]) -> Observation:
+    """Return what works with the present settings."""
+    deadline = time.monotonic() + BASELINE_WAIT_S
+    while True:
+        now = observe(daemon, clients)
+        if (now.gossip_addr is not None and not now.stranded) or time.monotonic() > deadline:
+            return now
+        time.sleep(_RETRY_INTERVAL_S)
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """`before` is what worked for `clients` with the previous settings, and `witnesses` answered through their tunnels.
+    The caller must hold the lock of `file`."""
+
+    unit: str
+    file: SettingsFile
+    daemon: Daemon
+    clients: Sequence[Client]
+    before: Observation
+    witnesses: Collection[Name]
+
+    def run(self, text: str, other_units: Sequence[str] = (), mtu: int = 0) -> None:
+        """Make `text` the settings, or go back and raise CommandError. `other_units` must start too, and tunnels
+        must carry packets of `mtu` bytes. After any other exception, the guard goes back."""
+        start_guard(self.unit)
+        ignore_signals()
+        self.file.begin_trial(text)
+        fault = restart(self.unit, other_units) or self._await_recovery(mtu)
+        if not fault:
+            self.file.end_trial()
+            return
+        self.file.restore()
+        remaining = restart(self.unit) or self._await_recovery()
+        self.file.end_trial()
+        outcome = f"but {remaining}" if remaining else "and work"
+        reason = f"with these settings, {fault}. The previous ones are back, {outcome}"
+        raise NeedsForce(reason, ". To keep the new ones, add --force")
+
+    def _await_recovery(self, mtu: int = 0) -> str:
+        """Return "" once two observations in a row show no regression, or else the last one when time is up."""
+        began, wait_s, has_passed = time.monotonic(), WAIT_S, False
+        while True:
+            now = observe(self.daemon, self.clients, self.before, mtu)
+            fault = find_regression(self.before, now)
+            if not fault and (fault := find_lost_tunnels(self.daemon, self.witnesses)):
+                wait_s = max(wait_s, REROUTING_WAIT_S)
+            if not fault and has_passed:
+                return ""
+            if (new := list_new_faults(self.before, now)) and NAMESAKE_FAULTS.issuperset(new):
+                wait_s = NAMESAKE_WAIT_S
+            if fault and time.monotonic() > began + wait_s:
+                return fault
+            has_passed = not fault
+            time.sleep(SETTLE_S if has_passed else _RETRY_INTERVAL_S)

@@ -1,0 +1,59 @@
+"""In a mesh with an owner, a tunnel that still works outlasts whatever gossip says about its node.
+
+Gossip isn't signed, so any member can say that another has left, or have it forgotten. When retention.py is done with
+such a peer, it is *doubted*: the agent keeps sending it packets that its kernel answers, and it stays until nothing has
+arrived for MAX_SILENCE_S. Only an owner's word removes a peer at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from privhelper.protocol import Peer
+from wesher.common.host.peer_status import PeerStatus
+
+TEST_INTERVAL_S: Final = 0.5
+MAX_SILENCE_S: Final = 2.0  # Linux sends one ICMP error per second to each address
+
+
+@dataclass(slots=True)
+class _Doubt:
+    peer: Peer
+    rx_bytes: int | None = None
+    heard_at: float = 0.0
+    is_silent: bool = False
+
+
+class DoubtedPeers:
+    """`get_lag` returns the extra seconds for a peer on a slow link, by name. All times are on the monotonic clock."""
+
+    def __init__(self, get_lag: Callable[[str], float] = lambda _: 0.0) -> None:
+        self._get_lag = get_lag
+        self._by_name: dict[str, _Doubt] = {}
+
+    @property
+    def names(self) -> Collection[str]:
+        """Those of all doubted peers, even if they have fallen silent."""
+        return self._by_name.keys()
+
+    @property
+    def peers(self) -> list[Peer]:
+        """The peers that are to keep their tunnel."""
+        return [doubt.peer for doubt in self._by_name.values() if not doubt.is_silent]
+
+    def update(self, given_up: Collection[Peer]) -> None:
+        """`given_up` are all the active peers that gossip no longer vouches for."""
+        self._by_name = {peer.name: self._by_name.get(peer.name) or _Doubt(peer) for peer in given_up}
+
+    def observe(self, statuses: Mapping[bytes, PeerStatus], now: float) -> bool:
+        """Take WireGuard's counters, by public key, and return whether a peer has fallen silent."""
+        before = len(self.peers)
+        for doubt in self._by_name.values():
+            status = statuses.get(doubt.peer.public_key)
+            if status is not None and status.rx_bytes != doubt.rx_bytes:
+                doubt.rx_bytes, doubt.heard_at = status.rx_bytes, now
+            elif status is None or now >= doubt.heard_at + MAX_SILENCE_S + 2 * self._get_lag(doubt.peer.name):
+                doubt.is_silent = True
+        return len(self.peers) < before

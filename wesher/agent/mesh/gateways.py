@@ -1,0 +1,132 @@
+"""Choosing the gateway for each accepted subnet.
+
+A gateway qualifies only if it advertises exactly that subnet, not a wider or a narrower one. Switching gateways resets
+open connections, so the candidates are ranked as follows, and the first one is used:
+
+    it is alive                   a mere suspicion counts against it, because a dead gateway must be replaced quickly
+    its health check passes       a silent gateway still beats none, because only the checked host may be off
+    it is already in use
+    this node has known it longest"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Network
+from privhelper.options import AcceptedSubnet
+from privhelper.rules import matches_name
+from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
+
+SUSPICION_DELAY_S: Final = 1.0
+"""How long a suspicion of a gateway, or its refutation, must last to count. A live member refutes faster than this,
+which matters because a member whose link was down suspects everyone and tells them so."""
+
+FAILURES_UNTIL_SILENT: Final = 3  # consecutive unanswered probes
+
+ANSWERS_UNTIL_GOOD: Final = 30  # consecutive answered probes
+
+
+class Gateway(NamedTuple):
+    """A member that advertises subnets. `networks_in_use` has a bit for each accepted subnet now routed through it."""
+
+    name: str
+    advertised: Sequence[AdvertisedSubnet]
+    is_alive: bool = True
+    networks_in_use: int = 0
+
+    def is_silent(self, network: Network) -> bool:
+        """Return whether the gateway reports a failing health check for this subnet."""
+        return AdvertisedSubnet(network, is_silent=True) in self.advertised
+
+
+def rank_gateways(
+    accepted: Sequence[AcceptedSubnet], candidates: Sequence[Gateway], own_networks: Collection[Network]
+) -> list[list[Gateway]]:
+    """Return the gateways of each accepted subnet, best first. `candidates` are ordered by seniority.
+
+    A node that is a gateway itself uses no other gateway for a subnet that overlaps its `own_networks`. Its health
+    check would pass through that gateway and succeed even while its own link to the subnet is down."""
+    return [
+        [] if any(one.network.overlaps(own) for own in own_networks) else _rank_for_subnet(one, bit, candidates)
+        for bit, one in enumerate(accepted)
+    ]
+
+
+def _rank_for_subnet(accepted: AcceptedSubnet, bit: int, candidates: Sequence[Gateway]) -> list[Gateway]:
+    """Return the candidates that advertise this subnet and may route to it, best first. `bit` is the subnet's index."""
+
+    def sort_key(gateway: Gateway) -> tuple[bool, ...]:
+        return not gateway.is_alive, gateway.is_silent(accepted.network), not gateway.networks_in_use >> bit & 1
+
+    found = [
+        candidate
+        for candidate in candidates
+        if accepted.network in [one.network for one in candidate.advertised]
+        and matches_name(accepted.gateways, candidate.name)
+    ]
+    return sorted(found, key=sort_key)
+
+
+def get_network_bits(ranked: Sequence[Sequence[Gateway]]) -> Mapping[str, int]:
+    """Return, for each chosen gateway by name, the bitmap of the accepted subnets routed through it."""
+    bits: dict[str, int] = {}
+    for bit, gateways in enumerate(ranked):
+        if gateways:
+            bits[gateways[0].name] = bits.get(gateways[0].name, 0) | 1 << bit
+    return bits
+
+
+class GatewayLiveness:
+    """Debounces gossip's opinion of each gateway. A change counts only once it has lasted SUSPICION_DELAY_S while this
+    node could hear other members. A node that is cut off suspects every gateway, yet its connections may survive the
+    outage."""
+
+    def __init__(self) -> None:
+        self._seen: dict[str, tuple[bool, bool, float]] = {}  # what counts, what gossip says, and since when
+        self._was_connected = True
+
+    def update(self, alive: Mapping[str, bool | None], now: float, *, is_connected: bool = True) -> Mapping[str, bool]:
+        """Record gossip's current opinion, and return whether each gateway counts as alive.
+
+        `alive` is what gossip says now. None means that gossip doesn't know the member, which changes nothing; after a
+        restart of the agent, such a gateway counts as alive. `is_connected`: this node has recently heard from another
+        member."""
+        begins_again = not (is_connected and self._was_connected)
+        self._was_connected = is_connected
+        seen = {}
+        for name, said in alive.items():
+            first = said is not False
+            counting, latest, since = self._seen.get(name, (first, first, now))
+            latest, before = (latest if said is None else said), latest
+            if latest is not before or begins_again:
+                since = now
+            seen[name] = (latest if now >= since + SUSPICION_DELAY_S else counting), latest, since
+        self._seen = seen
+        return {name: counting for name, (counting, _, _) in seen.items()}
+
+    def next_change(self) -> float | None:
+        """Return when a pending change will take effect in `update`, or None if none is pending."""
+        times = [since + SUSPICION_DELAY_S for counting, latest, since in self._seen.values() if counting is not latest]
+        return min(times, default=None)
+
+
+class SubnetHealth:
+    """The state of one health check, with hysteresis: a lost packet causes no failover, and a flapping subnet only
+    one."""
+
+    def __init__(self, answers_until_good: int = ANSWERS_UNTIL_GOOD) -> None:
+        self.is_silent = False
+        self._answers_until_good = answers_until_good
+        self._count: int | None = None  # the results in a row that contradict `is_silent`; None before the first one
+
+    def on_result(self, *, is_answered: bool) -> bool:
+        """Record the result of a probe, and return whether `is_silent` changed. The first result counts at once."""
+        if self._count is None:
+            self._count, self.is_silent = 0, not is_answered
+            return self.is_silent
+        self._count = self._count + 1 if is_answered is self.is_silent else 0
+        if self._count < (self._answers_until_good if self.is_silent else FAILURES_UNTIL_SILENT):
+            return False
+        self.is_silent, self._count = not self.is_silent, 0
+        return True

@@ -1,0 +1,363 @@
+"""The owners' decisions, as far as this node knows them: which nodes may be members, and whether it may be one itself.
+
+    a node                                                      may gossip    is a member
+    has a revoked key, or was admitted by a revoked token       no            no
+    was admitted by a token that has expired                    no            no
+    has an owner's certificate                                  yes           yes
+    has a token's certificate                                   yes           unless an owner has signed its name,
+                                                                              key or address for another node
+    is listed in --unsigned                                     yes           yes
+
+The helper judges peers by the same rules (`admission_verdict`), except that it doesn't know the owners' other
+certificates. A node that is revoked itself admits nobody, so it removes its tunnels and hosts lines.
+
+An expiry is judged by this node's clock, which may be wrong. So it is never stored or passed on, and it is undone when
+the clock is corrected. For the same reason, a node whose own token has expired carries on until the others refuse it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from math import inf
+from typing import Final
+
+from privhelper.addressing import Address
+from privhelper.options import Pinned
+from privhelper.owner import Proof, get_prefix_length, is_certified, is_signed
+from privhelper.protocol import Peer
+from privhelper.rules import is_low_order, needs_certificate
+from wesher.common.admission.own_certificate import find_approved_name
+from wesher.common.admission.statements import (
+    MAX_WRONG_SIGNATURES,
+    Certificate,
+    Statements,
+    Token,
+    read_advertised_certificate,
+    read_chain,
+    read_statement,
+)
+from wesher.common.metadata.node import is_revoked
+from wesher.common.state.saved_state import MAX_NODES
+from wesher.common.wire.extensions import (
+    CertificateDigest,
+    Chain,
+    ExtensionMessage,
+    SignedStatement,
+    StatementList,
+    make_statement_lists,
+)
+from wesher.common.wire.knock import ApprovalRequest
+from wesher.common.wire.limits import MAX_SENT_STATEMENTS
+
+MAX_EXPIRED_CALLERS: Final = 3  # they are only for a message
+
+MAX_VERIFIED: Final = 8192
+"""Certificates that are remembered as checked, besides those in the set. A token's holder can make any number."""
+
+MAX_PUSHED_APPROVALS: Final = 8
+"""Approvals that are sent to a member which lacks them, per push/pull. It gets the rest with its own next one."""
+
+
+class Ownership:
+    """The owners' statements, and this node's own certificates, starting with the `saved` ones.
+
+    public_key, gossip_key    this node's public keys; the latter is empty in a mesh without an owner
+    address                   its overlay address
+    """
+
+    def __init__(
+        self, pinned: Pinned, public_key: bytes, gossip_key: bytes, address: Address, saved: Sequence[SignedStatement]
+    ) -> None:
+        self.public_key = public_key
+        self.gossip_key = gossip_key
+        self.statements = Statements()
+        self._pinned = pinned
+        self._address = address
+        self._own: dict[Certificate, None] = {}  # for any address, even if revoked
+        self._current: Certificate | None = None
+        self._verified: dict[Certificate, None] = {}
+        self._today = 0
+        self._expiries: set[int] = set()  # of the tokens whose nodes have shown themselves
+        self._expired_callers: dict[str, tuple[int, int]] = {}  # the token's expiry and the last call, by name
+        self.merge_local(saved)
+        # If `--owner` is missing or wrong in this run, the next one must still find everything.
+        self._foreign = [signed for signed in saved if not self._is_known(signed)]
+
+    # --- this node
+
+    @property
+    def has_owner(self) -> bool:
+        return bool(self._pinned.owners)
+
+    @property
+    def admits_unsigned(self) -> bool:
+        return bool(self._pinned.unsigned)
+
+    @property
+    def chain(self) -> Chain:
+        """This node's certificate for its envelopes, or nothing unless it has a valid one for its current address."""
+        return () if self._current is None else self._current.chain
+
+    @property
+    def certificate(self) -> bytes | None:
+        """This node's certificate for its metadata: only its gossip key while it has none; None without an owner."""
+        return (self.gossip_key or None) if self._current is None else self._current.proof
+
+    @property
+    def signed_addresses(self) -> set[Address]:
+        """The overlay addresses for which this node has a valid certificate."""
+        return {one.address for one in self._own if not self._is_revoked(one)}
+
+    @property
+    def has_token(self) -> bool:
+        """Whether a token has signed this node, and no owner has revoked it."""
+        return any(one.token is not None and not self._is_revoked(one) for one in self._own)
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether an owner has revoked this node's key, or the token that admitted it."""
+        return self.public_key in self.statements.revoked or (bool(self._own) and not self.signed_addresses)
+
+    @property
+    def needs_approval(self) -> bool:
+        """Whether the other members ignore this node until an owner signs it."""
+        return self._current is None and needs_certificate(self._pinned, self._pinned.node_name)
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the other members ignore this node."""
+        return self.is_revoked or self.needs_approval
+
+    @property
+    def approval_request(self) -> ApprovalRequest | None:
+        """What this node asks the owner to sign, unless it needs nothing or has been revoked."""
+        if not self.needs_approval or self.is_revoked:
+            return None
+        return ApprovalRequest(self._pinned.node_name, self.public_key, self.gossip_key)
+
+    @property
+    def expires_at(self) -> int:
+        """When the token that has admitted this node expires, in seconds since 2020, or 0 for never."""
+        return 0 if self._current is None else self._current.expires_at
+
+    def find_other_name(self) -> str:
+        """Return the name for which this node's key was approved, if that isn't the node's present name."""
+        name = find_approved_name(self.saved_statements, self.public_key, self._pinned.owners, self._pinned.overlay_net)
+        return "" if name == self._pinned.node_name else name
+
+    def set_address(self, address: Address) -> None:
+        """Record that this node has moved to another overlay address."""
+        self._address = address
+        self._choose_certificate()
+
+    def find_address_holder(self) -> str | None:
+        """Return the name of a node for which an owner has signed this node's address, if a token has admitted this
+        one. Members then refuse this node, even while the other is down."""
+        if self._current is None or self._current.token is None:
+            return None
+        return next((one.name for one in self.statements.certificates if one.address == self._address), None)
+
+    def _choose_certificate(self) -> None:
+        """Prefer the owner that `--owner` lists first. A node then already shows its new owner's signature by the time
+        the old owner is removed anywhere."""
+
+        def rank(one: Certificate) -> tuple[bool, list[bool]]:
+            top, net = one.chain[-1], self._pinned.overlay_net
+            signers = [is_signed((owner,), net, top.statement, top.signature) for owner in self._pinned.owners]
+            return one.token is None, signers
+
+        usable = (one for one in self._own if one.address == self._address and not self._is_revoked(one))
+        self._current = max(usable, key=rank, default=None)
+
+    # --- other nodes
+
+    @property
+    def revoked(self) -> frozenset[bytes]:
+        """The keys of the nodes and tokens that an owner has revoked."""
+        return frozenset(self.statements.revoked)
+
+    def set_wall_clock(self, seconds_since_2020: int) -> bool:
+        """Return whether that may change which nodes are admitted."""
+        earlier, later = sorted((self._today, seconds_since_2020))
+        self._today = seconds_since_2020
+        return any(earlier < expiry <= later for expiry in self._expiries)
+
+    def has_passed(self, expires_at: int) -> bool:
+        return 0 < expires_at <= self._today
+
+    def has_expired(self, peer: Peer) -> bool:
+        return self.has_passed(Proof.unpack(peer.certificate).expires_at)
+
+    def is_admitted(self, name: str, meta: bytes) -> bool:
+        """Return whether the node with this name and metadata may be a member."""
+        if not self.has_owner:
+            return True
+        if self.is_revoked or is_revoked(meta, self.statements.revoked):
+            return False
+        if not needs_certificate(self._pinned, name):
+            return True
+        found = self.find_certificate(name, meta)
+        return found is not None and (found.token is None or not self.is_displaced(found.as_peer()))
+
+    def is_displaced(self, peer: Peer) -> bool:
+        """Return whether a token has admitted `peer`, and an owner has since signed its name, key or address."""
+        claims = peer.name.lower(), peer.public_key, peer.overlay_addr
+        return get_prefix_length(peer) > 0 and not self.statements.claims.isdisjoint(claims)
+
+    def find_certificate(self, name: str, meta: bytes) -> Certificate | None:
+        """Return the certificate that a node advertises, if it is valid here."""
+        found = self._verify(read_advertised_certificate(name, meta))
+        return None if found is None or self.has_passed(found.expires_at) else found
+
+    def find_gossip_key(self, name: str, meta: bytes) -> bytes | None:
+        found = self.find_certificate(name, meta)
+        return None if found is None else found.gossip_key
+
+    def authenticate(self, chain: Chain) -> bytes | None:
+        """Return the gossip key in a certificate that is valid here, or else None."""
+        found = self._verify(read_chain(chain))
+        if found is not None and self.has_passed(found.expires_at):
+            self._expired_callers.pop(found.name, None)
+            recent = [*self._expired_callers.items(), (found.name, (found.expires_at, self._today))]
+            self._expired_callers = dict(recent[-MAX_EXPIRED_CALLERS:])
+            return None
+        return None if found is None else found.gossip_key
+
+    def list_expired_callers(self, within_s: float) -> dict[str, int]:
+        """Return the other nodes that were lately turned away because their token has expired, and when it did."""
+        return {
+            name: expires_at
+            for name, (expires_at, called_at) in self._expired_callers.items()
+            if 0 <= self._today - called_at < within_s and name != self._pinned.node_name
+        }
+
+    def is_verified(self, chain: Chain) -> bool:
+        """Return whether `authenticate` can decide without checking a signature."""
+        found = read_chain(chain)
+        return found is None or self._is_revoked(found) or self._was_checked(found)
+
+    def keep_verified(self, metadata: Mapping[str, bytes]) -> None:
+        """Forget the checks of all certificates except those in this `metadata`, which is keyed by the node's name."""
+        self._verified = {
+            one: None
+            for one in self._verified
+            if one == read_advertised_certificate(one.name, metadata.get(one.name, b""))
+        }
+
+    def _verify(self, found: Certificate | None) -> Certificate | None:
+        """Return the certificate if it is signed and not revoked, even if its token has expired."""
+        if found is None or self._is_revoked(found) or is_low_order(found.gossip_key):
+            return None
+        if not self._was_checked(found):
+            if not is_certified(self._pinned.owners, self._pinned.overlay_net, found.as_peer()):
+                return None
+            self._verified[found] = None
+            if len(self._verified) > MAX_VERIFIED:
+                del self._verified[next(iter(self._verified))]
+        self._expiries.add(found.expires_at)
+        return found
+
+    def _was_checked(self, found: Certificate) -> bool:
+        return found in self._verified or (found.token is None and found.chain[0] in self.statements)
+
+    def _is_revoked(self, found: Certificate) -> bool:
+        return any(key in self.statements.revoked for key in found.revocable_keys)
+
+    # --- statements
+
+    @property
+    def saved_statements(self) -> tuple[SignedStatement, ...]:
+        """The statements for the state file, the most important first. The thief of an owner's key can sign any number
+        of them, and must not make the file too large to load."""
+        own = (signed for one in self._own for signed in one.chain)
+        return tuple(dict.fromkeys((*self.chain, *own, *self.statements, *self._foreign)))[:MAX_NODES]
+
+    def has_statement(self, signed: SignedStatement) -> bool:
+        return signed in self.statements
+
+    def is_valid_batch(self, statements: Sequence[SignedStatement]) -> bool:
+        """Return whether each statement is signed by an owner, or is a token's certificate for this node."""
+        own = {one.chain[0] for one in self._find_own_certificates(statements)}
+        return all(signed in own or self._is_signed(signed) for signed in statements)
+
+    def includes_token_certificate(self, statements: Sequence[SignedStatement]) -> bool:
+        return any(one.token is not None for one in self._find_own_certificates(statements))
+
+    def merge(self, received: Sequence[SignedStatement]) -> bool:
+        """Add those statements from another node that an owner has signed, giving up after MAX_WRONG_SIGNATURES others.
+        Return whether the set has changed."""
+        added = self._add_signed(received, MAX_WRONG_SIGNATURES)
+        return self._add_own_certificates(added) or bool(added)
+
+    def merge_local(self, statements: Sequence[SignedStatement]) -> bool:
+        """Like `merge`, for the state file and commands. Only they can give this node a certificate that a token has
+        signed, because whoever holds the token can make any number of those."""
+        added = self._add_signed(statements, inf)
+        return self._add_own_certificates(statements) or bool(added)
+
+    def _add_signed(self, statements: Sequence[SignedStatement], max_wrong: float) -> list[SignedStatement]:
+        added, wrong = [], 0
+        for signed in dict.fromkeys(statements):
+            if self._is_signed(signed):
+                if self.statements.add(signed):
+                    added.append(signed)
+            elif (wrong := wrong + 1) >= max_wrong:
+                break
+        return added
+
+    def _add_own_certificates(self, statements: Sequence[SignedStatement]) -> bool:
+        """Pick up this node's certificates, and return whether any is new. A revocation may end the current one. A node
+        belongs to one token at a time, so the certificates of a new token replace those of the last."""
+        new = [one for one in self._find_own_certificates(statements) if one not in self._own]
+        self._own.update(dict.fromkeys(new))
+        if token := next((one.token for one in new if one.token and not self._is_revoked(one)), None):
+            self._own = {one: None for one in self._own if one.token in (None, token)}
+        self._choose_certificate()
+        return bool(new)
+
+    def list_for_knock(self, public_key: bytes | None) -> list[SignedStatement]:
+        """Return what anybody with the cluster key may learn: the revocations, and the certificates for one key."""
+        theirs = [one.chain[0] for one in self.statements.certificates if one.public_key == public_key]
+        return [*theirs, *reversed(self.statements.revocations)][:MAX_SENT_STATEMENTS]
+
+    @property
+    def digest(self) -> bytes:
+        return self.statements.digest
+
+    def list_for_push_pull(self, their_digest: bytes | None) -> list[ExtensionMessage]:
+        """Return the revocations and the digest of the approvals. The answer to a request with another digest also has
+        the approvals themselves."""
+        statements = self.statements
+        approvals = () if their_digest in (None, statements.digest) else reversed(statements.approvals)
+        sent = [*reversed(statements.revocations), *approvals][:MAX_SENT_STATEMENTS]
+        return [CertificateDigest(statements.digest), *make_statement_lists(sent)]
+
+    def list_missing(self, answer: Sequence[ExtensionMessage]) -> list[SignedStatement]:
+        """Return the latest MAX_PUSHED_APPROVALS approvals that are missing from the answer to a push/pull."""
+        if all(one.digest == self.statements.digest for one in answer if isinstance(one, CertificateDigest)):
+            return []
+        theirs = {signed for one in answer if isinstance(one, StatementList) for signed in one.statements}
+        return [signed for signed in self.statements.approvals if signed not in theirs][-MAX_PUSHED_APPROVALS:]
+
+    def _find_own_certificates(self, statements: Sequence[SignedStatement]) -> Iterable[Certificate]:
+        """Yield the correctly signed certificates for this node's name and keys among `statements`, revoked or not."""
+        own = self._pinned.node_name, self.public_key, self.gossip_key
+        decoded = {signed: read_statement(signed) for signed in statements}
+        mine = [one for one in decoded.values() if isinstance(one, Certificate)]
+        mine = [one for one in mine if (one.name, one.public_key, one.gossip_key) == own]
+        if not mine or not self.has_owner:
+            return
+        offered = (signed for signed, one in decoded.items() if isinstance(one, Token) and self._is_signed(signed))
+        tokens = {*offered, *(signed for signed, one in self.statements.approvals.items() if isinstance(one, Token))}
+        for one in mine:
+            for found in (one, *(read_chain((*one.chain, token)) for token in tokens)):
+                if found is not None and is_certified(self._pinned.owners, self._pinned.overlay_net, found.as_peer()):
+                    yield found
+
+    def _is_known(self, signed: SignedStatement) -> bool:
+        return self._is_signed(signed) or any(signed in one.chain for one in self._own)
+
+    def _is_signed(self, signed: SignedStatement) -> bool:
+        return self.has_owner and is_signed(
+            self._pinned.owners, self._pinned.overlay_net, signed.statement, signed.signature
+        )

@@ -1,0 +1,169 @@
+"""Whether a tunnel works, judged by WireGuard's byte counters. A healthy tunnel needs no extra packets for this.
+
+    what was sent                                  a reply is due within     if there is none
+    a handshake, after a reset                     the caller's patience     SILENT
+    data, which at least a keepalive follows       KEEPALIVE_PATIENCE_S      SILENT
+    a test packet, because gossip raised doubts    BRIEF_PATIENCE_S          TEST_FAILED
+    nothing, for lack of a usable endpoint         usually PATIENCE_S        SILENT
+
+The test packet goes to a closed port, so the peer's kernel answers even while its agent is down. A firewall inside the
+tunnel may drop it, though. A failed test therefore only justifies a handshake.
+
+The peer's own handshake initiations don't count as a reply. If both ends keep sending, initiations that have crossed
+once cross again every 5 s, and the tunnel carries nothing although its counters grow.
+
+Two handshakes *cross* if both ends start one within the time that a packet takes between them. Each end then answers
+the other's initiation and forgets its own, and WireGuard only retries after 5 s. Any program can start a handshake, so
+this can't be avoided, but it shows at once: an initiation has been answered, and no session follows. The counters are
+therefore read often while a first handshake is due, and a tunnel in that state starts another one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+from math import inf
+from typing import Final
+
+PATIENCE_S: Final = 6.0  # WireGuard repeats a handshake after 5 s
+BRIEF_PATIENCE_S: Final = 2.0  # enough for one round trip
+KEEPALIVE_PATIENCE_S: Final = 11.0  # WireGuard answers data after 10 s at the latest
+
+MIN_TEST_INTERVAL_S: Final = 10.0
+
+HANDSHAKE_CHECK_INTERVAL_S: Final = 0.25
+
+CONFIRMATION_S: Final = 0.5
+"""How long the session may take once an initiation has been answered: one round trip, even between continents."""
+
+SECOND_CONFIRMATION_S: Final = 1.2
+"""The same at the end that acts second. By then it has received the new initiation, unless the peer can't send one."""
+
+_KEEPALIVE_BYTES: Final = 32  # a keepalive gets no answer
+_INITIATIONS_BYTES: Final = (148, 2 * 148, 3 * 148)
+"""Data is padded to 16 bytes, so it only adds up to one of these together with a response, which ends a handshake."""
+
+
+class Verdict(Enum):
+    UNKNOWN = auto()  # nothing has arrived since the reset, but there is still time
+    WORKS = auto()
+    TEST_FAILED = auto()
+    SILENT = auto()
+
+
+class Silence:
+    """Watches one tunnel. With a `delay_s`, this end lets the peer act first, and each verdict takes that much longer.
+    `get_lag` returns the seconds by which a round trip to the peer is longer than usual (probing/round_trips.py). All
+    times are on the node's monotonic clock."""
+
+    def __init__(self, delay_s: float = 0.0, get_lag: Callable[[], float] = lambda: 0.0) -> None:
+        self.verdict = Verdict.UNKNOWN
+        self.quiet_since = -inf  # the last reply, or the start of the wait for a handshake
+        self._delay_s = delay_s
+        self._get_lag = get_lag
+        self._counters = 0, 0
+        self._last_handshake = 0
+        self._patience_s: float | None = None
+        self._handshake_due_at = -inf
+        self._deadline = inf
+        self._verdict_at_deadline = Verdict.SILENT
+        self._is_doubted = False
+        self._tested_at = -inf
+        self._observed_at = -inf
+        self._confirmation_due_at = inf
+
+    @property
+    def check_at(self) -> float:
+        """The time at which `observe` must be called next, or infinity."""
+        test_at = self._tested_at + MIN_TEST_INTERVAL_S if self._is_doubted else inf
+        reading_at = self._observed_at + HANDSHAKE_CHECK_INTERVAL_S if self.is_awaiting_handshake else inf
+        return min(self._deadline, test_at, reading_at)
+
+    @property
+    def has_crossed_handshakes(self) -> bool:
+        """Whether the last reading showed that the first handshake is stuck, and only a reset will start another."""
+        return self.is_awaiting_handshake and self._observed_at >= self._confirmation_due_at
+
+    @property
+    def is_awaiting_handshake(self) -> bool:
+        return self.verdict is Verdict.UNKNOWN and self._deadline < inf and not self._last_handshake
+
+    @property
+    def _grace_s(self) -> float:
+        """What each deadline is extended by. A handshake over a new TCP connection takes two round trips."""
+        return self._delay_s + 2 * self._get_lag()
+
+    @property
+    def is_testing(self) -> bool:
+        """Whether a test packet is waiting for its reply."""
+        return self._deadline < inf and self._verdict_at_deadline is Verdict.TEST_FAILED
+
+    def restart(self, patience_s: float) -> None:
+        """Expect a handshake within `patience_s` of `start`, on a tunnel that is new or has been reset."""
+        self.verdict, self._patience_s, self._deadline = Verdict.UNKNOWN, patience_s, inf
+        self.on_reset()
+
+    def on_reset(self) -> None:
+        """Note that WireGuard's counters begin at zero again. The deadline stays, so a path that only lets the peer's
+        initiations through is still given up in time."""
+        self._counters, self._last_handshake, self._confirmation_due_at = (0, 0), 0, inf
+
+    def start(self, now: float) -> None:
+        """Start the countdown that `restart` has prepared, if there is one."""
+        if self._patience_s is not None:
+            self._handshake_due_at = now + self._patience_s
+            self._expect(self._handshake_due_at, Verdict.SILENT)
+            self._patience_s, self._observed_at, self.quiet_since = None, now, now
+
+    def stop(self) -> None:
+        """Reset the verdict to UNKNOWN, and expect nothing until the tunnel sends again."""
+        self.verdict, self._patience_s, self._deadline, self._is_doubted = Verdict.UNKNOWN, None, inf, False
+
+    def give_up(self) -> None:
+        """Count the tunnel as silent until something arrives."""
+        self.stop()
+        self.verdict = Verdict.SILENT
+
+    def expire_handshake(self, now: float) -> None:
+        """If the first handshake is still due, let the next reading decide."""
+        if self.is_awaiting_handshake:
+            self._deadline = now
+
+    def on_no_endpoint(self, now: float) -> None:
+        """Make sure that a deadline is running. With nowhere to send, WireGuard would never miss a reply."""
+        works = self.verdict is Verdict.WORKS
+        deadline = now + BRIEF_PATIENCE_S if works else max(now + PATIENCE_S, self._handshake_due_at)
+        if self.verdict is not Verdict.SILENT and deadline + self._grace_s < self._deadline:
+            self._expect(deadline, Verdict.SILENT)
+
+    def doubt(self) -> None:
+        """Have `observe` ask for a test packet, at most once per MIN_TEST_INTERVAL_S."""
+        self._is_doubted = True
+
+    def observe(self, rx_bytes: int, tx_bytes: int, last_handshake: int, now: float) -> bool:
+        """Update the verdict. Return whether the caller must send a test packet."""
+        received_bytes, sent_bytes = rx_bytes - self._counters[0], tx_bytes - self._counters[1]
+        has_shaken_hands = last_handshake not in (0, self._last_handshake)
+        self._counters, self._last_handshake, self._observed_at = (rx_bytes, tx_bytes), last_handshake, now
+        if received_bytes and not last_handshake:
+            lag = self._get_lag()
+            wait_s = SECOND_CONFIRMATION_S + 2 * lag if self._delay_s else CONFIRMATION_S + lag
+            self._confirmation_due_at = now + wait_s
+        if rx_bytes and received_bytes and (has_shaken_hands or received_bytes not in _INITIATIONS_BYTES):
+            self.verdict, self._deadline, self.quiet_since = Verdict.WORKS, inf, now
+        elif now >= self._deadline:
+            self.verdict, self._deadline = self._verdict_at_deadline, inf
+        elif sent_bytes > _KEEPALIVE_BYTES and self._deadline == inf and self.verdict is not Verdict.SILENT:
+            self._expect(now + KEEPALIVE_PATIENCE_S, Verdict.SILENT)
+        if not self._is_doubted or now < self._tested_at + MIN_TEST_INTERVAL_S:
+            return False
+        self._is_doubted = False
+        if self.verdict is not Verdict.WORKS or self._deadline <= now + BRIEF_PATIENCE_S + self._grace_s:
+            return False
+        self._tested_at = now
+        self._expect(now + BRIEF_PATIENCE_S, Verdict.TEST_FAILED)
+        return True
+
+    def _expect(self, deadline: float, verdict: Verdict) -> None:
+        """Arrange for `verdict` to apply unless something arrives by `deadline` plus the grace period."""
+        self._deadline, self._verdict_at_deadline = deadline + self._grace_s, verdict

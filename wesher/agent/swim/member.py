@@ -1,0 +1,150 @@
+"""This node's identity, and the members as this node knows them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address, IPv6Address
+from typing import Final
+
+from wesher.agent.swim.io import ALL_ON_LINK
+from wesher.common.caches import cache_per_node
+from wesher.common.wire.endpoint import Endpoint, make_endpoint
+from wesher.common.wire.limits import VSN
+from wesher.common.wire.messages import Alive, Dead, NodeState, Ping, PushNodeState
+
+MAX_FORMER_ENDPOINTS: Final = 64
+"""A host may get a new address every day for years, but no member lags this many addresses behind."""
+
+_recall_endpoint = cache_per_node(make_endpoint)  # every scan of the members needs theirs
+
+
+@dataclass(slots=True)
+class Identity:
+    """The name, addresses and protocol version of this node."""
+
+    name: str
+    addr: bytes
+    """The advertised address, 4 or 16 bytes. It stays the same byte for byte until the host gets a new address."""
+    port: int
+    vsn: bytes = VSN
+    """The protocol versions of this node and its application. Nodes of other applications are ignored."""
+    former_endpoints: list[Endpoint] = field(default_factory=list)
+    """Earlier endpoints of this node, which other members may still use. The latest comes last."""
+    is_reached: bool = False  # a member has reached this node at `addr`
+    other_reached_ip: IPv4Address | IPv6Address | None = None
+    """The last other address of this host at which a member has reached this node."""
+    local_ip: IPv4Address | IPv6Address | None = None
+    """This host's own address, if it advertises a different one: a cloud translates `addr`, or the node is hidden."""
+    alternate_ip: IPv4Address | IPv6Address | None = None  # its public address in the other IP version
+    is_hidden: bool = False  # others cannot open a connection to this host, so `addr` is the overlay address
+    has_refusing_router: bool = False  # such connections are refused, and not just ignored
+    is_moving: bool = False  # members may still check whether this node has left its former address
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The endpoint at which gossip reaches this node."""
+        return _recall_endpoint(self.addr, self.port)
+
+    @property
+    def link(self) -> Endpoint:
+        """The broadcast or multicast endpoint that reaches all nodes on this node's link."""
+        return Endpoint(ALL_ON_LINK[self.own_ip.version], self.port)
+
+    @property
+    def own_ip(self) -> IPv4Address | IPv6Address:
+        """The address of this host at which packets from its own network arrive."""
+        return self.local_ip or self.endpoint.ip
+
+    def change_address(
+        self, addr: bytes, local_ip: IPv4Address | IPv6Address | None = None, *, is_hidden: bool = False
+    ) -> None:
+        """Switch to `addr`, remember the old endpoint, and forget where members have reached this node."""
+        former = [*self.former_endpoints, self.endpoint]
+        self.addr, self.local_ip, self.is_hidden = addr, local_ip, is_hidden
+        self.former_endpoints = [one for one in former if one != self.endpoint][-MAX_FORMER_ENDPOINTS:]
+        self.is_reached, self.other_reached_ip = False, None
+
+    def record_reached_at(self, local_ip: IPv4Address | IPv6Address | None) -> None:
+        """Set `is_reached` if a member's message arrived at an expected address, and `other_reached_ip` otherwise, so
+        that the agent can detect a wrong advertised address. An unknown address (None) is ignored."""
+        if self.is_reached or local_ip is None:
+            return
+        if local_ip in (self.endpoint.ip, self.local_ip):
+            self.is_reached = True
+        else:
+            self.other_reached_ip = local_ip
+
+    def is_former_ip(self, ip: IPv4Address | IPv6Address | None) -> bool:
+        return ip is not None and Endpoint(ip, self.port) in self.former_endpoints
+
+    def is_for_former_address(
+        self, ping: Ping, source_ip: IPv4Address | IPv6Address | None, local_ip: IPv4Address | IPv6Address | None
+    ) -> bool:
+        """Return whether a ping is meant for a former address of this node, where it must no longer answer.
+
+        A node that used to advertise its local address still receives packets there. Packets for the new address arrive
+        there too if a cloud translates it, but those come from outside. A ping without source fields has taken a detour
+        (address_book.py), and is valid at any address."""
+        if local_ip and self.alternate_ip and local_ip.version == self.alternate_ip.version and not ping.source_node:
+            return False  # the alternate address may be translated too
+        if not ping.node or local_ip is None or local_ip != self.local_ip:
+            return bool(ping.node) and self.is_former_ip(local_ip)
+        is_from_inside = source_ip is not None and source_ip.is_private
+        return bool(ping.source_node) and (self.is_hidden or (self.is_moving and is_from_inside))
+
+    def get_source_fields(self) -> tuple[bytes, int, str]:
+        """Return the address, port and name for a ping's source fields, to which memberlist 0.2.0 and later send the
+        ack. A hidden node gives only its name, because the ack must follow the ping's path back through the NAT."""
+        return (b"", 0, self.name) if self.is_hidden else (self.addr, self.port, self.name)
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """One member as this node knows it. `addr` and `meta` are kept byte for byte as announced."""
+
+    name: str
+    addr: bytes
+    port: int
+    meta: bytes
+    incarnation: int
+    state: NodeState
+    state_changed_at: float  # the time at which `state` began, on the node's clock
+    vsn: bytes = VSN
+
+    @classmethod
+    def from_alive(cls, message: Alive, state_changed_at: float) -> Member:
+        return cls(
+            message.node,
+            message.addr,
+            message.port,
+            message.meta,
+            message.incarnation,
+            NodeState.ALIVE,
+            state_changed_at,
+            message.vsn,
+        )
+
+    @classmethod
+    def from_push_pull_entry(cls, entry: PushNodeState) -> Member:
+        """Return the member as another node lists it, which doesn't say when its state began."""
+        return cls(entry.name, entry.addr, entry.port, entry.meta, entry.incarnation, entry.state, 0.0, entry.vsn)
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The endpoint at which gossip reaches this member."""
+        return _recall_endpoint(self.addr, self.port)
+
+    @property
+    def is_live(self) -> bool:
+        """True if the member is alive or suspect. A suspect member keeps its tunnel."""
+        return self.state in (NodeState.ALIVE, NodeState.SUSPECT)
+
+    def as_alive(self) -> Alive:
+        return Alive(self.incarnation, self.name, self.addr, self.port, self.meta, self.vsn)
+
+    def as_dead(self, accuser: str) -> Dead:
+        """Return a dead message about this member from `accuser`, or the member's own leave if it has left."""
+        return Dead(self.incarnation, self.name, self.name if self.state is NodeState.LEFT else accuser)
+
+    def as_push_pull_entry(self) -> PushNodeState:
+        return PushNodeState(self.name, self.addr, self.port, self.meta, self.incarnation, self.state, self.vsn)

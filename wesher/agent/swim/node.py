@@ -1,0 +1,815 @@
+"""This node's part in the gossip, with no sockets, clock or randomness of its own.
+
+The caller passes in datagrams, stream events and the time `now`, in monotonic seconds. After each call it collects
+`drain_actions()` and `drain_events()`, then waits for more input, or until `get_timer()` to call `handle_timer()`. The
+same seed and input always produce the same bytes.
+
+    membership   the members as this node sees them: messages in, decisions and events out
+    prober       this node's probes, and help with those of other members
+    streams      this node's push/pulls, view queries, and pings over streams
+    server       the answers to those of other nodes
+    outbox       packets, and the queued broadcasts that go with them
+    door         in a mesh with an owner: tells members from strangers, and seals envelopes
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv6Address
+from math import inf
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
+
+from wesher.agent.swim.address_book import MAX_MISSED_PINGS, AddressBook
+from wesher.agent.swim.admission import AdmissionControl
+from wesher.agent.swim.config import SwimConfig, push_pull_interval
+from wesher.agent.swim.ended_incarnations import EndedIncarnations
+from wesher.agent.swim.event import (
+    AddressesChanged,
+    Event,
+    KeyRecordReceived,
+    LeaveFinished,
+    LocalNodeUpdated,
+    PingMissed,
+    PingsMissed,
+    PushPullFinished,
+    StatementsReceived,
+)
+from wesher.agent.swim.forgetting import ForgetStore
+from wesher.agent.swim.io import ALL_ON_LINK, Action, Correspondent, StreamInput
+from wesher.agent.swim.leaving import LeaveBroadcast
+from wesher.agent.swim.member import Identity, Member
+from wesher.agent.swim.members import Members, Subset
+from wesher.agent.swim.membership import Membership
+from wesher.agent.swim.outbox import Outbox
+from wesher.agent.swim.probing.probe import ProbeFailed, ProbeStep, ProbeSucceeded, StreamPing
+from wesher.agent.swim.probing.prober import Prober
+from wesher.agent.swim.probing.schedule import ProbeSchedule
+from wesher.agent.swim.streams.client import NO_ANSWER, StreamResult, Streams
+from wesher.agent.swim.streams.push_pull import make_gossip_message
+from wesher.agent.swim.streams.server import StrangerAnswered, StreamServer
+from wesher.agent.swim.streams.table import StreamTable
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.extensions import (
+    AddressReport,
+    AddressRequest,
+    CertificateDigest,
+    ExtensionMessage,
+    ForgetMessage,
+    HandshakeReport,
+    HandshakeRequest,
+    KeyRecord,
+    MemberDigest,
+    RulesReport,
+    RulesRequest,
+    SignedStatement,
+    StatementList,
+    TunnelReport,
+    TunnelRequest,
+    UnknownExtension,
+    decode_extensions,
+    encode_extensions,
+    is_extension_payload,
+)
+from wesher.common.wire.keyring import Keyring
+from wesher.common.wire.knock import read_ping
+from wesher.common.wire.limits import MAX_EXTENSION_MESSAGES, MAX_USER_STATE_BYTES
+from wesher.common.wire.messages import (
+    Ack,
+    Alive,
+    Dead,
+    IndirectPing,
+    Message,
+    Nack,
+    NodeState,
+    Ping,
+    PushNodeState,
+    PushPull,
+    Suspect,
+    UserMessage,
+)
+from wesher.common.wire.packet import decode_packet, decrypt_datagram
+from wesher.common.wire.view_query import HANDSHAKE_REQUEST, ReportRequest, decode_user_state, read_member_digest
+
+if TYPE_CHECKING:
+    from random import Random
+
+    from wesher.agent.swim.door import Door
+    from wesher.agent.swim.waiting_list import WaitingNode
+
+MAX_PINGS_PER_PACKET: Final = 4
+"""Further pings in a packet are ignored, because each answer costs a packet. Honest nodes send only one."""
+
+HASTE: Final = 1 / 16
+"""The fraction of the usual push/pull interval that a node waits if it may have missed gossip. Each later wait
+doubles, which keeps the load on public members low even if a relay with hundreds of users fails."""
+
+NAME_RETRY_INTERVAL_S: Final = 3.0
+"""How soon a transient node asks again if its name is taken. It usually replaces a namesake that has just vanished."""
+
+MAX_REPEATED_MEMBERS: Final = 100
+"""A lone node that joins a larger mesh doesn't gossip the members that it is told about. They already know each other,
+and its own news would have to share the packets with them for minutes."""
+
+MAX_UNSIGNED_NODES: Final = 100
+"""The rest of a packet or push/pull is ignored after this many unadmitted nodes, because each check takes 0.3 ms. An
+honest member passes on such nodes only if it has different owners or exceptions. For its sake, a long push/pull is read
+in random order, so that every signed node in it is found eventually."""
+
+_get_news: Final = attrgetter("incarnation", "state", "addr", "port", "meta", "vsn")
+
+
+class Node:
+    """This node as a member of the mesh.
+
+    nonce                  returns 12 new random bytes
+    ended_incarnations     the result of `get_ended_incarnations` of an earlier run
+    seniority              see admission.py
+    is_admitted            returns whether a node with this name and this metadata may be a member
+    is_hidden              returns whether a member with this address and this metadata is hidden
+    is_go_node             returns whether a member with this metadata may know nothing but memberlist's protocol
+    is_same_node           returns whether two sets of metadata are from the same node
+    is_transient           returns whether a member with this metadata is one of many that come and go
+    door                   None in a mesh without an owner
+
+    probing/round_trips.py explains `round_trips`, and probing/prober.py `missed_pings`."""
+
+    def __init__(
+        self,
+        config: SwimConfig,
+        keyring: Keyring,
+        identity: Identity,
+        *,
+        meta: bytes,
+        incarnation: int,
+        now: float,
+        seconds_since_2020: int,
+        rng: Random,
+        nonce: Callable[[], bytes],
+        ended_incarnations: Iterable[tuple[str, int]] = (),
+        seniority: Callable[[], Mapping[str, int]] = dict,
+        is_admitted: Callable[[str, bytes], bool] = lambda *_: True,
+        is_hidden: Callable[[IPv4Address | IPv6Address, bytes], bool] = lambda *_: False,
+        is_go_node: Callable[[bytes], bool] = lambda _: True,
+        is_same_node: Callable[[bytes, bytes], bool] = lambda *_: False,
+        is_transient: Callable[[bytes], bool] = lambda _: False,
+        door: Door | None = None,
+    ) -> None:
+        self._door = door
+        self.config = config
+        self.keyring = keyring
+        self.identity = identity
+        self.counters: Counter[str] = Counter()  # dropped messages, by reason
+        self.heard_at = now  # the time of the last packet from any member
+        self._rng = rng
+        self._is_hidden: Callable[[Member], bool] = lambda member: is_hidden(member.endpoint.ip, member.meta)
+        self._is_go_node = is_go_node
+        self._events: list[Event] = []
+        self._members = Members(rng)
+        self._admission = AdmissionControl(self._members, seniority, config.max_members, is_transient)
+        self._address_book = AddressBook(self._members, self._admission)
+        self._outbox = Outbox(config, keyring, nonce, self._members, self._address_book, door)
+        self._schedule = ProbeSchedule(
+            config, identity, self._members, self._is_hidden, lambda member: is_go_node(member.meta)
+        )
+        self._prober = Prober(
+            config,
+            identity,
+            self._members,
+            self._outbox,
+            self._address_book,
+            self._admission,
+            self._schedule,
+            self.counters,
+            rng,
+            nonce,
+        )
+        self.round_trips = self._prober.round_trips.seconds
+        self.missed_pings = self._prober.missed_pings
+        self._stream_table = StreamTable(config, keyring, 0 if door is None else MAX_USER_STATE_BYTES)
+        forgetting = ForgetStore()
+        requires_certificates = door is not None and not door.authority.admits_unsigned
+
+        def is_rival(name: str, other: bytes) -> bool:
+            """With certificates, this node's last run is none, because its newest announcement wins at any address."""
+            return is_admitted(name, other) and not (requires_certificates and is_same_node(self.me.meta, other))
+
+        self._ended_incarnations = EndedIncarnations(config.max_members, ended_incarnations)
+        self._membership = Membership(
+            config,
+            identity,
+            self._members,
+            self._outbox,
+            self._prober,
+            self._admission,
+            forgetting,
+            self._ended_incarnations,
+            self.counters,
+            self._events,
+            is_admitted,
+            is_hidden,
+            is_same_node,
+            requires_certificates,
+        )
+        self._server = StreamServer(
+            identity,
+            self._outbox,
+            self._stream_table,
+            forgetting,
+            self.counters,
+            door,
+            self._membership.recall_requester,
+        )
+        self._streams = Streams(
+            config, identity, self._outbox, self._stream_table, self._server, self.counters, is_rival, door
+        )
+        self._leave_broadcast = LeaveBroadcast(config.leave_timeout)
+        self._link_answer_at = now
+        self._introduce_at = now
+        self._knock_back_at = now
+        self._haste = 1.0  # the fraction of the usual interval to wait after the next push/pull
+        # As in memberlist, the first deadlines are random, so that nodes that start together don't act in step.
+        self._gossip_at = now + rng.uniform(0, config.gossip_interval)
+        self._probe_at = now + rng.uniform(0, config.probe_interval)
+        self._push_pull_at = now + rng.uniform(config.push_pull_interval, 2 * config.push_pull_interval)
+        self._membership.set_wall_clock(seconds_since_2020, now)
+        self._membership.add_local_node(meta, incarnation, now)
+
+    # --- output
+
+    def drain_actions(self) -> list[Action]:
+        """Return and clear the pending network actions, in order."""
+        return self._outbox.drain()
+
+    def drain_events(self) -> list[Event]:
+        """Return and clear the events since the last call, in order."""
+        if self._address_book.has_changed:
+            self._address_book.has_changed = False
+            self._events.append(AddressesChanged())
+        events = list(self._events)
+        self._events.clear()
+        return events
+
+    def get_timer(self) -> float:
+        """Return the time at which `handle_timer` must be called next."""
+        return min(
+            self._gossip_at if self._outbox.broadcasts and len(self._members) > 1 else inf,
+            self._probe_at,
+            self._push_pull_at,
+            self._prober.deadline,
+            self._membership.deadline,
+            self._streams.deadline,
+            self._leave_broadcast.deadline,
+        )
+
+    def members(self) -> list[Member]:
+        """Return all known members, this node included."""
+        return list(self._members)
+
+    def get_member(self, name: str) -> Member | None:
+        return self._members.get(name)
+
+    def watch_members(self) -> set[str]:
+        """Return a set as `Members.watch` does. A new working address counts as a change too."""
+        return self._members.watch()
+
+    def make_subset(self, applies: Callable[[Member], bool]) -> Subset:
+        return Subset(self._members, applies)
+
+    def get_gone(self) -> list[Member]:
+        """Return the members that are dead or have left."""
+        return self._members.gone
+
+    def get_live_others(self) -> list[Member]:
+        return [member for member in self._others() if member.is_live]
+
+    def has_live_others(self) -> bool:
+        return any(member.is_live for member in self._others())
+
+    def rank_members(self) -> list[Member]:
+        """Return all known members by rank (admission.py). If there are too many, the first ones get a tunnel."""
+        return self._admission.rank_members()
+
+    def get_answered_keys(self, among: Iterable[str] | None = None) -> dict[str, bytes]:
+        """Map each member that has answered at its address to the cluster key of the last ping that it answered
+        directly. The key is empty if only intermediaries got an answer."""
+        members = self._others() if among is None else filter(None, map(self._members.get, among))
+        names = (member.name for member in members if self._admission.has_answered(member))
+        return {name: self._prober.working_keys.get(name, b"") for name in names}
+
+    def get_ended_incarnations(self) -> list[tuple[str, int]]:
+        """Return the names of members that are gone, each with its last incarnation, for the next run of this node."""
+        lasting = (member for member in self._others() if not self._admission.is_transient(member.meta))
+        gone = {member.name: member.incarnation for member in lasting if not member.is_live}
+        return list((dict(self._ended_incarnations) | gone).items())[-self.config.max_members :]
+
+    @property
+    def me(self) -> Member:
+        """This node's own entry in the table."""
+        return self._membership.me
+
+    def is_takeover_pending(self, name: str) -> bool:
+        """Return whether another address's claim to `name`, whose holder is gone, is being checked."""
+        return self._membership.is_takeover_pending(name)
+
+    @property
+    def working_addresses(self) -> Mapping[str, IPv4Address | IPv6Address]:
+        """The address at which each member currently answers this node's pings, by name (address_book.py)."""
+        return self._address_book.working
+
+    def locate(self, member: Member) -> Endpoint:
+        """Return the endpoint to which this node sends the gossip for a member."""
+        return self._address_book.locate(member.endpoint)
+
+    def get_lag(self, name: str) -> float:
+        """Return the seconds to add to a timeout for each round trip to this member (probing/round_trips.py)."""
+        return self._prober.get_lag(name)
+
+    @property
+    def health_score(self) -> int:
+        """The health score, 0 for a healthy node (probing/awareness.py)."""
+        return self._prober.awareness.score
+
+    @property
+    def queued_broadcasts(self) -> int:
+        """The number of messages waiting to be gossiped."""
+        return len(self._outbox.broadcasts)
+
+    # --- commands
+
+    def join(self, contacts: Iterable[Endpoint], now: float, key: bytes | None = None) -> None:
+        """Start a push/pull with each contact; a PushPullFinished event follows for each. `key` overrides the primary
+        key, for a contact that was offline during a key rotation."""
+        for contact in contacts:
+            to = self._guess_correspondent(contact)
+            self._on_stream_results(self._streams.start_push_pull(to, now, join=True, key=key), now)
+
+    def list_waiting(self, now: float) -> list[WaitingNode]:
+        """Return the strangers that have recently asked this node for an owner's approval."""
+        return [] if self._door is None else self._door.waiting.list_nodes(now)
+
+    def visit(self, door: Endpoint, now: float) -> None:
+        """Ask the node at this very address for the owners' revocations, whatever gossip says about that address. If no
+        live member advertises it, and none that answers pings has it as another address, join there, which begins with
+        the same question."""
+        book = self._address_book
+        is_known = any(member.endpoint == door for member in self.get_live_others())
+        if not (is_known or any(book.is_candidate(name, door.ip) for name in book.working)):
+            is_refused = self._streams.start_push_pull(Correspondent(door), now, join=True, is_exact=True)
+            if not is_refused:
+                return
+        self._streams.start_knock(door, now)  # even if too many streams are open
+
+    def stay_alert(self, now: float, duration_s: float) -> None:
+        """Keep this node from becoming idle for that long (probing/idleness.py)."""
+        self._schedule.idleness.stay_alert(now, duration_s)
+
+    def set_keys(self, keys: Sequence[bytes], records: Iterable[KeyRecord]) -> None:
+        """Encrypt with the first of `keys` and decrypt with any of them. Send `records` with each push/pull, and gossip
+        the new ones."""
+        if keys[0] != self._outbox.primary_key:
+            self._schedule.end_rests()  # the old key is kept until every member has answered under the new one
+        self.keyring.set_keys(keys)
+        former, self._server.key_records = set(self._server.key_records), tuple(records)
+        current = set(self._server.key_records)
+        for record in former - current:
+            self._outbox.drop_extension(record)
+        for record in self._server.key_records:
+            if record not in former:
+                self._outbox.broadcast_extension(record)
+
+    def broadcast_statements(self, statements: Iterable[SignedStatement]) -> None:
+        for statement in statements:
+            self._outbox.broadcast_extension(StatementList((statement,)))
+
+    def evict_refused(self, now: float) -> None:
+        """Remove the members that `is_admitted` no longer accepts."""
+        self._membership.evict_refused(now)
+
+    def set_reply_deferred(self, *, is_deferred: bool) -> None:
+        """Set whether to merge a push/pull before answering it, which lets the agent adapt the metadata first. Turning
+        this off sends the answers that are waiting."""
+        self._server.set_reply_deferred(is_deferred=is_deferred)
+
+    def start_view_query(self, to: Endpoint, now: float, request: ReportRequest | None = HANDSHAKE_REQUEST) -> None:
+        """Ask a node for its members, and for the report that `request` names. A ViewQueryFinished event follows."""
+        self._on_stream_results(self._streams.start_view_query(self._guess_correspondent(to), now, request), now)
+
+    def send_report(self, request: ReportRequest, report: Sequence[ExtensionMessage]) -> None:
+        """Answer a ReportRequested event: send `report` to all members that wait for the answer to `request`."""
+        self._server.send_report(request, report)
+
+    def update_meta(self, meta: bytes) -> None:
+        """Announce new metadata. While leaving, do nothing, because an alive message would cancel the leave."""
+        if not self._leave_broadcast.has_begun:
+            self._membership.update_meta(meta)
+            self._events.append(LocalNodeUpdated())
+
+    def set_wall_clock(self, seconds_since_2020: int, now: float) -> None:
+        """Set the time of day, and reset this node's incarnation if it is far ahead. Call this on every clock step."""
+        self._membership.set_wall_clock(seconds_since_2020, now)
+        if not self._leave_broadcast.has_begun:
+            self._membership.reset_incarnation_if_ahead(now)
+
+    def leave(self, now: float, *, is_for_good: bool = False) -> None:
+        """Announce that this node leaves, and if it `is_for_good`, that the others should forget it. A LeaveFinished
+        event follows. This object cannot join again."""
+        if self._leave_broadcast.begin(now):
+            self._membership.leave(now, is_for_good=is_for_good)
+            self._gossip_at = now
+            self._finish_leave_if_done(now)
+
+    def change_address(
+        self,
+        addr: bytes,
+        now: float,
+        *,
+        meta: bytes | None = None,
+        local_ip: IPv4Address | IPv6Address | None = None,
+        is_hidden: bool = False,
+        direct_recipients: Collection[str] = (),
+    ) -> None:
+        """Advertise `addr` (4 or 16 bytes) from now on. Do nothing if it is unchanged or the node is leaving.
+
+        meta                 the metadata to announce with `addr`; None to keep the current metadata
+        local_ip             see `Identity`; None if `addr` is an address of this host's network
+        is_hidden            whether `addr` is the overlay address, because others cannot reach this host
+        direct_recipients    the names of members that are not Go nodes (address_change.py)
+        """
+        if not self._leave_broadcast.has_begun and addr != self.identity.addr:
+            if is_hidden and not self.identity.is_hidden and self.has_live_others():
+                self._hasten_push_pull(now)  # the members have been gossiping to an address that they can't reach
+            self.identity.change_address(addr, local_ip, is_hidden=is_hidden)
+            self._membership.advertise_address(self.me.meta if meta is None else meta, direct_recipients, now)
+            self._events.append(LocalNodeUpdated())
+            self._events.append(AddressesChanged())
+
+    def set_addresses(self, candidates: Mapping[str, Sequence[IPv4Address | IPv6Address]]) -> None:
+        """Set the addresses at which these members may be reached, best first, and try new ones (address_book.py)."""
+        for name in self._address_book.set_candidates(candidates):
+            self._prober.try_addresses(name)
+
+    def announce_on_link(self) -> None:
+        """Announce this node to all hosts on its link. Members that hear it do a push/pull with this node."""
+        self._membership.announce_on_link()
+
+    def forget(self, name: str, now: float) -> None:
+        """Make all nodes forget a member that has died or left; a MemberForgotten event follows. Live members stay."""
+        self._membership.forget(name, now)
+
+    def request_ping(self, intermediary: Member, to: Endpoint) -> None:
+        """Ask a member to ping `to`, and ignore any ack. Only Go nodes will ping an address that isn't a member's."""
+        self._prober.request_ping(intermediary, to)
+
+    def _guess_correspondent(self, to: Endpoint) -> Correspondent:
+        """Add the gossip key of a live member that advertises `to`, which saves a knock. If another node answers there,
+        the request is repeated for that one."""
+        members = () if self._door is None else self.get_live_others()
+        return next((self._outbox.address(one) for one in members if one.endpoint == to), Correspondent(to))
+
+    # --- input
+
+    def receive_datagram(
+        self, data: bytes, source: Endpoint, now: float, local_ip: IPv4Address | IPv6Address | None = None
+    ) -> None:
+        """Handle a packet that arrived at the address `local_ip` of this host. Errors are counted, and never raised."""
+        is_for_link = local_ip in ALL_ON_LINK.values()
+        if is_for_link and source == Endpoint(self.identity.own_ip, self.identity.port):
+            return  # the kernel also delivers such a packet to its sender
+        try:
+            plain, sender = decrypt_datagram(data, self.keyring), Correspondent(source)
+            if self._door is not None:
+                letter = self._door.admit_datagram(plain, now)
+                if letter is None:
+                    self._on_stranger_datagram(plain, source, now, local_ip)
+                    return
+                if self._door.is_news(letter):
+                    self._events.append(StatementsReceived(letter.chain[-1:]))
+                plain, sender = letter.message, Correspondent(source, letter.gossip_key)
+            packet = decode_packet(plain)
+        except WireError as error:
+            self.counters[error.code] += 1
+            return
+        for damage in packet.damage:
+            self.counters[damage.code] += 1
+        self.heard_at = now
+        if is_for_link:
+            self._maybe_join_link_sender(source, now)
+        else:
+            self.identity.record_reached_at(local_ip)
+        is_answer = any(isinstance(one, Ack) and self._prober.is_awaited(one.seq_no) for one in packet.messages)
+        pings, unsigned = 0, self.counters["not signed"]
+        for message in packet.messages:
+            if self.counters["not signed"] - unsigned >= MAX_UNSIGNED_NODES:
+                break
+            pings += isinstance(message, (Ping, IndirectPing))
+            if pings <= MAX_PINGS_PER_PACKET or not isinstance(message, (Ping, IndirectPing)):
+                self._on_message(message, sender, now, local_ip)
+            else:
+                self.counters["too many pings"] += 1
+        if self.identity.is_hidden and is_answer:  # a stranger can replay old answers
+            self._rejoin_restarted_member(packet.messages, now)
+
+    def _on_stranger_datagram(
+        self, plain: bytes, source: Endpoint, now: float, local_ip: IPv4Address | IPv6Address | None
+    ) -> None:
+        """Handle a datagram that only has the cluster key, by the table in door.py."""
+        if local_ip in ALL_ON_LINK.values():
+            self._maybe_join_link_sender(source, now)
+        elif (ping := read_ping(plain)) is None:
+            self.counters["not a member"] += 1
+            self._maybe_knock_back(source.ip, now)
+        elif not self.identity.is_for_former_address(ping, source.ip, local_ip):
+            self._prober.on_stranger_ping(ping, source)
+
+    def _maybe_knock_back(self, source: IPv4Address | IPv6Address | None, now: float) -> None:
+        """While this node has no certificate, ask those who call it for one, at most once per second. It may know
+        nobody else, because it has founded the mesh or lost its state."""
+        if self._door is not None and not self._door.authority.chain and source and now >= self._knock_back_at:
+            self._knock_back_at = now + 1.0
+            self._streams.start_knock(Endpoint(source, self.identity.port), now)
+
+    def _rejoin_restarted_member(self, messages: Iterable[Message], now: float) -> None:
+        """Start a push/pull, at most once per second, with a member that announced itself in its answer to a ping. It
+        has restarted and doesn't know this hidden node (see Prober), and cannot dial it while the tunnel is down."""
+        for message in messages:
+            member = self._members.get(message.node) if isinstance(message, Alive) else None
+            if member is not None and member.is_live and now >= self._introduce_at:
+                self._introduce_at = now + 1.0
+                self.join([member.endpoint], now)
+
+    def _maybe_join_link_sender(self, source: Endpoint, now: float) -> None:
+        """Start a push/pull with a member that is searching the link because it or the others have new addresses. Only
+        a few random members respond, and at most once per second, because an attacker can replay the packet."""
+        live = sum(member.is_live for member in self._members)
+        if now >= self._link_answer_at and self._rng.random() * live < self.config.gossip_nodes:
+            self._link_answer_at = now + 1.0
+            self.join([source], now)
+
+    def receive_stream(self, event: StreamInput, now: float) -> None:
+        """Handle an event of a stream, which this node has dialled or accepted."""
+        self._on_stream_results(self._streams.receive(event, now), now)
+
+    def handle_timer(self, now: float) -> None:
+        """Run everything that is due, once, without catching up on missed rounds. Calling it early is harmless."""
+        self._on_stream_results(self._streams.expire(now), now)
+        self._prober.expire_proxied_pings(now)
+        self._on_probe_steps(self._prober.advance(now), now)
+        self._membership.expire(now)  # after the probes, because their result can end a suspicion
+        if now >= self._gossip_at:
+            self._gossip_at = now + self.config.gossip_interval
+            self._gossip(now)
+        if now >= self._probe_at:
+            self._probe_at = now + self.config.probe_interval
+            self._probe_and_reap(now)
+        if now >= self._push_pull_at:
+            self._haste = min(1.0, 2 * self._haste)
+            self._push_pull_at = now + self._haste * self._compute_push_pull_interval()
+            if self._schedule.idleness.take_push_pull(is_idle=self._schedule.is_idle(now)):
+                self._start_push_pull(now)
+        self._finish_leave_if_done(now)
+
+    # --- received messages
+
+    def _on_message(
+        self, message: Message, sender: Correspondent, now: float, local_ip: IPv4Address | IPv6Address | None
+    ) -> None:
+        source = sender.endpoint
+        match message:
+            case Alive():
+                self._membership.on_message(replace(message, port=message.port or self.identity.port), now, source)
+            case Suspect():
+                self._membership.on_message(message, now)
+            case Dead():
+                before = self.me.incarnation
+                self._membership.on_message(message, now)
+                # The node has refuted the message. If the sender has forgotten this node, nobody else informs it.
+                if self.me.incarnation != before:
+                    self._outbox.send_only(sender, self.me.as_alive())
+            case Ping() if self.identity.is_for_former_address(message, source.ip, local_ip):
+                self.counters["ping where nobody lives"] += 1
+            case Ping():
+                self._prober.on_ping(message, sender, now)
+            case IndirectPing():
+                self._prober.on_indirect_ping(message, sender, now)
+            case Ack():
+                self._on_probe_steps(self._prober.on_ack(message, source, now), now)
+            case Nack(seq_no):
+                self._prober.on_nack(seq_no)
+            case UserMessage(payload) if is_extension_payload(payload):
+                self._on_extension_messages(payload, now, max_count=1)
+            case _:
+                self.counters["user message"] += 1
+
+    def _on_extension_messages(self, data: bytes, now: float, max_count: int = MAX_EXTENSION_MESSAGES) -> None:
+        """Apply forget messages, and report key records and statements as events. Count and drop a bad payload."""
+        try:
+            messages = decode_extensions(data)
+        except WireError as error:
+            self.counters[error.code] += 1
+            return
+        if len(messages) > max_count:
+            self.counters["too many words"] += 1
+            return
+        statements = [signed for one in messages if isinstance(one, StatementList) for signed in one.statements]
+        if statements:
+            self._events.append(StatementsReceived(tuple(statements)))
+        for message in messages:
+            match message:
+                case ForgetMessage():
+                    self._membership.on_forget_message(message, now)
+                case KeyRecord():
+                    self._events.append(KeyRecordReceived(message))
+                case (
+                    StatementList()
+                    | CertificateDigest()
+                    | MemberDigest()
+                    | HandshakeRequest()
+                    | HandshakeReport()
+                    | TunnelRequest()
+                    | TunnelReport()
+                    | AddressRequest()
+                    | AddressReport()
+                    | RulesRequest()
+                    | RulesReport()
+                ):
+                    pass  # the others are for streams/client.py, and have no meaning in a packet
+                case UnknownExtension():
+                    self.counters["word of a newer version"] += 1
+
+    def _on_probe_steps(self, steps: Iterable[ProbeStep], now: float) -> None:
+        """Start stream pings, pass probe results on, and report missed pings. A failure may hasten a push/pull."""
+        for step in steps:
+            if isinstance(step, StreamPing):
+                self._streams.start_ping(step, now)
+            else:
+                if isinstance(step, ProbeFailed) and self.identity.is_hidden:
+                    self._hasten_push_pull(now)
+                self._membership.on_probe_step(step, now)
+            if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == 1:
+                self._events.append(PingMissed(step.probe.name))
+                if self.identity.is_hidden:
+                    self._schedule.idleness.stay_alert(now)
+            if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == MAX_MISSED_PINGS:
+                self._events.append(PingsMissed())
+
+    def _on_stream_results(self, results: Iterable[StreamResult], now: float) -> None:
+        """Merge received push/pulls, follow up on finished ones, and report everything else as events."""
+        answer = None
+        for result in results:
+            if isinstance(result, PushPull):
+                self._merge(answer := result, now)
+            elif isinstance(result, StrangerAnswered):
+                self._maybe_knock_back(result.source, now)
+            else:
+                if isinstance(result, PushPullFinished):
+                    self._follow_up_push_pull(result, answer, now)
+                self._events.append(result)
+
+    def _follow_up_push_pull(self, result: PushPullFinished, answer: PushPull | None, now: float) -> None:
+        if answer is not None:
+            self._revive_responder(answer, result.endpoint, now)
+            self._reannounce_if_unlisted(answer)
+            self._send_missed_approvals(answer, result.responder)
+        if self.identity.is_hidden and result.join and not result.failure:
+            self._hasten_push_pull(now)
+            self._prober.probe_contact(result.responder, result.dialled, now)
+        if self.identity.is_hidden and not result.join and (answer is None or read_member_digest(answer) is None):
+            self._schedule.idleness.expect_news()
+        if result.name_owner and self._is_transient:
+            self._push_pull_at = min(self._push_pull_at, now + NAME_RETRY_INTERVAL_S)
+        if result.failure == NO_ANSWER and not result.is_unreadable:
+            self._warn_unreachable_member(result.endpoint)
+
+    def _revive_responder(self, answer: PushPull, source: Endpoint, now: float) -> None:
+        """Revive the sender of `answer` if it counts as gone. wesher nodes list themselves first."""
+        own = make_gossip_message(answer.nodes[0], self.identity) if answer.nodes else None
+        if isinstance(own, Alive) and self._address_book.locate(source) == source:
+            self._membership.on_answer_from(source, own, now)
+
+    def _reannounce_if_unlisted(self, answer: PushPull) -> None:
+        """If this node is hidden and `answer` omits it, announce a higher incarnation. The member may have declared the
+        current one dead, and cannot say so, because the tunnel is gone."""
+        is_listed = any(entry.name == self.identity.name for entry in answer.nodes)
+        if self.identity.is_hidden and not is_listed and read_member_digest(answer) is None:
+            self.update_meta(self.me.meta)
+
+    def _send_missed_approvals(self, answer: PushPull, responder: str) -> None:
+        """Send the responder the approvals that its `answer` lacks, because a request carries only their digest. It may
+        have been down while an owner signed, and cannot dial a hidden node to ask."""
+        if self._door is not None and (member := self._members.get(responder)) is not None:
+            for signed in self._door.authority.list_missing(decode_user_state(answer.user_state)):
+                self._outbox.send_only(member, UserMessage(encode_extensions([StatementList((signed,))])))
+
+    def _warn_unreachable_member(self, endpoint: Endpoint) -> None:
+        """Send a suspicion to a member whose host ignored a connection attempt. Its firewall may now admit only
+        replies, so that it answers pings although others cannot open a tunnel to it. A refused connection doesn't
+        count: the member has merely stopped, its next run would refute this, and a Go member would log a warning."""
+        for member in self._others():
+            if member.endpoint == endpoint == self.locate(member) and member.state is NodeState.ALIVE:
+                self._outbox.send_only(member, Suspect(member.incarnation, member.name, self.identity.name))
+
+    def _merge(self, exchange: PushPull, now: float) -> None:
+        """Apply a push/pull's entries as gossip messages, and then its extension messages."""
+        self.counters.update(error.code for error in exchange.rejected)
+        entries = [entry for entry in exchange.nodes if not self._is_known_alive(entry)]
+        unsigned, was_alone = self.counters["not signed"], len(self._members) == 1
+        if len(entries) > MAX_UNSIGNED_NODES:
+            self._rng.shuffle(entries)
+        for entry in entries:
+            if self.counters["not signed"] - unsigned >= MAX_UNSIGNED_NODES:
+                break
+            message = make_gossip_message(entry, self.identity)
+            if message is None:
+                self.counters["protocol version"] += 1
+            else:
+                self._membership.on_message(message, now)
+        if was_alone and len(self._members) > MAX_REPEATED_MEMBERS:
+            for member in self._others():
+                self._outbox.broadcasts.drop(member.name)
+        # This comes after the entries, because a member that is alive must not be forgotten.
+        if is_extension_payload(exchange.user_state):
+            self._on_extension_messages(exchange.user_state, now)
+
+    def _is_known_alive(self, entry: PushNodeState) -> bool:
+        """Return whether `entry` is about an alive member, and says nothing new. In a quiet mesh, all of them are."""
+        known = self._members.get(entry.name)
+        return known is not None and known.state is NodeState.ALIVE and _get_news(known) == _get_news(entry)
+
+    # --- regular tasks
+
+    def _gossip(self, now: float) -> None:
+        """Send queued messages to a few random members, including recently dead ones, which may in fact be alive.
+
+        One member that left recently gets them too, without counting towards the retransmit limit. Otherwise, if every
+        member believed forged leaves of all the others, nobody would ever receive a refutation. Go nodes are left
+        to the agent's redialling, because one that is just restarting would overlook the members in these messages."""
+        if not self._outbox.broadcasts:
+            return
+        self._schedule.idleness.stay_alert(now)
+        recently = now - self.config.gossip_to_the_dead
+        own = self.identity.name
+        left = [m for m in self._members.gone if m.state is NodeState.LEFT and m.state_changed_at >= recently]
+        for member in self._rng.sample(left, min(1, len(left))):
+            if member.name != own and not self._is_go_node(member.meta):
+                self._outbox.gossip(member, is_counted=False)
+
+        def may_listen(member: Member) -> bool:
+            is_there = member.is_live or (member.state is NodeState.DEAD and member.state_changed_at >= recently)
+            return is_there and member.name != own
+
+        for member in self._members.sample(self.config.gossip_nodes, may_listen):
+            if not self._outbox.gossip(member):
+                return
+
+    def _probe_and_reap(self, now: float) -> None:
+        if self._leave_broadcast.is_over:
+            return
+        for forgotten in self._prober.probe_next(now):
+            self._membership.on_member_reaped(forgotten)
+
+    @property
+    def _is_transient(self) -> bool:
+        return self._admission.is_transient(self.me.meta)
+
+    def _compute_push_pull_interval(self) -> float:
+        return push_pull_interval(self.config.push_pull_interval, len(self._members))
+
+    def _hasten_push_pull(self, now: float) -> None:
+        """Bring the next push/pulls forward. A hidden node often needs that: gossip reaches it only through its
+        tunnels, so it misses joins and new keys while they open, or after its relay has restarted with a new key."""
+        self._schedule.idleness.stay_alert(now)
+        self._haste = HASTE
+        self._push_pull_at = min(self._push_pull_at, now + HASTE * self._compute_push_pull_interval())
+
+    def _start_push_pull(self, now: float) -> None:
+        """Start a push/pull with a random member. A hidden node needs a public one, which it can reach without a
+        tunnel, even one that is suspect because it has just restarted. It prefers those that answer pings, because the
+        others may use an IP version that this node lacks."""
+        own = self.identity
+
+        def is_suitable(member: Member) -> bool:
+            if own.is_hidden:
+                return member.is_live and not self._is_hidden(member)
+            is_other = member.state is NodeState.ALIVE and member.name != own.name
+            return is_other and not self._schedule.is_left_alone(member, now)
+
+        def is_answering(member: Member) -> bool:
+            return member.name in self._address_book.working and is_suitable(member)
+
+        preferred = self._members.sample(1, is_answering) if own.is_hidden else []
+        for member in preferred or self._members.sample(1, is_suitable):
+            is_brief = (own.is_hidden or self._is_hidden(member)) and not self._is_go_node(member.meta)
+            to = self._outbox.address(member)
+            self._on_stream_results(self._streams.start_push_pull(to, now, join=False, is_brief=is_brief), now)
+
+    def _finish_leave_if_done(self, now: float) -> None:
+        is_done = self.identity.name not in self._outbox.broadcasts
+        if self._leave_broadcast.try_finish(now, is_broadcast_done=is_done, has_live_members=self.has_live_others()):
+            self._events.append(LeaveFinished())
+
+    def _others(self) -> Iterable[Member]:
+        return (member for member in self._members if member.name != self.identity.name)

@@ -1,0 +1,63 @@
+"""When a hidden node is *idle*, and may save traffic at the price of noticing a fault a few seconds later.
+
+Every node is *alert* for a while after it has had gossip to pass on. A hidden node also is after a missed ping, and
+while its agent says so, because a tunnel is in use or it is a gateway. Otherwise it is idle, and tells its watcher
+(schedule.py) in each ack. That slows down three things:
+
+    the watcher's probes    to one in IDLE_WATCH_S, unless the watcher is alert itself
+    the node's probes       to one in IDLE_PAUSE_S
+    its push/pulls          to one in MAX_SKIPPED_PUSH_PULLS + 1, unless the watcher has probed it sooner than agreed
+
+The two exceptions make sure that an idle node misses no news. Even if all the gossip is lost, it either sees its
+watcher speed up or misses a probe, and then does its next push/pull on time. The same goes after any change in its
+member table, and until a push/pull has found both tables equal.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+IDLE_PAYLOAD: Final = b"idle"
+ALERT_PAYLOAD: Final = b"alert"
+"""The payloads of a hidden node's acks to public wesher nodes. Those that don't know them keep their usual pace."""
+
+ALERT_S: Final = 15.0
+
+IDLE_WATCH_S: Final = 5.6
+"""An idle node takes this long to notice that its path has broken, which comes out of the 30 s allowed for healing."""
+
+IDLE_PAUSE_S: Final = 28.0
+MAX_SKIPPED_PUSH_PULLS: Final = 7
+
+
+class Idleness:
+    """All times are on the node's monotonic clock."""
+
+    def __init__(self) -> None:
+        self._alert_until = -inf
+        self._watched_at = -inf
+        self._skips_left = 0
+
+    def is_alert(self, now: float) -> bool:
+        return now < self._alert_until
+
+    def stay_alert(self, now: float, duration_s: float = ALERT_S) -> None:
+        self._alert_until = max(self._alert_until, now + duration_s)
+        self.expect_news()
+
+    def expect_news(self) -> None:
+        """Keep the next push/pull from being skipped."""
+        self._skips_left = 0
+
+    def on_watched(self, now: float, *, within_s: float) -> None:
+        """Record a ping from this node's watcher. Two of them `within_s` seconds mean that it may have news."""
+        if now < self._watched_at + within_s:
+            self.expect_news()
+        self._watched_at = now
+
+    def take_push_pull(self, *, is_idle: bool) -> bool:
+        """Return whether the push/pull that is now due should take place."""
+        is_skipped = is_idle and self._skips_left > 0
+        self._skips_left = self._skips_left - 1 if is_skipped else MAX_SKIPPED_PUSH_PULLS
+        return not is_skipped

@@ -1,0 +1,419 @@
+"""This node's probes of other members, and the pings that it sends on behalf of theirs (protocol 5.7, 5.8, 1.10).
+
+Answers and proxied pings carry no queued broadcasts. Otherwise a stranger could replay pings to use those broadcasts
+up, or to aim much larger packets at others.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv6Address
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from wesher.agent.swim.address_book import MAX_MISSED_PINGS, AddressBook
+from wesher.agent.swim.admission import AdmissionControl
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.io import Correspondent
+from wesher.agent.swim.member import Identity, Member
+from wesher.agent.swim.members import Members
+from wesher.agent.swim.outbox import Outbox
+from wesher.agent.swim.probing.awareness import Awareness
+from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
+from wesher.agent.swim.probing.probe import (
+    Probe,
+    ProbeFailed,
+    ProbePurpose,
+    ProbeStep,
+    ProbeSucceeded,
+    ProxiedPing,
+    StreamPing,
+)
+from wesher.agent.swim.probing.round_trips import RoundTrips
+from wesher.agent.swim.probing.schedule import ProbeSchedule
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint, make_endpoint
+from wesher.common.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, NodeState, Ping, Suspect
+
+if TYPE_CHECKING:
+    from random import Random
+
+MAX_PROXIED_PINGS: Final = 128  # pings that this node may have outstanding on behalf of others
+
+MAX_INFORMED_ADDRESSES: Final = 4  # addresses per hidden member that may get a longer answer in each probe interval
+
+MAX_TAKEOVER_SCALE: Final = 3  # the most by which a bad health score may stretch the probe of a former address
+
+_ROUND_TRIPS_PER_PROBE: Final = 3  # one for the ping, and two through an intermediary or over a stream
+
+_UINT32_MODULUS: Final = 1 << 32
+
+
+@dataclass(eq=False, repr=False)
+class Prober:
+    """This node's probes and proxied pings. For each member, `missed_pings` has the pings in a row that were
+    answered only indirectly or over TCP, and `working_keys` the cluster key of the last ping that it answered directly,
+    which proves that it has that key."""
+
+    _config: SwimConfig
+    _identity: Identity
+    _members: Members
+    _outbox: Outbox
+    _address_book: AddressBook
+    _admission: AdmissionControl
+    _schedule: ProbeSchedule
+    _counters: Counter[str]
+    _rng: Random
+    _nonce: Callable[[], bytes]
+
+    def __post_init__(self) -> None:
+        self.awareness = Awareness(self._config.awareness_max_multiplier)
+        self.round_trips = RoundTrips()
+        self.missed_pings: Counter[str] = Counter()
+        self.working_keys: dict[str, bytes] = {}
+        self._probes: dict[int, Probe] = {}
+        self._proxied_pings: dict[int, ProxiedPing] = {}
+        self._informed: defaultdict[str, set[IPv4Address | IPv6Address]] = defaultdict(set)
+        """The addresses that recently got a longer answer to a ping, by hidden member."""
+        # If every process started at 1, an attacker could replay early acks on behalf of a dead member.
+        self._first_seq_no = self._rng.getrandbits(32)
+
+    @property
+    def deadline(self) -> float:
+        """The time at which `advance` or `expire_proxied_pings` must be called next, or infinity."""
+        return min(
+            min((min(probe.indirect_ping_at, probe.deadline) for probe in self._probes.values()), default=inf),
+            min((proxied.deadline for proxied in self._proxied_pings.values()), default=inf),
+        )
+
+    def get_lag(self, name: str) -> float:
+        """Return a member's lag in seconds (round_trips.py). Two hidden nodes may need a relay at any moment, so
+        they allow each other at least the lag of the watcher."""
+        lag, watcher = self.round_trips.get_lag(name), self._schedule.find_watcher(name)
+        return max(lag, self.round_trips.get_lag(watcher.name)) if watcher and self._identity.is_hidden else lag
+
+    # --- probes of other members
+
+    def probe_next(self, now: float) -> list[Member]:
+        """Start this interval's probes (schedule.py), and return the members that have been reaped."""
+        self._informed.clear()
+        forgotten = self._take_turn(now)
+        for member in self._schedule.take_watched(now):
+            self._probe_regularly(ProbePurpose.OUT_OF_TURN, member, now)
+        return forgotten
+
+    def _take_turn(self, now: float) -> list[Member]:
+        """Probe the next member, unless too many probes are running. At the end of each round, also reap the members
+        that have long been gone, and return those."""
+        in_turn = [probe for probe in self._probes.values() if probe.purpose is ProbePurpose.ROUND_ROBIN]
+        if len(in_turn) >= self._config.probe_overlap:
+            return []
+        member, wrapped = self._schedule.take_turn(now, is_healthy=self.awareness.score == 0)
+        forgotten = self._members.reap(self._identity.name, now - self._config.gossip_to_the_dead) if wrapped else []
+        for gone in forgotten:
+            self.drop(gone.name)
+        if member is not None:
+            self._probe_regularly(ProbePurpose.ROUND_ROBIN, member, now)
+        return forgotten
+
+    def drop(self, name: str) -> None:
+        """Discard a forgotten member's round trip, missed pings, working key and working address."""
+        self.round_trips.drop(name)
+        self.missed_pings.pop(name, None)
+        self.working_keys.pop(name, None)
+        self._address_book.drop(name)
+
+    def probe_name_holder(self, member: Member, now: float) -> None:
+        """Probe a departed member whose name another address has claimed (swim/name_takeovers.py). The packet carries
+        the leave or death, so that a live member can refute it."""
+        probe = self._start_probe(ProbePurpose.NAME_TAKEOVER, member, now)
+        dead = member.as_dead(self._identity.name)
+        self._outbox.send_only(member, self._make_ping(probe.seq_no, member.name), dead)
+
+    def probe_contact(self, name: str, dialled: Endpoint | None, now: float) -> None:
+        """Probe a member that has just answered over TCP, to learn at once whether this network blocks UDP. That needs
+        `dialled` to be its advertised endpoint, or the probe could fail although the member is alive."""
+        member = self._members.get(name)
+        if member and member.is_live and member.endpoint == dialled and name not in self._address_book.working:
+            self._probe_regularly(ProbePurpose.OUT_OF_TURN, member, now)
+
+    def probe_newcomer(self, member: Member, now: float) -> None:
+        """Probe a new member, because the table is full. It must answer before it gets a place (swim/admission.py)."""
+        probe = self._start_probe(ProbePurpose.NEWCOMER, member, now)
+        self._outbox.send_only(member, self._make_ping(probe.seq_no, member.name))
+
+    def request_ping(self, intermediary: Member, to: Endpoint) -> None:
+        """Ask `intermediary` to ping `to`. This starts no probe, so any ack is ignored."""
+        name = self._identity.name
+        request = IndirectPing(self._new_seq_no(), to.ip.packed, to.port, name, nack=False)
+        self._outbox.send_only(intermediary, request)
+
+    def advance(self, now: float) -> list[ProbeStep]:
+        """Escalate or finish the probes that are due. Return results, and stream pings for the caller to start."""
+        steps: list[ProbeStep] = []
+        for probe in list(self._probes.values()):
+            if now >= probe.deadline:  # checked first: after a long pause it is too late for intermediaries
+                steps.append(self._finish_expired(probe))
+            elif now >= probe.indirect_ping_at:
+                probe.indirect_ping_at = inf
+                steps += self._ask_intermediaries(probe)
+        return steps
+
+    def on_ack(self, ack: Ack, source: Endpoint, now: float) -> list[ProbeStep]:
+        """Finish the probe that a UDP ack answers, and return its result. If the ack answers a proxied ping, forward it
+        to the requester; if it comes from a candidate address, tell the address book."""
+        self._address_book.on_ack(ack.seq_no)
+        proxied = self._proxied_pings.pop(ack.seq_no, None)
+        if proxied is not None and now < proxied.deadline:
+            self._outbox.send_only(proxied.requester, Ack(proxied.seq_no))
+        probe = self._probes.pop(ack.seq_no, None)
+        if probe is None:
+            return []
+        in_time = probe.indirect_ping_at < inf
+        is_from_member = in_time or self._is_from_member(probe.name, source)
+        # A hidden member's ack comes from its router's address, but it has a payload, which intermediaries drop.
+        answered_directly = is_from_member or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
+        if answered_directly and probe.purpose is not ProbePurpose.NEWCOMER:
+            self.round_trips.record(probe.name, now - probe.sent_at, is_late=not in_time)
+            if in_time:  # an intermediary could have forged a later ack
+                self.working_keys[probe.name] = probe.key
+        self._update_missed_pings(probe.name, answered_directly=answered_directly)
+        self._record_for_admission(probe, answered=is_from_member)
+        self._schedule.on_ack(probe.name, is_idle=in_time and ack.payload == IDLE_PAYLOAD)
+        if in_time and probe.purpose is ProbePurpose.ROUND_ROBIN and not self._has_detour(probe.name):
+            self._schedule.on_answered(probe.name, now)
+        return [self._finish_answered(probe)]
+
+    def is_awaited(self, seq_no: int) -> bool:
+        """Return whether a probe waits for the ack with this number."""
+        return seq_no in self._probes
+
+    def try_addresses(self, name: str) -> None:
+        """Ping a member at the other addresses that are worth a try."""
+        member = self._members.get(name)
+        if member is None:
+            return
+        for to in self._address_book.list_worth_trying(name):
+            seq_no = self._new_seq_no()
+            self._address_book.add_ping(name, to.ip, seq_no)
+            self._outbox.send_exactly(self._outbox.address(member)._replace(endpoint=to), Ping(seq_no, name))
+
+    def on_nack(self, seq_no: int) -> None:
+        """Record that an intermediary is reachable, but got no ack from the member."""
+        probe = self._probes.get(seq_no)
+        if probe is not None:
+            probe.nacks += 1
+
+    def _probe_regularly(self, purpose: ProbePurpose, member: Member, now: float) -> None:
+        """Start a regular probe of `member` unless one is running. In its turn, also ping its other addresses."""
+        if any(probe.name == member.name and probe.purpose.is_regular for probe in self._probes.values()):
+            return
+        if purpose is ProbePurpose.ROUND_ROBIN:
+            self.try_addresses(member.name)
+        probe = self._start_probe(purpose, member, now)
+        ping = self._make_ping(probe.seq_no, member.name)
+        if member.state is NodeState.SUSPECT:
+            # Both are in one packet, so that the member learns of the suspicion even if no other packet reaches it.
+            suspicion = Suspect(member.incarnation, member.name, self._identity.name)
+            self._outbox.send_only(member, ping, suspicion)
+        else:
+            self._outbox.send(member, ping)
+
+    def _start_probe(self, purpose: ProbePurpose, member: Member, now: float) -> Probe:
+        """Register a probe and its deadlines. The caller sends the ping."""
+        seq_no = self._new_seq_no()
+        length = self._config.probe_interval * self._config.probe_overlap
+        deadline = now + self.awareness.scale(length)
+        if purpose is ProbePurpose.NAME_TAKEOVER:  # a member's move often cuts this node off, which ruins its score
+            deadline = min(deadline, now + MAX_TAKEOVER_SCALE * length)
+        lag = self.get_lag(member.name)
+        indirect_ping_at = now + self._config.probe_timeout + lag
+        if purpose.is_regular:
+            lag = max(lag, self.round_trips.get_possible_lag(member.name))
+        deadline += _ROUND_TRIPS_PER_PROBE * lag
+        key = self._outbox.primary_key
+        probe = Probe(purpose, member.name, member.incarnation, seq_no, indirect_ping_at, deadline, now, key)
+        self._probes[seq_no] = probe
+        return probe
+
+    def _ask_intermediaries(self, probe: Probe) -> list[ProbeStep]:
+        """Ask a few members to ping the target, and return a StreamPing if the target supports one."""
+        target = self._members.get(probe.name)
+        if target is None:
+            return []
+        ends = (probe.name, self._identity.name)
+        intermediaries = self._members.sample(
+            self._config.indirect_checks, lambda m: m.state is NodeState.ALIVE and m.name not in ends
+        )
+        # Tunnels between hidden members are mostly idle, so only the watcher is sure not to need a handshake first.
+        watcher = self._schedule.find_watcher(probe.name)
+        if watcher is not None and watcher.name not in ends and watcher not in intermediaries:
+            intermediaries[-1:] = [watcher]
+        for intermediary in intermediaries:
+            nack = intermediary.vsn[1] >= 4  # PMax; older memberlists cannot send nacks
+            probe.expected_nacks += nack
+            request = IndirectPing(
+                probe.seq_no, target.addr, target.port, target.name, nack, *self._identity.get_source_fields()
+            )
+            self._outbox.send(intermediary, request)
+        return [StreamPing(probe, target)] if target.vsn[1] >= 3 else []
+
+    def _finish_expired(self, probe: Probe) -> ProbeStep:
+        """Finish a probe that got no UDP ack: it succeeds if a stream ping was answered, and fails otherwise."""
+        del self._probes[probe.seq_no]
+        self._record_for_admission(probe, answered=probe.has_stream_ack)
+        if probe.has_stream_ack:
+            self._counters["reached over TCP only"] += 1
+            if probe.purpose is not ProbePurpose.NEWCOMER:
+                self.working_keys[probe.name] = probe.key
+            self._update_missed_pings(probe.name, answered_directly=False)
+            return self._finish_answered(probe)
+        if probe.purpose.is_regular:
+            self.awareness.apply(probe.get_awareness_delta())
+            self._on_probe_missed(probe.name)
+            if self._members.get(probe.name) is not None:
+                self.round_trips.doubt(probe.name)
+        return ProbeFailed(probe)
+
+    def _finish_answered(self, probe: Probe) -> ProbeStep:
+        """Improve the health score if the probe was a regular one, and return its success."""
+        if probe.purpose.is_regular:
+            self.awareness.apply(-1)
+        return ProbeSucceeded(probe)
+
+    def _update_missed_pings(self, name: str, *, answered_directly: bool) -> None:
+        """Reset or raise the member's count of missed pings. After a miss, also ping its other addresses."""
+        if answered_directly:
+            self.missed_pings.pop(name, None)
+            self._address_book.on_probe_answered(name)
+        # If the member was forgotten meanwhile, a new count would stay forever.
+        elif self._members.get(name) is not None:
+            self.missed_pings[name] += 1
+            self._on_probe_missed(name)
+
+    def _on_probe_missed(self, name: str) -> None:
+        """Report the miss to the address book, and ping the member's other addresses."""
+        self._address_book.on_probe_missed(name)
+        self._schedule.on_missed(name)
+        self.try_addresses(name)
+
+    def _record_for_admission(self, probe: Probe, *, answered: bool) -> None:
+        member = self._members.get(probe.name)
+        if member is None:
+            return
+        if answered:
+            self._admission.record_answer(member.name, member.endpoint.ip)
+        else:
+            self._admission.record_no_answer(member.name)
+
+    def _has_detour(self, name: str) -> bool:
+        member = self._members.get(name)
+        return member is not None and self._address_book.locate(member.endpoint) != member.endpoint
+
+    def _is_from_member(self, name: str, source: Endpoint) -> bool:
+        """Return whether `source` is the address at which the member is pinged, ignoring the port, which NAT may
+        change. Its advertised address says nothing about a detour: an intermediary behind its router has that too."""
+        member = self._members.get(name)
+        return member is not None and source.ip == self._address_book.locate(member.endpoint).ip
+
+    # --- pings from other members
+
+    def on_ping(self, ping: Ping, sender: Correspondent, now: float) -> None:
+        """Answer a ping, unless it is for another node. A hidden sender may get news along with the ack."""
+        if ping.node and ping.node != self._identity.name:
+            self._counters["ping for another"] += 1
+            return
+        is_watched = self._identity.is_hidden and ping.source_addr
+        ack = Ack(ping.seq_no, self._schedule.on_pinged(ping.source_node, now) if is_watched else b"")
+        source = sender.endpoint
+        to = self._get_reply_endpoint(ping, source)
+        send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only
+        send(sender._replace(endpoint=to), ack, *self._take_news_for_hidden(ping, source))
+        self._try_source(ping.source_node, source)
+
+    def _try_source(self, name: str, source: Endpoint) -> None:
+        """Ping a silent member at the port that its ping came from."""
+        member = self._members.get(name)
+        if member is not None and self._address_book.is_source_worth_trying(name, source):
+            seq_no = self._new_seq_no()
+            self._address_book.add_source_ping(name, source, seq_no)
+            self._outbox.send_exactly(self._outbox.address(member)._replace(endpoint=source), Ping(seq_no, name))
+
+    def on_stranger_ping(self, ping: Ping, source: Endpoint) -> None:
+        """Send a bare ack to the address that a stranger's ping came from. It may name another port there, which is how
+        `wesher check` tests its own firewall."""
+        if ping.node in ("", self._identity.name):
+            named = (
+                make_endpoint(ping.source_addr, ping.source_port) if ping.source_addr and ping.source_port else source
+            )
+            self._outbox.send_unsealed(named if named.ip == source.ip else source, encode(Ack(ping.seq_no)))
+
+    def _take_news_for_hidden(self, ping: Ping, source: Endpoint) -> list[Alive | Suspect | Dead]:
+        """Return the message, if any, to add to the ack for a hidden member that this node doesn't know as alive, and
+        count it against the member's quota. While its tunnels are down, only the answer to its own ping can reach it;
+        if this node has restarted, that is how it learns the new public key. Pings can be replayed, so the quota is
+        small, and limited to one per address so that an attacker cannot exhaust it.
+
+        A hidden member that only others can reach must reopen its tunnel to this node. It is told so only once, because
+        there is nothing it can do about a closed port."""
+        known, own = self._members.get(ping.source_node), self._identity.name
+        if ping.source_addr or not ping.source_node:
+            return []
+        is_missed = self.missed_pings[ping.source_node] == MAX_MISSED_PINGS
+        if known is not None and known.state is NodeState.ALIVE and not is_missed:
+            return []
+        informed = self._informed[ping.source_node]
+        if source.ip in informed or len(informed) >= MAX_INFORMED_ADDRESSES:
+            return []
+        informed.add(source.ip)
+        me = self._members.get(own)
+        if known is None or me is None:
+            return [me.as_alive()] if me is not None and me.is_live else []
+        return [Suspect(known.incarnation, known.name, own) if known.is_live else known.as_dead(own)]
+
+    def on_indirect_ping(self, request: IndirectPing, sender: Correspondent, now: float) -> None:
+        """Ping a member on another's behalf, unless MAX_PROXIED_PINGS are outstanding.
+
+        The target must be a member at its advertised address, or an attacker with the key could aim this node's packets
+        anywhere. A request that is already running is refused, or a stranger could replay it to crowd out others."""
+        target = self._members.get(request.node)
+        port = request.port or self._identity.port
+        requester = sender._replace(endpoint=self._get_reply_endpoint(request, sender.endpoint))
+        is_running = (requester, request.seq_no) in (
+            (proxied.requester, proxied.seq_no) for proxied in self._proxied_pings.values()
+        )
+        is_refused = is_running or len(self._proxied_pings) >= MAX_PROXIED_PINGS
+        if target is None or make_endpoint(request.target, port) != target.endpoint or is_refused:
+            self._counters["relay refused"] += 1
+            return
+        seq_no = self._new_seq_no()
+        deadline = now + self._config.probe_timeout + self.get_lag(target.name)
+        self._proxied_pings[seq_no] = ProxiedPing(requester, request.seq_no, request.nack, deadline)
+        self._outbox.send_only(target, self._make_ping(seq_no, target.name))
+
+    def expire_proxied_pings(self, now: float) -> None:
+        """Drop the proxied pings that have timed out, and send a nack to each requester that wants one."""
+        for seq_no in [seq_no for seq_no, proxied in self._proxied_pings.items() if now >= proxied.deadline]:
+            proxied = self._proxied_pings.pop(seq_no)
+            if proxied.nack:
+                self._outbox.send_only(proxied.requester, Nack(proxied.seq_no))
+
+    def _get_reply_endpoint(self, request: Ping | IndirectPing, source: Endpoint) -> Endpoint:
+        """Return where to reply: to the source fields if they name a member or the sender, and otherwise to `source`.
+        `source` also wins if it is one of the member's own addresses, because NAT may have changed the port."""
+        if not request.source_addr or not request.source_port:
+            return source
+        if self._address_book.is_candidate(request.source_node, source.ip):
+            return source
+        announced = make_endpoint(request.source_addr, request.source_port)
+        known = self._members.get(request.source_node)
+        return announced if announced.ip == source.ip or (known is not None and known.endpoint == announced) else source
+
+    def _make_ping(self, seq_no: int, name: str) -> Ping:
+        return self._outbox.make_ping(seq_no, name, self._identity)
+
+    def _new_seq_no(self) -> int:
+        """Return an unguessable number, so that a member cannot answer for members that it has invented."""
+        return (self._first_seq_no + int.from_bytes(self._nonce())) % _UINT32_MODULUS

@@ -1,0 +1,189 @@
+"""Whom to probe in each probe interval.
+
+SWIM probes every member in turn. But probing a hidden member takes a tunnel and usually a relay, and hidden members are
+the ones most likely to pay for their traffic. So each of them gets a *watcher*, a public member that probes it every
+other interval. That detects a failure as quickly as everyone's random turns would, and lets the others skip theirs:
+
+    a watched member that has answered through its tunnel    rests for RESTING_ROUNDS
+    a public node, at the turn of a resting member           goes on to the next one
+    a hidden node, at the turn of a resting member           probes nobody
+    a hidden node, after a probe of a public member          pauses, if there are public members to probe each other
+
+These savings apply only while the mesh is quiet: any change in the table, even a suspicion, cancels every rest. A node
+with a bad health score takes all its turns, and so does a hidden node that stops hearing from its watcher. Either its
+path has broken, which its own packets may repair, or the watcher has failed.
+
+A hidden node that nobody is using saves more (idleness.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.member import Identity, Member
+from wesher.agent.swim.members import Members, Subset
+from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAUSE_S, IDLE_PAYLOAD, IDLE_WATCH_S, Idleness
+from wesher.common.wire.messages import NodeState
+
+WATCH_INTERVALS: Final = 2
+"""The wait for a regular probe is half of this on average. For the first of the others' turns it is one interval."""
+
+MAX_WATCHED: Final = 64
+"""Members per watcher, which bounds its bursts of pings. Any further ones are probed in turn."""
+
+RESTING_ROUNDS: Final = 120
+"""The remaining turns find members that have become neighbours, and failures that a watcher conceals."""
+
+PAUSE_INTERVALS: Final = 2
+
+
+class ProbeSchedule:
+    """The schedule of the node with this `identity`. Go nodes know nothing of watching, and just take their turns."""
+
+    def __init__(
+        self,
+        config: SwimConfig,
+        identity: Identity,
+        members: Members,
+        is_hidden: Callable[[Member], bool],
+        is_go_node: Callable[[Member], bool],
+    ) -> None:
+        self.idleness = Idleness()
+        self._interval_s = config.probe_interval
+        self._idle_watch_intervals = max(WATCH_INTERVALS, round(IDLE_WATCH_S / config.probe_interval))
+        self._identity = identity
+        self._members = members
+        self._is_hidden = is_hidden
+        self._hidden = Subset(members, lambda member: member.is_live and is_hidden(member))
+        self._possible_watchers = Subset(
+            members, lambda member: member.state is NodeState.ALIVE and not is_hidden(member) and not is_go_node(member)
+        )
+        self._revision: object = None  # of the table from which the next six follow
+        self._watchers: dict[str, Member] = {}
+        self._watched: list[Member] = []
+        self._has_several_watchers = False
+        self._answered_at: dict[str, float] = {}
+        self._idle: set[str] = set()  # the members whose last ack said so
+        self._rounds_begun = 0
+        self._number = 0  # of the current interval
+        self._pauses_through = 0
+        self._idle_pause_ends_at = -inf
+        self._watched_at = -inf
+        self._agreed_intervals = WATCH_INTERVALS  # between two probes by this node's watcher
+
+    def take_turn(self, now: float, *, is_healthy: bool) -> tuple[Member | None, bool]:
+        """Return the member whose turn it is, if it is to be probed, and whether a new round has begun."""
+        self._follow_table()
+        own, is_hidden = self._identity.name, self._identity.is_hidden
+        is_watched = now < self._watched_at + (self._agreed_intervals + 0.5) * self._interval_s
+        if is_hidden and not is_watched:
+            self.idleness.stay_alert(now)
+        if not is_healthy or (is_hidden and not is_watched):
+            return self._members.next_probe(own)
+        if is_hidden:
+            return self._take_hidden_turn(now)
+        member, wrapped = self._members.next_probe(own)
+        for _ in range(2 * len(self._watchers)):  # the end of one round and the start of the next; then anybody will do
+            if member is None or not self._is_resting(member, now):
+                break
+            member, wraps = self._members.next_probe(own)
+            wrapped |= wraps
+        is_spared = member is not None and member.name in self._idle and self.is_left_alone(member, now)
+        return None if is_spared else member, wrapped
+
+    def _take_hidden_turn(self, now: float) -> tuple[Member | None, bool]:
+        if self._number <= self._pauses_through or self._is_in_idle_pause(now):
+            return None, False
+        member, wrapped = self._members.next_probe(self._identity.name)
+        self._rounds_begun += wrapped
+        if member is None or self._is_resting(member, now):
+            return None, wrapped
+        self._idle_pause_ends_at = now + IDLE_PAUSE_S
+        if self._has_several_watchers and member.name in self._answered_at and not self._is_hidden(member):
+            self._pauses_through = self._number + PAUSE_INTERVALS
+        return member, wrapped
+
+    def _is_in_idle_pause(self, now: float) -> bool:
+        """After a change, even an idle node first completes a whole round at its usual pace."""
+        return now < self._idle_pause_ends_at and self._rounds_begun > 1 and self.is_idle(now)
+
+    def take_watched(self, now: float) -> list[Member]:
+        """Return this interval's share of the members that this node watches. Call this once per interval."""
+        self._follow_table()
+        self._number += 1
+        idle = () if self.idleness.is_alert(now) else self._idle
+        return [
+            member
+            for at, member in enumerate(self._watched)
+            if (self._number - at) % self._get_watch_intervals(is_idle=member.name in idle) == 0
+        ]
+
+    def is_idle(self, now: float) -> bool:
+        """Return whether this node has a watcher, is not alert, and has no members to reap, which takes a round."""
+        has_watcher = self.find_watcher(self._identity.name) is not None
+        return has_watcher and not self.idleness.is_alert(now) and not self._members.gone
+
+    def is_left_alone(self, member: Member, now: float) -> bool:
+        """Return whether a member is resting, and this node has no news that it could have missed."""
+        self._follow_table()
+        return self._is_resting(member, now) and not self.idleness.is_alert(now)
+
+    def find_watcher(self, name: str) -> Member | None:
+        self._follow_table()
+        return self._watchers.get(name)
+
+    def on_pinged(self, name: str, now: float) -> bytes:
+        """Record a ping from a public member to this hidden node, and return the ack's payload. Go nodes get none."""
+        self._watched_at = now
+        watcher = self.find_watcher(self._identity.name)
+        if watcher is None or watcher.name != name:
+            return ALERT_PAYLOAD if name in self._possible_watchers.get() else b""
+        is_idle = self.is_idle(now)
+        self._agreed_intervals = self._get_watch_intervals(is_idle=is_idle)
+        self.idleness.on_watched(now, within_s=(WATCH_INTERVALS + 1) * self._interval_s)
+        return IDLE_PAYLOAD if is_idle else ALERT_PAYLOAD
+
+    def on_ack(self, name: str, *, is_idle: bool) -> None:
+        """Record what a member's ack says about it."""
+        if is_idle and name in self._watchers:
+            self._idle.add(name)
+        else:
+            self._idle.discard(name)
+
+    def on_answered(self, name: str, now: float) -> None:
+        """Record that a member has answered in its turn, at the address that it advertises."""
+        self._follow_table()
+        self._answered_at[name] = now
+
+    def on_missed(self, name: str) -> None:
+        self._answered_at.pop(name, None)
+        self._idle.discard(name)
+
+    def end_rests(self) -> None:
+        """Have every member probed again soon, as after a change in the table."""
+        self._revision = None
+
+    def _get_watch_intervals(self, *, is_idle: bool) -> int:
+        return self._idle_watch_intervals if is_idle else WATCH_INTERVALS
+
+    def _is_resting(self, member: Member, now: float) -> bool:
+        rest_s = RESTING_ROUNDS * len(self._members) * self._interval_s
+        is_watched = member.name in self._watchers and member.state is NodeState.ALIVE
+        return is_watched and now < self._answered_at.get(member.name, -inf) + rest_s
+
+    def _follow_table(self) -> None:
+        """If the table has changed, end all rests and assign the watchers. Equal tables give equal assignments."""
+        if self._revision is self._members.revision:
+            return
+        self._revision, self._answered_at, self._pauses_through = self._members.revision, {}, 0
+        self._idle, self._rounds_begun = set(), 0
+        self.idleness.expect_news()
+        public = self._possible_watchers.get()
+        hidden = sorted(self._hidden.get().items())[: MAX_WATCHED * len(public)]
+        names = sorted(public) if hidden else []
+        self._watchers = {name: public[names[at % len(names)]] for at, (name, _) in enumerate(hidden)}
+        self._watched = [member for name, member in hidden if self._watchers[name].name == self._identity.name]
+        self._has_several_watchers = len(public) > 1

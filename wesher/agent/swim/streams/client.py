@@ -1,0 +1,389 @@
+"""This node's requests over streams: push/pulls, view queries and pings (protocol 4). server.py answers them.
+
+In a mesh with an owner, a request and its answer travel in envelopes (swim/door.py). A node that dials a bare address
+doesn't know whose key to seal the request with, so it knocks first, and sends the request once the door's answer has
+supplied a certificate. It does the same if it guessed the wrong member.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from wesher.agent.swim.config import SwimConfig
+from wesher.agent.swim.event import PushPullFinished, StatementsReceived, TurnedAway, ViewQueryFinished
+from wesher.agent.swim.io import (
+    CONNECTION_REFUSED,
+    CloseStream,
+    Connect,
+    Correspondent,
+    StreamAccepted,
+    StreamConnected,
+    StreamData,
+    StreamEnded,
+    StreamInput,
+)
+from wesher.agent.swim.member import Identity
+from wesher.agent.swim.outbox import Outbox
+from wesher.agent.swim.probing.probe import Probe, StreamPing
+from wesher.agent.swim.streams.server import ADDRESS_CHECK_TIMEOUT_S, ServerResult, StreamServer
+from wesher.agent.swim.streams.table import ActiveStream, StreamPurpose, StreamTable
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint, make_endpoint
+from wesher.common.wire.errors import Reason, WireError
+from wesher.common.wire.extensions import (
+    AddressReport,
+    AddressRequest,
+)
+from wesher.common.wire.knock import DoorAnswer, decode_short_message, is_door_answer
+from wesher.common.wire.messages import (
+    RATE_LIMIT_ERROR_TEXT,
+    Ack,
+    ErrorReply,
+    NodeState,
+    Ping,
+    PushPull,
+    StreamMessage,
+)
+from wesher.common.wire.view_query import (
+    CALLBACK_TIMEOUT_S,
+    CONNECT_TIMEOUT_S,
+    ReportRequest,
+    make_view_query,
+    read_address_report,
+    read_member_digest,
+    read_reports,
+    read_rules_report,
+)
+
+if TYPE_CHECKING:
+    from wesher.agent.swim.door import Door
+
+StreamResult = ServerResult | PushPullFinished | ViewQueryFinished
+"""A push/pull to merge, the result of this node's request, a member's request for a report, or news from a door."""
+
+
+NO_ANSWER: Final = "no answer in time"
+"""The failure of a stream that took too long."""
+
+_REPORTED_PURPOSES: Final = (StreamPurpose.JOIN, StreamPurpose.PUSH_PULL, StreamPurpose.VIEW_QUERY)
+"""The streams whose result becomes an event."""
+
+
+@dataclass(eq=False, repr=False)
+class Streams:
+    """Reads all streams, and carries out this node's requests. Those of other nodes go to the `_server`.
+
+    `_is_rival` says whether the node with a given name and metadata could keep that name from this one."""
+
+    _config: SwimConfig
+    _identity: Identity
+    _outbox: Outbox
+    _stream_table: StreamTable
+    _server: StreamServer
+    _counters: Counter[str]
+    _is_rival: Callable[[str, bytes], bool]
+    _door: Door | None = None
+
+    @property
+    def deadline(self) -> float:
+        """The time at which `expire` must be called next, or infinity if no stream is open."""
+        return self._stream_table.deadline
+
+    # --- requests of this node
+
+    def start_push_pull(
+        self,
+        to: Correspondent,
+        now: float,
+        *,
+        join: bool,
+        key: bytes | None = None,
+        is_exact: bool = False,
+        is_brief: bool = False,
+    ) -> list[StreamResult]:
+        """Start a push/pull, encrypted with `key` or the primary key. Return its failure if too many streams are open,
+        and otherwise an empty list. With `is_exact`, take no detour (swim/address_book.py)."""
+        purpose = StreamPurpose.JOIN if join else StreamPurpose.PUSH_PULL
+        exchange = self._dial(purpose, to, now, key=key, is_exact=is_exact)
+        if exchange is None:
+            return [PushPullFinished(to.endpoint, join, "too many streams")]
+        exchange.is_brief = is_brief
+        return []
+
+    def start_view_query(self, to: Correspondent, now: float, request: ReportRequest | None) -> list[StreamResult]:
+        """Ask a node for its members and the report that `request` names. Otherwise like `start_push_pull`."""
+        is_exact = isinstance(request, AddressRequest)  # the answer depends on the path that the question takes
+        exchange = self._dial(StreamPurpose.VIEW_QUERY, to, now, request=request, is_exact=is_exact)
+        return [ViewQueryFinished(to.endpoint, "too many streams", request=request)] if exchange is None else []
+
+    def start_ping(self, wanted: StreamPing, now: float) -> None:
+        """Start a ping over a stream, unless too many are open. The answer is recorded in the probe."""
+        self._dial(StreamPurpose.PING, self._outbox.address(wanted.to), now, probe=wanted.probe)
+
+    def start_knock(self, to: Endpoint, now: float) -> None:
+        """Ask the door at this very address for the owners' statements."""
+        self._dial(StreamPurpose.KNOCK, Correspondent(to), now, is_exact=True)
+
+    def _dial(
+        self,
+        purpose: StreamPurpose,
+        to: Correspondent,
+        now: float,
+        *,
+        probe: Probe | None = None,
+        key: bytes | None = None,
+        request: ReportRequest | None = None,
+        is_exact: bool = False,
+    ) -> ActiveStream | None:
+        stream = self._stream_table.dial(purpose, to.endpoint, now, probe, key, request)
+        if stream is None:
+            self._counters["too many streams"] += 1
+            return None
+        exchange = self._stream_table[stream]
+        if request is not None:
+            exchange.deadline = now + CONNECT_TIMEOUT_S[type(request)]
+        exchange.gossip_key = to.gossip_key
+        exchange.is_knock = self._must_knock(exchange)
+        exchange.dialled = to.endpoint if is_exact else self._outbox.locate(to.endpoint)
+        self._outbox.add_action(Connect(stream, exchange.dialled))
+        return exchange
+
+    def _must_knock(self, exchange: ActiveStream) -> bool:
+        """Return whether a request can go neither in an envelope nor without one."""
+        if self._door is None or exchange.gossip_key is not None:
+            return False
+        authority = self._door.authority
+        is_open_to_strangers = isinstance(exchange.report_request, AddressRequest) and not authority.chain
+        return exchange.purpose is StreamPurpose.KNOCK or not (authority.admits_unsigned or is_open_to_strangers)
+
+    # --- input
+
+    def receive(self, event: StreamInput, now: float) -> list[StreamResult]:
+        """Handle a stream event, send any request or answer that it makes due, and return the results."""
+        match event:
+            case StreamAccepted():
+                self._server.accept(event, now)
+            case StreamConnected(stream) if stream in self._stream_table:
+                self._on_connected(stream, self._stream_table[stream], now)
+            case StreamData(stream, data) if stream in self._stream_table:
+                return self._on_data(stream, data, now)
+            case StreamEnded(stream, reason) if stream in self._stream_table:
+                return self._finish(stream, reason or "closed before the exchange was over")
+            case StreamConnected(stream):
+                self._outbox.add_action(CloseStream(stream))  # the connection came too late
+            case _:
+                pass  # this node has ended the stream already
+        return []
+
+    def expire(self, now: float) -> list[StreamResult]:
+        """Close the streams that have timed out, and return the failures of this node's requests. Other nodes' requests
+        that are still waiting for a report or for metadata are answered first."""
+        self._server.answer_overdue(now)
+        return [result for stream in self._stream_table.find_expired(now) for result in self._finish(stream, NO_ANSWER)]
+
+    def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
+        """Send the request that the stream was dialled for, or a knock in its place."""
+        exchange.is_request_sent = exchange.probe is None
+        if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
+            exchange.deadline = now + ADDRESS_CHECK_TIMEOUT_S
+        elif isinstance(exchange.report_request, AddressRequest):
+            exchange.deadline = now + CALLBACK_TIMEOUT_S
+        elif exchange.purpose is not StreamPurpose.PING:
+            exchange.deadline = now + self._config.stream_timeout
+        door = self._door
+        request = door.knock() if door is not None and exchange.is_knock else self._encode_request(stream, exchange)
+        if door is not None and exchange.gossip_key is not None:
+            envelope = door.seal(request, exchange.gossip_key)
+            request, exchange.request_nonce = bytes(envelope), envelope.nonce
+        self._outbox.send_stream(stream, request, exchange.key)
+
+    def _encode_request(self, stream: int, exchange: ActiveStream) -> bytes:
+        if exchange.probe is not None:
+            return encode(self._outbox.make_ping(exchange.probe.seq_no, exchange.probe.name, self._identity))
+        if isinstance(exchange.report_request, AddressRequest) and exchange.purpose is StreamPurpose.ADDRESS_CHECK:
+            return encode(Ping(stream, exchange.report_request.name))
+        if exchange.purpose is StreamPurpose.VIEW_QUERY:
+            return encode(make_view_query(exchange.report_request))
+        if exchange.is_brief:
+            return self._outbox.encode_brief_push_pull((), user_state=self._server.make_user_state(is_brief=True))
+        if exchange.purpose is StreamPurpose.JOIN and exchange.endpoint is not None:
+            return self._outbox.encode_join(exchange.endpoint, user_state=self._server.make_user_state())
+        return self._outbox.encode_push_pull(join=False, user_state=self._server.make_user_state())
+
+    def _on_data(self, stream: int, data: bytes, now: float) -> list[StreamResult]:
+        """Buffer `data`. Once the message is complete, serve it or take it as the answer, and close the stream unless
+        the reply is deferred. An unreadable message closes it too. Return what `Node` must merge or report."""
+        exchange = self._stream_table[stream]
+        is_served = exchange.purpose is StreamPurpose.SERVE
+        if is_served:
+            self._server.rate_limit.count(exchange.source, len(data))
+        try:
+            plain = exchange.reader.decrypt(data)
+            if plain is None:
+                return self._close_overfull_stream()
+            if is_served:
+                return [*self._server.read_request(stream, exchange, plain, now)]
+            return self._read_answer(stream, exchange, plain, now)
+        except WireError as error:
+            self._counters[error.code] += 1
+            if is_served:
+                # The text is fixed, so that a sender without the key learns no details.
+                self._outbox.send_stream(stream, encode(ErrorReply("message could not be read")))
+            has_other_key = error.code == Reason.UNDECRYPTABLE
+            return self._finish(stream, f"answer could not be read: {error}", has_other_key=has_other_key)
+
+    # --- answers to this node's requests
+
+    def _read_answer(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[StreamResult]:
+        """Take a member's answer or a door's, and finish the exchange or repeat it. Raise WireError."""
+        door = self._door
+        # Any stranger can order an address check, so its answer mustn't be a way to have signatures checked.
+        if is_door_answer(plain) and exchange.purpose is not StreamPurpose.ADDRESS_CHECK:
+            if door is None:
+                return self._finish(stream, TurnedAway.HAS_OWNER)
+            answer = DoorAnswer.from_bytes(plain)
+            statements = StatementsReceived((*answer.chain[-1:], *answer.statements), exchange.dialled)
+            return [statements, *self._repeat_after_door(door, stream, exchange, answer, now)]
+        if door is None:
+            return self._on_answer(stream, exchange, exchange.reader.decode(plain), now)
+        letter = door.admit_answer(plain, exchange.gossip_key, exchange.request_nonce)
+        if letter is None:
+            return self._on_unsealed_answer(stream, exchange, decode_short_message(plain), now)
+        exchange.chain = letter.chain
+        news = [StatementsReceived(letter.chain[-1:])] if door.is_news(letter) else []
+        return [*news, *self._on_answer(stream, exchange, exchange.reader.decode(letter.message), now)]
+
+    def _on_answer(self, stream: int, exchange: ActiveStream, message: StreamMessage, now: float) -> list[StreamResult]:
+        failure = _handle_reply(exchange, message)
+        if failure or not isinstance(message, PushPull):
+            return self._finish(stream, failure)
+        if exchange.purpose is StreamPurpose.VIEW_QUERY:
+            return self._finish(stream, "", message)
+        if exchange.is_brief and exchange.endpoint and read_member_digest(message) != self._outbox.member_digest:
+            self._close(stream)
+            to = Correspondent(exchange.endpoint, exchange.gossip_key)
+            return [message, *self.start_push_pull(to, now, join=False)]
+        return [message, *self._finish(stream, "", message)]
+
+    def _on_unsealed_answer(
+        self, stream: int, exchange: ActiveStream, message: StreamMessage | None, now: float
+    ) -> list[StreamResult]:
+        """Accept only an error, or the answer to an address request or check that had no envelope either."""
+        is_open = isinstance(exchange.report_request, AddressRequest) and not (exchange.gossip_key or exchange.is_knock)
+        match message:
+            case ErrorReply(text) if exchange.is_knock and text != RATE_LIMIT_ERROR_TEXT:
+                return self._finish(stream, TurnedAway.NOT_APPROVED, is_unreadable=True)  # it has no owner at all
+            case ErrorReply():
+                return self._on_answer(stream, exchange, message, now)
+            case Ack() | PushPull(nodes=()) if is_open and message is not None:
+                return self._on_answer(stream, exchange, message, now)
+        return self._finish(stream, "the answer is not from the member that was asked")
+
+    def _repeat_after_door(
+        self, door: Door, stream: int, exchange: ActiveStream, answer: DoorAnswer, now: float
+    ) -> list[StreamResult]:
+        """Repeat a push/pull or view query once, in an envelope for the node that has answered. If this node has no
+        certificate, knock instead, which may bring it one."""
+        theirs, has_certificate = door.authority.authenticate(answer.chain), bool(door.authority.chain)
+        if theirs is not None and theirs == door.authority.authenticate(door.authority.chain):
+            return self._finish(stream, TurnedAway.SAME_KEY)
+        is_worth_it = theirs not in (None, exchange.gossip_key) if has_certificate else not exchange.is_knock
+        is_repeatable = exchange.purpose in _REPORTED_PURPOSES and not exchange.is_repeated
+        if is_worth_it and is_repeatable and exchange.dialled is not None:
+            to = Correspondent(exchange.dialled, theirs if has_certificate else None)
+            again = self._dial(
+                exchange.purpose, to, now, key=exchange.key, request=exchange.report_request, is_exact=True
+            )
+            if again is not None:
+                again.endpoint, again.is_repeated, again.is_knock = exchange.endpoint, True, not has_certificate
+                self._close(stream)
+                return []
+        return self._finish(stream, TurnedAway.NOT_APPROVED if theirs is None else TurnedAway.NOT_ACCEPTED)
+
+    def _close_overfull_stream(self) -> list[StreamResult]:
+        """If streams buffer too much, close the fullest and return its failure, if the request was this node's."""
+        largest = self._stream_table.find_overfull()
+        if largest is None:
+            return []
+        self._counters["too much buffered"] += 1
+        return self._finish(largest, "too much is buffered")
+
+    def _find_namesake(self, answer: PushPull) -> Endpoint | None:
+        """Return the endpoint of another node that holds this node's name in `answer`, or None. A name is free again
+        once its holder has left, or has died and been forgotten."""
+        for entry in answer.nodes:
+            is_there = entry.name == self._identity.name and entry.state is not NodeState.LEFT
+            if is_there and self._is_rival(entry.name, entry.meta):
+                other = make_endpoint(entry.addr, entry.port or self._identity.port)
+                return None if other == self._identity.endpoint or other in self._identity.former_endpoints else other
+        return None
+
+    def _report_address(self, check: ActiveStream, failure: str) -> None:
+        """Send the requester an address check's result, unless it connected and then timed out: it may just be slow."""
+        request, is_unclear = check.report_request, check.is_request_sent and failure == NO_ANSWER
+        if isinstance(request, AddressRequest) and request.source is not None and not is_unclear:
+            report = AddressReport(request.source, is_reached=not failure, is_refused=failure == CONNECTION_REFUSED)
+            self._server.send_address_report(check, report)
+
+    def _close(self, stream: int) -> ActiveStream:
+        self._outbox.add_action(CloseStream(stream))
+        return self._stream_table.pop(stream)
+
+    def _finish(
+        self,
+        stream: int,
+        failure: str,
+        answer: PushPull | None = None,
+        *,
+        has_other_key: bool = False,
+        is_unreadable: bool = False,
+    ) -> list[StreamResult]:
+        """Close a stream, and return the result event if it was this node's push/pull or view query. For an address
+        check, send the requester its report instead. An empty `failure` means success."""
+        exchange = self._close(stream)
+        if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
+            self._report_address(exchange, failure)
+        if exchange.endpoint is None or exchange.purpose not in _REPORTED_PURPOSES:
+            return []
+        is_understood = not failure or isinstance(failure, TurnedAway) or RATE_LIMIT_ERROR_TEXT in failure
+        is_unreadable |= exchange.is_request_sent and not is_understood
+        if exchange.purpose is StreamPurpose.VIEW_QUERY:
+            view = ((), None, None) if answer is None else (answer.nodes, *read_reports(answer))
+            others = (None, None) if answer is None else (read_address_report(answer), read_rules_report(answer))
+            return [
+                ViewQueryFinished(exchange.endpoint, failure, *view, is_unreadable, exchange.report_request, *others)
+            ]
+        namesake = None if answer is None else self._find_namesake(answer)
+        is_join = exchange.purpose is StreamPurpose.JOIN
+        responder = _find_responder(answer, exchange.endpoint) if answer is not None and is_join else ""
+        first_entry = answer.nodes[0] if answer is not None and answer.nodes else None
+        details = is_unreadable, namesake, has_other_key, responder, exchange.chain, first_entry, exchange.dialled
+        return [PushPullFinished(exchange.endpoint, is_join, failure, *details)]
+
+
+def _find_responder(answer: PushPull, dialled: Endpoint) -> str:
+    """Return the name of the member that sent `answer`. If nobody advertises the dialled address, guess the first
+    entry, because wesher nodes list themselves first."""
+    names = (entry.name for entry in answer.nodes if make_endpoint(entry.addr, 0).ip == dialled.ip)
+    return next(names, answer.nodes[0].name if answer.nodes else "")
+
+
+def _handle_reply(exchange: ActiveStream, message: StreamMessage) -> str:
+    """Check that the answer to this node's request has the right type, and record a ping's ack in its probe. Return the
+    failure, or an empty string."""
+    match exchange.purpose, message:
+        case StreamPurpose.ADDRESS_CHECK, Ack():
+            return ""
+        case StreamPurpose.PING, Ack(seq_no):
+            if exchange.probe is not None and seq_no == exchange.probe.seq_no:
+                exchange.probe.has_stream_ack = True
+            return ""
+        case (StreamPurpose.JOIN | StreamPurpose.PUSH_PULL | StreamPurpose.VIEW_QUERY, PushPull()):
+            return ""
+        case _, ErrorReply(error):
+            return f"refused by the other side: {error!a}"
+        case _:
+            return "an unexpected message came back"

@@ -1,0 +1,263 @@
+"""The server side of streams, which answers other nodes' push/pulls, view queries and pings.
+
+In a mesh with an owner it also answers strangers (swim/door.py). client.py reads each request, and hands it over once
+it is complete.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Address, IPv6Address
+from typing import TYPE_CHECKING, Final
+
+from wesher.agent.swim.event import ReportRequested, StatementsReceived
+from wesher.agent.swim.forgetting import ForgetStore
+from wesher.agent.swim.io import CloseStream, Connect, StreamAccepted
+from wesher.agent.swim.member import Identity, Member
+from wesher.agent.swim.outbox import Outbox
+from wesher.agent.swim.rate_limit import RateLimit
+from wesher.agent.swim.streams.table import ActiveStream, StreamPurpose, StreamTable
+from wesher.common.wire.codec import encode
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.extensions import (
+    AddressReport,
+    AddressRequest,
+    ExtensionMessage,
+    KeyRecord,
+    MemberDigest,
+    RulesRequest,
+    encode_extensions,
+)
+from wesher.common.wire.knock import decode_short_message, read_knock, read_request
+from wesher.common.wire.messages import (
+    RATE_LIMIT_ERROR_TEXT,
+    Ack,
+    ErrorReply,
+    Ping,
+    PushPull,
+    StreamMessage,
+    UserMessage,
+)
+from wesher.common.wire.view_query import (
+    REPORT_TIMEOUT_S,
+    ReportRequest,
+    find_report_request,
+    read_digest,
+    read_member_digest,
+)
+
+if TYPE_CHECKING:
+    from wesher.agent.swim.door import Door
+
+DEFERRED_REPLY_DELAY_S: Final = 0.05
+"""The longest delay between merging a push/pull and answering it, while the agent adapts the metadata."""
+
+ADDRESS_CHECK_TIMEOUT_S: Final = 1.2
+"""Seconds within which a node must accept a connection, and again to answer. The kernel retransmits after 1 s."""
+
+MAX_ADDRESS_CHECKS: Final = 64
+"""The limit on concurrent address checks, which any member may request. One address may use only an eighth of them, or
+a stranger could exhaust them by replaying a request."""
+
+
+@dataclass(frozen=True, slots=True)
+class StrangerAnswered:
+    """A stranger at `source` has got the door's answer."""
+
+    source: IPv4Address | IPv6Address | None
+
+
+ServerResult = PushPull | ReportRequested | StatementsReceived | StrangerAnswered
+
+
+@dataclass(eq=False, repr=False)
+class StreamServer:
+    """Answers requests, and closes their streams. The `key_records` are sent with each push/pull."""
+
+    _identity: Identity
+    _outbox: Outbox
+    _stream_table: StreamTable
+    _forget_store: ForgetStore
+    _counters: Counter[str]
+    _door: Door | None
+    _recall_requester: Callable[[PushPull, float], Member | None]
+
+    def __post_init__(self) -> None:
+        self.key_records: tuple[KeyRecord, ...] = ()
+        self.rate_limit = RateLimit()
+        self._is_reply_deferred = False
+
+    def accept(self, accepted: StreamAccepted, now: float) -> None:
+        """Register an incoming stream, closing the oldest if there are too many, or refuse a rate-limited source."""
+        if not self.rate_limit.is_allowed(accepted.source, now):
+            self._counters["asked too often"] += 1
+            self._outbox.send_stream(accepted.stream, encode(ErrorReply(RATE_LIMIT_ERROR_TEXT)))
+            self._outbox.add_action(CloseStream(accepted.stream))
+        elif (displaced := self._stream_table.accept(accepted, now)) is not None:
+            self._counters["too many streams"] += 1
+            self._close(displaced)
+
+    def read_request(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[ServerResult]:
+        """Serve a member's request, or a stranger's. Raise WireError."""
+        if self._door is None:
+            return self._on_request(stream, exchange, exchange.reader.decode(plain), now)
+        letter = self._door.admit_request(plain)
+        if letter is None:
+            return self._on_stranger(self._door, stream, exchange, plain, now)
+        exchange.gossip_key, exchange.request_nonce = letter.gossip_key, letter.nonce
+        news = [StatementsReceived(letter.chain[-1:])] if self._door.is_news(letter) else []
+        return [*news, *self._on_request(stream, exchange, exchange.reader.decode(letter.message), now)]
+
+    def _on_request(
+        self, stream: int, exchange: ActiveStream, message: StreamMessage, now: float
+    ) -> list[ServerResult]:
+        """Answer a member's request, now or once the agent is ready, and return what `Node` must merge or report."""
+        self._identity.record_reached_at(exchange.local_ip)
+        if not isinstance(message, PushPull):
+            self._serve(stream, exchange, message)
+            return []
+        request = find_report_request(message)
+        if request is not None:
+            request = self._await_report(exchange, request, now)
+            return (
+                [ReportRequested(request)]
+                if isinstance(request, AddressRequest)
+                else [message, ReportRequested(request)]
+            )
+        exchange.gone = self._recall_requester(message, now)
+        if message.nodes and self._is_reply_deferred:
+            exchange.deferred_request, exchange.deadline = message, now + DEFERRED_REPLY_DELAY_S
+        else:
+            self._serve(stream, exchange, message)
+        return [message]
+
+    def _on_stranger(
+        self, door: Door, stream: int, exchange: ActiveStream, plain: bytes, now: float
+    ) -> list[ServerResult]:
+        """Answer a stranger by the table in swim/door.py. The agent doesn't hear of an address request, so it learns
+        nothing about its own address from it."""
+        message = decode_short_message(plain)
+        if isinstance(message, Ping):
+            self._serve(stream, exchange, message)
+            return []
+        if isinstance(message, PushPull) and isinstance(request := find_report_request(message), AddressRequest):
+            self._await_report(exchange, request, now)
+            return []
+        if read_knock(plain) is None:
+            self._counters["not a member"] += 1
+        elif (approval := read_request(plain)) is not None and exchange.source is not None:
+            door.waiting.record(approval, exchange.source, now)
+        self._reply(stream, exchange, door.answer(plain))
+        self._close(stream)
+        return [StrangerAnswered(exchange.source)]
+
+    def _serve(self, stream: int, exchange: ActiveStream, message: StreamMessage) -> None:
+        """Answer a ping for this node or a push/pull, ignore any other message, and close the stream."""
+        match message:
+            case Ping() if self._identity.is_for_former_address(message, exchange.source, exchange.local_ip):
+                self._counters["ping where nobody lives"] += 1
+            case Ping(seq_no, node):
+                if node in ("", self._identity.name):
+                    self._reply(stream, exchange, encode(Ack(seq_no)))
+            case PushPull() if read_member_digest(message) is not None:
+                user_state = self.make_user_state(message, is_brief=True)
+                answer = self._outbox.encode_brief_push_pull([self._identity.name], user_state=user_state)
+                self._reply(stream, exchange, answer)
+            case PushPull():
+                # Unless answers are deferred, the answer comes before the merge, as in memberlist.
+                user_state = self.make_user_state(message)
+                answer = self._outbox.encode_push_pull(join=message.join, user_state=user_state, gone=exchange.gone)
+                self._reply(stream, exchange, answer)
+            case UserMessage() | ErrorReply() | Ack():
+                self._counters["unexpected stream message"] += 1
+        self._close(stream)
+
+    def _reply(self, stream: int, exchange: ActiveStream, message: bytes) -> None:
+        """Answer in an envelope if the request had one, and under the request's cluster key, which after a key rotation
+        may be the sender's only one."""
+        if self._door is not None and exchange.gossip_key is not None:
+            message = bytes(self._door.seal(message, exchange.gossip_key, exchange.request_nonce))
+        self.rate_limit.count(exchange.source, self._outbox.send_stream(stream, message, exchange.reader.key))
+
+    def make_user_state(self, request: PushPull | None = None, *, is_brief: bool = False) -> bytes:
+        """Return the extension messages for a push/pull, or for the answer to `request`: cluster keys, forget messages,
+        and the owners' statements."""
+        messages: list[ExtensionMessage] = [*self.key_records, *self._forget_store.list_messages()]
+        if is_brief:
+            messages.append(MemberDigest(self._outbox.member_digest))
+        if self._door is not None:
+            messages += self._door.authority.list_for_push_pull(None if request is None else read_digest(request))
+        return encode_extensions(messages)
+
+    def _close(self, stream: int) -> None:
+        self._outbox.add_action(CloseStream(stream))
+        self._stream_table.pop(stream)
+
+    # --- answers that wait for the agent
+
+    def answer_overdue(self, now: float) -> None:
+        """Answer the requests that have waited long enough for a report or for metadata."""
+        self._answer_report_requests(self._stream_table.find_expired(now), ())
+        self._send_deferred_replies(self._stream_table.find_expired(now))
+
+    def set_reply_deferred(self, *, is_deferred: bool) -> None:
+        """Set whether to merge a push/pull before answering it. Turning this off sends the answers that are waiting."""
+        self._is_reply_deferred = is_deferred
+        if not is_deferred:
+            self._send_deferred_replies(self._stream_table.find_deferred())
+
+    def _send_deferred_replies(self, streams: list[int]) -> None:
+        """Answer and close those of `streams` that hold a deferred push/pull."""
+        for stream in streams:
+            exchange = self._stream_table[stream]
+            if exchange.deferred_request is not None:
+                self._serve(stream, exchange, exchange.deferred_request)
+
+    def _await_report(self, exchange: ActiveStream, request: ReportRequest, now: float) -> ReportRequest:
+        """Keep the stream open for `send_report`, and return the request that this must be called with."""
+        if isinstance(request, AddressRequest):
+            request = replace(request, source=exchange.source)
+            self._start_address_check(request, exchange, now)
+        exchange.report_request, exchange.deadline = request, now + REPORT_TIMEOUT_S[type(request)]
+        return request
+
+    def send_report(self, request: ReportRequest, report: Sequence[ExtensionMessage]) -> None:
+        """Send `report` to all nodes that wait for the answer to `request`."""
+        self._answer_report_requests(self._stream_table.find_awaiting_report(request), report)
+
+    def send_address_report(self, check: ActiveStream, report: AddressReport) -> None:
+        """Send the result of a check to the node that it was made for. A stranger may have asked the same question."""
+        waiting = [] if check.report_request is None else self._stream_table.find_awaiting_report(check.report_request)
+        own = [stream for stream in waiting if self._stream_table[stream].gossip_key == check.gossip_key]
+        self._answer_report_requests(own, [report])
+
+    def _answer_report_requests(self, streams: list[int], report: Sequence[ExtensionMessage]) -> None:
+        """Answer and close those of `streams` that await a report. Those about tunnels go with the members."""
+        for stream in streams:
+            exchange = self._stream_table[stream]
+            if exchange.purpose is StreamPurpose.SERVE and exchange.report_request is not None:
+                user_state = encode_extensions(report)
+                if isinstance(exchange.report_request, AddressRequest | RulesRequest):
+                    self._reply(stream, exchange, encode(PushPull(False, (), user_state)))
+                else:
+                    self._reply(stream, exchange, self._outbox.encode_push_pull(join=False, user_state=user_state))
+                self._close(stream)
+
+    def _start_address_check(self, request: AddressRequest, served: ActiveStream, now: float) -> None:
+        """Ping the requester over a new connection to its source address, unless too many checks are running. An answer
+        to a datagram would prove nothing, because NAT and firewalls let replies in. A member is pinged in an envelope,
+        or whoever has forwarded its request could answer in its place."""
+        if request.source is None:
+            return
+        to, checked = Endpoint(request.source, self._identity.port), self._stream_table.list_address_check_targets()
+        if len(checked) >= MAX_ADDRESS_CHECKS or checked.count(to) >= MAX_ADDRESS_CHECKS // 8:
+            return
+        stream = self._stream_table.dial(
+            StreamPurpose.ADDRESS_CHECK, to, now, key=served.reader.key, report_request=request
+        )
+        if stream is not None:
+            check = self._stream_table[stream]
+            check.deadline, check.gossip_key = now + ADDRESS_CHECK_TIMEOUT_S, served.gossip_key
+            self._outbox.add_action(Connect(stream, to))

@@ -1,1 +1,0 @@
-"""The arguments of `wesher-owner`; wesher/fleet does the work."""

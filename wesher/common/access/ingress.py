@@ -1,0 +1,183 @@
+"""What other firewalls do with connections that come out of the tunnels, and how much that matters.
+
+Gossip, pings and WireGuard's counters say nothing about this. A firewall usually lets them pass, so the mesh looks
+healthy although no service can be reached.
+
+    the firewall certainly drops                    is
+    anything, if no access rule opens this host     intended
+    every port but wesher's own                     a problem; on a gateway, which has other traffic, a warning
+    a port that an access rule names                a warning
+    most ports, if there are no access rules        worth a note when the node joins
+
+host/ingress_rules.py reads the rules. wesher-owner gets the result from a node and may show it before a question, so it
+has no field in which the node could put a sentence (F-120).
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Annotated, Final, Literal, NamedTuple
+
+from wesher.common.access.rules import ALL_PORTS, Ports, Rules, intersect_ports, is_wide_open, subtract_ports
+from wesher.common.config.options import NOBODY, join_ports, parse_interface
+from wesher.common.parsing.fields import Subnet, make_pattern_validator
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.text import abbreviate_list
+
+Manager = Literal["ufw", "ufw-prepend", "firewalld", "firewalld-source", "iptables", "nft"]
+
+Word = Annotated[str, make_pattern_validator(r"[A-Za-z0-9_./-]{1,64}")]
+
+_DHCP_CLIENT_PORTS: Final = ((68, 68), (546, 546))  # which ufw always opens
+
+_UNSAVED: Final = "  # until a reload, unless you save your rules"
+_RELOAD: Final = " && sudo firewall-cmd --reload"
+_RICH_RULE: Final = (
+    "sudo firewall-cmd --permanent --zone={zone} --add-rich-rule='rule family=ipv{net.version} source address={net} "
+    "destination address={net}"
+)
+_RICH_PORT_RULE: Final = _RICH_RULE + " port port={port} protocol=tcp accept'" + _RELOAD
+
+
+class _Wording(NamedTuple):
+    name: str
+    open_all: str
+    open_port: str
+
+
+_WORDINGS: Final = {
+    "ufw": _Wording(
+        "ufw",
+        "sudo ufw allow in on {interface}",
+        "sudo ufw allow in on {interface} to any port {port} proto tcp",
+    ),
+    # ufw skips a rule that it has further down, or with another action, and `from` makes this a different one.
+    "ufw-prepend": _Wording(
+        "ufw",
+        "sudo ufw prepend allow in on {interface} from {net}",
+        "sudo ufw prepend allow in on {interface} from {net} to any port {port} proto tcp",
+    ),
+    "firewalld": _Wording(
+        "firewalld",
+        "sudo firewall-cmd --permanent --zone=trusted --change-interface={interface}" + _RELOAD,
+        _RICH_PORT_RULE,
+    ),
+    # A zone that has the overlay net among its sources takes precedence over that of the interface.
+    "firewalld-source": _Wording("firewalld", _RICH_RULE + " accept'" + _RELOAD, _RICH_PORT_RULE),
+    "iptables": _Wording(
+        "iptables",
+        "sudo {family} -t {table} -I {chain} -i {interface} -j ACCEPT" + _UNSAVED,
+        "sudo {family} -t {table} -I {chain} -i {interface} -p tcp --dport {port} -j ACCEPT" + _UNSAVED,
+    ),
+    "nft": _Wording(
+        "nftables",
+        "sudo nft insert rule {family} {table} {chain} iifname {interface} accept" + _UNSAVED,
+        "sudo nft insert rule {family} {table} {chain} iifname {interface} tcp dport {port} accept" + _UNSAVED,
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Firewall:
+    """One input chain, with the ports that it certainly drops. For iptables, the `family` is the program."""
+
+    manager: Manager
+    family: Literal["inet", "ip", "ip6", "iptables", "ip6tables", "iptables-legacy", "ip6tables-legacy"]
+    table: Word
+    chain: Word
+    zone: Word | None = None  # the one to which firewalld sends the tunnels' traffic
+    tcp: Ports
+    udp: Ports
+
+    @property
+    def name(self) -> str:
+        return _WORDINGS[self.manager].name
+
+    @property
+    def closed_ports(self) -> Ports:
+        """An access rule names no protocol. TCP is assumed, unless the port has been opened for UDP on purpose."""
+        return intersect_ports(self.tcp, self.udp) if _is_majority(self.udp) else self.tcp
+
+
+class Severity(Enum):
+    NOTE = auto()
+    WARNING = auto()
+    PROBLEM = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ingress:
+    """The firewalls between one mesh's `interface` and this host's programs. `own_ports` are wesher's."""
+
+    interface: Annotated[str, parse_interface]
+    net: Subnet
+    own_ports: Ports
+    firewalls: tuple[Firewall, ...] = ()
+    is_readable: bool = True
+    drops_replies: bool = False  # whether an output chain keeps this host from answering at all
+
+    def judge(
+        self, rules: Rules, *, has_owner: bool, is_gateway: bool, asserted: Rules = (), is_in_force: bool = True
+    ) -> Iterator[tuple[Severity, str]]:
+        """Yield at most one finding per firewall, with its fix. The ports of `asserted` count as named by a rule.
+        Unless filtering `is_in_force` already, no fix relies on the rules."""
+        if self.drops_replies:
+            yield Severity.PROBLEM, str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version))
+        own_rules = [one for one in (*rules, *asserted) if one != NOBODY and one.destination is None]
+        if rules and not own_rules:
+            return
+        if not self.is_readable:
+            yield Severity.WARNING, str(Fault.INGRESS_UNKNOWN())
+        named = [ports for rule in own_rules for ports in rule.ports]
+        for firewall in self.firewalls:
+            values = {
+                "firewall": firewall.name,
+                "open_ingress": self.explain_opening(firewall, rules if is_in_force else ()),
+            }
+            open_tcp = subtract_ports(ALL_PORTS, (*firewall.tcp, *self.own_ports))
+            if not open_tcp and not subtract_ports(ALL_PORTS, (*firewall.udp, *self.own_ports, *_DHCP_CLIENT_PORTS)):
+                unless = "if that is intended, give it the setting allow=none; otherwise, " * (
+                    has_owner and not is_gateway
+                )
+                severity = Severity.WARNING if is_gateway else Severity.PROBLEM
+                yield severity, str(Fault.INGRESS_CLOSED(unless=unless, **values))
+            elif closed := intersect_ports(named, firewall.closed_ports):
+                yield Severity.WARNING, str(Fault.ALLOWED_PORT_CLOSED(ports=_describe(closed), **values))
+            elif _is_majority(firewall.tcp) and not (rules and all(one.ports for one in own_rules)):
+                ports = f"TCP {_describe(open_tcp)}" if open_tcp else "some UDP ports"
+                yield Severity.NOTE, str(Fault.INGRESS_LIMITED(ports=ports, **values))
+
+    def find_closed_gossip(self, cluster_port: int) -> Iterator[str]:
+        """Yield the warnings for a node behind NAT, whatever its access rules are."""
+        for one in self.list_dropping(cluster_port):
+            command = self._fill_in(_WORDINGS[one.manager].open_port, one, cluster_port)
+            yield str(Fault.GOSSIP_INGRESS_CLOSED(firewall=one.name, port=cluster_port, command=command))
+
+    def list_dropping(self, tcp_port: int) -> list[Firewall]:
+        return [one for one in self.firewalls if any(first <= tcp_port <= last for first, last in one.tcp)]
+
+    def explain_opening(self, firewall: Firewall, rules: Rules, port: int | None = None) -> str:
+        """Return how to let the tunnels' traffic through. The text ends with the command for the whole interface."""
+        _, open_all, open_port = _WORDINGS[firewall.manager]
+        if is_wide_open(rules):
+            fix = (
+                f"to open one port to the mesh, run `{open_port}`; to let every node reach every port, since no "
+                f"access rules restrict them now, run: {open_all}"
+            )
+        else:
+            fix = f"to leave the filtering to wesher's access rules, run: {open_all}"
+        return self._fill_in(fix, firewall, port)
+
+    def _fill_in(self, fix: str, firewall: Firewall, port: int | None) -> str:
+        place = {"family": firewall.family, "table": firewall.table, "chain": firewall.chain, "zone": firewall.zone}
+        return fix.format(interface=self.interface, net=self.net, port=port or "PORT", **place)
+
+
+def _is_majority(ports: Ports) -> bool:
+    """Return whether a firewall that drops these ports does so by default."""
+    return sum(last - first + 1 for first, last in ports) > 1 << 15
+
+
+def _describe(ports: Ports) -> str:
+    text = abbreviate_list([join_ports([one]) for one in ports])
+    return f"port {text}" if text.isdigit() else f"ports {text}"

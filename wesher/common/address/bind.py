@@ -1,0 +1,129 @@
+"""Choose the address that gossip binds, and rank the addresses that this node could advertise.
+
+    --bind-addr, --bind-iface   bind that address and advertise it; IPv4 takes 4 bytes
+    neither, or a wildcard      bind all addresses and advertise the best by `_rank`; a public IPv4 address takes
+                                4 bytes, and a private one 16, in mapped form (::ffff:10.0.0.1)
+
+The Go wesher advertises the same bytes for the same address, although it binds a public address if there is one.
+Members compare these bytes, so a node that takes over another's name must use the same form.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address
+
+from privhelper.addressing import Address, is_foreign_unicast
+from wesher.common.host.addresses import InterfaceAddress, InterfaceKind
+from wesher.common.wire.endpoint import is_private
+
+
+class NoAddress(Exception):
+    """This host has no address to bind or advertise. The message is one line, including the fix."""
+
+
+@dataclass(frozen=True, slots=True)
+class BindAddress:
+    """The address to bind, possibly a wildcard, the bytes to advertise, and `why` those were chosen.
+
+    `public` is what the Go wesher would bind, and becomes the node's name with --ip-as-name. `guest_interfaces` is the
+    result of `find_guest_interfaces`, for the agent.
+    """
+
+    bind: Address
+    advertised: bytes
+    why: str = ""
+    public: Address | None = None
+    guest_interfaces: Mapping[str, bool] = field(default_factory=dict)
+
+
+def select_bind_address(
+    bind_addr: Address | None,
+    bind_iface: str | None,
+    host_addresses: Sequence[InterfaceAddress],
+    default_route_sources: Collection[Address] = (),
+) -> BindAddress:
+    """Choose the addresses to bind and to advertise. Raises NoAddress. `default_route_sources` are the source addresses
+    of the default routes, the most likely first."""
+    if bind_addr is not None and not bind_addr.is_unspecified:
+        return BindAddress(bind_addr, bind_addr.packed, "from --bind-addr")
+    wants_private = bind_addr is not None  # with a wildcard, the Go wesher advertises only private addresses
+    usable = list_usable_addresses(host_addresses, default_route_sources, bind_iface, wants_private=wants_private)
+    if bind_iface is not None:
+        if not usable:
+            raise NoAddress(f"interface {bind_iface} does not exist or has no address; choose another --bind-iface")
+        return BindAddress(usable[0].address, usable[0].address.packed, f"the first address of {bind_iface}")
+    if not usable:
+        raise NoAddress(
+            "this host has no address that other nodes could reach; connect it to a network, or set --bind-addr or "
+            "--bind-iface"
+        )
+    best = usable[0].address
+    public = None if wants_private or is_private(best) else best
+    why = f"the best address is on {usable[0].interface}"
+    return BindAddress(bind_addr or IPv4Address(0), encode_address(best), why, public)
+
+
+def list_usable_addresses(
+    found: Sequence[InterfaceAddress],
+    default_route_sources: Collection[Address],
+    bind_iface: str | None,
+    *,
+    wants_private: bool,
+) -> list[InterfaceAddress]:
+    """Return the addresses at which other nodes can probably reach this host, best first, or those of `bind_iface`.
+    Transient and link-local (169.254.0.0/16) addresses are only a last resort."""
+    if bind_iface is not None:
+        own = [entry for entry in found if entry.interface == bind_iface]
+        usable = [entry for entry in own if entry.address.version == 4 or not entry.address.is_link_local]
+    else:
+        vpns = find_vpn_interfaces(found)
+        direct = [entry for entry in found if entry.interface not in vpns]
+        exits = (entry.interface for source in default_route_sources for entry in direct if entry.address == source)
+        default = next(exits, None)
+        usable = [entry for entry in found if _is_usable(entry, default)]
+        usable.sort(key=lambda entry: _rank(entry, default, default_route_sources, vpns, wants_private=wants_private))
+    weakness = [(entry.is_transient, entry.address.is_link_local) for entry in usable]
+    return [entry for entry, weak in zip(usable, weakness, strict=True) if weak == min(weakness)]
+
+
+def find_vpn_interfaces(found: Sequence[InterfaceAddress]) -> set[str]:
+    """Return the point-to-point interfaces that have a private address and no public IPv4 address. Many VPNs also
+    assign a public IPv6 address, but accept no incoming connections on it."""
+    tunnels = [entry for entry in found if entry.kind is InterfaceKind.POINT_TO_POINT]
+    public = {entry.interface for entry in tunnels if entry.address.version == 4 and not is_private(entry.address)}
+    return {entry.interface for entry in tunnels if is_private(entry.address)} - public
+
+
+def _is_usable(entry: InterfaceAddress, default: str | None) -> bool:
+    is_for_guests = entry.kind is InterfaceKind.GUESTS and entry.interface != default
+    return entry.kind is not InterfaceKind.UNUSABLE and not is_for_guests and is_foreign_unicast(entry.address)
+
+
+def _rank(
+    entry: InterfaceAddress,
+    default: str | None,
+    default_route_sources: Collection[Address],
+    vpns: Collection[str],
+    *,
+    wants_private: bool,
+) -> tuple[int, ...]:
+    """Return the sort key of an address. The lowest is advertised."""
+    return (
+        wants_private and not is_private(entry.address),
+        entry.interface in vpns,
+        entry.interface != default,
+        entry.address.version,  # some nodes have no IPv6
+        entry.address not in default_route_sources,
+        entry.prefix == entry.address.max_prefixlen,  # may be a service address that moves between hosts
+        is_private(entry.address),
+    )
+
+
+def encode_address(address: Address) -> bytes:
+    """Return the bytes to advertise when gossip is bound to all addresses. A private IPv4 address takes its mapped
+    form, as in the Go wesher."""
+    if address.version == 4 and is_private(address):
+        return bytes(10) + b"\xff\xff" + address.packed
+    return address.packed

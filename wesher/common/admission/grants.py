@@ -1,0 +1,94 @@
+"""Autoscaling tokens, with which machines admit themselves: `wesher-owner invite --for 'web-*'`.
+
+Such a token holds an Ed25519 key, which an owner has signed for a prefix of names and a range of addresses
+(signing/token_ranges.py). A new node signs its own certificate with that key, and then forgets it. The members store
+only the owner's statement, so nodes can come and go without a trace, and revoking the token's key removes all of them
+at once.
+
+A name belongs either to the owner or to tokens. Otherwise a stolen token could stand in for an approved node wherever
+that node's certificate isn't known, which includes every helper.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from dataclasses import dataclass, field
+from typing import Final
+
+from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
+
+from privhelper.addressing import MAX_NAME, Network
+from privhelper.owner import revocation_statement, token_statement, wrap_statement
+from wesher.common.config.options import parse_name_pattern, parse_seconds
+from wesher.common.host.clock import seconds_since_2020
+from wesher.common.output.messages import CommandError
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wire.limits import SIGNATURE_SIZE
+from wesher.common.wire.timestamps import MIN_VALID_TIME_S
+
+SEED_SIZE: Final = 32
+MAX_EXPIRY: Final = 2**32 - 1  # in 2156
+
+_PREFIX: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NAME - 1}}}")
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """The secret part of a token: the `seed` of its key, and the owner's `signature` of that key for `prefix` and
+    `addresses`, until `expires_at` as in `Token`."""
+
+    prefix: str
+    addresses: Network
+    seed: bytes = field(repr=False)
+    signature: bytes
+    expires_at: int = 0
+
+    @classmethod
+    def make_unsigned(cls, prefix: str, addresses: Network, expires_at: int) -> Grant:
+        return cls(prefix, addresses, secrets.token_bytes(SEED_SIZE), bytes(SIGNATURE_SIZE), expires_at)
+
+    @property
+    def public_key(self) -> bytes:
+        return crypto_sign_seed_keypair(self.seed)[0]
+
+    @property
+    def signed(self) -> SignedStatement:
+        """The owner's statement."""
+        statement = token_statement(self.public_key, self.prefix, self.addresses, self.expires_at)
+        return SignedStatement(statement, self.signature)
+
+    @property
+    def revocation(self) -> bytes:
+        return revocation_statement(self.public_key)
+
+    def sign(self, net: Network, statement: bytes) -> SignedStatement:
+        """Sign with the token's key, in the format that `ssh-keygen -Y sign` gives an owner's signatures."""
+        _, private_key = crypto_sign_seed_keypair(self.seed)
+        return SignedStatement(statement, crypto_sign(wrap_statement(net, statement), private_key)[:SIGNATURE_SIZE])
+
+
+def parse_pattern(text: str) -> str:
+    """Return the prefix in a pattern such as `web-*`. Raises ValueError."""
+    if not parse_name_pattern(text).endswith("*") or not _PREFIX.fullmatch(text[:-1]):
+        raise ValueError(f"{text!r} is not the start of a host name followed by *; write it like 'web-*', in quotes")
+    return text[:-1]
+
+
+def covers(prefix: str, name: str) -> bool:
+    """Return whether a token for `prefix` could take `name`. The hosts file ignores case, so this does too. It also
+    lists `db1` as `db1.SUFFIX`, and any node may have any suffix, now or later."""
+    prefix, name = prefix.lower(), name.lower()
+    return name.startswith(prefix) or prefix.partition(".")[0] == name
+
+
+def parse_expiry(text: str) -> int:
+    """Return the time that lies a duration such as 90d ahead. Raises ValueError, or CommandError without a clock."""
+    duration_s = int(parse_seconds(text))
+    if not text[-1].isalpha():  # `--expires 90` hardly means seconds
+        raise ValueError(f"'{text}' has no unit; add s, m, h or d, as in 90d")
+    if not 0 < duration_s <= MAX_EXPIRY - seconds_since_2020():
+        raise ValueError(f"'{text}' is out of range; leave it out for no expiry")
+    if seconds_since_2020() < MIN_VALID_TIME_S:
+        raise CommandError("this host's clock is not set, so the token would have expired already; set the clock")
+    return seconds_since_2020() + duration_s

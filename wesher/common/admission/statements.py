@@ -1,0 +1,240 @@
+"""The statements that the mesh's owners sign, and the set of them that every member keeps.
+
+privhelper/owner.py has their bytes. A certificate admits one node, a token admits every node whose name has its
+prefix at an address in its range, and a revocation excludes a node's key or a token's for good.
+
+A statement is valid by its signature, no matter who delivers it, and it stays in the set until its key is revoked. No
+clocks are compared, not even for a token that has expired (mesh/ownership.py), so all members converge on the same set
+in whatever order the statements arrive. If several owners have signed the same thing, each signature is kept, so that
+it outlasts the removal of any one of them. Unknown kinds of statements are ignored, which leaves room for new ones.
+
+Certificates that a token has signed are not in the set, or machines that come and go would fill it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from ipaddress import ip_address, ip_network
+from typing import Final
+
+from privhelper.addressing import MAX_NAME, Address, Network
+from privhelper.owner import (
+    CERTIFICATE,
+    EXPIRING_TOKEN,
+    PROOF,
+    REVOCATION,
+    TOKEN,
+    Proof,
+    certificate_statement,
+    read_token_scope,
+    token_statement,
+)
+from privhelper.protocol import Peer
+from wesher.common.caches import cache_per_node
+from wesher.common.metadata.node import EXPIRY_SIZE, decode_or_none
+from wesher.common.wire.extensions import Chain, SignedStatement
+from wesher.common.wire.limits import DIGEST_SIZE
+
+MAX_WRONG_SIGNATURES: Final = 100
+"""After this many statements that no owner has signed, the rest of a batch is ignored, because each check costs 0.1 ms.
+An honest member sends such statements only if it has different owners."""
+
+
+_KEY_BYTES: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Revocation:
+    public_key: bytes  # a node's WireGuard key, or a token's key
+
+
+@dataclass(frozen=True, slots=True)
+class Token:
+    """An owner's permission for the Ed25519 key `public_key` to sign certificates for names with this `prefix`, at
+    these `addresses`. `expires_at` is in seconds since 2020, or 0 for never."""
+
+    public_key: bytes
+    prefix: str
+    addresses: Network
+    expires_at: int = 0
+
+    def has_prefix(self, prefix: str) -> bool:
+        """Case is ignored, as it is in the hosts file."""
+        return self.prefix.lower() == prefix.lower()
+
+    def covers(self, certificate: Certificate) -> bool:
+        return certificate.name.startswith(self.prefix) and certificate.address in self.addresses
+
+
+@dataclass(frozen=True, slots=True)
+class Certificate:
+    """A node's certificate. `chain` has it in signed form, followed by the `token` if one has signed it."""
+
+    chain: Chain
+    name: str = field(compare=False)
+    public_key: bytes = field(compare=False)
+    gossip_key: bytes = field(compare=False)
+    address: Address = field(compare=False)
+    token: Token | None = field(default=None, compare=False)
+
+    @property
+    def claims(self) -> tuple[object, ...]:
+        """What no other node may have."""
+        return self.name.lower(), self.public_key, self.address
+
+    @property
+    def revocable_keys(self) -> tuple[bytes, ...]:
+        return (self.public_key,) if self.token is None else (self.public_key, self.token.public_key)
+
+    @property
+    def proof(self) -> bytes:
+        """The part of the certificate that the node's metadata carries: a `Proof` without its unused fields."""
+        signature = self.chain[0].signature
+        if self.token is None:
+            return self.gossip_key + signature
+        token = self.token
+        scope = len(token.prefix), token.addresses.prefixlen, token.expires_at
+        proof = PROOF.pack(self.gossip_key, signature, token.public_key, self.chain[1].signature, *scope)
+        return proof if token.expires_at else proof[:-EXPIRY_SIZE]
+
+    @property
+    def expires_at(self) -> int:
+        return 0 if self.token is None else self.token.expires_at
+
+    def as_peer(self) -> Peer:
+        """Return a peer to check the signatures on. Its endpoint means nothing."""
+        return Peer(self.public_key, self.address, self.address, self.name, self.proof)
+
+
+def is_valid_peer_name(name: str) -> bool:
+    """Return whether the helper's protocol accepts `name`."""
+    return 0 < len(name) <= MAX_NAME and name.isascii() and name.isprintable() and " " not in name
+
+
+def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token | None:
+    """Decode a statement without checking its signature. Return None if it is invalid or of an unknown kind."""
+    kind, body = signed.statement[:1], signed.statement[1:]
+    if kind == REVOCATION and len(body) == _KEY_BYTES:
+        return Revocation(body)
+    if not body or not is_valid_peer_name(name := body[1 : 1 + body[0]].decode("latin-1")):
+        return None
+    rest = body[1 + body[0] :]
+    public_key, rest = rest[:_KEY_BYTES], rest[_KEY_BYTES:]
+    with suppress(ValueError):  # not an address, or not the first of a network
+        if kind == TOKEN and rest:
+            return Token(public_key, name, ip_network((rest[1:], rest[0])))
+        if kind == EXPIRING_TOKEN and len(rest) > EXPIRY_SIZE and (expires_at := int.from_bytes(rest[-EXPIRY_SIZE:])):
+            return Token(public_key, name, ip_network((rest[1:-EXPIRY_SIZE], rest[0])), expires_at)
+        if kind == CERTIFICATE:
+            return Certificate((signed,), name, public_key, rest[:_KEY_BYTES], ip_address(rest[_KEY_BYTES:]))
+    return None
+
+
+def read_chain(chain: Chain) -> Certificate | None:
+    """Decode a certificate, alone or followed by a token that covers it, without checking any signature."""
+    return _read_chain(chain) if 1 <= len(chain) <= 2 else None
+
+
+@cache_per_node  # every envelope has one
+def _read_chain(chain: Chain) -> Certificate | None:
+    match [read_statement(signed) for signed in chain]:
+        case [Certificate() as one]:
+            return one
+        case [Certificate() as one, Token() as token] if token.covers(one):
+            return Certificate(chain, one.name, one.public_key, one.gossip_key, one.address, token)
+    return None
+
+
+@cache_per_node  # every packet to a member needs it
+def read_advertised_certificate(name: str, meta: bytes) -> Certificate | None:
+    """Return the certificate in the metadata of the node `name`, if it has one, without checking any signature."""
+    found = decode_or_none(meta)
+    if found is None or found.certificate is None or not found.is_signed or not is_valid_peer_name(name):
+        return None
+    proof = Proof.unpack(found.certificate)
+    statement = certificate_statement(name, found.public_key, proof.gossip_key, found.overlay_addr)
+    chain: Chain = (SignedStatement(statement, proof.signature),)
+    if proof.prefix_length:
+        scope = read_token_scope(proof, name, found.overlay_addr)
+        if scope is None:
+            return None
+        chain += (SignedStatement(token_statement(proof.token_key, *scope, proof.expires_at), proof.token_signature),)
+    return read_chain(chain)
+
+
+def find_overlapping_tokens(tokens: Iterable[Token]) -> tuple[Token, Token] | None:
+    """Return two tokens for different prefixes whose ranges overlap, if there are any."""
+    # Ranges either nest or are disjoint, and in this order, each follows the widest one that contains it.
+    ordered = sorted(tokens, key=lambda one: (one.addresses.version, one.addresses))
+    widest = None
+    for one in ordered:
+        if widest is None or not widest.addresses.overlaps(one.addresses):
+            widest = one
+        elif not widest.has_prefix(one.prefix):
+            return widest, one
+    return None
+
+
+class Statements:
+    """A set of statements whose signatures the caller has checked.
+
+    revoked        one revocation for each revoked key
+    revocations    all of them, in the order in which they arrived
+    approvals      the certificates and tokens that aren't revoked
+    """
+
+    def __init__(self, statements: Iterable[SignedStatement] = ()) -> None:
+        self.revoked: dict[bytes, SignedStatement] = {}
+        self.revocations: dict[SignedStatement, Revocation] = {}
+        self.approvals: dict[SignedStatement, Certificate | Token] = {}
+        self._digest: bytes | None = None
+        self._claims: frozenset[object] | None = None
+        for signed in statements:
+            self.add(signed)
+
+    def __contains__(self, signed: SignedStatement) -> bool:
+        return signed in self.approvals or signed in self.revocations
+
+    def __iter__(self) -> Iterator[SignedStatement]:
+        return iter((*self.revocations, *self.approvals))
+
+    @property
+    def certificates(self) -> list[Certificate]:
+        return [one for one in self.approvals.values() if isinstance(one, Certificate)]
+
+    @property
+    def tokens(self) -> list[Token]:
+        return [one for one in self.approvals.values() if isinstance(one, Token)]
+
+    @property
+    def digest(self) -> bytes:
+        """A hash of the approvals that doesn't depend on their order."""
+        if self._digest is None:
+            records = sorted(bytes([len(signed.statement)]) + bytes(signed) for signed in self.approvals)
+            self._digest = blake2b(b"".join(records), digest_size=DIGEST_SIZE).digest()
+        return self._digest
+
+    @property
+    def claims(self) -> frozenset[object]:
+        """The `claims` of all certificates."""
+        if self._claims is None:
+            self._claims = frozenset(claim for one in self.certificates for claim in one.claims)
+        return self._claims
+
+    def add(self, signed: SignedStatement) -> bool:
+        """Add a statement, and return whether that changed the set."""
+        match None if signed in self else read_statement(signed):
+            case Revocation(key) as revocation:
+                self.revocations[signed] = revocation
+                self.revoked.setdefault(key, signed)
+                for ended in [other for other, one in self.approvals.items() if one.public_key == key]:
+                    del self.approvals[ended]
+            case Certificate() | Token() as approval if approval.public_key not in self.revoked:
+                self.approvals[signed] = approval
+            case _:
+                return False
+        self._digest = self._claims = None
+        return True

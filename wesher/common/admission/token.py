@@ -1,0 +1,196 @@
+"""The token that `wesher invite` prints: the settings that all nodes must share, and some contacts to join through.
+
+A token is `wesher1_` followed by the unpadded base64url of a msgpack array and the first 4 bytes of its SHA-256. The
+array holds the version, name prefix, seed, cluster key, owner's signature, owners (32-byte public keys), contacts,
+overlay net, cluster port, WireGuard port and hosts suffix.
+
+Prefix, seed and signature are empty, except in a token with which machines admit themselves (grants.py). Such a
+token also has its range of addresses at the end of the array, followed by the time at which it expires, if it does. A
+contact is an array of a name, an address and, unless it is the cluster port, a port. If the mesh file has access
+rules, the last item of all is `true`.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+from typing import Any, Final, NamedTuple
+
+import msgpack  # type: ignore[import-untyped, unused-ignore]  # no type information published
+
+from wesher.common.admission.grants import MAX_EXPIRY, SEED_SIZE, Grant, parse_pattern
+from wesher.common.config.options import (
+    Contact,
+    describe_value,
+    is_dns_name,
+    list_shared_contacts,
+    parse_address_range,
+    parse_hosts_suffix,
+    parse_node_name,
+    parse_overlay_net,
+    parse_owners,
+    parse_port,
+)
+from wesher.common.wire.limits import CLUSTER_KEY_SIZE, SIGNATURE_SIZE
+
+VERSION: Final = 1
+
+_PREFIX: Final = f"wesher{VERSION}_"
+_CHECKSUM_BYTES: Final = 4
+_MAX_CHARS: Final = 4096  # a token with five contacts and the longest names needs 2100
+_NOISE: Final = re.compile(r"\x1b\[[0-9;?]*[@-~]|[^A-Za-z0-9_-]")
+"""Terminal escape sequences, and every character that can't be part of a token."""
+
+
+class TokenContact(NamedTuple):
+    """A member to join through, at an address or DNS name. It answers on the cluster port, and on `port` unless that is
+    0. A member may appear several times, with its most public address first."""
+
+    name: str
+    address: str
+    port: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Invitation:
+    """The content of a token."""
+
+    cluster_key: bytes = field(repr=False)
+    contacts: tuple[TokenContact, ...]
+    overlay_net: str
+    cluster_port: int
+    wireguard_port: int
+    hosts_suffix: str = ""
+    owners: tuple[bytes, ...] = ()
+    grant: Grant | None = None
+    needs_rules: bool = False
+
+    @property
+    def lasting_contacts(self) -> list[Contact]:
+        """The contacts that gossip can't replace: DNS names, which outlast a change of address, and other ports. One
+        on loopback is left out, because the agent's sandbox would open that port of this host."""
+        contacts = (Contact(address, port) for _, address, port in self.contacts if port or is_dns_name(address))
+        return list_shared_contacts(contacts)
+
+
+def encode_token(invitation: Invitation) -> str:
+    contacts = [[name, address, port] if port else [name, address] for name, address, port in invitation.contacts]
+    shared = [
+        invitation.overlay_net,
+        invitation.cluster_port,
+        invitation.wireguard_port,
+        invitation.hosts_suffix,
+    ]
+    grant = invitation.grant
+    prefix, seed, signature = ("", b"", b"") if grant is None else (grant.prefix, grant.seed, grant.signature)
+    keys = [prefix, seed, invitation.cluster_key, signature, list(invitation.owners)]
+    ranges = [] if grant is None else [str(grant.addresses), *([grant.expires_at] if grant.expires_at else [])]
+    flags = [True] if invitation.needs_rules else []
+    content: bytes = msgpack.packb([VERSION, *keys, contacts, *shared, *ranges, *flags])
+    return _PREFIX + base64.urlsafe_b64encode(content + _checksum(content)).decode("ascii").rstrip("=")
+
+
+def is_token(text: str) -> bool:
+    """Return whether `text` starts like a token of any version. No host name does, because of the underscore."""
+    return re.match(r"\s*wesher[0-9]+_", text) is not None
+
+
+def decode_token(text: str) -> Invitation:
+    """Decode the first complete token in `text`, or raise ValueError with a message for the user.
+
+    The token may be surrounded by other text, and survives what mail and chat programs do to it: line breaks, quotes,
+    colours, and an em dash in place of two hyphens.
+    """
+    characters = _NOISE.sub("", text.replace("\N{EM DASH}", "--"))
+    prefixes = re.findall(r"wesher[0-9]+_", characters)
+    for rest in characters.split(_PREFIX)[1:]:
+        try:
+            return _parse_invitation(_unpack(rest))
+        except (TypeError, ValueError, RecursionError, msgpack.UnpackException):
+            continue
+    if _PREFIX in prefixes:
+        raise ValueError("the token is incomplete; copy the line again, from wesher1_ to its end")
+    if prefixes:
+        raise ValueError("this token needs a newer wesher; install the version that the other nodes run")
+    raise ValueError("this is not a token; copy the line from `wesher invite` that starts with wesher1_")
+
+
+def _unpack(characters: str) -> Any:
+    """Return the fields of the token at the start of `characters`, having verified its checksum."""
+    data = base64.urlsafe_b64decode(characters[:_MAX_CHARS].ljust(_MAX_CHARS, "A"))
+    unpacker = msgpack.Unpacker(strict_map_key=True, max_buffer_size=len(data))
+    unpacker.feed(data)
+    fields, end = unpacker.unpack(), unpacker.tell()
+    if _checksum(data[:end]) != data[end : end + _CHECKSUM_BYTES]:
+        raise ValueError
+    return fields
+
+
+def _checksum(content: bytes) -> bytes:
+    return hashlib.sha256(content).digest()[:_CHECKSUM_BYTES]
+
+
+def _parse_invitation(fields: Any) -> Invitation:
+    _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix, *ranges = fields
+    if not contacts:
+        raise ValueError
+    if needs_rules := fields[-1] is True:
+        ranges = ranges[:-1]
+    grant = None
+    if prefix or ranges:
+        addresses, *expiry = ranges
+        grant = Grant(
+            parse_pattern(prefix + "*"),
+            _parse_text(addresses, parse_address_range),
+            _parse_bytes(seed, SEED_SIZE),
+            _parse_bytes(signature, SIGNATURE_SIZE),
+            _parse_expiry(*expiry),
+        )
+    return Invitation(
+        cluster_key=_parse_bytes(key, CLUSTER_KEY_SIZE),
+        contacts=tuple(_parse_contact(*contact) for contact in contacts),
+        overlay_net=str(_parse_text(net, parse_overlay_net)),
+        cluster_port=parse_port(str(cluster_port)),
+        wireguard_port=parse_port(str(wireguard_port)),
+        hosts_suffix=_parse_text(suffix, parse_hosts_suffix) if suffix else "",
+        owners=parse_owners(describe_value(tuple(owners))) if owners else (),
+        grant=grant,
+        needs_rules=needs_rules,
+    )
+
+
+def _parse_contact(name: Any, address: object, port: object = None) -> TokenContact:
+    number = 0 if port is None else parse_port(str(port))
+    return TokenContact(parse_node_name(name), _parse_address(str(address)), number)
+
+
+def _parse_expiry(value: object = 0) -> int:
+    if not isinstance(value, int) or not 0 <= value <= MAX_EXPIRY:
+        raise ValueError
+    return value
+
+
+def _parse_bytes(value: object, size: int) -> bytes:
+    if not isinstance(value, bytes) or len(value) != size:
+        raise ValueError
+    return value
+
+
+def _parse_address(text: str) -> str:
+    """Accept a DNS name or an address without a zone. A zone could contain line breaks, and so inject settings into the
+    file that `wesher join` writes."""
+    if is_dns_name(text):
+        return text
+    if "%" in text:
+        raise ValueError
+    return str(ip_address(text))
+
+
+def _parse_text(value: object, parse: Callable[[str], Any]) -> Any:
+    if not isinstance(value, str):
+        raise TypeError
+    return parse(value)

@@ -1,0 +1,723 @@
+"""Every option of the daemon and the helper, declared once in the tables near the end.
+
+A parser raises ValueError with the mistake and its fix, and the caller puts the option's name in front. Parsers only
+read their text: they resolve no names and look at no interface or file.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import StrEnum
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from itertools import combinations
+from typing import Any, Final, NamedTuple
+
+from privhelper.addressing import MAX_NAME, NOT_HOSTS, Address, Network, is_foreign_unicast
+from privhelper.options import AcceptedSubnet, AccessRule
+from wesher.common.config.timing import PROFILES
+from wesher.common.metadata.advertised_subnets import MAX_ADVERTISED_SUBNETS
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wire.limits import CLUSTER_KEY_SIZE, MAX_OWNERS
+
+LOG_LEVELS: Final = ("debug", "info", "warn", "error")
+"""The Go wesher's levels, minus those that make no difference here."""
+
+LOG_FORMATS: Final = ("text", "json")
+
+_LOG_LEVEL_ALIASES: Final[Mapping[str, str]] = {"warning": "warn", "trace": "debug", "fatal": "error", "panic": "error"}
+"""Further levels that the Go wesher's logging library accepts, which an old unit file may still set."""
+
+# The same values that click accepts for a switch.
+TRUE_VALUES: Final = ("1", "true", "t", "yes", "y", "on")
+FALSE_VALUES: Final = ("", "0", "false", "f", "no", "n", "off")
+
+MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ without the NUL
+MAX_PEERS_LIMIT: Final = 4000  # the highest --max-peers
+
+MAX_UNSIGNED: Final = 100  # names
+
+MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each
+MAX_GATEWAYS: Final = 8  # names per subnet
+MAX_ACCESS_RULES: Final = 16
+MAX_ACCESS_NAMES: Final = 400  # in all of a node's groups; the helper tries each for every peer
+_MAX_ACCESS_CHARS: Final = 1 << 16  # Linux passes at most twice that in one variable
+MAX_PORT_RANGES: Final = 8  # per rule; with these limits, all rules fit into one netlink datagram
+
+NO_RULES: Final = "none"
+"""The value of --allow that turns filtering on without allowing anything."""
+
+NOBODY: Final = AccessRule("")
+"""What that stands for: a rule that names no node."""
+
+GUESTS_FILE: Final = "/etc/wireguard/wesher-guests.conf"
+"""Exists as long as this host has guests; see gateway/guests.py."""
+
+DNS_PORT: Final = 53
+
+DISCARD_PORT: Final = 9
+"""The discard port (RFC 863), the default for health checks. Nothing listens there, so a live host refuses the
+connection at once, which counts as a reply."""
+
+_ED25519_KEY_HEADER: Final = b"\0\0\0\x0bssh-ed25519\0\0\0\x20"
+
+MIN_MTU_IPV6: Final = 1280
+"""The minimum link MTU of RFC 8200, in bytes. Linux disables IPv6 on a link with less."""
+
+
+class OptionGroup(StrEnum):
+    """The headings of the options in `--help`, the man pages and docs/reference/options.md, in this order."""
+
+    FIRST_START = "Options for the first start"
+    GOSSIP = "Gossip"
+    TIMING = "Timing"
+    WIREGUARD = "WireGuard"
+    NAMES = "Addresses and names"
+    SUBNETS = "Subnet routes"
+    OWNER = "Meshes with an owner"
+    PROCESSES = "Processes and files"
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """A command-line option. The `name` of --log-level is `log-level`.
+
+    A switch has no `metavar`. `default` is text for `parse`, or "" if there is none. `choices` are for shell
+    completion.
+    """
+
+    name: str
+    metavar: str | None
+    default: str
+    parse: Callable[[str], Any]
+    group: OptionGroup
+    help_text: str
+    hidden: bool = False
+    choices: Sequence[str] = ()
+
+    @property
+    def env_var(self) -> str:
+        """The environment variable that sets the option, such as `WESHER_LOG_LEVEL`."""
+        return f"WESHER_{self.field_name.upper()}"
+
+    @property
+    def field_name(self) -> str:
+        """The option's name in Python, such as `log_level`."""
+        return self.name.replace("-", "_")
+
+
+def parse_port(text: str) -> int:
+    return _parse_number(text, 1, 65535)
+
+
+def parse_overlay_net(text: str) -> Network:
+    """Return the overlay net. Host bits are cleared, as the Go wesher does. Raises ValueError."""
+    try:
+        net = ip_network(text, strict=False)
+    except ValueError:
+        raise ValueError(f"'{text}' is not a valid network; use CIDR notation, such as 10.0.0.0/8") from None
+    if "%" in text:
+        raise ValueError(f"'{text}' has a zone index; use a network without %, such as fd00::/8")
+    # A node could end up with such an address, for example that of a cloud's metadata service, 169.254.169.254.
+    if any(net.overlaps(special) for special in (*NOT_HOSTS, ip_network("169.254.0.0/16"))):
+        raise ValueError(f"{net} cannot carry an overlay; use a private network such as 10.0.0.0/8 or fd00::/8")
+    if net.max_prefixlen - net.prefixlen < 2:
+        raise ValueError(f"{net} has no room for two nodes; use a prefix of at most /{net.max_prefixlen - 2}")
+    return net
+
+
+def parse_address_range(text: str) -> Network:
+    """Return the range of a token. The caller checks whether it is inside the overlay net. Raises ValueError."""
+    try:
+        addresses = ip_network(text)
+    except ValueError:
+        raise ValueError(f"'{text}' is not a valid range; use CIDR notation, such as 10.7.0.0/20") from None
+    if "%" in text:
+        raise ValueError(f"'{text}' has a zone index; use a range without %")
+    return addresses
+
+
+def parse_overlay_addr(text: str) -> Address:
+    """Return an overlay address. `build_pinned` checks whether it is in the overlay net. Raises ValueError."""
+    try:
+        address = ip_address(text)
+    except ValueError:
+        raise ValueError(f"'{text}' is not a valid IP address; use one inside the overlay net") from None
+    if "%" in text:
+        raise ValueError(f"'{text}' has a zone index; use an address without %")
+    return address
+
+
+def parse_interface(text: str) -> str:
+    """Return `text` if the kernel accepts it as the name of a link. Raises ValueError."""
+    legal = text.isascii() and text.isprintable() and not set(text) & set("/:% ") and text not in (".", "..")
+    if not legal or not 1 <= len(text) <= MAX_INTERFACE:
+        raise ValueError(
+            f"'{text}' is not a valid interface name; use 1 to {MAX_INTERFACE} characters without / : % or space"
+        )
+    return text
+
+
+def parse_node_name(text: str) -> str:
+    """Return `text` if it can be the name of a node, which is usually the host name. Raises ValueError."""
+    if not text.isascii() or not text.isprintable() or " " in text or not 1 <= len(text) <= MAX_NAME:
+        raise ValueError(f"'{text}' is not a valid node name; use 1 to {MAX_NAME} printable ASCII characters")
+    return text
+
+
+def parse_path(text: str) -> str:
+    """Raises ValueError unless the path is absolute."""
+    if not text.startswith("/"):
+        raise ValueError(f"'{text}' is not absolute; use the full path")
+    return text
+
+
+def parse_hosts_suffix(text: str) -> str:
+    """Return the domain without a leading or trailing dot. Raises ValueError."""
+    labels = text.removeprefix(".").removesuffix(".").split(".")
+    if not all(re.fullmatch(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)", label) for label in labels) or len(text) > MAX_NAME:
+        raise ValueError(f"'{text}' is not a valid domain; use letters, digits, dashes and dots, such as mesh.example")
+    return ".".join(labels)
+
+
+def parse_log_level(text: str) -> str:
+    """Return one of LOG_LEVELS. Case is ignored, and aliases are accepted. Raises ValueError."""
+    level = text.lower()
+    level = _LOG_LEVEL_ALIASES.get(level, level)
+    if level not in LOG_LEVELS:
+        raise ValueError(f"'{text}' is not a valid log level; use one of {', '.join(LOG_LEVELS)}")
+    return level
+
+
+def parse_choice(text: str, choices: Sequence[str]) -> str:
+    """Raises ValueError unless `text` is among the `choices`."""
+    if text not in choices:
+        raise ValueError(f"'{text}' is unknown; use one of {', '.join(choices)}")
+    return text
+
+
+def _parse_number(text: str, low: int, high: int) -> int:
+    if not text.isascii() or not text.isdigit() or len(text) > 10 or not low <= int(text) <= high:
+        raise ValueError(f"'{text}' is out of range; use a number from {low} to {high}")
+    return int(text)
+
+
+class Contact(NamedTuple):
+    """A host to join: its name or address, and its port. Port 0 stands for this node's own cluster port."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        """Return the contact as --join takes it."""
+        if not self.port:
+            return self.host
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+class MetricsEndpoint(NamedTuple):
+    """The IP address and port of `--metrics`. None stands for the overlay address."""
+
+    ip: IPv4Address | IPv6Address | None
+    port: int
+
+    def __str__(self) -> str:
+        return f"overlay:{self.port}" if self.ip is None else str(Endpoint(self.ip, self.port))
+
+
+class Route(NamedTuple):
+    """A subnet that this node advertises. `address` and `port` are the target of its health check, if it has one."""
+
+    network: Network
+    address: Address | None = None
+    port: int = DISCARD_PORT
+
+
+def parse_cluster_key(text: str) -> bytes:
+    """Decode a 32-byte key from base64. Raises ValueError."""
+    try:
+        key = base64.b64decode(text.strip(), validate=True)
+    except (binascii.Error, ValueError):
+        raise ValueError("the cluster key is not valid base64; expected 32 bytes encoded as base64") from None
+    if len(key) != CLUSTER_KEY_SIZE:
+        # The Go wesher prints the same text, and scripts may look for it.
+        raise ValueError(f"unsupported cluster key length; expected {CLUSTER_KEY_SIZE}, got {len(key)}")
+    return key
+
+
+def parse_join(text: str) -> tuple[Contact, ...]:
+    """Return the contacts of a comma-separated list. Ports are optional: `a,192.0.2.1:7946,[fd00::1]:7946,fd00::2`."""
+    return tuple(parse_contact(entry.strip()) for entry in text.split(",") if entry.strip())
+
+
+def parse_contact(text: str) -> Contact:
+    """Split HOST[:PORT], without checking the host. Raises ValueError."""
+    if text.startswith("["):
+        host, bracket, rest = text[1:].partition("]")
+        if not host or not bracket or (rest and not rest.startswith(":")):
+            raise ValueError(f"'{text}' is not a valid address; use [ADDRESS]:PORT")
+        return Contact(host, parse_port(rest[1:]) if rest else 0)
+    if text.count(":") == 1:
+        host, _, port = text.partition(":")
+        if not host:
+            raise ValueError(f"'{text}' has no host; use HOST:PORT")
+        return Contact(host, parse_port(port))
+    return Contact(text, 0)
+
+
+def parse_shared_contact(text: str) -> Contact:
+    """Return a contact that other hosts can use too, so its host is a DNS name or an address that a node can
+    advertise. Raises ValueError."""
+    host, port = parse_contact(text)
+    if "%" in host:
+        raise ValueError("an address with a zone only works on one host")
+    return Contact(host if is_dns_name(host) else str(parse_advertise_addr(host)), port)
+
+
+def list_shared_contacts(contacts: Iterable[Contact]) -> list[Contact]:
+    """Return `contacts` without those that only this host can use."""
+    shared = []
+    for contact in contacts:
+        with suppress(ValueError):
+            shared.append(parse_shared_contact(str(contact)))
+    return shared
+
+
+def is_dns_name(text: str) -> bool:
+    """Return whether `text` is a host name with a domain, and so can mean the same host everywhere. The last label must
+    begin with a letter, or a mistyped address would pass."""
+    return len(text) <= 253 and re.fullmatch(r"([A-Za-z0-9_-]{1,63}\.)+[A-Za-z][A-Za-z0-9-]{0,62}", text) is not None
+
+
+def parse_metrics_endpoint(text: str) -> MetricsEndpoint:
+    """Return an address and a TCP port, such as `overlay:17946` or `[::1]:17946`. Raises ValueError."""
+    try:
+        host, port = parse_contact(text)
+        if port:
+            return MetricsEndpoint(None if host == "overlay" else ip_address(host), port)
+    except ValueError:
+        pass
+    raise ValueError(f"'{text}' is not a valid address and port; use the form overlay:17946 or 127.0.0.1:17946")
+
+
+def parse_bind_addr(text: str) -> IPv4Address | IPv6Address:
+    """Return an IP address. This does not check whether gossip can bind it. Raises ValueError."""
+    try:
+        return ip_address(text)
+    except ValueError:
+        raise ValueError(f"'{text}' is not a valid IP address; use one of this host's addresses") from None
+
+
+def parse_advertise_addr(text: str) -> IPv4Address | IPv6Address:
+    """Return an IP address. Raises ValueError, even for a valid one that no other node could reach, such as ::1."""
+    try:
+        address = ip_address(text)
+    except ValueError:
+        raise ValueError(
+            f"'{text}' is not a valid IP address; use the one at which other nodes reach this node"
+        ) from None
+    if not is_foreign_unicast(address):
+        raise ValueError(f"other nodes cannot reach this node at {address}; use another address")
+    return address
+
+
+def parse_seconds(text: str) -> float:
+    """Parse a number of seconds, or a number followed by s, m, h or d. Raises ValueError."""
+    units = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+    number, unit = (text[:-1], units[text[-1]]) if text[-1:] in units else (text, 1)
+    if not number.isascii() or not number.isdigit() or len(number) > 9:
+        raise ValueError(f"'{text}' is not a valid duration; use seconds, or a number followed by s, m, h or d")
+    return float(int(number) * unit)
+
+
+def parse_directory(text: str) -> str:
+    """Return an absolute path without a trailing slash."""
+    return parse_path(text).rstrip("/") or "/"
+
+
+def parse_owners(text: str) -> tuple[bytes, ...]:
+    """Return the owners' 32-byte public keys, given the second word of each one's ssh-ed25519 public key file. The
+    order is kept, because a node shows the first owner's certificate. Raises ValueError."""
+    owners = tuple(_parse_owner_key(word.strip()) for word in text.split(","))
+    if len(set(owners)) != len(owners) or len(owners) > MAX_OWNERS:
+        raise ValueError(f"{len(owners)} owners are listed; list 1 to {MAX_OWNERS}, each only once")
+    return owners
+
+
+def _parse_owner_key(text: str) -> bytes:
+    try:
+        key = base64.b64decode(text, validate=True)
+    except ValueError:
+        key = b""
+    if len(key) != len(_ED25519_KEY_HEADER) + 32 or not key.startswith(_ED25519_KEY_HEADER):
+        raise ValueError(
+            f"'{text}' is not a valid owner key; use the second word of an ssh-ed25519 public key file, AAAAC3Nz…"
+        )
+    return key[len(_ED25519_KEY_HEADER) :]
+
+
+def describe_value(value: object) -> str:
+    """Return the value of a pinned option as a user would write it, or "" if it is not set."""
+    if isinstance(value, tuple):
+        return ",".join(map(_describe_part, value))
+    return "" if value is None or value is False else str(value)
+
+
+def _describe_part(part: object) -> str:
+    match part:
+        case bytes():
+            return _encode_owner_key(part)
+        case AcceptedSubnet(network, gateways):
+            return f"{network}={'+'.join(gateways)}" if gateways else str(network)
+        case AccessRule(pattern, ports, destination):
+            return ":".join(filter(None, (pattern or NO_RULES, _describe_destination(destination), join_ports(ports))))
+        case _:
+            return str(part) or "all"
+
+
+def join_ports(ports: Iterable[tuple[int, int]]) -> str:
+    """Return ranges of ports as in an access rule: 22+8000-8099."""
+    return "+".join(str(first) if first == last else f"{first}-{last}" for first, last in ports)
+
+
+def _describe_destination(network: Network | None) -> str:
+    if network is None:
+        return ""
+    text = str(network.network_address if network.num_addresses == 1 else network)
+    return f"[{text}]" if network.version == 6 else text
+
+
+def _encode_owner_key(key: bytes) -> str:
+    return base64.b64encode(_ED25519_KEY_HEADER + key).decode("ascii")
+
+
+def parse_unsigned(text: str) -> tuple[str, ...]:
+    """Return node names. `all` becomes the empty name, which stands for every node. Raises ValueError."""
+    names = tuple(dict.fromkeys(parse_node_name(name.strip()) for name in text.split(",")))
+    if len(names) > MAX_UNSIGNED:
+        raise ValueError(f"{len(names)} names are too many; list at most {MAX_UNSIGNED}, or use all")
+    return ("",) if names == ("all",) else names
+
+
+def parse_routes(text: str) -> tuple[Route, ...]:
+    """Parse subnets with optional health checks: `192.168.7.0/24=192.168.7.1,fd00:7::/64=[fd00:7::1]:443`. Raises
+    ValueError."""
+    routes = tuple(_parse_route(part.strip()) for part in text.split(","))
+    if len(routes) > MAX_ADVERTISED_SUBNETS:
+        raise ValueError(f"{len(routes)} subnets are too many; list at most {MAX_ADVERTISED_SUBNETS}")
+    _refuse_overlaps([route.network for route in routes])
+    return routes
+
+
+def _parse_route(text: str) -> Route:
+    network, equals, target = text.partition("=")
+    route = Route(parse_subnet(network))
+    if not equals:
+        return route
+    try:
+        host, port = parse_contact(target)
+        address = ip_address(host)
+    except ValueError:
+        raise ValueError(f"'{target}' is not a valid address; use that of a host in {route.network}") from None
+    if address not in route.network:
+        raise ValueError(f"{address} is not in {route.network}; use the address of an always-on host in that subnet")
+    return Route(route.network, address, port or DISCARD_PORT)
+
+
+def parse_accepted_routes(text: str) -> tuple[AcceptedSubnet, ...]:
+    """Parse subnets with their allowed gateways: `192.168.7.0/24=gw1+gw2`. Without names, any node may be the gateway.
+    Raises ValueError."""
+    accepted = []
+    for part in text.split(","):
+        network, equals, names = part.strip().partition("=")
+        gateways = tuple(map(parse_name_pattern, names.split("+"))) if equals else ()
+        if len(gateways) > MAX_GATEWAYS:
+            raise ValueError(f"{network} has {len(gateways)} gateways; list at most {MAX_GATEWAYS}")
+        accepted.append(AcceptedSubnet(parse_subnet(network), gateways))
+    if len(accepted) > MAX_ACCEPTED_ROUTES:
+        raise ValueError(f"{len(accepted)} subnets are too many; list at most {MAX_ACCEPTED_ROUTES}")
+    _refuse_overlaps([one.network for one in accepted])
+    return tuple(accepted)
+
+
+def parse_subnet(text: str) -> Network:
+    """Return a network in which hosts can have addresses. Raises ValueError, for host bits too."""
+    try:
+        network = ip_network(text)
+    except ValueError:
+        raise ValueError(f"'{text}' is not a valid subnet; use CIDR notation, such as 192.168.7.0/24") from None
+    if "%" in text or any(network.overlaps(special) for special in NOT_HOSTS):
+        raise ValueError(f"{network} cannot be a subnet route; use a subnet such as 192.168.7.0/24")
+    return network
+
+
+def _refuse_overlaps(networks: Sequence[Network]) -> None:
+    for first, second in combinations(networks, 2):
+        if first.version == second.version and first.overlaps(second):
+            raise ValueError(f"{first} and {second} overlap; list only one of them")
+
+
+def parse_name_pattern(text: str) -> str:
+    """Return a node's name, or the start of one followed by `*` (`matches_name`). Raises ValueError.
+
+    Two such patterns either nest or are disjoint, which lets plans and assertions be exact. And since a token only
+    vouches for the start of a name, any of its nodes could claim the rights of a pattern such as `*-admin`.
+    """
+    if "*" in text[:-1]:
+        raise ValueError(f"'{text}' has a * before its end; list the names instead, or use a group in the mesh file")
+    return parse_node_name(text)
+
+
+def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
+    """Parse rules such as `web*:5432,anna+bob:22+8000-8099,ci:192.168.7.0/24:443,backup1`, or `none`. If there are too
+    many, those that differ only in their names are combined. Raises ValueError."""
+    parts = (part.strip() for part in text.split(","))
+    rules = tuple(dict.fromkeys(parse_access_rule(part) for part in parts if part != NO_RULES)) or (NOBODY,)
+    if len(rules) > MAX_ACCESS_RULES:  # not otherwise, because a set that changes is empty for a moment
+        rules = _combine_rules(rules)
+    if len(rules) > MAX_ACCESS_RULES:
+        raise ValueError(f"{len(rules)} different rules are too many; list at most {MAX_ACCESS_RULES}")
+    count = sum(map(len, {tuple(rule.names) for rule in rules}))
+    if count > MAX_ACCESS_NAMES or len(text) > _MAX_ACCESS_CHARS:
+        raise ValueError(f"the rules are too long; use at most {MAX_ACCESS_NAMES} names, and patterns such as web*")
+    return rules
+
+
+def _combine_rules(rules: Iterable[AccessRule]) -> tuple[AccessRule, ...]:
+    names: dict[AccessRule, list[str]] = {}
+    for rule in rules:
+        names.setdefault(rule._replace(pattern=""), []).extend(rule.names)
+    return tuple(rule._replace(pattern="+".join(dict.fromkeys(names[rule]))) for rule in names)
+
+
+def parse_access_rule(text: str) -> AccessRule:
+    """Parse NAMES[:DESTINATION][:PORTS]. An IPv6 destination is in brackets. Raises ValueError."""
+    found = re.fullmatch(r"([^:]*)(?::(?:\[(.+)\]|([0-9]+\.[^:]*)))?(?::(.*))?", text, re.DOTALL)
+    assert found is not None  # noqa: S101 - every part is optional
+    names, destination, ports = found[1].split("+"), found[2] or found[3], found[4]
+    if any(re.fullmatch(r"[0-9-]+", name) for name in names):  # `web*:80,443` would open everything to a node 443
+        raise ValueError(f"'{text}' names no node; use NAME:PORT, and + between ports, as in web*:80+443")
+    ranges = () if ports is None else tuple(map(_parse_port_range, ports.split("+")))
+    if len(ranges) > MAX_PORT_RANGES:
+        raise ValueError(f"'{text}' has more than {MAX_PORT_RANGES} ports; use ranges, or a second rule for that name")
+    pattern = "+".join(dict.fromkeys(parse_name_pattern(name).lower() for name in names))
+    return AccessRule(pattern, ranges, None if destination is None else parse_subnet(destination))
+
+
+def is_open_to(rule: AccessRule, address: Address | None, port: int | None = None) -> bool:
+    """Return whether the rule is for packets to `address`, where None is the node itself, and to `port` if any."""
+    is_for_address = rule.destination is None or (address is not None and address in rule.destination)
+    return is_for_address and (port is None or rule.covers(port))
+
+
+def _parse_port_range(text: str) -> tuple[int, int]:
+    first, dash, last = text.partition("-")
+    with suppress(ValueError):
+        ends = parse_port(first), parse_port(last if dash else first)
+        if ends[0] <= ends[1]:
+            return ends
+    raise ValueError(f"'{text}' is not a valid port or range; use 1 to 65535, as in 22 or 8000-8099")
+
+
+# The formatter would write each argument on its own line.
+# fmt: off
+NODE_NAME_OPTION: Final = Option("node-name", "NAME", "", parse_node_name, OptionGroup.NAMES,
+    "The node's name in the mesh. Default: the host name, or the name that an owner has approved.")
+
+OWNER_OPTION: Final = Option("owner", "KEY,...", "", parse_owners, OptionGroup.OWNER,
+    f"Accept only nodes that one of these owners has approved. List up to {MAX_OWNERS}, each as the second word of an "
+    "ssh-ed25519 public key file. Must be the same on every node.")
+
+PINNED_OPTIONS: Final = (
+    Option("overlay-net", "ADDR/MASK", "10.0.0.0/8", parse_overlay_net, OptionGroup.FIRST_START,
+        "The network from which nodes get their overlay addresses. Must be the same on every node, and used by nothing "
+        "else."),
+    Option("static-addresses", None, "", str, OptionGroup.NAMES,
+        "Accept nodes whose overlay address is not derived from their name. Without an owner, every node needs this if "
+        "any sets --address."),
+    Option("address", "ADDR", "", parse_overlay_addr, OptionGroup.NAMES,
+        "Use this overlay address instead of deriving one from the node's name. An owner must sign it, or else every "
+        "node needs --static-addresses."),
+    Option("address-range", "ADDR/MASK", "", parse_address_range, OptionGroup.NAMES,
+        "Derive this node's address within this part of the overlay net. `wesher join` sets this to the range of a "
+        "token from `wesher-owner invite --for`."),
+    Option("interface", "DEV", "wgoverlay", parse_interface, OptionGroup.WIREGUARD,
+        "The name of the WireGuard interface. Each daemon on a host needs its own."),
+    Option("wireguard-port", "PORT", "51820", parse_port, OptionGroup.WIREGUARD,
+        "The UDP port for the tunnels. Must be the same on every node."),
+    Option("mtu", "BYTES", "1420", lambda text: _parse_number(text, 576, 65535), OptionGroup.WIREGUARD,
+        "The MTU of the tunnels. Must be 80 bytes less than the MTU of the network between the nodes."),
+    Option("max-peers", "N", "1000", lambda text: _parse_number(text, 1, MAX_PEERS_LIMIT), OptionGroup.WIREGUARD,
+        f"The maximum number of WireGuard peers, up to {MAX_PEERS_LIMIT}."),
+    Option("keepalive", "SECONDS", "0", lambda text: _parse_number(text, 0, 65535), OptionGroup.WIREGUARD,
+        "Send each peer a keepalive at this interval, or never if 0. A node behind NAT keeps its tunnels open without "
+        "this."),
+    Option("hosts-file", "PATH", "/etc/hosts", parse_path, OptionGroup.NAMES,
+        "Write the nodes' names to this file."),
+    Option("hosts-suffix", "DOMAIN", "", parse_hosts_suffix, OptionGroup.NAMES,
+        "Append this domain to the names in the hosts file, as in node1.DOMAIN. Names in other domains are skipped."),
+    Option("no-etc-hosts", None, "", str, OptionGroup.NAMES,
+        "Do not write the nodes' names to the hosts file."),
+    Option("accept-routes", "NET,...", "", parse_accepted_routes, OptionGroup.SUBNETS,
+        "Route these subnets through the nodes that advertise them. Each must exactly match a subnet in a gateway's "
+        "--routes."),
+    OWNER_OPTION,
+    Option("allow", "NAME[:PORTS],...", "", parse_access_rules, OptionGroup.OWNER,
+        "With --owner, accept connections through the tunnels only from these nodes, to these TCP and UDP ports or "
+        "all, as in `web*:5432,anna+bob:22+80-89,ci:192.168.7.0/24`. `none` accepts nobody."),
+    Option("unsigned", "NAME,...", "", parse_unsigned, OptionGroup.OWNER,
+        "With --owner, accept the nodes with these names without approval, for example Go nodes. `all` accepts every "
+        "node."),
+)
+"""The helper reads these at its own start, so the agent cannot change them."""
+
+KEY_DIR_OPTION: Final = Option("key-dir", "DIR", "/var/lib/wesher-priv", parse_directory, OptionGroup.PROCESSES,
+    "The directory for the list of blocked addresses and, with --owner, the node's private WireGuard key. Only the "
+    "helper's user may read it.")
+
+DEFAULT_USERS: Final = "wesher:wesher-priv"
+
+WIREGUARD_KINDS: Final = ("auto", "kernel", "userspace")
+WIREGUARD_OPTION: Final = Option("wireguard", "KIND", "auto",
+    lambda text: parse_choice(text, WIREGUARD_KINDS), OptionGroup.WIREGUARD,
+    "Use the kernel's WireGuard (kernel) or wireguard-go (userspace). auto falls back to wireguard-go if the kernel "
+    "has none.", choices=WIREGUARD_KINDS)
+
+USERS_OPTION: Final = Option("user", "AGENT[:HELPER]", DEFAULT_USERS, str, OptionGroup.PROCESSES,
+    "Run the agent and the helper as these users, by name or uid.")
+
+SANDBOX_STRICT: Final = "strict"
+SANDBOX_AVAILABLE: Final = "available"
+SANDBOX_OFF: Final = "off"
+SANDBOX_MODES: Final = (SANDBOX_STRICT, SANDBOX_AVAILABLE, SANDBOX_OFF)
+SANDBOX_OPTION: Final = Option("sandbox", "MODE", SANDBOX_STRICT,
+    lambda text: parse_choice(text, SANDBOX_MODES), OptionGroup.PROCESSES,
+    "Confine the processes with seccomp, landlock and nftables. If the kernel lacks one of the first two, strict "
+    "refuses to start and available runs without it. off uses none.", choices=SANDBOX_MODES)
+
+LOG_OPTIONS: Final = (
+    Option("log-level", "LEVEL", "info", parse_log_level, OptionGroup.FIRST_START,
+        "Log messages of this level and above: debug, info, warn or error.", choices=LOG_LEVELS),
+    Option("log-format", "FORM", "text", lambda text: parse_choice(text, LOG_FORMATS), OptionGroup.PROCESSES,
+        "Log as plain text (text) or as one JSON object per line (json).", choices=LOG_FORMATS),
+)
+
+HELPER_OPTIONS: Final = (
+    NODE_NAME_OPTION,
+    *PINNED_OPTIONS,
+    KEY_DIR_OPTION,
+    WIREGUARD_OPTION,
+    USERS_OPTION,
+    SANDBOX_OPTION,
+    Option("listen", "PATH", "", parse_path, OptionGroup.PROCESSES,
+        "Listen for the agent on this Unix socket. Default: the socket passed by the service manager."),
+    Option("agent-uid", "UID", "", lambda text: _parse_number(text, 0, 0xFFFFFFFE), OptionGroup.PROCESSES,
+        "Accept only an agent with this uid. Default: that of AGENT in --user."),
+    Option("linger", "SECONDS", "300", lambda text: _parse_number(text, 0, 86400), OptionGroup.TIMING,
+        "How long to keep the tunnels up if the agent exits without leaving the mesh."),
+)
+"""The options of `wesher-privhelper`, without LOG_OPTIONS."""
+
+META_FORMATS: Final = ("auto", "0.2", "0.3")
+
+AGENT_OPTIONS: Final = (
+    Option("join", "HOST,...", "", parse_join, OptionGroup.FIRST_START,
+        "Join the mesh through these nodes, by name or address. HOST:PORT adds a second TCP port to try. Default: the "
+        "nodes known from the last run, or a new mesh on the first start."),
+    Option("cluster-key-file", "FILE", "", str, OptionGroup.FIRST_START,
+        "Read the base64 cluster key from FILE. Default: the saved key, or a new key on the first start."),
+    Option("cluster-key", "KEY", "", parse_cluster_key, OptionGroup.FIRST_START,
+        "The cluster key, 32 bytes in base64. Prefer --cluster-key-file, because other users can see a command line."),
+    Option("cluster-port", "PORT", "7946", parse_port, OptionGroup.GOSSIP,
+        "The TCP and UDP port for gossip. Must be the same on every node."),
+    Option("bind-addr", "ADDR", "", parse_bind_addr, OptionGroup.GOSSIP,
+        "Listen for gossip only on this IP address, and advertise it. Default: listen on all addresses."),
+    Option("bind-iface", "DEV", "", parse_interface, OptionGroup.GOSSIP,
+        "Listen for gossip only on the first address of this interface. Cannot be combined with --bind-addr."),
+    Option("ip-as-name", None, "", str, OptionGroup.NAMES, "Use the bind address as the node's name.", hidden=True),
+    Option("advertise-addr", "ADDR", "", parse_advertise_addr, OptionGroup.GOSSIP,
+        "Always advertise this address to other nodes. Default: detect the address at which they reach this node."),
+    Option("no-relay", None, "", str, OptionGroup.GOSSIP,
+        "Do not relay traffic between nodes that cannot reach each other."),
+    Option("no-direct", None, "", str, OptionGroup.GOSSIP,
+        "Do not attempt NAT traversal, which shows this node's public address to other nodes behind NAT. Traffic to "
+        "them stays relayed."),
+    Option("routes", "NET[=ADDR],...", "", parse_routes, OptionGroup.SUBNETS,
+        "Advertise routes to these subnets. ADDR is an always-on host in the subnet: if the health check to it fails, "
+        "other nodes switch to another gateway."),
+    Option("profile", "NAME", "mesh", lambda text: parse_choice(text, PROFILES), OptionGroup.TIMING,
+        "How quickly gossip detects failures: mesh is the fastest, then lan, then wan. The Go wesher uses wan.",
+        choices=(*PROFILES,)),
+    Option("meta-format", "FORM", "auto", lambda text: parse_choice(text, META_FORMATS), OptionGroup.GOSSIP,
+        "Advertise this node in the metadata format of the Go wesher 0.2 or 0.3. auto picks the one that most Go nodes "
+        "in the mesh need.", choices=META_FORMATS),
+    Option("retain-failed", "TIME", "300", parse_seconds, OptionGroup.TIMING,
+        "How long to keep the tunnel to a failed node, in seconds or as a duration such as 5m. 0 removes it at once."),
+    Option("forget-after", "TIME", "72h", parse_seconds, OptionGroup.TIMING,
+        "How long to keep looking for a missing node before forgetting it, in seconds or as a duration such as 3d. A "
+        "node that is alone forgets nobody."),
+    Option("metrics", "ADDR:PORT", "", parse_metrics_endpoint, OptionGroup.PROCESSES,
+        "Serve Prometheus metrics on this address and TCP port, without encryption or authentication. With "
+        "overlay:17946, only this host and other nodes can reach them."),
+    Option("helper-socket", "PATH", "", parse_path, OptionGroup.PROCESSES,
+        "Use the wesher-privhelper that listens on this socket. Default: start a helper, which needs root."),
+    *LOG_OPTIONS,
+    Option("state-dir", "DIR", "/var/lib/wesher", parse_directory, OptionGroup.PROCESSES,
+        "The directory for the state file, which holds the cluster key and the known nodes."),
+    Option("init", None, "", str, OptionGroup.PROCESSES,
+        "Ignore the saved cluster key and nodes, and start a new mesh. The old state file is kept as a backup."),
+    Option("runtime-dir", "DIR", "/run/wesher", parse_directory, OptionGroup.PROCESSES,
+        "The directory for the daemon's control socket, which commands such as `wesher status` connect to."),
+    KEY_DIR_OPTION,
+    USERS_OPTION,
+    WIREGUARD_OPTION,
+    SANDBOX_OPTION,
+)
+# fmt: on
+
+DAEMON_OPTIONS: Final = (*AGENT_OPTIONS, *PINNED_OPTIONS)
+
+OPTIONS_BY_NAME: Final = {option.name: option for option in DAEMON_OPTIONS}
+
+
+def find_unknown_variables(environment: Mapping[str, str]) -> list[str]:
+    """Return the `WESHER_` variables that belong to no option. The two programs may share an environment file, so each
+    accepts the other's variables."""
+    variables = {option.env_var for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
+    return sorted(name for name in environment if name.startswith("WESHER_") and name not in variables)
+
+
+def locate_state_file(state_dir: str, interface: str) -> str:
+    return f"{state_dir}/{interface}.json"
+
+
+def unquote_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the `WESHER_` variables with the quotes around their values removed.
+
+    systemd and shells strip such quotes from an environment file, but `docker run --env-file` keeps them. Mismatched
+    quotes raise a ValueError that omits the value, since it may be the cluster key.
+    """
+    found = {name: value for name, value in environment.items() if name.startswith("WESHER_")}
+    for name, value in found.items():
+        ends = {value[:1], value[-1:]}
+        if ends & {'"', "'"}:
+            if len(ends) > 1 or len(value) < 2 or value[0] in value[1:-1]:
+                raise ValueError(f"{name} has mismatched quotes; set its value without quotes")
+            found[name] = value[1:-1]
+    return found
+
+
+def check_subnets(option_name: str, networks: Sequence[Network], overlay_net: Network) -> None:
+    """Raise ValueError if one of `networks`, the value of --`option_name`, cannot be routed through the overlay."""
+    for network in networks:
+        if network.version != overlay_net.version:
+            raise ValueError(
+                f"--{option_name}: {network} and the overlay net {overlay_net} differ in IP version; use a subnet of "
+                "the same version"
+            )
+        if network.prefixlen <= overlay_net.prefixlen and network.overlaps(overlay_net):
+            raise ValueError(f"--{option_name}: {network} contains the overlay net {overlay_net}; use a smaller subnet")

@@ -1,0 +1,230 @@
+"""The parsed options of a start as one typed record, and the part of them that is pinned for the helper."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from privhelper.addressing import Address, Network, is_edge
+from privhelper.options import AcceptedSubnet, AccessRule, Pinned
+from privhelper.rules import matches_name
+from wesher.common.config.options import (
+    DAEMON_OPTIONS,
+    HELPER_OPTIONS,
+    KEY_DIR_OPTION,
+    MIN_MTU_IPV6,
+    WIREGUARD_OPTION,
+    Contact,
+    MetricsEndpoint,
+    Route,
+    check_subnets,
+)
+
+HELPER_ONLY_OPTIONS: Final = (
+    "address",
+    "address-range",
+    "hosts-file",
+    "allow",
+    KEY_DIR_OPTION.name,
+    WIREGUARD_OPTION.name,
+)
+"""With a separate helper, the agent refuses these on its command line."""
+
+
+class OptionConflict(Exception):
+    """The options contradict each other. The message is a one-line usage error."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartOptions:
+    """One field for each option of the daemon and the helper. Types and defaults are those of the tables in
+    wesher/common/config/options.py; a default here stands for an option that has none there and was not set."""
+
+    explicit_names: Collection[str]
+    """The options that were set, on the command line or by a variable, by names such as `log-level`."""
+    command_line_names: Collection[str]
+
+    # The agent
+    join: tuple[Contact, ...] = ()
+    cluster_key: bytes | None = field(default=None, repr=False)
+    cluster_key_file: str | None = None
+    cluster_port: int
+    bind_addr: Address | None = None
+    bind_iface: str | None = None
+    ip_as_name: bool = False
+    advertise_addr: Address | None = None
+    no_relay: bool = False
+    no_direct: bool = False
+    routes: tuple[Route, ...] = ()
+    profile: str
+    meta_format: str
+    retain_failed: float
+    forget_after: float
+    metrics: MetricsEndpoint | None = None
+    helper_socket: str | None = None
+    state_dir: str
+    runtime_dir: str
+    init: bool = False
+
+    # Pinned for the helper
+    overlay_net: Network
+    static_addresses: bool = False
+    address: Address | None = None
+    address_range: Network | None = None
+    interface: str
+    wireguard_port: int
+    mtu: int
+    max_peers: int
+    keepalive: int
+    hosts_file: str
+    hosts_suffix: str = ""
+    no_etc_hosts: bool = False
+    accept_routes: tuple[AcceptedSubnet, ...] = ()
+    owner: tuple[bytes, ...] = ()
+    allow: tuple[AccessRule, ...] = ()
+    unsigned: tuple[str, ...] = ()
+
+    # Only wesher-privhelper
+    node_name: str | None = None
+    listen: str | None = None
+    agent_uid: int | None = None
+    linger: int
+
+    # Both programs
+    key_dir: str
+    wireguard: str
+    user: str
+    sandbox: str
+    log_level: str
+    log_format: str
+
+    @classmethod
+    def from_values(
+        cls, values: Mapping[str, Any], explicit_names: Collection[str] = (), command_line_names: Collection[str] = ()
+    ) -> StartOptions:
+        """Take parsed values by field name, as click and argparse return them. Missing options get their defaults."""
+        with_default = (option for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS) if option.default)
+        fields = {option.field_name: option.parse(option.default) for option in with_default}
+        fields |= {name: value for name, value in values.items() if value is not None}
+        return cls(**fields, explicit_names=explicit_names, command_line_names=command_line_names)
+
+    @property
+    def has_separate_helper(self) -> bool:
+        return self.helper_socket is not None
+
+    @property
+    def can_relay(self) -> bool:
+        is_bound = self.bind_iface or (self.bind_addr is not None and not self.bind_addr.is_unspecified)
+        return not (self.no_relay or is_bound)
+
+    @property
+    def control_socket(self) -> str:
+        return f"{self.runtime_dir}/{self.interface}.sock"
+
+
+def check_option_conflicts(options: StartOptions) -> None:
+    """Raise OptionConflict if options are mutually exclusive. This doesn't look at the host."""
+    if options.has_separate_helper:
+        _refuse_helper_options(options.command_line_names)
+    if options.bind_addr is not None and options.bind_iface is not None:
+        raise OptionConflict("setting both bind address and bind interface is not supported; set only one of them")
+    if options.cluster_key is not None and options.cluster_key_file is not None:
+        raise OptionConflict("--cluster-key and --cluster-key-file are mutually exclusive; set only one of them")
+    if options.cluster_port == options.wireguard_port and not options.has_separate_helper:
+        raise OptionConflict(f"--cluster-port and --wireguard-port are both {options.cluster_port}; change one of them")
+    if options.metrics is not None and options.metrics.port == options.cluster_port:
+        raise OptionConflict(
+            f"--metrics and gossip both use port {options.cluster_port}; choose another port for --metrics"
+        )
+
+
+def _refuse_helper_options(command_line_names: Collection[str]) -> None:
+    for name in HELPER_ONLY_OPTIONS:
+        if name in command_line_names:
+            raise OptionConflict(f"--{name} cannot be used with --helper-socket; pass it to wesher-privhelper")
+    if "ip-as-name" in command_line_names:
+        raise OptionConflict("--ip-as-name cannot be used with --helper-socket; pass --node-name to wesher-privhelper")
+
+
+def build_pinned(node_name: str, options: StartOptions) -> Pinned:
+    """Return the options that the agent cannot change. Raises ValueError if two of them conflict."""
+    net, mtu = options.overlay_net, options.mtu
+    if net.version == 6 and mtu < MIN_MTU_IPV6:
+        raise ValueError(f"--mtu {mtu} is too small for the IPv6 overlay {net}; use at least {MIN_MTU_IPV6}")
+    if set(options.node_name or "") & set(",*+="):  # the options that list nodes could never name it
+        raise ValueError(f"--node-name '{options.node_name}' is not a valid name; use a single name without , * + or =")
+    _check_static_address(options.address, net, is_allowed=options.static_addresses or bool(options.owner))
+    _check_address_range(options)
+    accepted = options.accept_routes
+    check_subnets("accept-routes", [one.network for one in accepted], net)
+    check_subnets("allow", [rule.destination for rule in options.allow if rule.destination], net)
+    if options.address is not None and any(options.address in one.network for one in accepted):
+        raise ValueError(f"--address {options.address} is inside a subnet of --accept-routes; choose another")
+    _check_names_are_authenticated(options, [name for one in accepted for name in one.gateways])
+    return Pinned(
+        node_name=node_name,
+        overlay_net=net,
+        interface=options.interface,
+        wireguard_port=options.wireguard_port,
+        mtu=mtu,
+        max_peers=options.max_peers,
+        keepalive=options.keepalive,
+        etc_hosts=not options.no_etc_hosts,
+        hosts_file=options.hosts_file,
+        hosts_suffix=options.hosts_suffix,
+        static_addresses=options.static_addresses,
+        address=options.address,
+        address_range=options.address_range,
+        owners=options.owner,
+        unsigned=options.unsigned,
+        accept_routes=accepted,
+        allow=options.allow,
+    )
+
+
+def _check_names_are_authenticated(options: StartOptions, gateways: Sequence[str]) -> None:
+    """Raise ValueError if an unapproved node could take the name of an allowed peer or gateway."""
+    unsigned = options.unsigned
+    if unsigned and not options.owner:
+        raise ValueError("--unsigned requires --owner; set both or neither")
+    if options.allow and not options.owner:
+        raise ValueError("--allow requires --owner, or any node could take an allowed name; see docs/guides/owner.md")
+    if options.allow and "" in unsigned:
+        raise ValueError(
+            "--allow protects nothing with --unsigned all, because any node could take an allowed name; set only one "
+            "of them"
+        )
+    if gateways and not options.owner:
+        raise ValueError("naming gateways in --accept-routes requires --owner; remove the names")
+    if gateways and any(not name or matches_name(gateways, name) for name in unsigned):
+        raise ValueError(
+            "a gateway in --accept-routes is also in --unsigned, so any node could take its place; remove it from one "
+            "of them"
+        )
+
+
+def _check_address_range(options: StartOptions) -> None:
+    addresses, net = options.address_range, options.overlay_net
+    if addresses is None:
+        return
+    if not options.owner:
+        raise ValueError("--address-range requires --owner, or the other nodes would refuse this one; remove it")
+    if addresses[0] not in net or addresses[-1] not in net:
+        raise ValueError(f"--address-range {addresses} is not inside the overlay net {net}; remove it")
+
+
+def _check_static_address(address: Address | None, net: Network, *, is_allowed: bool) -> None:
+    if address is None:
+        return
+    if not is_allowed:
+        raise ValueError(
+            f"--address {address} is not derived from the node's name, so other nodes would refuse it; set "
+            "--static-addresses on every node, or remove --address"
+        )
+    if address not in net:
+        raise ValueError(f"--address {address} is outside the overlay net {net}; choose one inside it")
+    if is_edge(net, address):
+        raise ValueError(
+            f"--address {address} is the first or last address of {net}, which many programs refuse; choose another"
+        )

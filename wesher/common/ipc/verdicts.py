@@ -1,0 +1,41 @@
+"""The file in which `wesher gateway` tells the agents whether this host really forwards to each subnet.
+
+Only root can write it, and nothing flows back. Its first line is the time on the monotonic clock at which it expires.
+Each further line has a mesh's interface, a subnet, and a code from wording/faults.py:
+
+    81234.5
+    wgoverlay 192.168.7.0/24 ACCEPTED
+    wgoverlay 192.168.8.0/24 GATEWAY_NO_ROUTE
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from privhelper.addressing import Network
+from wesher.common.wording.faults import Fault
+
+GATEWAY_DIR: Final = "/run/wesher.gateway"  # root trusts it, and the agent of wesher@gateway owns /run/wesher-gateway
+VERDICTS_FILE: Final = f"{GATEWAY_DIR}/verdicts"
+
+VERDICT_LIFETIME_S: Final = 20.0
+"""Long enough for a watcher to start after a single run, or to be restarted."""
+
+Verdicts = Mapping[tuple[str, Network], Fault]
+
+
+def format_verdicts(verdicts: Verdicts, expires_at: float) -> str:
+    lines = [f"{interface} {subnet} {fault.name}\n" for (interface, subnet), fault in verdicts.items()]
+    return "".join([f"{expires_at:.1f}\n", *lines])
+
+
+def find_verdict(text: str, interface: str, subnet: Network, now: float) -> Fault:
+    """Return why the subnet isn't forwarded, or Fault.ACCEPTED if it is. `text` is empty if there is no file."""
+    expiry, _, rest = text.partition("\n")
+    codes = dict(line.rpartition(" ")[::2] for line in rest.splitlines())
+    try:
+        verdict = Fault[codes[f"{interface} {subnet}"]]
+        return verdict if now < float(expiry) else Fault.GATEWAY_UNWATCHED
+    except (KeyError, ValueError):
+        return Fault.GATEWAY_NOT_SET_UP

@@ -1,0 +1,295 @@
+"""What wesher-owner and `wesher rpc` say to each other: one request on standard input, and one answer on the output.
+
+    wesher-rpc/1 KIND JSON
+
+KIND is the name of a class below. Other lines are ignored, because a login shell may print a greeting. So are unknown
+fields, so a later version can add some; it changes the number only if an earlier one would misunderstand a request.
+
+A node may be hostile, so each field of an answer has a type that checks it (parsing/bounded_json.py).
+"""
+
+import json
+import re
+from dataclasses import dataclass
+from functools import partial
+from typing import Annotated, Any, Final
+
+from privhelper.addressing import Network
+from wesher.common.access.ingress import Ingress
+from wesher.common.access.policy import parse_rules
+from wesher.common.admission.encoding import parse_public_key
+from wesher.common.config.options import parse_overlay_net
+from wesher.common.parsing.bounded_json import parse_json, to_json
+from wesher.common.parsing.fields import (
+    Address,
+    MemberName,
+    State,
+    Subnet,
+    Version,
+    make_pattern_validator,
+    read_base64,
+)
+from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wording.text import replace_unprintable
+
+MAX_BYTES: Final = 1 << 23
+"""The facts about a mesh of 4,000 nodes take a quarter of this."""
+
+MAX_ASKED_MEMBERS: Final = 30
+"""The agent asks these all at once, and even the longest names fit into one request to it."""
+
+_PREFIX: Final = b"wesher-rpc/1 "
+
+
+def _check_rules(text: str) -> str:
+    parse_rules(text)
+    return text
+
+
+Key = Annotated[bytes, parse_public_key]
+Text = Annotated[str, replace_unprintable]
+RulesText = Annotated[str, _check_rules]
+Variable = Annotated[str, make_pattern_validator("WESHER_[A-Z_]{1,32}")]
+Values = tuple[tuple[Variable, Text], ...]
+Statement = Annotated[SignedStatement, lambda text: SignedStatement.from_bytes(read_base64(text))]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Refusal:
+    """The answer to any request that has failed."""
+
+    text: Text
+    is_container: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Done:
+    warnings: tuple[Text, ...] = ()
+
+
+# --- What a node knows
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetFacts:
+    with_statements: bool = False
+    with_members: bool = True
+    net: Subnet | None = None  # the overlay net that the host is about to get, for `Facts.ingress`
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Member:
+    """Another node. `signer` is the owner whose certificate or token it shows."""
+
+    name: MemberName
+    state: State
+    address: Address | None = None
+    public_key: Key | None = None
+    version: Version | None = None
+    token: MemberName | None = None  # the pattern of the one that has admitted it
+    token_key: Key | None = None
+    signer: Key | None = None
+    subnets: tuple[Subnet, ...] = ()
+
+    @property
+    def is_go(self) -> bool:
+        return (self.version or "").startswith("go ")
+
+    @property
+    def is_live(self) -> bool:
+        return self.state in ("alive", "suspect")
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether it is in the mesh, or may come back by itself."""
+        return self.state in ("alive", "suspect", "failed")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Applicant:
+    """A node that waits for approval. Anybody with the cluster key can, under any name."""
+
+    name: MemberName
+    public_key: Key
+    gossip_key: Key
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Guest:
+    name: MemberName
+    reach: tuple[Subnet, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Running:
+    """A running node. The fields up to `gossip_key` come from its helper, and the others from its agent."""
+
+    net: Annotated[Network, parse_overlay_net]
+    owners: tuple[Key, ...]
+    unsigned: Text
+    allow: RulesText
+    public_key: Key | None  # None without an owner, like the next
+    gossip_key: Key | None
+    address: Address
+    is_hidden: bool
+    is_approved: bool
+    members: tuple[Member, ...]
+    applicants: tuple[Applicant, ...] = ()
+    statements: tuple[Statement, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """`networks` are those that the host is probably attached to."""
+
+    version: Version
+    name: MemberName
+    is_container: bool = False
+    is_member: bool
+    settings: Values
+    from_file: tuple[Variable, ...] = ()
+    networks: tuple[Subnet, ...] = ()
+    guests: tuple[Guest, ...] = ()
+    ingress: Ingress | None = None
+    running: Running | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetHealth:
+    pass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Health:
+    """The findings of `wesher status --check`. `is_firewalled` means that the host's own firewall keeps other nodes
+    out."""
+
+    problems: tuple[Text, ...]
+    warnings: tuple[Text, ...] = ()
+    is_firewalled: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AskMembers:
+    """Have the node ask up to MAX_ASKED_MEMBERS for their access rules. It passes on its agent's `RulesReports`."""
+
+    names: tuple[MemberName, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Deliver:
+    statements: tuple[Statement, ...]
+
+
+# --- Settings
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetPlan:
+    """`values` are what the mesh file has for this node, and `non_relays` the nodes that it keeps from relaying. The
+    rules may end the connections from the names and addresses in `cut_off`."""
+
+    values: Values
+    non_relays: tuple[MemberName, ...] = ()
+    cut_off: tuple[Text, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """`present` has the value of each setting that would change, or would start or stop coming from the file."""
+
+    present: Values
+    warnings: tuple[Text, ...] = ()
+    digest: Annotated[str, make_pattern_validator("[0-9a-f]{64}")] | None  # None for a container, which can't apply it
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Apply(GetPlan):
+    """The node refuses unless its plan still has this `digest`."""
+
+    digest: Text
+    may_open: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Enrol:
+    """Settings for a node that has no tunnel yet, and so needs no trial. `identity` are its owners, name and so on."""
+
+    values: Values
+    identity: Values
+    may_open: bool = False
+
+
+# --- A new name or address (rpc/identity.py)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckRename:
+    old: MemberName
+    new: MemberName
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Losses:
+    texts: tuple[Text, ...] = ()
+    cuts_connection: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NewIdentity:
+    name: MemberName
+    address: Address | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrepareIdentity(NewIdentity):
+    challenge: Key  # for the `proof` in the answer (key_proof.py)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NewKeys:
+    public_key: Key
+    gossip_key: Key
+    proof: Key
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChangeIdentity(NewIdentity):
+    """With an owner, `statements` revoke the old key, approve the new one, and revoke that, in this order."""
+
+    statements: tuple[Statement, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetIdentity:
+    confirms: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Identity:
+    """`failure` says why the last change since boot was rolled back."""
+
+    name: MemberName
+    address: Address
+    public_key: Key | None
+    failure: Text = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trying:
+    """The node is trying a change, and will be at `address` if it keeps that."""
+
+    address: Address | None = None
+
+
+def encode(message: object) -> bytes:
+    return _PREFIX + f"{type(message).__name__} {json.dumps(to_json(message))}\n".encode("ascii")
+
+
+def decode(output: bytes, *kinds: type) -> Any:
+    """Return the message in `output`, which must be of one of these kinds. Raises ValueError."""
+    ((kind, text),) = re.findall(rb"(?m)^%s(\w+) (.*)$" % _PREFIX, output)
+    parsers = {one.__name__.encode("ascii"): partial(parse_json, kind=one) for one in kinds}
+    if kind not in parsers:
+        raise ValueError("an unexpected message")
+    return parsers[kind](text)

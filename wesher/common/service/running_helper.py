@@ -1,0 +1,242 @@
+"""The settings file, from which root's commands learn about a helper without asking the agent.
+
+An attacker may control the agent, so a command that passes a setting on, or builds a firewall rule from it, reads it
+here instead.
+
+Just before it becomes the helper, the launcher writes its settings to a directory that only root and the helper's user
+can write. The helper then holds a write lock on the file for as long as it lives. Only a process that can write the
+file can take such a lock, and the kernel tells a reader who has it. That exposes a file that has outlived its helper,
+and nobody has to search /proc, where every user chooses what their processes look like.
+
+Network namespaces may share /run and have interfaces of the same name, so the file's name includes the namespace.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import stat
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from glob import glob
+from typing import Annotated, Any, Final
+
+from wesher.common.config.options import OPTIONS_BY_NAME
+from wesher.common.host.files import find_lock_holder, umask, write_file
+from wesher.common.host.release import is_in_container
+from wesher.common.output import messages
+from wesher.common.output.messages import CommandError
+from wesher.common.parsing.bounded_json import parse_json
+from wesher.common.service.instance import Settings
+
+SETTINGS_DIRECTORY: Final = "/run/wesher-priv/settings"
+
+_MAX_FILE_BYTES: Final = 1 << 20
+
+_SERVICE: Final = r"wesher[\w@-]*"
+_KEY: Final = r"[A-Za-z0-9+/]{43}="
+_FORMS: Final = {
+    "service": _SERVICE,
+    "public-key": _KEY,
+    "gossip-key": _KEY,
+    "address": r"[0-9a-f.:]+",
+    "address-range": r"[0-9a-f.:]+/[0-9]+",
+    "interface": r"[^/]+",
+}
+"""The form of the settings that end up unquoted in commands for the user to paste, or in the names of files."""
+
+
+def _require_printable(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("unprintable text")
+    return text
+
+
+_Text = Annotated[str, _require_printable]
+
+
+@dataclass(frozen=True, slots=True)
+class _Content:
+    settings: tuple[tuple[_Text, _Text], ...] = ()
+    hosts_files: tuple[_Text, ...] = ()
+
+    def __post_init__(self) -> None:
+        for name, value in self.settings:
+            if name in _FORMS and value and not re.fullmatch(_FORMS[name], value, re.ASCII):
+                raise ValueError(f"invalid {name}")
+
+
+@dataclass(frozen=True, slots=True)
+class RunningHelper:
+    """`settings` are by option name. `pid` is 0 if the helper is in another PID namespace, such as a container's."""
+
+    pid: int
+    settings: Mapping[str, str]
+
+
+def find_helper(interface: str) -> RunningHelper | None:
+    """Return the helper of `interface`, or None if none is running or its settings file can't be trusted."""
+    content, pid = _read_with_pid(_locate(interface))
+    return None if pid is None else RunningHelper(pid, dict(content.settings))
+
+
+def find_helper_service(interface: str) -> str:
+    """Return the systemd service that runs the helper of `interface`, such as wesher-privhelper@lab, or ""."""
+    helper = find_helper(interface)
+    return "" if helper is None else helper.settings.get("service", "")
+
+
+def find_helper_of_service(service: str) -> RunningHelper | None:
+    """Return the helper that a systemd service such as wesher-privhelper@lab runs, whatever its interface is."""
+    running = (RunningHelper(pid, settings) for settings, pid in _read_files_of(service) if pid is not None)
+    return next(running, None)
+
+
+def list_former_interfaces(service: str) -> list[str]:
+    """Return the interfaces whose last helper was run by this service, and has exited."""
+    return [settings.get("interface", "") for settings, pid in _read_files_of(service) if pid is None]
+
+
+def _read_files_of(service: str) -> Iterator[tuple[dict[str, str], int | None]]:
+    _, at, instance = service.partition("@")
+    for path in glob(f"{SETTINGS_DIRECTORY}{at}{instance}/{_get_namespace_prefix()}*.json"):
+        content, pid = _read_with_pid(path)
+        if ("service", service) in content.settings:
+            yield dict(content.settings), pid
+
+
+def list_hosts_files(interface: str) -> Sequence[str]:
+    """Return the hosts files that helpers of `interface` have managed since boot, even if none is running now."""
+    content, _ = _read_with_pid(_locate(interface))
+    return content.hosts_files
+
+
+def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: str | None) -> None:
+    """Record this process as the helper of `interface`. A failure is only a warning, because the mesh works anyway.
+
+    This leaves an inheritable file descriptor open. The lock survives exec, but not the closing of any descriptor of
+    the file, so call this after `install_fds`.
+    """
+    path = _locate(interface)
+    content = {
+        "settings": [*settings.items(), ("service", parse_service(_read_own_cgroup()))],
+        "hosts_files": sorted({*list_hosts_files(interface), *([hosts_file] if hosts_file else [])}),
+    }
+    try:
+        with umask(0o022):
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+        _remove_files_of_former_namespaces(os.path.dirname(path))
+        write_file(path, json.dumps(content).encode("ascii"), mode=0o644, durable=False, locked=True)
+    except OSError as error:
+        messages.warn(
+            f"cannot write to {os.path.dirname(path)}: {error.strerror}; commands such as `wesher invite` will take "
+            "the helper's settings from their own environment"
+        )
+
+
+def parse_service(cgroup: str) -> str:
+    """Return the wesher service that the text of /proc/self/cgroup names, or ""."""
+    found = re.search(rf"/({_SERVICE})\.service$", cgroup, re.MULTILINE | re.ASCII)
+    return "" if found is None else found[1]
+
+
+def _read_own_cgroup() -> str:
+    with suppress(OSError), open("/proc/self/cgroup", encoding="utf-8", errors="replace") as file:
+        return file.read()
+    return ""
+
+
+def locate_directory(interface: str) -> str:
+    """The helper of wesher@NAME has a directory that no other can write."""
+    own = f"{SETTINGS_DIRECTORY}@{interface}"
+    return own if os.path.isdir(own) else SETTINGS_DIRECTORY
+
+
+def _locate(interface: str) -> str:
+    return f"{locate_directory(interface)}/{_get_namespace_prefix()}{interface}.json"
+
+
+def _get_namespace_prefix() -> str:
+    return f"net{os.stat('/proc/self/ns/net').st_ino}-"
+
+
+def _remove_files_of_former_namespaces(directory: str) -> None:
+    """Remove other namespaces' unlocked files. A restarted container gets a new namespace, but keeps its volume."""
+    for name in os.listdir(directory):
+        path = f"{directory}/{name}"
+        if name.endswith(".json") and not name.startswith(_get_namespace_prefix()) and _read_with_pid(path)[1] is None:
+            with suppress(FileNotFoundError):
+                os.unlink(path)
+
+
+def _read_with_pid(path: str) -> tuple[_Content, int | None]:
+    """Return the content and its helper's pid, which is None once the helper has exited. A file that is missing or
+    malformed, or that someone else could have written, counts as empty and stale."""
+    try:
+        with open(_open_trusted(path), "rb") as file:
+            return parse_json(file.read(_MAX_FILE_BYTES), _Content), find_lock_holder(file.fileno())
+    except (OSError, ValueError):
+        return _Content(), None
+
+
+def _open_trusted(path: str) -> int:
+    """Open the file. Raises OSError, including when its directory isn't reserved for root or a helper.
+
+    Only root can create /run/wesher-priv, so whoever owns it or a directory in it was chosen by root. The exception is
+    a container's volume, which everyone can write, unless this is the agent's container and mounts it read-only.
+    """
+    directory, name = os.path.split(path)
+    volume = os.path.dirname(directory)
+    is_shared = _can_others_write(os.stat(volume))
+    if is_shared and is_in_container():
+        is_shared = not os.statvfs(volume).f_flag & os.ST_RDONLY
+    directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        info = os.fstat(directory_fd)
+        if _can_others_write(info) or (is_shared and info.st_uid not in (0, os.geteuid())):
+            raise PermissionError(directory)
+        return os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory_fd)
+    finally:
+        os.close(directory_fd)
+
+
+def _can_others_write(info: os.stat_result) -> bool:
+    return bool(info.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+
+
+class ConfiguredSettings:
+    """The settings of the daemon on `interface`. If no helper has published any, for example because this container
+    lacks its volume, they come from the environment."""
+
+    def __init__(self, interface: str) -> None:
+        helper = find_helper(interface)
+        self._is_running = helper is not None
+        self._settings = dict(_read_with_pid(_locate(interface))[0].settings) if helper is None else helper.settings
+
+    def find(self, name: str) -> str | None:
+        """Return a setting as text, or None unless a running helper has published it."""
+        return self.recall(name) if self._is_running else None
+
+    def recall(self, name: str) -> str | None:
+        """Like `find`, even if the helper has exited. An agent can end its helper and go on answering, and must not
+        gain the defaults by that."""
+        return self._settings.get(name)
+
+    def get_text(self, name: str) -> str:
+        """Return an option as text: the last helper's value, or else the environment's, or else the default."""
+        if (published := self.recall(name)) is not None:
+            return published
+        return Settings(os.environ).get_text(name)
+
+    def get(self, name: str, reported: object) -> Any:
+        """Return the parsed option. Raises CommandError if it differs from the value that the agent has `reported`."""
+        option, text = OPTIONS_BY_NAME[name], self.get_text(name)
+        value = option.parse(text) if text else ""
+        if value != reported:
+            raise CommandError(
+                f"the daemon's --{name} differs from the value that this command found ({value or 'none'}); use sudo, "
+                f"or set {option.env_var} to the daemon's value"
+            )
+        return value

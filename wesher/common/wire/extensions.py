@@ -1,0 +1,512 @@
+"""Extension messages: wesher's own messages, sent where memberlist leaves room for applications.
+
+They travel in user messages and in a push/pull's user state, which the Go wesher ignores. Integers are big-endian:
+
+    payload             "wesher" | version 1 | message …           a user message has one, a user state any number
+    message             kind u8 | length of the body u16 | body
+    forget              kind 1: incarnation u32 | name             forget `name`, unless its incarnation is higher
+    cluster key         kind 2: epoch u32 | grace u32 | phase u8 | 32 bytes of key
+    handshake request   kind 3: empty                              send the handshakes of your tunnels in the answer
+    handshake report    kind 4: (age u32 | length u8 | name) …     for each tunnel of the sender: the seconds since its
+                                                                   last handshake, and its peer. 0xffffffff: none yet
+    statements          kind 5: (length u8 | signature, 64 bytes |  what owners have signed (admission/statements.py)
+                                statement) …
+    certificate digest  kind 6: 32 bytes                           a hash of the sender's certificates and tokens
+    member digest       kind 7: 32 bytes                           a hash of the sender's members, in place of the list
+    tunnel request      kind 9: name                               report in the answer how you reach the member `name`
+    tunnel report       kind 10: age u32 | received u64 | sent u64 | missed pings u8 | TCP u8 | source |
+                                 count u8 | (first port u16 | last port u16) … | refusal
+                                                                   the tunnel to that member, as `TunnelReport` explains
+                                                                   TCP: 0 closed, 1 open, 2 unknown
+                                                                   source: an address; zeros: none
+                                                                   count: of port ranges; 255: nothing is filtered
+                                                                   refusal: the remaining bytes, ASCII
+    address request     kind 11: 16 bytes | name                   the address that the sender `name` dialled; asks the
+                                                                   receiver to call it back at its source address
+    address report      kind 12: 16 bytes | u8                     that source address, and the result of calling back:
+                                                                   1 reached, 2 refused, 0 otherwise
+    access request      kind 13: 16 bytes | name                   a tunnel request, whose report has the ports that are
+                                                                   open at this address in a subnet
+    rules request       kind 14: name                              if you are `name`, report your access rules
+    rules report        kind 15: 32 bytes | u8 | 32 bytes …        their digest (access/rules.py), 1 if they leave
+                                                                   every port open and else 0, and the sender's owners
+
+A node with more than MAX_HANDSHAKES tunnels sends several reports. Addresses are 16 bytes, with IPv4 in mapped form.
+
+Only a mesh with an owner uses kinds 5, 6, 14 and 15. docs/internals/compatibility.md has all kinds that are taken.
+
+An unknown kind comes from a later version, and becomes an UnknownExtension rather than an error. All other checks are
+strict, because only wesher writes this format. A payload that does not begin with "wesher" belongs to another
+application.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from ipaddress import IPv4Address, IPv6Address
+from typing import Final
+
+from wesher.common.wire.errors import Reason, WireError
+from wesher.common.wire.limits import (
+    DIGEST_SIZE,
+    MAX_EXTENSION_MESSAGES,
+    MAX_HANDSHAKES,
+    MAX_NAME_BYTES,
+    MAX_OWNERS,
+    MAX_STATEMENTS,
+    SIGNATURE_SIZE,
+)
+
+MAGIC: Final = b"wesher"
+_VERSION: Final = 1
+_FORGET: Final = 1
+_KEY: Final = 2
+_HANDSHAKE_REQUEST: Final = 3
+_HANDSHAKE_REPORT: Final = 4
+_STATEMENTS: Final = 5
+_CERTIFICATE_DIGEST: Final = 6
+_MEMBER_DIGEST: Final = 7
+_TUNNEL_REQUEST: Final = 9
+_TUNNEL_REPORT: Final = 10
+_ADDRESS_REQUEST: Final = 11
+_ADDRESS_REPORT: Final = 12
+_ACCESS_REQUEST: Final = 13
+_RULES_REQUEST: Final = 14
+_RULES_REPORT: Final = 15
+_HEADER: Final = struct.Struct(">BH")
+_INCARNATION: Final = struct.Struct(">I")
+_KEY_RECORD: Final = struct.Struct(">IIB32s")
+_HANDSHAKE: Final = struct.Struct(">IB")
+_NO_HANDSHAKE: Final = 0xFFFF_FFFF
+_TUNNEL: Final = struct.Struct(">IQQBB16sB")
+_PORT_RANGE: Final = struct.Struct(">HH")
+_UNFILTERED: Final = 0xFF  # in place of the number of port ranges
+_TCP_RESULTS: Final = (False, True, None)
+_ADDRESS_REPORT_BODY: Final = struct.Struct(">16sB")
+_RULES: Final = struct.Struct(">32sB")
+_OWNER: Final = struct.Struct("32s")
+MAX_REFUSAL_BYTES: Final = 100  # bytes of the fault that explains why a member has no tunnel
+
+
+@dataclass(frozen=True, slots=True)
+class ForgetMessage:
+    """An operator's request to all nodes to forget the member `node` (`wesher forget`). It applies as soon as the
+    member is dead or has left, unless the member's incarnation is higher than `incarnation` (u32). The name has 1 to
+    255 bytes. Bytes that are not UTF-8 are surrogates."""
+
+    node: str
+    incarnation: int
+
+
+class KeyPhase(IntEnum):
+    """The progress of a new cluster key in the mesh (`wesher key rotate`). It never goes back."""
+
+    INSTALLED = 1  # nodes decrypt with this key; all should have it before any node encrypts with it
+    USED = 2  # nodes encrypt with this key, unless there is a used key with a higher epoch
+
+
+@dataclass(frozen=True, slots=True)
+class KeyRecord:
+    """A cluster key of 32 bytes, and its progress. Members pass these records on, so that all get a new key."""
+
+    key: bytes = field(repr=False)  # a repr ends up in logs
+    epoch: int  # when the key was made, in seconds since 2020 (u32)
+    grace: int  # how long the keys that it replaces are kept, in seconds (u32)
+    phase: KeyPhase
+
+
+@dataclass(frozen=True, slots=True)
+class SignedStatement:
+    """A statement of 1 to 255 bytes (admission/statements.py), and an owner's signature of 64 bytes. Other sizes raise
+    ValueError. Nothing here checks the signature."""
+
+    statement: bytes
+    signature: bytes
+
+    def __post_init__(self) -> None:
+        if len(self.signature) != SIGNATURE_SIZE or not 1 <= len(self.statement) <= 0xFF:
+            raise ValueError("a signature has 64 bytes, and a statement has 1 to 255")
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> SignedStatement:
+        """The inverse of `__bytes__`. Raise ValueError if the size is wrong."""
+        return cls(data[SIGNATURE_SIZE:], data[:SIGNATURE_SIZE])
+
+    def __bytes__(self) -> bytes:
+        """Return the signature followed by the statement."""
+        return self.signature + self.statement
+
+
+Chain = tuple[SignedStatement, ...]
+"""A node's certificate, followed by the token that has signed it, if any."""
+
+
+@dataclass(frozen=True, slots=True)
+class StatementList:
+    """Statements that members pass on."""
+
+    statements: tuple[SignedStatement, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class CertificateDigest:
+    """A hash of DIGEST_SIZE bytes. A node whose own hash differs sends its certificates in the answer."""
+
+    digest: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class MemberDigest:
+    """A hash of DIGEST_SIZE bytes, which marks a brief push/pull (streams/push_pull.py)."""
+
+    digest: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class HandshakeRequest:
+    """A request for the last WireGuard handshake of each tunnel of the receiver (`wesher graph`)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Handshake:
+    """The last WireGuard handshake of the sender's tunnel to `peer`."""
+
+    peer: str  # 1 to 255 bytes; those that are not UTF-8 are surrogates
+    age: int | None  # seconds since the handshake, below 0xffffffff; None if there was no handshake yet
+
+
+@dataclass(frozen=True, slots=True)
+class HandshakeReport:
+    """The handshakes of at most MAX_HANDSHAKES of the sender's tunnels; empty if it has none."""
+
+    handshakes: tuple[Handshake, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class TunnelRequest:
+    """A request for a TunnelReport about the receiver's tunnel to the member `peer` (`wesher why`)."""
+
+    peer: str  # 1 to 255 bytes; those that are not UTF-8 are surrogates
+    destination: IPv4Address | IPv6Address | None = None  # what `open_ports` is about, if not the receiver itself
+
+
+@dataclass(frozen=True, slots=True)
+class TunnelReport:
+    """How the sender reaches one member.
+
+    handshake_age    seconds since the last handshake, or None
+    rx_bytes         bytes that came through the tunnel, u64
+    tx_bytes         bytes that were sent into the tunnel, u64
+    missed_pings     pings in a row that the member has not answered over UDP, at most 255
+    is_tcp_open      whether the member's gossip port has just accepted a connection; None if that is unknown
+    source_ip        the address from which the tunnel's packets come, if that is not the advertised one; 127.0.0.1
+                     if they come over TCP
+    refusal          the reason why the member has no tunnel, as `Fault.encode` writes it, or an empty string
+    open_ports       the ranges of ports that the sender's --allow opens to the member; None if it may send anything
+    """
+
+    handshake_age: int | None = None
+    rx_bytes: int = 0
+    tx_bytes: int = 0
+    missed_pings: int = 0
+    is_tcp_open: bool | None = None
+    source_ip: IPv4Address | IPv6Address | None = None
+    refusal: str = ""
+    open_ports: tuple[tuple[int, int], ...] | None = None  # fewer than 255
+
+
+@dataclass(frozen=True, slots=True)
+class AddressRequest:
+    """A request for an AddressReport. The sender `name` has reached the receiver at `dialled`. The receiver adds
+    `source`, the address from which the request came."""
+
+    dialled: IPv4Address | IPv6Address
+    name: str  # 1 to 255 bytes; those that are not UTF-8 are surrogates
+    source: IPv4Address | IPv6Address | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AddressReport:
+    """The address from which a request came, and whether the sender of the report reaches the other node there.
+    If not, `is_refused` tells a refused connection from an ignored one."""
+
+    source: IPv4Address | IPv6Address
+    is_reached: bool
+    is_refused: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RulesRequest:
+    """A request for a RulesReport from the member `name`, and not from whoever has taken over its address."""
+
+    name: str  # 1 to 255 bytes; those that are not UTF-8 are surrogates
+
+
+@dataclass(frozen=True, slots=True)
+class RulesReport:
+    """What the sender's helper enforces, for wesher-owner. The `owners` decide whom a name in a rule stands for."""
+
+    digest: bytes
+    is_wide_open: bool
+    owners: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class UnknownExtension:
+    """An extension message of a later version, with its kind (u8) and its body."""
+
+    kind: int
+    body: bytes = field(repr=False)  # may contain a cluster key
+
+
+ExtensionMessage = (
+    ForgetMessage
+    | KeyRecord
+    | StatementList
+    | CertificateDigest
+    | MemberDigest
+    | HandshakeRequest
+    | HandshakeReport
+    | TunnelRequest
+    | TunnelReport
+    | AddressRequest
+    | AddressReport
+    | RulesRequest
+    | RulesReport
+    | UnknownExtension
+)
+
+
+def is_extension_payload(data: bytes) -> bool:
+    """Return whether `data` starts with wesher's magic bytes, rather than belonging to another application."""
+    return data.startswith(MAGIC)
+
+
+def encode_extensions(messages: Iterable[ExtensionMessage]) -> bytes:
+    """Return the payload for `messages`, or b"" for none. Receivers refuse more than MAX_EXTENSION_MESSAGES."""
+    parts = [_encode(message) for message in messages]
+    return b"".join([MAGIC, bytes([_VERSION]), *parts]) if parts else b""
+
+
+def decode_extensions(data: bytes, max_count: int = MAX_EXTENSION_MESSAGES) -> tuple[ExtensionMessage, ...]:
+    """Return the messages in a payload. Raise WireError if it is bad, or belongs to another application."""
+    if not is_extension_payload(data):
+        raise WireError(Reason.UNSUPPORTED_TYPE, "no extension message of wesher")
+    begins = len(MAGIC) + 1
+    if data[len(MAGIC) : begins] != bytes([_VERSION]):
+        raise WireError(Reason.UNSUPPORTED_TYPE, "extension messages of another version")
+    parts = _split(data[begins:], _HEADER, max_count)
+    messages = tuple(_decode(kind, body) for kind, body in parts)
+    if not messages:
+        raise WireError(Reason.EMPTY, "no extension message")
+    return messages
+
+
+def make_statement_lists(statements: Sequence[SignedStatement]) -> list[StatementList]:
+    """Split `statements` into messages of at most MAX_STATEMENTS."""
+    begins = range(0, len(statements), MAX_STATEMENTS)
+    return [StatementList(tuple(statements[begin : begin + MAX_STATEMENTS])) for begin in begins]
+
+
+def encode_statements(statements: Iterable[SignedStatement]) -> bytes:
+    return b"".join(bytes([len(signed.statement)]) + bytes(signed) for signed in statements)
+
+
+def _split(data: bytes, header: struct.Struct, max_parts: int) -> Iterator[tuple[int, bytes]]:
+    """Yield (number, body) for each part of `data`, whose `header` holds a number and the body's length. Raise
+    WireError if a part is truncated, or there are more than `max_parts`."""
+    at = count = 0
+    while at < len(data):
+        if count == max_parts:
+            raise WireError(Reason.TOO_MANY, f"more than {max_parts} parts")
+        begins = at + header.size
+        if begins > len(data):
+            raise WireError(Reason.TRUNCATED, "a header ends early")
+        number, size = header.unpack_from(data, at)
+        at, count = begins + size, count + 1
+        if at > len(data):
+            raise WireError(Reason.TRUNCATED, "a part ends early")
+        yield number, data[begins:at]
+
+
+def _encode(message: ExtensionMessage) -> bytes:
+    match message:
+        case ForgetMessage(node, incarnation):
+            kind, body = _FORGET, _INCARNATION.pack(incarnation) + _encode_name(node)
+        case KeyRecord(key, epoch, grace, phase):
+            kind, body = _KEY, _KEY_RECORD.pack(epoch, grace, phase, key)
+        case StatementList(statements):
+            kind, body = _STATEMENTS, encode_statements(statements)
+        case CertificateDigest(body):
+            kind = _CERTIFICATE_DIGEST
+        case MemberDigest(body):
+            kind = _MEMBER_DIGEST
+        case HandshakeRequest():
+            kind, body = _HANDSHAKE_REQUEST, b""
+        case HandshakeReport(tunnels):
+            kind, body = _HANDSHAKE_REPORT, b"".join(map(_encode_handshake, tunnels))
+        case TunnelRequest(peer, IPv4Address() | IPv6Address() as destination):
+            kind, body = _ACCESS_REQUEST, encode_ip(destination) + _encode_name(peer)
+        case TunnelRequest(peer):
+            kind, body = _TUNNEL_REQUEST, _encode_name(peer)
+        case TunnelReport():
+            kind, body = _TUNNEL_REPORT, _encode_tunnel_report(message)
+        case AddressRequest(dialled, name):
+            kind, body = _ADDRESS_REQUEST, encode_ip(dialled) + _encode_name(name)
+        case AddressReport(ip, is_reached, is_refused):
+            kind, body = _ADDRESS_REPORT, _ADDRESS_REPORT_BODY.pack(encode_ip(ip), 2 if is_refused else is_reached)
+        case RulesRequest(name):
+            kind, body = _RULES_REQUEST, _encode_name(name)
+        case RulesReport(digest, is_wide_open, owners):
+            kind, body = _RULES_REPORT, _RULES.pack(digest, is_wide_open) + b"".join(owners)
+        case UnknownExtension(kind, body):
+            pass
+    return _HEADER.pack(kind, len(body)) + body
+
+
+def _encode_handshake(tunnel: Handshake) -> bytes:
+    name = _encode_name(tunnel.peer)
+    return _HANDSHAKE.pack(_encode_age(tunnel.age), len(name)) + name
+
+
+def _encode_tunnel_report(report: TunnelReport) -> bytes:
+    return (
+        _TUNNEL.pack(
+            _encode_age(report.handshake_age),
+            report.rx_bytes,
+            report.tx_bytes,
+            min(report.missed_pings, 0xFF),
+            _TCP_RESULTS.index(report.is_tcp_open),
+            b"" if report.source_ip is None else encode_ip(report.source_ip),
+            _UNFILTERED if report.open_ports is None else len(report.open_ports),
+        )
+        + b"".join(_PORT_RANGE.pack(*ports) for ports in report.open_ports or ())
+        + report.refusal.encode("ascii", "replace")[:MAX_REFUSAL_BYTES]
+    )
+
+
+def _decode(kind: int, body: bytes) -> ExtensionMessage:
+    try:
+        if kind == _FORGET:
+            return ForgetMessage(incarnation=_INCARNATION.unpack_from(body)[0], node=_decode_name(body[4:]))
+        if kind == _KEY:
+            epoch, grace, phase, key = _KEY_RECORD.unpack(body)
+            return KeyRecord(key, epoch, grace, _decode_phase(phase))
+        if kind == _TUNNEL_REPORT:
+            return _decode_tunnel_report(body)
+        if kind == _RULES_REPORT:
+            return _decode_rules_report(body)
+        if kind == _ADDRESS_REPORT:
+            ip, result = _ADDRESS_REPORT_BODY.unpack(body)
+            if result > 2:
+                raise WireError(Reason.MALFORMED, "an address report with an invalid value")
+            return AddressReport(decode_ip(ip), is_reached=result == 1, is_refused=result == 2)
+    except struct.error:
+        raise WireError(Reason.TRUNCATED, f"{len(body)} bytes in an extension message of kind {kind}") from None
+    if kind == _HANDSHAKE_REPORT:
+        tunnels = _split(body, _HANDSHAKE, MAX_HANDSHAKES)
+        return HandshakeReport(tuple(Handshake(_decode_name(name), _decode_age(age)) for age, name in tunnels))
+    if kind == _STATEMENTS:
+        return StatementList(tuple(_split_statements(body)))
+    if kind in (_CERTIFICATE_DIGEST, _MEMBER_DIGEST):
+        if len(body) != DIGEST_SIZE:
+            raise WireError(Reason.MALFORMED, f"a digest of {len(body)} bytes")
+        return CertificateDigest(body) if kind == _CERTIFICATE_DIGEST else MemberDigest(body)
+    if kind == _TUNNEL_REQUEST:
+        return TunnelRequest(_decode_name(body))
+    if kind == _ACCESS_REQUEST:
+        return TunnelRequest(_decode_name(body[16:]), decode_ip(body[:16]))
+    if kind == _ADDRESS_REQUEST:
+        return AddressRequest(decode_ip(body[:16]), _decode_name(body[16:]))
+    if kind == _RULES_REQUEST:
+        return RulesRequest(_decode_name(body))
+    if kind != _HANDSHAKE_REQUEST:
+        return UnknownExtension(kind, body)
+    if body:
+        raise WireError(Reason.MALFORMED, f"a handshake request with a body of {len(body)} bytes")
+    return HandshakeRequest()
+
+
+def _split_statements(body: bytes) -> Iterator[SignedStatement]:
+    at = count = 0
+    while at < len(body):
+        begins, at, count = at + 1, at + 1 + SIGNATURE_SIZE + body[at], count + 1
+        if count > MAX_STATEMENTS:
+            raise WireError(Reason.TOO_MANY, f"more than {MAX_STATEMENTS} statements")
+        if at > len(body):
+            raise WireError(Reason.TRUNCATED, "a statement ends early")
+        yield _decode_signed(body[begins:at])
+
+
+def _decode_signed(data: bytes) -> SignedStatement:
+    try:
+        return SignedStatement.from_bytes(data)
+    except ValueError as error:
+        raise WireError(Reason.MALFORMED, str(error)) from None
+
+
+def _decode_phase(phase: int) -> KeyPhase:
+    try:
+        return KeyPhase(phase)
+    except ValueError:
+        raise WireError(Reason.UNSUPPORTED_TYPE, f"a key's phase {phase}") from None
+
+
+def _decode_tunnel_report(body: bytes) -> TunnelReport:
+    age, received, sent, missed_pings, tcp, source, count = _TUNNEL.unpack_from(body)
+    end = _TUNNEL.size + (0 if count == _UNFILTERED else count * _PORT_RANGE.size)
+    open_ports = tuple(_PORT_RANGE.unpack_from(body, at) for at in range(_TUNNEL.size, end, _PORT_RANGE.size))
+    refusal = body[end:]
+    if len(refusal) > MAX_REFUSAL_BYTES or not all(0x20 <= byte < 0x7F for byte in refusal) or tcp >= len(_TCP_RESULTS):
+        raise WireError(Reason.MALFORMED, "a tunnel report with invalid values")
+    return TunnelReport(
+        _decode_age(age),
+        received,
+        sent,
+        missed_pings,
+        _TCP_RESULTS[tcp],
+        decode_ip(source) if any(source) else None,
+        refusal.decode("ascii"),
+        None if count == _UNFILTERED else open_ports,
+    )
+
+
+def _decode_rules_report(body: bytes) -> RulesReport:
+    digest, flag = _RULES.unpack_from(body)
+    if flag > 1 or len(body) > _RULES.size + MAX_OWNERS * _OWNER.size:
+        raise WireError(Reason.MALFORMED, "a rules report with invalid values")
+    return RulesReport(digest, bool(flag), tuple(key for (key,) in _OWNER.iter_unpack(body[_RULES.size :])))
+
+
+def encode_ip(ip: IPv4Address | IPv6Address) -> bytes:
+    return ip.packed if ip.version == 6 else bytes(10) + b"\xff\xff" + ip.packed
+
+
+def decode_ip(data: bytes) -> IPv4Address | IPv6Address:
+    """Raises WireError unless `data` has 16 bytes."""
+    if len(data) != 16:
+        raise WireError(Reason.TRUNCATED, f"an address of {len(data)} bytes")
+    ip = IPv6Address(data)
+    return ip.ipv4_mapped or ip
+
+
+def _encode_age(age: int | None) -> int:
+    """Return the age as a u32, capped below _NO_HANDSHAKE, which stands for None."""
+    return _NO_HANDSHAKE if age is None else min(age, _NO_HANDSHAKE - 1)
+
+
+def _decode_age(age: int) -> int | None:
+    return None if age == _NO_HANDSHAKE else age
+
+
+def _encode_name(name: str) -> bytes:
+    return name.encode("utf-8", "surrogateescape")
+
+
+def _decode_name(data: bytes) -> str:
+    if not 1 <= len(data) <= MAX_NAME_BYTES:
+        raise WireError(Reason.BAD_NAME, f"a name of {len(data)} bytes")
+    return data.decode("utf-8", "surrogateescape")

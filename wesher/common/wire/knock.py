@@ -1,0 +1,116 @@
+"""What nodes of a mesh with an owner exchange outside envelopes, protected only by the cluster key.
+
+    knock           f1 | the WireGuard key of the node that knocks, 32
+    request         the same, followed by | its gossip key, 32 | its name      a knock that also asks for approval
+    door's answer   f2 | extension messages of kind 5: first the sender's own certificate, then other statements
+
+Anybody with the cluster key can read and forge these, which does no harm because each statement is signed, and a
+request is merely listed. The only other messages that count without an envelope are short, and `decode_short_message`
+and `read_ping` decode them.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+from math import ceil
+from typing import Final, NamedTuple
+
+from wesher.common.wire.codec import decode_packet_message, decode_stream_message
+from wesher.common.wire.errors import Reason, WireError
+from wesher.common.wire.extensions import (
+    Chain,
+    SignedStatement,
+    StatementList,
+    decode_extensions,
+    encode_extensions,
+    make_statement_lists,
+)
+from wesher.common.wire.limits import MAX_SENT_STATEMENTS, MAX_STATEMENTS
+from wesher.common.wire.messages import MessageType, Ping, StreamMessage
+
+MAX_SHORT_MESSAGE_BYTES: Final = 160
+"""Enough for a ping, an ack, an error, and an address request or report, with the longest name that a node can have."""
+
+_PADDED_PING: Final = re.compile(rb"(\0\x83\xa7Ballast)\xda..\0*", re.DOTALL)
+"""The start of a ping that measures the MTU (diagnosis/probes.py). It counts as short, because the padding is cut off
+before decoding. Other long pings aren't decoded at all: nine kilobytes of nested arrays would take milliseconds."""
+
+_KNOCK: Final = re.compile(bytes([MessageType.KNOCK]) + rb"(.{32})(?:(.{32})([!-~]{1,64}))?", re.DOTALL)
+"""The name in a request has to be one that an owner could sign."""
+
+_MAX_ANSWER_MESSAGES: Final = 1 + ceil(MAX_SENT_STATEMENTS / MAX_STATEMENTS)
+
+
+def encode_knock(public_key: bytes) -> bytes:
+    return bytes([MessageType.KNOCK]) + public_key
+
+
+def read_knock(data: bytes) -> bytes | None:
+    """Return the WireGuard key in a knock or a request, or None if `data` is something else."""
+    found = _KNOCK.fullmatch(data)
+    return found[1] if found else None
+
+
+class ApprovalRequest(NamedTuple):
+    """What a node without a certificate says about itself. Nothing proves any of it."""
+
+    name: str
+    public_key: bytes
+    gossip_key: bytes
+
+
+def encode_request(request: ApprovalRequest) -> bytes:
+    return encode_knock(request.public_key) + request.gossip_key + request.name.encode()
+
+
+def read_request(data: bytes) -> ApprovalRequest | None:
+    found = _KNOCK.fullmatch(data)
+    return ApprovalRequest(found[3].decode("ascii"), found[1], found[2]) if found and found[3] else None
+
+
+@dataclass(frozen=True, slots=True)
+class DoorAnswer:
+    """`chain` is the sender's certificate, and is empty if it has none. No signature has been checked."""
+
+    chain: Chain
+    statements: tuple[SignedStatement, ...] = ()
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> DoorAnswer:
+        """Raise WireError unless `data` is a door's answer."""
+        if not is_door_answer(data):
+            raise WireError(Reason.UNSUPPORTED_TYPE, "not the answer to a knock")
+        first, *others = decode_extensions(data[1:], _MAX_ANSWER_MESSAGES)
+        if not isinstance(first, StatementList):
+            raise WireError(Reason.MALFORMED, "the answer to a knock lacks its certificate")
+        lists = (one.statements for one in others if isinstance(one, StatementList))
+        return cls(first.statements, tuple(signed for statements in lists for signed in statements))
+
+    def __bytes__(self) -> bytes:
+        messages = [StatementList(self.chain), *make_statement_lists(self.statements)]
+        return bytes([MessageType.DOOR_ANSWER]) + encode_extensions(messages)
+
+
+def is_door_answer(data: bytes) -> bool:
+    return data[:1] == bytes([MessageType.DOOR_ANSWER])
+
+
+def decode_short_message(data: bytes) -> StreamMessage | None:
+    """Return the stream message in `data`, or None if it is too long, compressed or invalid."""
+    with suppress(WireError):
+        if len(data) <= MAX_SHORT_MESSAGE_BYTES:
+            return decode_stream_message(data)
+    return None
+
+
+def read_ping(data: bytes) -> Ping | None:
+    """Return the ping that is a datagram's whole plaintext, or None if `data` is anything else."""
+    if padded := _PADDED_PING.match(data):
+        data = padded[1] + b"\xc0" + data[padded.end() :]
+    with suppress(WireError):
+        if len(data) <= MAX_SHORT_MESSAGE_BYTES:
+            message = decode_packet_message(data)
+            return message if isinstance(message, Ping) else None
+    return None

@@ -1,0 +1,104 @@
+"""View queries: push/pulls that show which members another node sees, without changing anything.
+
+The request has no entries and the answer is not merged, so an operator can inspect a partition without healing it. An
+extension message in the request can ask for a tunnel report, which a wesher node gets from its helper. Go nodes ignore
+that message.
+
+Before joining, a node sends an address request to ask whether others can connect to it. That answer has no members,
+so in a mesh with an owner it is the only view query that a stranger may send.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from wesher.common.wire.errors import WireError
+from wesher.common.wire.extensions import (
+    AddressReport,
+    AddressRequest,
+    CertificateDigest,
+    ExtensionMessage,
+    Handshake,
+    HandshakeReport,
+    HandshakeRequest,
+    MemberDigest,
+    RulesReport,
+    RulesRequest,
+    TunnelReport,
+    TunnelRequest,
+    decode_extensions,
+    encode_extensions,
+    is_extension_payload,
+)
+from wesher.common.wire.limits import MAX_HANDSHAKES
+from wesher.common.wire.messages import PushPull
+
+ReportRequest = HandshakeRequest | TunnelRequest | RulesRequest | AddressRequest
+"""A request that only the agent can answer."""
+
+HANDSHAKE_REQUEST: Final = HandshakeRequest()
+
+CONNECT_TIMEOUT_S: Final = {HandshakeRequest: 4.0, TunnelRequest: 4.0, RulesRequest: 4.0, AddressRequest: 2.4}
+"""How long a request for a report waits for its connection, in seconds. This is all that a dead member costs, so the
+answer of a live one can be given enough time for a slow link."""
+
+CALLBACK_TIMEOUT_S: Final = 3.6
+"""How long to wait for an AddressRequest's answer once connected. Asking takes one round trip and calling back two,
+which may be 1.2 s each."""
+
+REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, RulesRequest: 1.0, AddressRequest: 2.5}
+"""How long an answer waits for its report, in seconds. The helper needs a few hundredths of a second, but for a tunnel
+report or an address report the agent also has to open a connection.
+"""
+
+
+def make_view_query(request: ReportRequest | None) -> PushPull:
+    """Return the message that asks for the members, and for a report if `request` is given."""
+    return PushPull(False, (), encode_extensions([] if request is None else [request]))
+
+
+def find_report_request(message: PushPull) -> ReportRequest | None:
+    found = (one for one in decode_user_state(message.user_state) if isinstance(one, ReportRequest))
+    return next(found, None)
+
+
+def make_handshake_reports(handshakes: Sequence[Handshake]) -> list[HandshakeReport]:
+    """Split `handshakes` into reports of at most MAX_HANDSHAKES. No tunnels yield one empty report."""
+    begins = range(0, len(handshakes), MAX_HANDSHAKES)
+    return [HandshakeReport(tuple(handshakes[begin : begin + MAX_HANDSHAKES])) for begin in begins] or [
+        HandshakeReport(())
+    ]
+
+
+def read_reports(answer: PushPull) -> tuple[tuple[Handshake, ...] | None, TunnelReport | None]:
+    """Return the handshakes and the tunnel report in an answer. Each is None if the answer has no such report."""
+    messages = decode_user_state(answer.user_state)
+    reports = [message for message in messages if isinstance(message, HandshakeReport)]
+    handshakes = tuple(tunnel for report in reports for tunnel in report.handshakes) if reports else None
+    return handshakes, next((message for message in messages if isinstance(message, TunnelReport)), None)
+
+
+def read_digest(request: PushPull) -> bytes | None:
+    found = (one.digest for one in decode_user_state(request.user_state) if isinstance(one, CertificateDigest))
+    return next(found, None)
+
+
+def read_member_digest(message: PushPull) -> bytes | None:
+    return next((one.digest for one in decode_user_state(message.user_state) if isinstance(one, MemberDigest)), None)
+
+
+def read_address_report(answer: PushPull) -> AddressReport | None:
+    return next((one for one in decode_user_state(answer.user_state) if isinstance(one, AddressReport)), None)
+
+
+def read_rules_report(answer: PushPull) -> RulesReport | None:
+    return next((one for one in decode_user_state(answer.user_state) if isinstance(one, RulesReport)), None)
+
+
+def decode_user_state(state: bytes) -> tuple[ExtensionMessage, ...]:
+    """Return the extension messages in a user state, or an empty tuple if it is foreign or malformed."""
+    try:
+        return decode_extensions(state) if is_extension_payload(state) else ()
+    except WireError:
+        return ()

@@ -1,0 +1,294 @@
+"""What the systemd units do around the daemon: block addresses, restore names, apply changed settings, and clean up.
+
+The first three run at every boot, so this module must stay cheap to import.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from glob import glob
+from typing import Any, Final
+
+from privhelper.hosts import make_banner
+from privhelper.options import Pinned
+from wesher.common.config.options import NODE_NAME_OPTION, OPTIONS_BY_NAME
+from wesher.common.config.start_options import StartOptions, build_pinned
+from wesher.common.host.files import identify_file, umask
+from wesher.common.host.programs import run_program
+from wesher.common.output import messages
+from wesher.common.service.instance import Settings
+from wesher.common.service.running_helper import (
+    find_helper,
+    find_helper_of_service,
+    list_former_interfaces,
+    list_hosts_files,
+)
+from wesher.common.service.systemd import (
+    IGNORE_DEPENDENCIES,
+    NoUnit,
+    Service,
+    describe_misplaced_settings,
+    find_read_only_obstacle,
+    read_command,
+    read_properties,
+    read_service,
+    systemctl,
+)
+from wesher.launcher.directories import remove_names
+from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
+from wesher.launcher.name_removals import count_removal
+from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
+from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
+from wesher.launcher.wireguard.held_names import restore_names
+from wesher.launcher.wireguard.unblocking import unblock_as_root
+
+_UNIT_DIRECTORIES: Final = (
+    "/etc/systemd/system",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+)
+
+_QUIET_S: Final = 0.5
+_MAX_RESTORATIONS: Final = 20  # within the unit's timeout
+
+_HOSTS_LINK: Final = "/etc/systemd/system/basic.target.wants/wesher-hosts.service"
+"""Not in sysinit.target.wants, because the start of any service would then run it again."""
+
+
+def block_known_addresses() -> None:
+    """Block the addresses of known nodes and the accepted subnets, using the settings in the environment."""
+    # A mistake in the settings keeps wesher from starting, which is all the more reason to block whatever we can parse.
+    settings, defaults = Settings(os.environ), StartOptions.from_values({})
+    net = _parse_if_valid("overlay-net", settings.get_explicit("overlay-net"))
+    key_dir = _parse_if_valid("key-dir", settings.get_text("key-dir")) or defaults.key_dir
+    interface = _parse_if_valid("interface", settings.get_text("interface")) or defaults.interface
+    texts = settings.get_text("accept-routes").split(",")
+    routes = [route for text in texts for route in _parse_if_valid("accept-routes", text) or ()]
+    pinned = replace(
+        build_pinned("", defaults),
+        overlay_net=net or defaults.overlay_net,
+        interface=find_former_interface(key_dir, interface) or interface,
+        accept_routes=tuple(route for route in routes if not route.network.overlaps(net or defaults.overlay_net)),
+    )
+    _block_addresses(pinned, key_dir, is_net_known=net is not None)
+
+
+def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
+    """Restart the helper of `unit` if it has failed, its settings have changed or its key was deleted, and tell
+    `report` about each step. If the interface has a new name, also move its files and blocking routes, even if no
+    helper is running. Start wireguard-go if it is needed. Raises UserError."""
+    try:
+        found = read_service(unit)
+        for warning in describe_misplaced_settings(found):
+            messages.warn(warning)
+        if found.helper is None:
+            return
+        words, variables = read_command(found.helper)
+    except NoUnit as error:
+        messages.warn(f"the helper keeps its current settings: {error}")
+        return
+    helper_unit = found.helper["Id"].removesuffix(".service")
+    running = find_helper_of_service(helper_unit)
+    if running is not None and found.settings["NRestarts"]:  # a crash is no time to adopt a new host name
+        variables = {"WESHER_NODE_NAME": running.settings.get("node-name", "")} | variables
+    _update_recorded_name(found.options)
+    wanted = parse_arguments(words, variables)
+    interface = wanted.pinned.interface
+    if running is None:
+        # Don't let the helper try. On a slow host, each of its retries would restart the agent before that has had time
+        # to fail, and the boot would never finish.
+        if obstacle := find_read_only_obstacle(found):
+            raise messages.UserError(str(obstacle))
+        former = find_former_interface(wanted.key_dir, interface)
+        if former and find_helper(former) is None:
+            _migrate_interface_state(former, wanted, found, report)
+        _provide_wireguard(helper_unit, wanted)
+        if found.helper["SubState"] == "auto-restart" and found.helper["Result"] != "success":
+            _run_job("restart", helper_unit)
+    elif not _is_current(running.settings, wanted):
+        report(f"restarting {helper_unit}, because its settings have changed")
+        if running.settings["interface"] == interface:
+            systemctl(IGNORE_DEPENDENCIES, "try-restart", helper_unit)
+        else:
+            systemctl(IGNORE_DEPENDENCIES, "stop", helper_unit)
+            _migrate_interface_state(running.settings["interface"], wanted, found, report)
+            systemctl(IGNORE_DEPENDENCIES, "try-restart", _name_wireguard_go_unit(helper_unit))
+    _remove_abandoned_names(wanted.pinned)
+    _guard_at_boot(helper_unit)
+
+
+def restore_held_names(report: Callable[[str], None]) -> None:
+    """Put the names of every mesh that is blocked at boot back into its hosts file, unless a helper is watching it.
+    systemd misses changes while this runs, so it goes on for as long as the other program does."""
+    for _ in range(_MAX_RESTORATIONS):
+        if not _restore_held_names_once(report):
+            return
+        time.sleep(_QUIET_S)
+
+
+def _restore_held_names_once(report: Callable[[str], None]) -> bool:
+    has_restored = False
+    for link in _list_blocking_links():
+        helper_unit = os.path.basename(link).removesuffix(".service").replace("-block", "-privhelper", 1)
+        running = find_helper_of_service(helper_unit)
+        files = list_hosts_files(running.settings["interface"]) if running else ()
+        if running is not None and running.settings["hosts-file-id"] in map(identify_file, files):
+            continue
+        try:
+            wanted = parse_arguments(*read_command(read_properties(helper_unit)))
+            if wanted.pinned.etc_hosts and restore_names(wanted.pinned, wanted.key_dir):
+                report(f"restored the nodes' names in {wanted.pinned.hosts_file}")
+                count_removal(wanted.pinned.interface)
+                has_restored = True
+        except (FileNotFoundError, SystemExit):  # nothing was recorded, or `parse_arguments` has printed an error
+            continue
+        except (OSError, NoUnit) as error:
+            messages.warn(f"cannot restore the names of {helper_unit}: {error}")
+    return has_restored
+
+
+def stop_guarding_at_boot(helper_unit: str) -> None:
+    """Undo `_guard_at_boot`, and make sure that no names are being restored any more. Raises UserError."""
+    with suppress(FileNotFoundError):
+        os.unlink(_locate_blocking_link(helper_unit))
+    is_last = not _list_blocking_links()
+    if is_last:
+        with suppress(FileNotFoundError):
+            os.unlink(_HOSTS_LINK)
+        with suppress(OSError):  # other units may use it too
+            os.rmdir(os.path.dirname(_HOSTS_LINK))
+    run_program("systemctl", "stop", os.path.basename(_HOSTS_LINK), *(["wesher-hosts.path"] if is_last else []))
+
+
+def _guard_at_boot(helper_unit: str) -> None:
+    """Have the addresses blocked and the names restored at boot until `wesher leave`, even if the service is disabled,
+    because the names stay in the hosts file. A read-only /etc is no reason not to start."""
+    for link in (_locate_blocking_link(helper_unit), _HOSTS_LINK) if "-privhelper" in helper_unit else ():
+        template = re.sub("@.*", "@.service", os.path.basename(link))
+        if units := [path for folder in _UNIT_DIRECTORIES if os.path.exists(path := f"{folder}/{template}")]:
+            with suppress(OSError), umask(0o022):
+                os.makedirs(os.path.dirname(link), mode=0o755, exist_ok=True)
+                os.symlink(units[0], link)
+
+
+def _locate_blocking_link(helper_unit: str) -> str:
+    """Return the link by which every boot runs the blocking unit of a helper such as wesher-privhelper@lab."""
+    return f"/etc/systemd/system/sysinit.target.wants/{helper_unit.replace('-privhelper', '-block', 1)}.service"
+
+
+def _list_blocking_links() -> list[str]:
+    return sorted(glob(_locate_blocking_link("wesher-privhelper*")))
+
+
+def _remove_abandoned_names(pinned: Pinned) -> None:
+    """Remove the names from the hosts files that the helper no longer manages. Nothing would release them there."""
+    for path in dict.fromkeys((*list_hosts_files(pinned.interface), OPTIONS_BY_NAME["hosts-file"].default)):
+        if not pinned.etc_hosts or os.path.realpath(path) != os.path.realpath(pinned.hosts_file):
+            try:
+                remove_names(path, make_banner(pinned.interface))
+            except OSError as error:
+                messages.warn(f"cannot remove the nodes' names from {path}: {error.strerror}; delete those lines")
+
+
+def remove_abandoned_tunnels(helper_unit: str, report: Callable[[str], None]) -> None:
+    """Remove the tunnels that a helper has left for a successor that won't come. Raises UserError."""
+    from wesher.launcher.wireguard.link_setup import disconnect_link  # noqa: PLC0415 - slow
+
+    for interface in list_former_interfaces(helper_unit.removesuffix(".service")):
+        try:
+            if disconnect_link(interface):
+                report(f"removed the tunnels of {interface}, because their access rules end with {helper_unit}")
+        except OSError as error:
+            raise messages.UserError(
+                f"the tunnels of {interface} stay up without access rules: {error.strerror}; "
+                f"run: sudo ip link del dev {interface}"
+            ) from None
+
+
+def _update_recorded_name(settings: Settings) -> None:
+    """Tell the helper, which can't read the state file, whether the node has been approved and under which name."""
+    owners, net, key_dir, interface = (
+        _parse_if_valid(name, settings.get_text(name)) for name in ("owner", "overlay-net", "key-dir", "interface")
+    )
+    if owners and net and key_dir and interface:
+        from wesher.launcher.approved_name import record_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
+
+        configured = settings.variables.get(NODE_NAME_OPTION.env_var, "")
+        record_kept_name(key_dir, interface, settings.state_file, owners, net, configured)
+
+
+def _provide_wireguard(helper_unit: str, wanted: HelperArguments) -> None:
+    """Start wireguard-go if the helper would find no WireGuard. The installer can't settle that, because the host may
+    boot another kernel than it saw. Raises UserError."""
+    with suppress(OSError):
+        socket.if_nametoindex(wanted.pinned.interface)
+        return
+    if wanted.wireguard_mode == "kernel" or try_kernel_wireguard(wanted.wireguard_mode) or are_modules_removed():
+        return  # the helper reports whatever is wrong
+    _run_job("start", _name_wireguard_go_unit(helper_unit))
+
+
+def _name_wireguard_go_unit(helper_unit: str) -> str:
+    return helper_unit.replace("-privhelper", "-wireguard-go", 1)
+
+
+def _run_job(verb: str, unit: str) -> None:
+    """Start or restart a unit that the agent needs, and raise UserError if it fails.
+
+    Each of systemd's retries of the helper restarts the agent (PartOf=), so `systemctl start` would wait forever.
+    JobRunningTimeoutSec= is no substitute: if it expires between the agent's stop and its start, the agent stays down.
+    """
+    try:
+        systemctl(IGNORE_DEPENDENCIES, verb, unit)
+    except messages.UserError:
+        raise messages.UserError(f"{unit}.service cannot start; see: sudo journalctl -u {unit}") from None
+
+
+def _parse_if_valid(name: str, text: str) -> Any:
+    """Return the value of the option `name`, or None if `text` is empty or invalid."""
+    with suppress(ValueError):
+        return OPTIONS_BY_NAME[name].parse(text) if text else None
+    return None
+
+
+def _block_addresses(pinned: Pinned, key_dir: str, *, is_net_known: bool = True) -> None:
+    try:
+        block_at_boot(pinned, key_dir, is_net_known=is_net_known)
+    except OSError as error:
+        raise messages.UserError(f"cannot block the addresses of the mesh: {error.strerror}") from None
+
+
+def _migrate_interface_state(
+    former: str, wanted: HelperArguments, agent: Service, report: Callable[[str], None]
+) -> None:
+    """Carry the files and blocking routes, which are named after the interface, over to its new name. Without its
+    state, the node would found a new mesh."""
+    interface = wanted.pinned.interface
+    report(f"interface {former} is now called {interface}")
+    # The record comes last, because after a power cut it is what shows that the rename is unfinished.
+    files = [(agent.options.get_text("state-dir"), suffix) for suffix in ("json", "json.relay")]
+    files += [(wanted.key_dir, suffix) for suffix in ("key", "name", "revoked", "names", "blocked")]
+    for directory, suffix in files:
+        old, new = f"{directory}/{former}.{suffix}", f"{directory}/{interface}.{suffix}"
+        try:
+            if os.path.lexists(old) and not os.path.lexists(new):
+                os.rename(old, new)
+        except OSError as error:
+            raise messages.UserError(f"cannot rename {old}: {error.strerror}") from None
+    _block_addresses(wanted.pinned, wanted.key_dir)
+    unblock_as_root(former)
+    _block_addresses(wanted.pinned, wanted.key_dir)  # IPv6 has room for only one such route to an address
+
+
+def _is_current(running: Mapping[str, str], wanted: HelperArguments) -> bool:
+    """Return whether the helper runs with the wanted settings and still has its node key. Deleting the key is how an
+    administrator asks for a new one."""
+    is_key_deleted = "key-file" in running and not os.path.lexists(running["key-file"])
+    return running.get("digest") == wanted.digest and not is_key_deleted

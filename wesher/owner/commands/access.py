@@ -1,0 +1,180 @@
+"""`access`: who can reach which ports, by the rules that the nodes really run with."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from ipaddress import ip_network
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Network
+from privhelper.options import AccessRule
+from privhelper.rules import matches_name
+from wesher.common.config.options import NOBODY, is_open_to, join_ports
+from wesher.common.mesh_file.inventory import Inventory, matches
+from wesher.common.mesh_file.parser import ALLOW, SHARED_PORTS
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Facts, Member, Running
+from wesher.common.service.instance import Settings
+from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.commands import census, firewalls
+from wesher.owner.commands.effects import Exposure, describe_sources
+from wesher.owner.commands.members import MemberCheck, Verdict, check_members
+from wesher.owner.local.project import Project, Selection, list_logins
+from wesher.owner.remote.session import read_facts, require_running
+from wesher.owner.remote.ssh import Host
+
+_MAX_NAMES: Final = 400  # in one cell
+
+
+class Permission(NamedTuple):
+    """The fields are those of --json. `rule` is None if the node has no rules."""
+
+    node: str
+    destination: str | None
+    ports: str | None
+    rule: str | None
+    admits: Sequence[str]
+    subnets: Sequence[str]  # that a rule without a destination opens too
+
+    @property
+    def row(self) -> tuple[str, ...]:
+        if self.rule == "none":
+            return self.node, "", "none", "none", "nobody"
+        who = abbreviate_list(self.admits, _MAX_NAMES) or "nobody yet"
+        destination = self.destination or (f"itself, {', '.join(self.subnets)}" if self.subnets else "")
+        return self.node, destination, self.ports or "all", self.rule or "no rules: wide open", who
+
+
+class Target(NamedTuple):
+    """A node, or those of a token that have the same rules. `peers` are the other members."""
+
+    label: str
+    exposure: Exposure
+    addresses: Sequence[Network]
+    peers: Sequence[Member]
+    names: Sequence[str]
+
+
+def access(project: Project, words: Sequence[str], *, as_json: bool) -> None:
+    """Every node is asked, because each only knows its own guests."""
+    file = project.read_trusted()
+    questions = [*map(_split_port, words)] or [("*", None)]
+    selection, inventory = Selection.parse(file.inventory, [word for word, _ in questions]), file.inventory
+    with project.open_session() as session:
+        session.log_in(list_logins(inventory))
+        facts = session.each("reading its state", _read_running_facts)
+        nodes = census.list_running(facts)
+        members = check_members(session, file, nodes, selection)
+        targets = [_make_target(facts[name]) for name in selection.chosen if name in facts]
+        targets += _list_member_targets(members, nodes)
+        found, answers = list[Permission](), list[str]()
+        for target in targets:
+            asked = (
+                port for word, port in questions if any(matches(selection.words[word], one) for one in target.names)
+            )
+            for port in [*dict.fromkeys(asked)] or [None]:
+                permissions = [*_list_permissions(target, facts, inventory, port)]
+                found += [one for one in permissions if one not in found]
+                if port is not None:
+                    answers.append(_answer(target, port, permissions, facts))
+        if as_json:
+            errors = {name: str(error) for name, error in session.failures.items()}
+            rules = [one._asdict() for one in found]
+            terminal.show_json({"rules": rules, "members": members.to_json(), "errors": errors})
+        else:
+            table = terminal.Table(("NODE", "DESTINATION", "PORTS", "RULE", "ADMITS"), [one.row for one in found])
+            terminal.show(*answers, *[""] * bool(answers and found), table, *members.describe())
+        chosen = {name: facts[name] for name in selection.chosen if name in facts}
+        firewalls.quote_closed_ports(file, chosen, with_notes=True)
+        session.require(session.hosts, "rules and guests may be missing")
+        if not words:
+            census.require_all_listed(nodes.values(), inventory)
+
+
+def _split_port(word: str) -> tuple[str, int | None]:
+    name, colon, port = word.partition(":")
+    if colon and not (re.fullmatch("[1-9][0-9]{0,4}", port) and int(port) <= 65535):
+        raise CommandError("write NODE:PORT with a port number from 1 to 65535, such as db1:5432")
+    return name, int(port) if colon else None
+
+
+def _answer(target: Target, port: int, permissions: Sequence[Permission], facts: Mapping[str, Facts]) -> str:
+    """Say who can reach one port. All nodes have the same ports for wesher itself."""
+    subject, own = f"Port {port} of {target.label}", facts.get(target.label)
+    admitted = abbreviate_list([*dict.fromkeys(name for one in permissions for name in one.admits)], _MAX_NAMES)
+    if any(
+        Settings(dict(one.settings)).parse_if_valid(name) == port for one in facts.values() for name in SHARED_PORTS
+    ):
+        return f"{subject} is one of wesher's own, to which no access rule applies."
+    if not admitted:
+        return f"{subject} is closed to all other nodes."
+    if dropping := own and own.ingress and own.ingress.list_dropping(port):
+        return f"{subject} would be open to {admitted}, but its firewall ({dropping[0].name}) closes it for TCP."
+    return f"{subject} is open to {admitted}."
+
+
+def _read_running_facts(host: Host) -> Facts:
+    require_running(facts := read_facts(host, with_statements=True))
+    return facts
+
+
+def _make_target(facts: Facts) -> Target:
+    node = require_running(facts)
+    exposure = Exposure.read({**dict(facts.settings), ALLOW: node.allow})
+    unclaimed = sorted({*node.unsigned.split(",")} - {"", "all", *(one.name.raw for one in node.members)})
+    peers = [*node.members, *(Member(name=Name(name), state="left") for name in unclaimed)]
+    return Target(facts.name.raw, exposure, [ip_network(node.address)], peers, [facts.name.raw])
+
+
+def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> Iterator[Target]:
+    """A digest only reveals a member's rules if they are the file's, or wide open."""
+    groups: dict[str, dict[Exposure, list[Member]]] = {}
+    for one in members.findings:
+        if one.verdict is Verdict.WIDE_OPEN or not (one.silence or "allow" in one.drift):
+            rules = () if "allow" in one.drift else members.file.select_rules(one.member.name.raw)
+            groups.setdefault(one.label, {}).setdefault(Exposure(rules, one.member.subnets), []).append(one.member)
+    # No node lists itself, and there may be only one with a login.
+    everyone = {
+        Name(name): Member(name=Name(name), state="alive", signer=node.owners[0] if node.owners else None)
+        for name, node in nodes.items()
+    }
+    everyone |= {one.name: one for one in census.list_others(nodes.values(), ())}
+    for label, by_exposure in groups.items():
+        for exposure, own in by_exposure.items():
+            peers = [one for one in everyone.values() if [one] != own]
+            text = f"{label} ({abbreviate_list([one.name for one in own], 3)})" if own[0].token else label
+            addresses = [ip_network(one.address) for one in own if one.address]
+            yield Target(text, exposure, addresses, peers, [one.name.raw for one in own])
+
+
+def _list_permissions(
+    target: Target, facts: Mapping[str, Facts], inventory: Inventory, port: int | None
+) -> Iterator[Permission]:
+    """A node that is offline counts, because it has its rights again when it returns. A guest has its own name on the
+    node that serves it, and that node's rights everywhere else. A `port` is one of the node itself."""
+    own_addresses = [None, *(one.network_address for one in target.addresses)]
+    for rule in target.exposure.rules or [AccessRule("*")]:
+        if port and not any(is_open_to(rule, address, port) for address in own_addresses):
+            continue
+        subnets = () if port or rule.destination or rule == NOBODY else target.exposure.subnets
+        reached = [rule.destination] if rule.destination else [*target.addresses, *subnets]
+        admitted = []
+        for peer in (one for one in target.peers if one.state != "revoked" and matches_name(rule.names, one.name.raw)):
+            is_unapproved = inventory.owners and not peer.signer and peer.state != "absent"
+            admitted.append(f"{peer.name}" + (" (not approved)" if is_unapproved else ""))
+            admitted += [f"{name} (guest of {peer.name})" for name in _list_guests(facts.get(peer.name.raw), reached)]
+        own = _list_guests(facts.get(target.label), reached)
+        admitted += [f"{name} (its own guest)" for name in own if matches_name(rule.names, name.raw)]
+        text = (describe_sources(rule, inventory) or "none") if target.exposure.rules else None
+        destination = None if rule.destination is None else str(rule.destination)
+        yield Permission(
+            target.label, destination, join_ports(rule.ports) or None, text, admitted, [*map(str, subnets)]
+        )
+
+
+def _list_guests(facts: Facts | None, networks: Sequence[Network]) -> list[Name]:
+    """Return those of a node's guests that may reach any of the `networks`."""
+    guests = facts.guests if facts else ()
+    return [one.name for one in guests if any(own.overlaps(net) for own in one.reach for net in networks)]

@@ -1,0 +1,162 @@
+"""Say in words what a change of settings opens and closes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple, TypeVar
+
+from privhelper.addressing import Network
+from privhelper.options import AccessRule
+from wesher.common.access import policy
+from wesher.common.access.policy import describe_target, list_gains, parse_rules
+from wesher.common.access.rules import Rules
+from wesher.common.config.changes import Change, list_changes
+from wesher.common.config.options import NOBODY, describe_value
+from wesher.common.mesh_file.inventory import Inventory, matches, suggest
+from wesher.common.mesh_file.parser import ALLOW, SHARED_PORTS
+from wesher.common.output.messages import CommandError
+from wesher.common.service.instance import Settings
+from wesher.common.wording.text import Colour, Span, abbreviate_list, shorten
+from wesher.owner import terminal
+
+WIDE_OPEN: Final = "every node can reach every port"
+
+_MAX_PRESENT_CHARS: Final = 2000  # a node chooses this text
+
+_T = TypeVar("_T")
+
+
+class Exposure(NamedTuple):
+    """A node's access rules, and the subnets that they cover along with it."""
+
+    rules: Rules
+    subnets: Sequence[Network]
+
+    @classmethod
+    def read(cls, settings: Mapping[str, str]) -> Exposure:
+        """Raises ValueError if the rules are invalid."""
+        routes = Settings(settings).parse_if_valid("routes") or ()
+        return cls(parse_rules(settings.get(ALLOW, "")), [one.network for one in routes])
+
+
+class Update(NamedTuple):
+    """What would change on one node."""
+
+    changes: Sequence[Change]
+    old: Exposure
+    new: Exposure
+
+    @classmethod
+    def of(cls, settings: Mapping[str, str], changes: Sequence[Change]) -> Update:
+        """`settings` supply the values that stay. Raises ValueError."""
+        old = {**settings, **{one.option.env_var: one.old for one in changes}}
+        new = {**settings, **{one.option.env_var: one.new for one in changes}}
+        return cls(changes, Exposure.read(old), Exposure.read(new))
+
+    @classmethod
+    def between(cls, old: Mapping[str, str], new: Mapping[str, str]) -> Update:
+        """Both are what a mesh file has for the node."""
+        return cls.of(old, list_changes(old, {**dict.fromkeys(old, ""), **new}))
+
+    @property
+    def turns_filtering_off(self) -> bool:
+        return policy.turns_filtering_off(self.old.rules, self.new.rules)
+
+    def to_json(self, inventory: Inventory, names: Collection[str]) -> dict[str, object]:
+        return {
+            "changes": [{"setting": one.option.name, "old": one.old, "new": one.new} for one in self.changes],
+            "effects": [one.strip() for one in list_effects(self, inventory, names)],
+            "turns_filtering_off": self.turns_filtering_off,
+        }
+
+
+def list_effects(update: Update, inventory: Inventory, names: Collection[str]) -> Iterator[str]:
+    """`names` are those of the nodes in the mesh."""
+    old, new = update.old.rules, update.new.rules
+    kept = [one for one in update.new.subnets if one in update.old.subnets]
+    added = [one for one in update.new.subnets if one not in kept]
+    also = f", also in {', '.join(map(str, kept))}" if kept else ""
+
+    def describe(rule: AccessRule, preposition: str, before: Rules = (NOBODY,)) -> str:
+        sources = ", ".join(_describe_source(one, rule, before, names, inventory) for one in rule.names)
+        return f"{describe_target(rule)} {preposition} {sources}{'' if rule.destination else also}"
+
+    if update.turns_filtering_off:
+        yield f"TURNS FILTERING OFF: {WIDE_OPEN}{also}"
+    elif new and not old:
+        yield "closes every port" if NOBODY in new else "turns filtering on, and accepts only:"
+        yield from (f"  {describe(one, 'from')}" for one in new if one != NOBODY)
+    else:
+        for gain in list_gains(old, new):
+            if gain.destination not in added:  # those follow in full
+                yield f"opens {describe(gain, 'to', old)}"
+        for lost in list_gains(new, old):
+            yield f"no longer allows {describe_target(lost)} from {describe_sources(lost, inventory)}"
+    for subnet in added:
+        rules = policy.restrict_to_subnet(new, subnet)
+        yield f"opens the subnet {subnet}:" if rules else f"advertises the subnet {subnet}, which no rule opens"
+        yield from (f"  {describe(one, 'to')}" for one in rules)
+    for option, before, after in update.changes:
+        if option.name in SHARED_PORTS and (port := after or option.default) != (before or option.default):
+            yield f"opens port {port} to every node, because no rule applies to wesher's own ports"
+
+
+def _describe_source(pattern: str, rule: AccessRule, old: Rules, names: Collection[str], inventory: Inventory) -> str:
+    """Return one of the rule's names or patterns, with the nodes that lacked its rights under the `old` rules."""
+    if not (matching := [name for name in names if matches([pattern], name)]):
+        return f"{pattern} (no node yet{suggest(pattern, [*inventory.nodes, *inventory.groups])})"
+    gaining = abbreviate_list([name for name in matching if not policy.allows_all(old, name, rule)])
+    return f"{pattern} ({gaining or 'no other node yet'})" if pattern.endswith("*") else pattern
+
+
+def describe_sources(rule: AccessRule, inventory: Inventory) -> str:
+    """Return the name of the group that has exactly the rule's names, or else those."""
+    groups = (group for group, members in inventory.groups.items() if {*map(str.lower, members)} == {*rule.names})
+    return next(groups, rule.pattern) if len(rule.names) > 1 else rule.pattern
+
+
+def _describe_value(change: Change, text: str, inventory: Inventory) -> str:
+    if change.option.name != "allow" or not text:
+        return change.describe(text).replace(",", ", ")
+    rules = (rule._replace(pattern=describe_sources(rule, inventory)) for rule in parse_rules(text))
+    return ", ".join(describe_value((rule,)) for rule in rules)
+
+
+def describe_changes(
+    updates: Mapping[str, Update], inventory: Inventory, names: Collection[str]
+) -> list[terminal.Shown]:
+    """Return a table of the settings, and one of their effects. Nodes share a row if they have the same."""
+
+    def list_rows(own: Sequence[Change]) -> Iterator[tuple[str, str, str]]:
+        for one in own:
+            old, new = (_describe_value(one, text, inventory) for text in (one.old, one.new))
+            kept = "the same, but from the file" if one.new else "the same, but no longer from the file"
+            yield one.option.name, shorten(old, _MAX_PRESENT_CHARS), new if one.old != one.new else kept
+
+    rows = _group({name: list_rows(own.changes) for name, own in updates.items()})
+    effects = _group({name: [tuple(list_effects(own, inventory, names))] for name, own in updates.items()})
+    lines = [
+        (nodes if number == 0 else "", Span(text, Colour.WRONG if text.startswith("TURNS") else None))
+        for texts, nodes in effects.items()
+        for number, text in enumerate(texts)
+    ]
+    settings = terminal.Table(("NODES", "SETTING", "NOW", "NEW"), [(nodes, *row) for row, nodes in rows.items()])
+    return [settings, *([""] if lines else []), terminal.Table(("NODES", "EFFECT"), lines)]
+
+
+def _group(items: Mapping[str, Iterable[_T]]) -> dict[_T, str]:
+    names: dict[_T, list[str]] = {}
+    for name, own in items.items():
+        for item in own:
+            names.setdefault(item, []).append(name)
+    return {item: ", ".join(holders) for item, holders in names.items()}
+
+
+def confirm_opening(names: Sequence[str], consented: Collection[str], problem: str, *, yes: bool) -> None:
+    """Raise CommandError unless the user agrees to these nodes having no filter. --yes only means not to ask."""
+    if missing := [name for name in names if name not in consented]:
+        listed, option = ", ".join(missing), " ".join(f"--open {name}" for name in missing)
+        if yes or not terminal.has_terminal():
+            raise CommandError(f"nothing was changed, because {problem} {listed}; if you want that, pass {option}")
+        question = f"Let every node reach every port of {listed}?"
+        terminal.confirm(question, f"WARNING: {problem} {listed}.", no="nothing was changed")

@@ -1,0 +1,251 @@
+"""`plan` and `apply`. Each node gets only its own settings, tries them, and rolls back by itself if they cut it off."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from wesher.common.config.changes import BY_VARIABLE, Change
+from wesher.common.config.mistakes import NAME_PATTERN
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.output.messages import CommandError, ProblemFound
+from wesher.common.rpc.protocol import Apply, Done, Facts, GetPlan, Plan, Running
+from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.commands import census, effects, firewalls
+from wesher.owner.commands.members import MemberCheck, check_members, list_tokens
+from wesher.owner.commands.status import find_deviations, list_drift
+from wesher.owner.commands.tunnels import TunnelWatch, quote_losses
+from wesher.owner.local.project import Project, Selection, list_logins
+from wesher.owner.remote.session import Session
+from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, Unreachable
+from wesher.owner.terminal import noting
+
+NODES_PER_TURN: Final = 8
+
+
+class NodePlan(NamedTuple):
+    request: GetPlan
+    answer: Plan
+    update: effects.Update
+
+
+@dataclass(eq=False)
+class Rollout:
+    session: Session
+    file: MeshFile
+    selection: Selection
+    cut_off: Sequence[str]
+    facts: dict[str, Facts] = field(default_factory=dict)
+    plans: Mapping[str, NodePlan] = field(default_factory=dict)  # of the nodes that differ from the file
+    applied: list[str] = field(default_factory=list)
+    members: MemberCheck = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.members = MemberCheck(self.file)
+
+    @property
+    def nodes(self) -> dict[str, Running]:
+        return census.list_running(self.facts)
+
+    @property
+    def names(self) -> list[str]:
+        return census.list_names(self.nodes.values(), self.file.inventory)
+
+    @property
+    def containers(self) -> list[str]:
+        return [name for name, plan in self.plans.items() if plan.answer.digest is None]
+
+    def plan(self, chosen: Collection[str]) -> None:
+        """Ask the `chosen` nodes what would change. Raises CommandError if an assertion matches no node."""
+        self.facts = self.session.survey(self.selection.logins, with_statements=True)
+        names, tokens = self.names, list_tokens(self.nodes.values(), self.file.inventory)
+        for mistake in self.file.list_idle_assertions([*names, *tokens]):
+            raise CommandError(mistake)
+        # Before any change, because a node that has just restarted may take a member for offline.
+        self.members = check_members(self.session, self.file, self.nodes, self.selection)
+        plain = filter(NAME_PATTERN.fullmatch, names)  # no node may choose what the others have to parse
+        non_relays = tuple(Name(name) for name in plain if not self.file.may_relay(name))
+        plans = self.session.each("planning", lambda host: self._ask_for_plan(host, non_relays), chosen)
+        self.plans = {name: plan for name, plan in plans.items() if plan.update.changes}
+        for doubt in dict.fromkeys(self.file.list_doubts([*names, *tokens])):
+            terminal.warn(doubt)
+        for name, plan in plans.items():
+            terminal.quote(name, plan.answer.warnings)
+        firewalls.quote_closed_ports(self.file, {name: self.facts[name] for name in plans})
+        for name in self.containers:
+            variables = " ".join(f"{one.option.env_var}={one.new}" for one in self.plans[name].update.changes)
+            terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")
+
+    def show_members(self, *, as_json: bool) -> None:
+        (terminal.say if as_json else terminal.show)(*self.members.describe())
+
+    def warn_of_deviations(self) -> list[str]:
+        """Return the nodes that differ from the file in what `apply` can't change."""
+        deviating = []
+        for name in (one for one in self.selection.chosen if one in self.facts and one not in self.session.failures):
+            if (node := self.facts[name].running) is None:
+                terminal.warn(f"wesher is not running on {name}, so only its saved settings were checked")
+                continue
+            texts = [*find_deviations(self.file.inventory, name, node).values()]
+            is_saved = name not in self.plans or name in self.applied
+            if is_saved and "allow" in list_drift(self.file, self.facts[name]):
+                texts.append(f"{name} has saved its access rules, but still runs with others; restart wesher there")
+            for text in texts:
+                terminal.warn(text)
+            deviating += [name] * bool(texts)
+        return deviating
+
+    def conclude(self, path: str) -> None:
+        """Say which nodes match the file. Raises CommandError if it has rules, but no node runs wesher."""
+        if self.file.has_rules and not self.nodes:
+            raise CommandError(
+                "none of these nodes runs wesher, so no rules were seen in force; see: wesher-owner status"
+            )
+        if chosen := self.selection.chosen:
+            terminal.say(f"These nodes match {path}: {abbreviate_list(chosen, 20)}")
+
+    def _ask_for_plan(self, host: Host, non_relays: tuple[Name, ...]) -> NodePlan:
+        """The new values that are shown are those in the file, whatever the node says."""
+        values = self.file.select(host.name)
+        request = GetPlan(values=tuple(values.items()), non_relays=non_relays, cut_off=tuple(self.cut_off))
+        answer = host.ask(request, Plan, TEST_TIMEOUT_S)
+        try:
+            changes = [Change(BY_VARIABLE[one], old, values.get(one, "")) for one, old in dict(answer.present).items()]
+            return NodePlan(request, answer, effects.Update.of(dict(self.facts[host.name].settings), changes))
+        except (KeyError, ValueError):
+            raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
+
+    def describe(self) -> list[terminal.Shown]:
+        updates = {name: plan.update for name, plan in self.plans.items()}
+        return effects.describe_changes(updates, self.file.inventory, self.names)
+
+    def roll_out(self, chosen: Sequence[str], may_open: Collection[str]) -> None:
+        """Change one node first, and then the others in turns. This computer may be the way to them, so it is last.
+        Raises CommandError as soon as a turn fails or breaks a tunnel."""
+        session = self.session
+        here = [name for name in chosen if session.hosts[name].login.is_local]
+        remote = [name for name in chosen if name not in here]
+        turns = [remote[:1], *(remote[at : at + NODES_PER_TURN] for at in range(1, len(remote), NODES_PER_TURN)), here]
+        watch = TunnelWatch.begin(session, session.working)
+
+        def change(host: Host) -> Done:
+            request, answer, _ = self.plans[host.name]
+            digest, opens = answer.digest or "", host.name in may_open
+            order = Apply(
+                values=request.values,
+                non_relays=request.non_relays,
+                cut_off=request.cut_off,
+                digest=digest,
+                may_open=opens,
+            )
+            return host.ask(order, Done, CHANGE_TIMEOUT_S)
+
+        for turn in filter(None, turns):
+            with noting("apply did not finish. A node that has begun keeps its new settings only if they work."):
+                for name, done in session.each("trying its new settings", change, turn).items():
+                    self.applied.append(name)
+                    terminal.quote(name, done.warnings)
+                if lost := [name for name in turn if isinstance(session.failures.get(name), Unreachable)]:
+                    raise CommandError(f"lost the connection to {abbreviate_list(lost)}")
+            session.require(turn, "apply has stopped")
+            if losses := watch.await_recovery():
+                quote_losses(losses)
+                raise CommandError(
+                    f"stopped after changing {abbreviate_list(turn)}; if the new settings are the cause, apply the "
+                    "previous file again"
+                )
+        self.facts |= session.survey(chosen, with_statements=True)
+
+    @contextmanager
+    def reporting(self, *, as_json: bool) -> Iterator[None]:
+        """Print the JSON at the end, even after an error."""
+        try:
+            yield
+        finally:
+            if as_json:
+                nodes = [self._to_json(name, plan) for name, plan in self.plans.items()]
+                errors = {name: str(error) for name, error in self.session.failures.items()}
+                terminal.show_json({"nodes": nodes, "members": self.members.to_json(), "errors": errors})
+
+    def _to_json(self, name: str, plan: NodePlan) -> dict[str, object]:
+        return {
+            "name": name,
+            **plan.update.to_json(self.file.inventory, self.names),
+            "warnings": plan.answer.warnings,
+            "applied": name in self.applied,
+        }
+
+
+def plan(
+    project: Project, words: Sequence[str], cut_off: Sequence[str], waived: Sequence[str], *, as_json: bool
+) -> None:
+    """Show what `apply` would change. Raises ProblemFound if a node differs, or CommandError if that is unknown."""
+    file = project.read_trusted()
+    selection = Selection.parse(file.inventory, words, waived)
+    chosen = selection.chosen
+    with (
+        project.open_session() as session,
+        (rollout := Rollout(session, file, selection, cut_off)).reporting(as_json=as_json),
+    ):
+        session.log_in(selection.logins)
+        rollout.plan(chosen)
+        if not as_json:
+            terminal.show(*rollout.describe())
+        rollout.show_members(as_json=as_json)
+        deviating = rollout.warn_of_deviations()
+        session.require(selection.logins, "the plan is incomplete")
+        if not words:
+            census.require_all_listed(rollout.nodes.values(), file.inventory)
+        rollout.members.require()
+        if rollout.plans or deviating:
+            raise ProblemFound
+        rollout.conclude(project.path)
+
+
+def apply(
+    project: Project,
+    words: Sequence[str],
+    may_open: Sequence[str],
+    cut_off: Sequence[str],
+    waived: Sequence[str],
+    *,
+    yes: bool,
+    as_json: bool,
+) -> None:
+    """Give the nodes their settings from the file. Raises CommandError unless they all match it afterwards."""
+    file = project.read_trusted()
+    selection = Selection.parse(file.inventory, words, waived)
+    chosen = selection.chosen
+    with (
+        project.open_session() as session,
+        (rollout := Rollout(session, file, selection, cut_off)).reporting(as_json=as_json),
+    ):
+        session.log_in(list_logins(file.inventory))  # the others' tunnels are at stake too
+        reached = [name for name in chosen if name in session.working]
+        if missed := [name for name in chosen if name not in reached]:
+            terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
+        rollout.plan(reached)
+        session.require(reached, "nothing was changed")
+        if unlisted := census.list_unlisted(rollout.nodes.values(), file.inventory):
+            terminal.warn(census.describe_unlisted(unlisted))
+        terminal.show_remarks()
+        if changing := [name for name in rollout.plans if name not in rollout.containers]:
+            question = f"Apply this to {abbreviate_list(changing)}?"
+            terminal.confirm(question, *rollout.describe(), is_given=yes, no="nothing was changed")
+            opened = [name for name in changing if rollout.plans[name].update.turns_filtering_off]
+            effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
+            rollout.roll_out(changing, opened)
+        rollout.show_members(as_json=as_json)
+        deviating = rollout.warn_of_deviations()
+        session.require(selection.logins, "not all nodes match the file")
+        if deviating:
+            raise CommandError(
+                f"the settings are applied, but that is not all that differs on {abbreviate_list(deviating)}"
+            )
+        if rollout.containers:
+            raise CommandError(f"recreate the containers of {abbreviate_list(rollout.containers)}, as shown above")
+        rollout.members.require()
+        rollout.conclude(project.path)

@@ -1,0 +1,209 @@
+"""`status`: one view of the fleet."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from dataclasses import asdict, dataclass, replace
+from typing import Final
+
+from wesher.common.access.policy import parse_rules
+from wesher.common.access.rules import is_wide_open
+from wesher.common.config.changes import BY_VARIABLE, list_differences
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.mesh_file.parser import ALLOW, MeshFile
+from wesher.common.output.messages import ProblemFound
+from wesher.common.rpc.protocol import Facts, GetHealth, Health, Member, Running
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.text import SHOWN_NAME, Colour, Span, abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.commands import census
+from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
+from wesher.owner.local.project import Project, Selection
+from wesher.owner.remote.session import require_running
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S
+
+_COLOURS: Final = {"ok": None, "alive": None, "affected": Colour.DOUBTFUL}
+
+
+@dataclass(frozen=True, slots=True)
+class NodeReport:
+    """The fields are those of --json (docs/reference/json.md). None means unknown."""
+
+    name: str
+    state: str
+    login: bool = True
+    address: str | None = None
+    version: str | None = None
+    peers_alive: int | None = None
+    peers: int | None = None
+    rules: int | None = None
+    wide_open: bool | None = None
+    drift: Sequence[str] | None = None
+    problems: Sequence[str] = ()
+    warnings: Sequence[str] = ()
+
+    @property
+    def row(self) -> tuple[object, ...]:
+        state = Span(self.state, _COLOURS.get(self.state, Colour.WRONG))
+        peers = "" if self.peers is None else f"{self.peers_alive}/{self.peers}"
+        rules = Span("wide open", Colour.DOUBTFUL) if self.wide_open else "" if self.rules is None else self.rules
+        drift = Span(f"differs: {', '.join(self.drift)}", Colour.DOUBTFUL) if self.drift else "matches"
+        file = "" if self.drift is None else drift
+        return self.name, state, self.address or "", self.version or "", peers, rules, file
+
+
+def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_json: bool) -> None:
+    """Show the state of each node. Raises ProblemFound if one is unhealthy or differs from the file."""
+    file = project.read_trusted()
+    selection, inventory = Selection.parse(file.inventory, words, waived), file.inventory
+    with project.open_session() as session:
+        session.log_in(selection.logins)
+        facts = session.survey(with_statements=True)
+        nodes = census.list_running(facts)
+        members = check_members(session, file, nodes, selection)
+        health = session.each(
+            "checking its health",
+            lambda host: host.ask(GetHealth(), Health, TEST_TIMEOUT_S),
+            [name for name in selection.chosen if name in nodes],
+        )
+        usual = Counter(frozenset(node.owners) for node in nodes.values()).most_common(1)
+        owners = {*inventory.owner_keys} or {*(usual[0][0] if usual else ())}
+        reports = [
+            NodeReport(name, "no answer", problems=session.failures.pop(name).lines)
+            if name in session.failures
+            else _report_node(file, facts[name], owners, health[name])
+            if name in health
+            else _report_stopped(file, facts[name], nodes)
+            for name in selection.chosen
+        ]
+        session.require(selection.logins, "the status is incomplete")  # those that were only needed to ask a member
+    firewalled = {name for name, one in health.items() if one.is_firewalled}
+    public = {name for name, node in nodes.items() if not node.is_hidden}
+    reports = [_attribute_to_firewalls(one, firewalled, public) for one in reports]
+    unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
+    others = [_report_member(one, is_unlisted=one.member.name in unlisted) for one in members.findings]
+    waiting = sorted({str(one.name) for node in nodes.values() for one in node.applicants})
+    if as_json:
+        listed = [*map(asdict, (*reports, *others))]
+        terminal.show_json({"nodes": listed, "members": members.to_json(), "waiting": waiting})
+    else:
+        headings = "NODE", "STATE", "ADDRESS", "VERSION", "PEERS", "RULES", "FILE"
+        terminal.show(terminal.Table(headings, [one.row for one in reports]), *_describe_members(members))
+        terminal.show(*_describe_waiting(waiting))
+        for report in sorted((*reports, *others), key=lambda one: one.name not in firewalled):
+            terminal.quote(report.name, (*report.problems, *(f"warning: {text}" for text in report.warnings)))
+        for text in (one for name, node in nodes.items() for one in find_deviations(inventory, name, node).values()):
+            terminal.warn(text)
+    has_drift = any(one.drift for one in reports) or any(one.is_failure for one in members.findings)
+    if has_drift or any(one.problems for one in (*reports, *others)):
+        raise ProblemFound
+
+
+def _describe_members(members: MemberCheck) -> list[terminal.Shown]:
+    def list_cells(label: str, own: Sequence[Member]) -> tuple[object, ...]:
+        versions = abbreviate_list(sorted({one.version for one in own if one.version}), 2)
+        if label.endswith("*"):
+            return f"{sum(one.is_live for one in own)} alive", "", versions
+        return own[0].state, own[0].address or "", versions
+
+    return members.describe(("STATE", "ADDRESS", "VERSION"), list_cells)
+
+
+def _describe_waiting(names: Sequence[str]) -> Iterator[str]:
+    """The fingerprints are left out on purpose. One that was copied from here would approve whoever has asked."""
+    if names:
+        yield from ("", f"Waiting for approval: {abbreviate_list(names, 32)}")
+        yield "Anyone with a token can ask, so get the fingerprint from the machine itself, and run:"
+        yield "    wesher-owner approve NAME FINGERPRINT"
+
+
+def list_drift(file: MeshFile, facts: Facts) -> list[str]:
+    """Return the settings that `apply` would change. For the access rules, those in force count."""
+    present = dict(facts.settings) | ({ALLOW: facts.running.allow} if facts.running else {})
+    wanted = {
+        **dict.fromkeys((one for one in facts.from_file if one in BY_VARIABLE), ""),
+        **file.select(facts.name.raw),
+    }
+    return [one.option.name for one in list_differences(present, wanted)]
+
+
+def _report_stopped(file: MeshFile, facts: Facts, nodes: Mapping[str, Running]) -> NodeReport:
+    """Its state is the one that `wesher status` shows on the other nodes."""
+    seen = {one.state for node in nodes.values() for one in node.members if one.name == facts.name}
+    state = "failed" if seen & {"suspect", "failed"} else "left"
+    drift, problems = list_drift(file, facts), ["wesher is not running"]
+    return NodeReport(facts.name.raw, state, version=facts.version, drift=drift, problems=problems)
+
+
+def _report_node(file: MeshFile, facts: Facts, owners: Collection[bytes], health: Health) -> NodeReport:
+    name, node, drift = facts.name.raw, require_running(facts), list_drift(file, facts)
+    deviations, problems = find_deviations(file.inventory, name, node), [*health.problems[: terminal.MAX_REMARKS]]
+    if {*node.owners} != owners and not file.inventory.owners:
+        problems.insert(0, "its owners differ from those of most nodes")
+    expected, rules = [one for one in node.members if one.is_expected], parse_rules(node.allow)
+    return NodeReport(
+        name=name,
+        state="other owners" if {*node.owners} != owners else "problem" if problems else "ok",
+        address=str(node.address),
+        version=facts.version,
+        peers_alive=sum(one.state == "alive" for one in expected),
+        peers=len(expected),
+        rules=sum(bool(rule.pattern) for rule in rules),
+        wide_open=is_wide_open(rules),
+        drift=[*drift, *deviations],
+        problems=problems,
+        warnings=health.warnings[: terminal.MAX_REMARKS],
+    )
+
+
+def _attribute_to_firewalls(report: NodeReport, firewalled: Set[str], public: Set[str]) -> NodeReport:
+    """A node whose firewall has closed still reaches the others, so it is they who see the symptoms. If that is all
+    that this one reports, point to the cause instead."""
+
+    def find_involved(problem: str) -> Set[str]:
+        if problem.startswith((Fault.NO_PUBLIC_MEMBER.cause, Fault.TUNNELS_SILENT.cause)):
+            return public
+        return {*re.findall(SHOWN_NAME, problem.partition(";")[0].replace(": ", " "))}
+
+    named = [firewalled & find_involved(one) for one in report.problems]
+    if report.state != "problem" or report.name in firewalled or not all(named):
+        return report
+    culprits = abbreviate_list(sorted({name for names in named for name in names}))
+    return replace(
+        report, state="affected", problems=[f"its problems all involve {culprits}, so fix the firewall there first"]
+    )
+
+
+def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str, str]:
+    """Return the differences that `apply` never touches, by the name of the setting. No text is the node's choice."""
+    found = {}
+    if differences := [*census.compare_owners({name: node}, inventory)]:
+        found["owner"] = differences[0]
+    if node.owners and not node.is_approved:
+        found["approval"] = f"{name} is not approved, and may have been revoked; check that your file is up to date"
+    if node.unsigned == "all":
+        found["unsigned"] = f"{name} admits anyone with the cluster key; to finish closing it, run: wesher-owner init"
+    if inventory.net not in (None, node.net):
+        found["overlay-net"] = f"{name} has the overlay net {node.net}, and the file has {inventory.net}"
+    if (fixed := inventory.addresses.get(name.lower(), node.address)) != node.address:
+        found["address"] = f"{name} is at {node.address}; to move it, run: wesher-owner address {name} {fixed}"
+    return found
+
+
+def _report_member(finding: Finding, *, is_unlisted: bool) -> NodeReport:
+    problems = [
+        "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
+    ] * is_unlisted
+    member = finding.member
+    return NodeReport(
+        name=str(member.name),
+        state=member.state,
+        login=False,
+        address=None if member.address is None else str(member.address),
+        version=member.version,
+        wide_open=None if finding.silence else finding.verdict is Verdict.WIDE_OPEN,
+        drift=None if finding.silence else finding.drift,
+        problems=problems,
+    )

@@ -1,0 +1,73 @@
+"""Change a setting on all nodes that must change it together, such as their owners.
+
+No node may begin a step before all have finished the previous one, or tunnels would go down. Each procedure looks at
+what the nodes run with, so a repeated run carries on where the last one has stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Running
+from wesher.common.wording.text import abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.commands.adding import GOSSIP_TIMEOUT_S, START_TIMEOUT_S
+from wesher.owner.commands.census import find_gap, quote_unsigned
+from wesher.owner.remote.session import Session, read_running, retry
+from wesher.owner.remote.ssh import Host, InContainer
+
+
+def change_each(session: Session, activity: str, words: Mapping[str, Sequence[str]]) -> None:
+    """Run `wesher set` with each node's words, one node at a time. Raises CommandError."""
+    for name, own in words.items():
+        session.each(activity, partial(Host.run_ok, words=["wesher", "set", *own]), [name])
+        if not isinstance(session.failures.get(name), InContainer):
+            session.require([name], "stopped")
+    if containers := [name for name in words if name in session.failures]:
+        raise CommandError(
+            f"recreate the containers of {abbreviate_list(containers)} with these variables, one node at a time; then "
+            "run the same command again, and it carries on from here"
+        )
+
+
+def survey_all(session: Session, names: Collection[str]) -> dict[str, Running]:
+    """Raises CommandError unless all answer. One may be restarting."""
+
+    def read(host: Host) -> Running:
+        return retry(START_TIMEOUT_S, lambda: read_running(host, with_statements=True))
+
+    nodes = session.each("reading its state", read, names)
+    session.require(names, "stopped")
+    return nodes
+
+
+def await_contact(
+    session: Session, names: Collection[str], signers: Collection[bytes] | None, timeout_s: float | None = None
+) -> str:
+    """Return "" once the nodes see each other as in `find_gap`, or else what is missing."""
+
+    def find() -> str:
+        nodes, silent = session.try_each(read_running, names)
+        return f"wesher is not responding on {abbreviate_list([*silent])}" if silent else find_gap(nodes, signers)
+
+    with terminal.step(abbreviate_list([*names]), "waiting until they see each other"):
+        return retry(GOSSIP_TIMEOUT_S if timeout_s is None else timeout_s, find, lambda gap: not gap)
+
+
+def require_contact(session: Session, names: Collection[str], signers: Collection[bytes]) -> None:
+    """Like `await_contact`, but raise CommandError if a gap remains."""
+    if gap := await_contact(session, names, signers):
+        raise CommandError(f"{gap}; see: wesher-owner status")
+
+
+def check_closed(nodes: Mapping[str, Running]) -> None:
+    """Raise CommandError if a node accepts all unapproved nodes, and quote the names that each one accepts."""
+    for name, node in nodes.items():
+        if node.unsigned == "all":
+            raise CommandError(
+                f"{name} runs with unsigned=all, which admits anyone with the cluster key; if you have already changed "
+                f"that, restart wesher there; otherwise, run: wesher-owner run {name} set --force unsigned="
+            )
+    quote_unsigned(nodes)

@@ -1,0 +1,223 @@
+"""The mesh file on this computer, together with the user's key and what they trust."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+
+from wesher.common.host.files import write_file
+from wesher.common.mesh_file.inventory import (
+    Inventory,
+    Login,
+    check_destination,
+    check_node_name,
+    matches,
+    suggest,
+)
+from wesher.common.mesh_file.parser import MAX_FILE_BYTES, MeshFile, decode_mesh_file, parse_mesh_file
+from wesher.common.output.messages import CommandError
+from wesher.common.wording.text import Name
+from wesher.owner import terminal
+from wesher.owner.local.editor import Edit, Editor, edit_text
+from wesher.owner.local.key import OwnerKey
+from wesher.owner.local.repository import is_in_repository, is_linked_in_repository
+from wesher.owner.local.this_node import find_local_name
+from wesher.owner.local.trust import TrustFile, follow_edit, list_untrusted
+from wesher.owner.remote.session import Session, open_session, uninterrupted
+
+
+@dataclass(frozen=True, slots=True)
+class Project:
+    """The methods raise CommandError or OSError."""
+
+    path: str
+    key: OwnerKey
+    may_create: bool = False
+
+    @property
+    def trust_file(self) -> TrustFile:
+        return TrustFile(f"{self.key.path}.trusted", os.path.abspath(self.path))
+
+    def open_session(self) -> AbstractContextManager[Session]:
+        return open_session(f"{self.key.path}.sudo")
+
+    def refuse_in_repository(self, path: str, fix: str) -> None:
+        """Raise CommandError if a commit to the mesh file's repository could replace `path`."""
+        if is_in_repository(path, self.path):
+            raise CommandError(f"{path} is in the repository of {self.path}, where any commit can replace it; {fix}")
+
+    def read(self, *, check_assertions: bool = True) -> MeshFile:
+        """Return the file, whether or not it is trusted."""
+        return self._parse(self._read_text(), check_assertions=check_assertions)
+
+    def read_trusted(self, edit: Edit | None = None) -> MeshFile:
+        """Return the file, as an `edit` would leave it. Raises CommandError if it is invalid or needs a review."""
+        text = self._read_text()
+        file, trusted = self._parse(text), self.trust_file.read()
+        if not text and self.may_create:  # deleting the file must not turn off the check of signatures
+            trusted = Inventory(publisher=trusted.publisher)
+        if any(list_untrusted(trusted, file.inventory)):
+            is_under_sudo = "SUDO_USER" in os.environ and os.geteuid() == 0
+            sudo = "if you normally run this without sudo, leave it out; otherwise " if is_under_sudo else ""
+            raise CommandError(
+                f"the logins, owners, overlay net or publisher in {self.path} are not the ones that you have reviewed; "
+                f"{sudo}run: wesher-owner trust"
+            )
+        return file if edit is None else self._apply(edit, text, file.inventory)[1]
+
+    def review(self, *, yes: bool) -> None:
+        """Have the user confirm what is new in the file."""
+        trusted = self.trust_file.read()
+        inventory = replace(self, may_create=bool(trusted.publisher)).read().inventory
+        if rows := [*list_untrusted(trusted, inventory)]:
+            caution = "A login gets that node's sudo password and approval, and an owner can admit any machine."
+            terminal.confirm("Trust this?", terminal.Table(("WHAT", "TRUSTED", "NEW"), rows), caution, is_given=yes)
+        self.trust_file.save(inventory)
+        terminal.show(f"You trust the logins and owners in {self.path}.")
+
+    def edit(self, edit: Edit) -> None:
+        """Change the file as it is now, which a `git pull` may have done too, and trust only this change."""
+        text = self._read_text()
+        before = self._parse(text).inventory
+        new_text, file = self._apply(edit, text, before)
+        if new_text == text:
+            return
+        path = os.path.realpath(self.path)
+        with uninterrupted():
+            write_file(path, new_text.encode(), mode=os.stat(path).st_mode & 0o777 if os.path.exists(path) else 0o644)
+            self.trust_file.save(follow_edit(self.trust_file.read() if text else before, before, file.inventory))
+        rest = ", and have your colleagues run: wesher-owner trust" * any(list_untrusted(before, file.inventory))
+        terminal.say(f"updated {self.path}; commit it{rest}")
+
+    def forget_login(self, name: str) -> None:
+        """Stop trusting it, even if the file can't be changed."""
+        trusted = self.trust_file.read()
+        self.trust_file.save(replace(trusted, nodes={one: trusted.nodes[one] for one in trusted.nodes if one != name}))
+
+    def point_out_mentions(self, name: str) -> None:
+        """A later node with this name would inherit whatever the file still grants it."""
+        word = re.compile(rf"""^[^#]*["'+=]{re.escape(name)}["':+]""", re.IGNORECASE)
+        lines = enumerate(self._read_text().split("\n"), start=1)
+        if numbers := [str(number) for number, line in lines if word.match(line) and not re.match(r"\s*ssh\b", line)]:
+            terminal.warn(f"{self.path} still mentions {name} on line {', '.join(numbers)}; change that, and apply it")
+
+    def _apply(self, edit: Edit, text: str, before: Inventory) -> tuple[str, MeshFile]:
+        # A commit could point a link at any empty file, or at that of another mesh.
+        if os.path.islink(self.path) and (not before.nodes or any(list_untrusted(self.trust_file.read(), before))):
+            raise CommandError(f"{self.path} is a link to a file without trusted nodes; name that file with --file")
+        if (new_text := edit_text(text, edit)) is None:
+            raise CommandError(f"this command cannot edit the layout of {self.path}; give each node a plain [section]")
+        return new_text, self._parse(new_text, " after this change")
+
+    def _read_text(self) -> str:
+        if is_linked_in_repository(self.path):  # git would show the reviewers one text, and we would read another
+            raise CommandError(f"{self.path} leads through a link that a commit can change; put the file itself there")
+        try:
+            with open(self.path, "rb") as file:
+                return decode_mesh_file(file.read(MAX_FILE_BYTES + 1))
+        except FileNotFoundError:
+            if self.may_create and not os.path.lexists(self.path):
+                return ""
+            fix = "create it with `wesher-owner init HOST...`, or name another with --file"
+            raise CommandError(f"there is no {self.path}; {fix}") from None
+        except ValueError as error:
+            raise CommandError(f"{self.path}: {error}") from None
+
+    def _parse(self, text: str, when: str = "", *, check_assertions: bool = True) -> MeshFile:
+        try:
+            return parse_mesh_file(text.encode(), check_assertions=check_assertions)
+        except ValueError as error:
+            raise CommandError(f"{self.path}{when}: {error}") from None
+
+
+def list_logins(inventory: Inventory) -> dict[str, Login]:
+    """Return the logins that this computer can use. `local` only stands for it if it is that node, and not a
+    colleague's computer."""
+    logins = inventory.logins.items()
+    return {name: login for name, login in logins if not login.is_personal or name == find_local_name(login.instance)}
+
+
+def select_logins(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
+    """Return the logins for names, patterns and groups, or all if there are no `words`. Raises CommandError."""
+    logins, selected = list_logins(inventory), dict[str, Login]()
+    for word in words or ["*"]:
+        patterns = _expand(inventory, word)
+        found = {name: login for name, login in logins.items() if matches(patterns, name)}
+        if not found:
+            fix = suggest(word, logins) or '; add one to its section, as in ssh = "admin@192.0.2.7"'
+            raise CommandError(f"the mesh file has no login for {word if words else 'any node'}{fix}")
+        selected |= found
+    return selected
+
+
+def _expand(inventory: Inventory, word: str) -> Sequence[str]:
+    try:
+        return inventory.expand(word)
+    except ValueError as error:
+        raise CommandError(str(error)) from None
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The NODES of a command that also covers members without a login. The methods raise CommandError."""
+
+    words: Mapping[str, Sequence[str]]  # with the patterns that each stands for
+    chosen: Sequence[str]  # those with a login
+    logins: Mapping[str, Login]  # theirs, or all if it takes another node to ask a member
+    waived: Sequence[str]  # the patterns of --allow-drift
+
+    @classmethod
+    def parse(cls, inventory: Inventory, words: Sequence[str], waived: Sequence[str] = ()) -> Selection:
+        expanded, logins = {word: _expand(inventory, word) for word in words or ["*"]}, select_logins(inventory, ())
+        chosen = {name: logins[name] for own in expanded.values() for name in logins if matches(own, name)}
+        return cls(expanded, [*chosen], chosen or logins, [one for word in waived for one in _expand(inventory, word)])
+
+    @property
+    def patterns(self) -> list[str]:
+        return [pattern for own in self.words.values() for pattern in own]
+
+    def check(self, known: Collection[str]) -> None:
+        """Raise CommandError for a word that matches none of the `known` names and tokens."""
+        for word, own in self.words.items():
+            if not any(matches(own, name) for name in known):
+                raise CommandError(f"no node matches {word}{suggest(word, (str(Name(name)) for name in known))}")
+
+
+def parse_hosts(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
+    """Return the nodes for words such as `db1`, `admin@db1.example.com`, `local` and `db1=admin@192.0.2.7`. A name is
+    always the user's choice. If a host had a say, it could get the approvals that are meant for another. Raises
+    CommandError for an invalid or repeated host."""
+    hosts: dict[str, Login] = {}
+    for word in words:
+        try:
+            name, login = _parse_host(inventory, word)
+        except ValueError as error:
+            raise CommandError(f"{word!r} is not a HOST: {error}") from None
+        if any(name.lower() == other.lower() or login == known for other, known in hosts.items()):
+            raise CommandError(f"{name} is listed twice")
+        hosts[name] = login
+    return hosts
+
+
+def _parse_host(inventory: Inventory, word: str) -> tuple[str, Login]:
+    name, equals, destination = word.rpartition("=")
+    if not equals and (listed := inventory.find_node(word)) and (login := list_logins(inventory).get(listed)):
+        return listed, login
+    login = Login(check_destination(destination))
+    if not equals:
+        if re.fullmatch(r"[0-9.]+|.*:.*", login.host):
+            raise ValueError(f"a node needs a name; write NAME={word}")
+        name = find_local_name() if login.is_local else login.host.partition(".")[0]
+    name = inventory.find_node(name) or check_node_name(name)
+    return name, (inventory.logins.get(name) or login)._replace(destination=login.destination)
+
+
+def write_logins(hosts: Mapping[str, Login]) -> Edit:
+    def edit(editor: Editor) -> None:
+        for name, login in hosts.items():
+            editor.set_value(name, "ssh", login.destination)
+
+    return edit

@@ -1,0 +1,517 @@
+"""The entry point of `wesher-owner`. The verb always comes first, and the exit statuses extend those of `wesher`."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Callable, Sequence
+from difflib import get_close_matches
+from functools import wraps
+from typing import Any, Final, NoReturn
+
+import click
+
+from privhelper.addressing import Address, Network
+from wesher.common.admission.grants import parse_expiry, parse_pattern
+from wesher.common.config.options import parse_address_range, parse_name_pattern, parse_overlay_addr, parse_overlay_net
+from wesher.common.output.messages import UserError
+from wesher.owner import terminal
+from wesher.owner.commands import access as auditing
+from wesher.owner.commands import adding, comparison, founding, identity, invitations, removal, rollout
+from wesher.owner.commands import owners as ownership
+from wesher.owner.commands import run as running
+from wesher.owner.commands import status as reporting
+from wesher.owner.commands import upgrade as upgrading
+from wesher.owner.commands.releases import is_release_file
+from wesher.owner.local.key import OwnerKey
+from wesher.owner.local.project import Project
+from wesher.owner.remote.session import STOP_SIGNALS
+from wesher.owner.signing.record import OWNER_KEY_IN_HOME
+from wesher.version import VERSION
+
+_HEADINGS: Final = {
+    "Look at the mesh": ("status", "plan", "access"),
+    "Change it": ("apply", "rename", "address", "upgrade", "run"),
+    "Add and remove nodes": ("init", "add", "approve", "invite", "remove", "revoke"),
+    "Work as a team": ("trust", "owners"),
+}
+
+
+class _Group(click.Group):
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] not in self.commands and not args[0].startswith("-") and not ctx.resilient_parsing:
+            similar = get_close_matches(args[0], self.commands, 1)
+            fix = f"did you mean {similar[0]}?" if similar else f"see {ctx.command_path} --help"
+            raise click.UsageError(f"there is no command {args[0]!r}; {fix}")
+        return super().resolve_command(ctx, args)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        headings = _HEADINGS if ctx.parent is None else {"Commands": tuple(self.commands)}
+        for heading, names in headings.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(7), self.commands[name].get_short_help_str(100)) for name in names])
+
+
+def _parsing(parse: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, str | None], Any]:
+    def callback(_ctx: click.Context, _param: click.Parameter, value: str | tuple[str, ...] | None) -> Any:
+        try:
+            if isinstance(value, tuple):
+                return [*map(parse, value)]
+            return None if value is None else parse(value)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+
+    return callback
+
+
+def _complete_node(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """The file only has names that mean nothing to a shell. A message would appear in the middle of the command."""
+    try:
+        inventory = Project(ctx.find_root().params["path"], OwnerKey("")).read().inventory
+    except (UserError, OSError):
+        return []
+    return [name for name in (*inventory.nodes, *inventory.groups) if name.startswith(incomplete) and "*" not in name]
+
+
+_nodes: Final = click.argument("nodes", nargs=-1, shell_complete=_complete_node)
+_node: Final = click.argument("node", shell_complete=_complete_node)
+_yes: Final = click.option("--yes", is_flag=True, help="Do not ask, unless there is a warning about a signature.")
+_json: Final = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+_cut_off: Final = click.option(
+    "--cut-off", multiple=True, metavar="SOURCE", help="Let the rules end open connections from this name or address."
+)
+_open: Final = click.option(
+    "--open",
+    "may_open",
+    metavar="NODE",
+    multiple=True,
+    shell_complete=_complete_node,
+    help="Agree that every node can reach every port of NODE. --yes never implies this.",
+)
+_allow_drift: Final = click.option(
+    "--allow-drift",
+    "waived",
+    metavar="PATTERN",
+    multiple=True,
+    shell_complete=_complete_node,
+    help="Do not fail if these members without a login differ from the file.",
+)
+_at: Final = click.option("--at", metavar="HOST[:PORT]", default="", help="The public address or DNS name of a node.")
+_via: Final = click.option(
+    "--via", metavar="NODE", default="", shell_complete=_complete_node, help="The node that supplies the token."
+)
+
+
+def _pass_choices(command: Callable[..., None]) -> Callable[..., None]:
+    @click.option(
+        "--release",
+        "releases",
+        metavar="FILE",
+        multiple=True,
+        type=click.Path(),
+        help="The release to install where wesher is missing, one for each architecture. Defaults to this computer's.",
+    )
+    @click.option("--installer-from", metavar="NODE", default="", help="Run this node's copy as root there instead.")
+    @_at
+    @_via
+    @_open
+    @_yes
+    @wraps(command)
+    def wrapper(
+        releases: Sequence[str], installer_from: str, at: str, via: str, may_open: Sequence[str], yes: bool, **rest: Any
+    ) -> None:
+        files = [word for word in rest["hosts"] if releases and is_release_file(word)]  # --release wesher-*.run
+        rest["hosts"] = [word for word in rest["hosts"] if word not in files]
+        for word in (one for one in rest["hosts"] if releases and os.path.lexists(one)):  # a commit may have added it
+            raise click.UsageError(f"{word!r} is a file, and not a release; if you mean a host, write NAME=DESTINATION")
+        inviter = invitations.Inviter(via, at)
+        command(choices=adding.Choices((*releases, *files), installer_from, inviter, may_open, yes), **rest)
+
+    return wrapper
+
+
+@click.group(cls=_Group, context_settings={"help_option_names": ["-h", "--help"]})
+@click.option(
+    "-f",
+    "--file",
+    "path",
+    metavar="FILE",
+    type=click.Path(),
+    default="mesh.toml",
+    envvar="WESHER_MESH_FILE",
+    show_default=True,
+    show_envvar=True,
+    help="The mesh file.",
+)
+@click.option(
+    "--key",
+    metavar="FILE",
+    type=click.Path(),
+    envvar="WESHER_OWNER_KEY",
+    show_envvar=True,
+    help="Your owner key. Defaults to ~/.ssh/wesher.d/owner.",
+)
+@click.version_option(VERSION, message="v%(version)s", help="Show the version and exit.")
+@click.pass_context
+def cli(context: click.Context, path: str, key: str | None) -> None:
+    """Manage a wesher mesh from your own computer, over ssh, with one file that you can keep in git.
+
+    NODES are names, patterns such as 'web*', or groups such as @admins, and default to all. A HOST is an ssh
+    destination where you can become root, `local` for this computer, or NAME=DESTINATION.
+    """
+    key_path = os.path.abspath(key.removesuffix(".pub")) if key else os.path.expanduser(f"~/{OWNER_KEY_IN_HOME}")
+    project = context.obj = Project(path, OwnerKey(key_path))
+    for suffix in ("", ".pub", ".trusted", ".signed", ".sudo") if key else ():
+        project.refuse_in_repository(key_path + suffix, "keep your key, and the files next to it, somewhere else")
+
+
+@cli.command()
+@_nodes
+@_allow_drift
+@_json
+@click.pass_obj
+def status(project: Project, nodes: Sequence[str], waived: Sequence[str], as_json: bool) -> None:
+    """Show each node's health, version and drift from the file.
+
+    Members without a login are asked for their access rules through another node, and those that wait for approval are
+    named. Exits with status 4 if a node has a problem, differs from the file, or is missing from it.
+    """
+    reporting.status(project, nodes, waived, as_json=as_json)
+
+
+@cli.command()
+@_nodes
+@click.option(
+    "--against",
+    metavar="OLD",
+    type=click.Path(exists=True, dir_okay=False),
+    help="Compare with this earlier mesh file instead of the nodes.",
+)
+@_cut_off
+@_allow_drift
+@_json
+@click.pass_obj
+def plan(
+    project: Project,
+    nodes: Sequence[str],
+    against: str | None,
+    cut_off: Sequence[str],
+    waived: Sequence[str],
+    as_json: bool,
+) -> None:
+    """Show what apply would change, and what that opens.
+
+    The file and its assertions are checked before any login. Exits with status 4 if anything would change, with 6 if
+    a member without a login differs from the file, and with 1 if a node can't be checked. Needs no owner key.
+
+    With --against, it needs no login or `trust` either, and runs nothing, which makes it safe for a pull request. It
+    then also shows changed owners and logins, and deleted assertions.
+    """
+    if against is None:
+        rollout.plan(project, nodes, cut_off, waived, as_json=as_json)
+    elif nodes or cut_off or waived:
+        raise click.UsageError("--against compares whole files; leave out NODES, --cut-off and --allow-drift")
+    else:
+        comparison.compare(project, against, as_json=as_json)
+
+
+@cli.command()
+@_nodes
+@_json
+@click.pass_obj
+def access(project: Project, nodes: Sequence[str], as_json: bool) -> None:
+    """Show who can reach which ports, by the rules that are in force.
+
+    To ask about one port, write NODE:PORT, as in db1:5432.
+    """
+    auditing.access(project, nodes, as_json=as_json)
+
+
+@cli.command()
+@_nodes
+@_yes
+@_open
+@_cut_off
+@_allow_drift
+@_json
+@click.pass_obj
+def apply(
+    project: Project,
+    nodes: Sequence[str],
+    yes: bool,
+    may_open: Sequence[str],
+    cut_off: Sequence[str],
+    waived: Sequence[str],
+    as_json: bool,
+) -> None:
+    """Give the nodes their settings and access rules from the file.
+
+    One node goes first, and a node that loses a tunnel rolls back by itself, which stops the run. A node's owners,
+    name, address and overlay net never change. Exits with status 6 if a member without a login still differs from the
+    file, and prints its fix. Needs no owner key.
+    """
+    rollout.apply(project, nodes, may_open, cut_off, waived, yes=yes, as_json=as_json)
+
+
+@cli.command()
+@_node
+@click.argument("name")
+@_yes
+@click.pass_obj
+def rename(project: Project, node: str, name: str, yes: bool) -> None:
+    """Rename a node, or leave it as it was if that would cut it off."""
+    identity.change_identity(project, node, name, None, yes=yes)
+
+
+@cli.command()
+@_node
+@click.argument("address", callback=_parsing(parse_overlay_addr))
+@_yes
+@click.pass_obj
+def address(project: Project, node: str, address: Address, yes: bool) -> None:
+    """Give a node a fixed overlay address, which it keeps through a rebuild."""
+    identity.change_identity(project, node, None, address, yes=yes)
+
+
+@cli.command()
+@click.argument("files", nargs=-1, required=True, type=click.Path())
+@click.pass_obj
+def upgrade(project: Project, files: Sequence[str]) -> None:
+    """Upgrade one node at a time, with the relays last.
+
+    Pass one release file for each architecture and format in your mesh. If the mesh file names a publisher, SHA256SUMS
+    and SHA256SUMS.sig must be next to them, and otherwise they must be outside its git repository. A node that fails
+    goes back to its previous release, and the run stops.
+    """
+    upgrading.upgrade(project, files)
+
+
+@cli.command(context_settings={"allow_interspersed_args": False})
+@click.argument("nodes", shell_complete=_complete_node)
+@click.argument("words", nargs=-1, required=True, metavar="COMMAND...")
+@click.pass_obj
+def run(project: Project, nodes: str, words: Sequence[str]) -> None:
+    """Run a wesher command on some nodes, as in: run 'web*,db1' why db2."""
+    sys.exit(running.run(project, nodes.split(","), words))
+
+
+@cli.command()
+@click.argument("hosts", nargs=-1)
+@click.option(
+    "--overlay-net",
+    metavar="ADDR/MASK",
+    callback=_parsing(parse_overlay_net),
+    help="For a new mesh. Defaults to a random /16 in 10.0.0.0/8.",
+)
+@_pass_choices
+@click.pass_obj
+def init(project: Project, hosts: Sequence[str], overlay_net: Network | None, choices: adding.Choices) -> None:
+    """Start a new mesh, or become the owner of a running one.
+
+    This creates your key and the mesh file if you have none. List every node of a running mesh; its tunnels stay up.
+    Hosts that are in no mesh are added as with `add`.
+    """
+    founding.init(project, hosts, overlay_net, choices)
+
+
+@cli.command()
+@click.argument("hosts", nargs=-1, required=True, shell_complete=_complete_node)
+@_pass_choices
+@click.pass_obj
+def add(project: Project, hosts: Sequence[str], choices: adding.Choices) -> None:
+    """Install wesher on new or rebuilt hosts, join them, and approve them.
+
+    Each has its settings, access rules and address from the file before its first tunnel. The key of a node that it
+    replaces is revoked.
+    """
+    adding.add(project, hosts, choices)
+
+
+@cli.command()
+@click.argument("name")
+@click.argument("fingerprint")
+@click.argument("address", required=False, callback=_parsing(parse_overlay_addr))
+@_yes
+@click.pass_obj
+def approve(project: Project, name: str, fingerprint: str, address: Address | None, yes: bool) -> None:
+    """Approve a machine that you can't log in to.
+
+    Its `wesher join` and `wesher status` print the arguments. Take them from the machine itself, or from someone you
+    trust to read them out, because anyone with a token can wait under any name.
+    """
+    invitations.approve(project, name, fingerprint, address, yes=yes)
+
+
+@cli.command()
+@click.option("--for", "prefix", metavar="PREFIX*", callback=_parsing(parse_pattern), help="Admit such names unasked.")
+@click.option(
+    "--range", "addresses", metavar="ADDR/MASK", callback=_parsing(parse_address_range), help="At these addresses."
+)
+@click.option("--expires", metavar="DURATION", callback=_parsing(parse_expiry), help="For this long, such as 90d.")
+@click.option("--list", "is_list", is_flag=True, help="List the tokens from --for that are not revoked.")
+@_at
+@_via
+@_yes
+@click.pass_obj
+def invite(
+    project: Project,
+    prefix: str | None,
+    addresses: Network | None,
+    expires: int | None,
+    is_list: bool,
+    at: str,
+    via: str,
+    yes: bool,
+) -> None:
+    """Print a token for `wesher join`.
+
+    A node that joins with a plain token waits for `approve`. With --for 'web-*', any number of machines with such names
+    admit themselves, until the token expires or you revoke 'web-*'.
+    """
+    if prefix is None and (addresses or expires):
+        raise click.UsageError("--range and --expires belong to a token that admits machines; add --for 'PREFIX*'")
+    if is_list and (prefix or at):
+        raise click.UsageError("--list creates no token; leave out the other options")
+    if is_list:
+        invitations.list_tokens(project)
+    elif prefix is None:
+        invitations.invite(project, invitations.Inviter(via, at))
+    else:
+        invitations.invite_machines(project, invitations.Inviter(via, at), prefix, addresses, expires or 0, yes=yes)
+
+
+@cli.command()
+@_node
+@_yes
+@click.pass_obj
+def remove(project: Project, node: str, yes: bool) -> None:
+    """Retire a node: revoke it, stop it if it answers, and delete its section.
+
+    This logs in to the node, so use `revoke` for a stolen one.
+    """
+    removal.remove(project, node, yes=yes)
+
+
+@cli.command()
+@click.argument("names", nargs=-1, required=True, callback=_parsing(parse_name_pattern), shell_complete=_complete_node)
+@_yes
+@click.pass_obj
+def revoke(project: Project, names: Sequence[str], yes: bool) -> None:
+    """Lock nodes out for good, without logging in to them.
+
+    A NAME can also be a key, or the pattern of a token, such as 'web-*'. The node's login is removed from the file, and
+    its settings stay.
+    """
+    removal.revoke(project, names, yes=yes)
+
+
+@cli.command()
+@_yes
+@click.pass_obj
+def trust(project: Project, yes: bool) -> None:
+    """Review the file's logins, owners, overlay net and publisher.
+
+    You need to do this after a clone, and whenever somebody else has changed them. Otherwise a commit could send a
+    node's password or approval to another machine. No other command's --yes implies it.
+    """
+    project.review(yes=yes)
+
+
+@cli.group(cls=_Group)
+def owners() -> None:
+    """List, add, remove or replace the owners' keys."""
+
+
+@owners.command("list")
+@click.pass_obj
+def list_owners(project: Project) -> None:
+    """Show the owners in the file."""
+    ownership.list_owners(project)
+
+
+@owners.command()
+@click.pass_obj
+def keygen(project: Project) -> None:
+    """Print your public key for `owners add`, and create the key if you have none."""
+    terminal.show_verbatim(project.key.create_if_missing().line)
+
+
+@owners.command("add")
+@click.argument("key")
+@_yes
+@click.pass_obj
+def add_owner(project: Project, key: str, yes: bool) -> None:
+    """Make the holder of this key an owner too. A mesh can have four.
+
+    KEY is the line from their `owners keygen`, in quotes, or a file with that line outside the git repository.
+    """
+    ownership.add_owner(project, key, yes=yes)
+
+
+@owners.command("remove")
+@click.argument("owner")
+@_yes
+@click.option("--cut-off", is_flag=True, help="With --yes, agree that the members that are named may be cut off.")
+@click.pass_obj
+def remove_owner(project: Project, owner: str, yes: bool, cut_off: bool) -> None:
+    """Remove an owner, by their name or fingerprint in `owners list`.
+
+    You sign their revocations again, and their approvals of the nodes that you can log in to. The others are named, so
+    that you can `approve` them first. Their tokens stop working, along with the nodes that these admitted.
+    """
+    ownership.remove_owner(project, owner, yes=yes, cut_off=cut_off)
+
+
+@owners.command("replace")
+@_nodes
+@_yes
+@click.pass_obj
+def replace_owners(project: Project, nodes: Sequence[str], yes: bool) -> None:
+    """Make a new key the only owner, after a loss or a theft.
+
+    You don't need the old key. If you name NODES, all others are locked out, as are those without a login.
+    """
+    ownership.replace_owners(project, nodes, yes=yes)
+
+
+def _interrupt(*_: object) -> NoReturn:
+    """A second signal must not keep the connections from being closed. With SIG_IGN, Python would print a traceback
+    for one that has already arrived."""
+    for number in STOP_SIGNALS:
+        signal.signal(number, lambda *_: None)
+    raise KeyboardInterrupt
+
+
+def run_command(arguments: Sequence[str]) -> int:
+    """Return the exit status, having shown what the nodes have said, and then any error."""
+    failure: BaseException | None = None
+    text, status = "", 0
+    try:
+        status = cli.main(arguments, prog_name="wesher-owner", standalone_mode=False) or 0
+    except getattr(click.exceptions, "NoArgsIsHelpError", ()) as error:  # click 8.1 prints the help itself
+        click.echo(error.format_message(), err=True)
+        status = 2
+    except SystemExit as error:
+        status = int(error.code or 0)
+    except click.ClickException as error:
+        text, status = error.format_message(), error.exit_code
+    except click.Abort as error:
+        failure, text, status = error.__cause__, "interrupted", 130
+    except UserError as error:
+        failure, text, status = error, str(error), error.exit_status
+    except OSError as error:
+        failure, text, status = error, f"{error.filename or 'system error'}: {error.strerror or error}", 1
+    terminal.show_remarks()
+    notes = (line for note in getattr(failure, "__notes__", ()) for line in note.splitlines())
+    terminal.say(*[f"wesher-owner: error: {text}"] * bool(text), *notes)
+    return status
+
+
+def main() -> NoReturn:
+    for number in STOP_SIGNALS:
+        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            signal.signal(number, _interrupt)
+    sys.exit(run_command(sys.argv[1:]))

@@ -1,0 +1,269 @@
+"""One ssh connection for each host, and one for each jump host, however many nodes are behind it.
+
+Left to itself, ssh would log in to a jump host once for every node, which trips rate limits and repeats every question.
+It also wouldn't pass our options on, so the jump host could fake a prompt (F-190). We therefore log in there ourselves.
+Any other ProxyCommand is opaque: it runs as it is, and only gets the terminal if the user allows that.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Final, NamedTuple
+
+from wesher.common.output.messages import CommandError
+from wesher.owner.process import Outcome, Unresponsive, exchange
+from wesher.owner.remote.shell import frame_command, strip_noise
+
+SSH_FAILED: Final = 255
+
+LOGIN_TIMEOUT_S: Final = 120.0
+"""As long as sshd waits by default. Even without the terminal, somebody may have to touch a key."""
+
+PATIENT_CONNECT_TIMEOUT_S: Final = 45
+"""For a jump host, on which many nodes depend, and for an sshd that accepts connections but is slow to greet."""
+
+RATE_LIMIT_S: Final = 32.0
+"""`ufw limit` refuses the sixth connection within 30 s, and counts the refused ones too."""
+
+REFUSED: Final = re.compile("(?i)connection refused")
+
+_JUMP_HOST_PAUSE_S: Final = 7.0  # after a failure, which all nodes behind it share; this stays below that limit
+_PROMPT_TIMEOUT_S: Final = 300.0
+_MAX_LOG_BYTES: Final = 1 << 14
+
+_OPTIONS: Final = (
+    *("-T", "-oClearAllForwardings=yes", "-oRemoteCommand=none", "-oControlMaster=auto"),
+    *("-oServerAliveInterval=15", "-oServerAliveCountMax=12"),
+)
+_PRIVATE_OPTIONS: Final = ("-a", "-x", "-oControlPersist=600")  # outlasts a trial that cuts the connection off
+_NO_QUESTIONS: Final = {"SSH_ASKPASS": "false", "SSH_ASKPASS_REQUIRE": "force"}  # BatchMode doesn't reach a proxy
+
+_HOP: Final = re.compile(r"(?:ssh://)?(?:([^%]+)@)?(?:\[([\w.:]+)\]|([\w.-]+))(?::([0-9]+))?")
+_HOP_OPTIONS: Final = r"((?: -[AaqTx]+| -[46C]| -[ilop] ?[\w~/.@=,+-]+)*)"
+_HOP_COMMAND: Final = re.compile(rf"(?:/usr/bin/)?ssh{_HOP_OPTIONS} (\w[\w.@-]*){_HOP_OPTIONS}")
+_FORWARDING: Final = re.compile(r""" -W ?(['"]?)(?:%h|\[%h\]):%p\1""")
+
+
+class Target(NamedTuple):
+    destination: str
+    options: tuple[str, ...] = ()
+
+
+def find_jump_host(configuration: Mapping[str, str]) -> Target | None:
+    """Return the last hop of a ProxyJump, or of a ProxyCommand that only spells one out."""
+    earlier, _, last = configuration.get("proxyjump", "").replace("%r", configuration.get("user", "")).rpartition(",")
+    if "%" not in earlier and (hop := _HOP.fullmatch(last)):
+        values = {"-l": hop[1], "-p": hop[4], "-oProxyJump=": earlier}
+        return Target(hop[2] or hop[3], tuple(option + value for option, value in values.items() if value))
+    command, forwards = _FORWARDING.subn("", configuration.get("proxycommand", ""))
+    if forwards and (hop := _HOP_COMMAND.fullmatch(command)):
+        return Target(hop[2], (*re.sub(r" -[AaqTx]+(?!\S)", "", hop[1] + hop[3]).split(),))
+    return None
+
+
+class _Failure(NamedTuple):
+    outcome: Outcome
+    until: float
+    had_terminal: bool
+
+
+@dataclass(eq=False)
+class Connection:
+    """The methods raise Unresponsive. All connections of a session share their `directory` and `jump_hosts`."""
+
+    target: Target
+    directory: str
+    jump_hosts: dict[Target, Connection]
+    allows_prompts: bool = False  # in a keyboard-interactive login, a server could fake the prompt for a passphrase
+    has_asked: bool = False  # ssh needs the terminal to log in
+    overrides: Sequence[str] = ()  # options for ssh
+    connect_timeout_s: int = 15  # unless the user's configuration has its own
+    is_borrowed: bool = False  # it is at the user's own ControlPath, and stays open
+    failure: _Failure | None = None  # repeated for a while, instead of trying again
+    _name: str = field(default_factory=lambda: secrets.token_hex(6))  # %C ignores which jump host an address is behind
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    @cached_property
+    def configuration(self) -> Mapping[str, str]:
+        """What `ssh -G` says about the target. Raises Unresponsive, or CommandError if ssh is not installed."""
+        try:
+            listed = exchange([*self._make_command("-G", "-oRemoteCommand=none"), "true"]).output
+        except FileNotFoundError:
+            raise CommandError("ssh is not installed on this computer; install the OpenSSH client") from None
+        except Unresponsive as error:
+            raise Unresponsive(f"cannot read your ssh configuration: {error}") from None
+        return dict(line.partition(" ")[::2] for line in os.fsdecode(listed).splitlines())
+
+    @cached_property
+    def route(self) -> Sequence[Connection]:
+        """This connection, followed by those that it runs through. Raises Unresponsive if they form a loop."""
+        route = [self]
+        while target := find_jump_host(route[-1].configuration):
+            hop = self.jump_hosts.setdefault(target, Connection(target, self.directory, self.jump_hosts))
+            hop.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S
+            if hop in route:
+                raise Unresponsive(f"in your ssh configuration, {target.destination} is its own jump host")
+            if self.allows_prompts:
+                hop.allows_prompts = True
+            route.append(hop)
+        return route
+
+    @property
+    def proxy(self) -> str:
+        return self.configuration.get("proxyjump") or self.configuration.get("proxycommand") or ""
+
+    @property
+    def is_opaque(self) -> bool:
+        return bool(self.proxy) and self._jump_host is None
+
+    @property
+    def may_have_terminal(self) -> bool:
+        return self.allows_prompts or not self.is_opaque
+
+    @property
+    def is_open(self) -> bool:
+        return os.path.exists(self._socket)
+
+    def run(self, words: Sequence[str], data: bytes, timeout_s: float, max_bytes: int) -> Outcome:
+        """Log in if necessary, but without the terminal."""
+        was_open = self.is_open
+        if not was_open and (failed := self._prepare(may_ask=False)):
+            return failed
+        options = [*self._list_options(may_ask=False), "-oLogLevel=ERROR"]
+        if "sessiontype" in self.configuration:  # an old ssh rejects the options that it doesn't list
+            options += ["-oSessionType=default", "-oStdinNull=no", "-oForkAfterAuthentication=no"]
+        command = [*self._make_command(*options), frame_command(words)]
+        done = strip_noise(exchange(command, data, timeout_s, variables=_NO_QUESTIONS, max_bytes=max_bytes))
+        if done.status == SSH_FAILED and not was_open:
+            return self._fail(done.errors, had_terminal=False)
+        return done
+
+    def open(self, *, may_ask: bool) -> Outcome | None:
+        """Log in without running anything, which a jump host may forbid. Return the outcome if that fails."""
+        with self._lock:
+            if self.is_open or (self._is_jump_host and self.borrow()):
+                return None
+            if failed := self._prepare(may_ask=may_ask):
+                return failed
+            self.is_borrowed = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
+            asks = may_ask and self.may_have_terminal
+            self.has_asked |= asks
+            try:
+                done = exchange(
+                    self._make_command(*self._list_options(may_ask=asks), "-fN", "-oLogLevel=INFO", f"-E{self._log}"),
+                    b"",
+                    _PROMPT_TIMEOUT_S if asks else LOGIN_TIMEOUT_S,
+                    variables={} if asks else _NO_QUESTIONS,
+                    may_ask=asks,
+                    shows_errors=asks and self.allows_prompts,  # a banner may have an address to visit
+                )
+            except Unresponsive as error:
+                return self._fail(str(error), had_terminal=may_ask)
+            self.failure = None
+            return self._fail("", had_terminal=may_ask) if done.status else None
+
+    def borrow(self) -> bool:
+        """Switch to the user's own ControlMaster, if one is running."""
+        if self._users_socket and not exchange(self._make_command("-Ocheck")).status:
+            self.is_borrowed = True
+            return True
+        return False
+
+    def close(self) -> None:
+        """The next command logs in again."""
+        self.is_borrowed = False
+        if self.is_open:
+            with suppress(Unresponsive):
+                exchange(self._make_command(f"-oControlPath={self._socket}", "-Oexit"), b"", 10)
+
+    def _prepare(self, *, may_ask: bool) -> Outcome | None:
+        """Return the outcome if there is no point in trying to log in."""
+        last = self.failure
+        if last and time.monotonic() < last.until and (last.had_terminal or not may_ask):
+            return last.outcome
+        with suppress(FileNotFoundError):
+            os.unlink(self._log)
+        return self._jump_host.open(may_ask=may_ask) if self._jump_host else None
+
+    def _fail(self, errors: str, *, had_terminal: bool) -> Outcome:
+        errors = f"{self.read_log()}\n{errors}"
+        if self._jump_host and "Session open refused" in errors:  # only the shared ssh has been told why
+            for reason in re.findall(r"open failed: (.*)", self._jump_host.read_log())[-1:]:
+                errors = f"its jump host {self._jump_host.target.destination} says: {reason}"
+        outcome = Outcome(SSH_FAILED, b"", errors)
+        pause_s = RATE_LIMIT_S if REFUSED.search(errors) else _JUMP_HOST_PAUSE_S if self._is_jump_host else 0
+        self.failure, self.is_borrowed = _Failure(outcome, time.monotonic() + pause_s, had_terminal), False
+        return outcome
+
+    def read_log(self) -> str:
+        with suppress(FileNotFoundError), open(self._log, "rb") as file:
+            file.seek(max(0, os.path.getsize(self._log) - _MAX_LOG_BYTES))
+            return file.read(_MAX_LOG_BYTES).decode("latin-1")
+        return ""
+
+    def _make_command(self, *options: str) -> list[str]:
+        """The first value of an option counts."""
+        return ["ssh", *options, *self.target.options, "--", self.target.destination]
+
+    def _list_options(self, *, may_ask: bool) -> list[str]:
+        """Before OpenSSH 8.7, either option enables keyboard-interactive logins."""
+        prompts = "yes" if self.allows_prompts else "no"
+        options = [*self.overrides, *_OPTIONS, f"-oControlPath={self._socket}"]
+        options += [f"-oKbdInteractiveAuthentication={prompts}", f"-oChallengeResponseAuthentication={prompts}"]
+        if not (self.is_borrowed and self._is_jump_host):
+            options += _PRIVATE_OPTIONS
+        if not may_ask:
+            options.append("-oBatchMode=yes")
+        if self.configuration.get("connecttimeout") == "none" and not self.is_opaque:  # a proxy may wait for a person
+            options.append(f"-oConnectTimeout={self.connect_timeout_s}")
+        return [*options, *self._list_proxy_options(may_ask=may_ask)]
+
+    def _list_proxy_options(self, *, may_ask: bool) -> list[str]:
+        if self._jump_host:  # if its connection is gone, `false` keeps this ssh from logging in by itself
+            forward = f"ssh -F /dev/null -S {self._jump_host._socket} -oProxyCommand=false -W '[%h]:%p' jump-host"
+            return ["-oProxyUseFdpass=no", _make_proxy_option(forward, self._log)]
+        if command := self.configuration.get("proxycommand"):
+            return [_make_proxy_option(command, "/dev/tty" if may_ask else self._log)]
+        # The overrides may select a jump host, which could fake a prompt (F-193).
+        return ["-oProxyCommand=none"] if may_ask and not self.allows_prompts else []
+
+    @property
+    def _jump_host(self) -> Connection | None:
+        return next(iter(self.route[1:]), None)
+
+    @property
+    def _is_jump_host(self) -> bool:
+        return self.jump_hosts.get(self.target) is self
+
+    @property
+    def _is_kept_by_user(self) -> bool:
+        """Whether their own ssh would leave the connection open for the next command."""
+        master, persistence = self.configuration.get("controlmaster"), self.configuration.get("controlpersist")
+        return bool(self._users_socket) and master == "auto" and persistence != "no"
+
+    @property
+    def _users_socket(self) -> str:
+        """It is empty unless it can be passed on as it is. An old `ssh -G` doesn't expand it."""
+        path = self.configuration.get("controlpath", "")
+        return path if re.fullmatch(r"/[\w/.@:=,+-]+", path) else ""
+
+    @property
+    def _socket(self) -> str:
+        return self._users_socket if self.is_borrowed else f"{self.directory}/{self._name}"
+
+    @property
+    def _log(self) -> str:
+        return f"{self.directory}/{self._name}.log"
+
+
+def _make_proxy_option(command: str, errors_file: str) -> str:
+    """With ControlPersist, ssh discards its proxy's errors, and with them the cause of a failure or a login URL."""
+    return f"""-oProxyCommand=sh -c 'exec "$@" 2>>{errors_file}' sh {command}"""

@@ -1,0 +1,123 @@
+"""Find the real cause of a failed login, and what to do about it."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Final
+
+from wesher.owner.local.this_node import find_held_address, find_local_name, find_local_peer
+from wesher.owner.process import Outcome
+from wesher.owner.remote.connection import REFUSED, SSH_FAILED
+from wesher.owner.remote.ssh import Host, HostError, Root, Unreachable
+
+PROMPTS_VARIABLE: Final = "WESHER_OWNER_PROMPTS"
+NO_GREETING: Final = "timed out during banner exchange"
+
+_NO_CONNECTION: Final = re.compile(
+    "timed out|No route to host|Network is unreachable|Connection refused|Could not resolve"
+    "|no answer within|its jump host"
+)
+_DROPPED: Final = re.compile("_exchange_identification|Connection (closed|reset) by")
+
+_SUDO_FIXES: Final = {
+    "must have a tty": "remove requiretty from its sudoers file",
+    "not in the sudoers|is not allowed to|may not run sudo|I can't do that": "give your user full sudo rights",
+    "setuid bit|nosuid|no new privileges": "repair sudo",
+}
+
+
+def may_need_terminal(host: Host, probe: Outcome) -> bool:
+    """Return whether ssh may have a question, such as for a passphrase or about a new host key, and may ask it."""
+    is_safe = any(hop.may_have_terminal for hop in host.route)
+    return is_safe and probe.status == SSH_FAILED and not (_NO_CONNECTION.search(probe.errors) or _is_dropped(probe))
+
+
+def may_be_limited(host: Host, probe: Outcome, *, any_works: bool) -> bool:
+    """A rate limit looks like a closed port, and sshd's MaxStartups like a proxy that has failed without a word."""
+    is_busy = _is_dropped(probe) and (any_works or not _has_opaque_proxy(host))
+    return probe.status == SSH_FAILED and (is_busy or bool(REFUSED.search(probe.errors)))
+
+
+def _is_dropped(probe: Outcome) -> bool:
+    return bool(probe.error_lines) and all(map(_DROPPED.search, probe.error_lines))
+
+
+def _has_opaque_proxy(host: Host) -> bool:
+    return any(hop.is_opaque for hop in host.route)
+
+
+def judge_probe(host: Host, probe: Outcome) -> Root:
+    """Raises HostError unless there is a way to become root."""
+    if probe.status == SSH_FAILED:
+        raise Unreachable(*probe.error_lines, _explain_ssh(host, probe.errors))
+    if probe.status not in tuple(Root):
+        raise HostError(
+            *probe.output.decode("latin-1").splitlines()[:3],
+            *probe.error_lines[:3],
+            "it accepts the login, but does not run commands; use an account that has a shell, and no ForceCommand or "
+            "command= in authorized_keys",
+        )
+    if probe.status == Root.NO_SUDO:
+        raise HostError(f"sudo is not installed; log in as root@{host.login.host}")
+    if probe.status == Root.PASSWORD:
+        check_sudo(host, probe)
+    return Root(probe.status)
+
+
+def check_sudo(host: Host, done: Outcome) -> None:
+    """Raise HostError if sudo's errors show that no password would help."""
+    for symptom, fix in _SUDO_FIXES.items():
+        if re.search(symptom, done.errors):
+            raise HostError(*done.error_lines, f"cannot become root; {fix}, or log in as root@{host.login.host}")
+
+
+def _explain_ssh(host: Host, errors: str) -> str:
+    """ssh ends a refusal with the methods that the host would accept."""
+    listed = ",".join(filter(None, (os.environ.get(PROMPTS_VARIABLE), host.name)))
+    allow_prompts = f"set {PROMPTS_VARIABLE}={listed}"
+    allows_prompts = host.connection.allows_prompts
+    if "no answer within" in errors and host.route and not allows_prompts:
+        return (
+            f"the login did not finish; if it waits for you, as in a browser, let it show its prompts: {allow_prompts}"
+        )
+    if _has_opaque_proxy(host) and not allows_prompts and not _NO_CONNECTION.search(errors):
+        return (
+            f"ssh may not ask you anything behind this proxy; if `ssh {host.login.destination}` does, and you trust "
+            f"the proxy's prompts, {allow_prompts}"
+        )
+    if NO_GREETING in errors:
+        return "its sshd does not answer; if it is only slow, give it a longer ConnectTimeout in your ssh configuration"
+    if refusal := re.search(r"Permission denied \((.*)\)", errors):
+        if allows_prompts or "keyboard-interactive" not in refusal[1]:
+            return "it refused the login; check your user name and key"
+        if refusal[1] == "keyboard-interactive":
+            return f"it requires an interactive login, such as a second factor; to allow its prompts, {allow_prompts}"
+        return f"it refused the login; check your user name and key or, if it normally prompts you, {allow_prompts}"
+    if host.login.host in (os.uname().nodename, find_local_name()):
+        return f"cannot log in; for this computer, write {host.name}=local, which needs no ssh"
+    if "Could not resolve hostname" in errors:
+        return f"ssh cannot find {host.login.host}; name each host as you do for ssh, or write local for this computer"
+    silence = re.search(r"ssh: connect to host ([\w.:-]+) port ([0-9]+): .*(?:timed out|No route)", errors, re.ASCII)
+    reason = silence and _explain_silence(host, silence[1], silence[2])
+    return reason or f"cannot log in; try again once this works: ssh {host.login.destination}"
+
+
+def _explain_silence(host: Host, tried: str, port: str) -> str:
+    """Say what wesher on this computer knows, if ssh has tried to go through the mesh. A node's name stays in the hosts
+    file while it is away, and keeps ssh from asking the DNS."""
+    held = find_held_address(tried)
+    peer = find_local_peer(held or tried)
+    around = (
+        "to log in from outside the mesh, make the host's own address its ssh in the mesh file "
+        f"(with add, you can write {host.name}=ADDRESS)"
+    )
+    around += f" or, if the DNS knows it, run: sudo wesher release-name {tried}" if held else ""
+    if peer is not None and peer.is_alive:
+        return (
+            f"{peer.name} is in the mesh, but its port {port} does not answer; if it has just started, try again; "
+            f"otherwise its firewall or an access rule may be in the way, so run: sudo wesher why {peer.name}:{port}"
+        )
+    if peer is not None:
+        return f"{peer.name} is offline, was rebuilt, or has no contact with this computer; {around}"
+    return f"the name {tried} still points into the mesh, but has no tunnel here; {around}" if held else ""

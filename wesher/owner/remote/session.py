@@ -1,0 +1,280 @@
+"""Work with many hosts at once. One that fails is set aside with its reason, and doesn't hold up the others."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from typing import Final, TypeVar
+
+from wesher.common.mesh_file.inventory import Login
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Facts, GetFacts, Running
+from wesher.common.wording.text import abbreviate_list
+from wesher.owner import process, terminal
+from wesher.owner.remote.connection import (
+    PATIENT_CONNECT_TIMEOUT_S,
+    RATE_LIMIT_S,
+    REFUSED,
+    SSH_FAILED,
+    Connection,
+    Target,
+)
+from wesher.owner.remote.login_errors import (
+    NO_GREETING,
+    PROMPTS_VARIABLE,
+    judge_probe,
+    may_be_limited,
+    may_need_terminal,
+)
+from wesher.owner.remote.passwords import Passwords, WrongPassword
+from wesher.owner.remote.ssh import Host, HostError, Root
+
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+MAX_LOGINS: Final = 8
+"""At a time. sshd, which may be the hosts' jump host, starts to refuse them at ten."""
+
+_MAX_COMMANDS: Final = 48  # at a time; each takes three file descriptors, and macOS allows 256
+_RETRY_INTERVAL_S: Final = 1.0
+_BUSY_PAUSE_S: Final = 2.0  # for sshd's MaxStartups, which only counts the logins in progress
+_TICKET_RENEWAL_INTERVAL_S: Final = 30.0
+
+_T = TypeVar("_T")
+
+
+@dataclass(eq=False)
+class Session:
+    """Hosts go by their nodes' names."""
+
+    directory: str
+    passwords: Passwords
+    hosts: dict[str, Host] = field(default_factory=dict)
+    failures: dict[str, HostError] = field(default_factory=dict)
+    jump_hosts: dict[Target, Connection] = field(default_factory=dict)
+    has_ended: threading.Event = field(default_factory=threading.Event)
+
+    @property
+    def working(self) -> list[str]:
+        return [name for name in self.hosts if name not in self.failures]
+
+    def log_in(self, logins: Mapping[str, Login], *, any_will_do: bool = False) -> None:
+        """A wrong password raises CommandError, or a typo would leave the mesh half changed, unless `any_will_do`."""
+        prompting = os.environ.get(PROMPTS_VARIABLE, "").split(",")
+        names = [name for name in logins if name not in self.hosts]
+        for name in names:
+            login = logins[name]
+            is_listed = name in prompting or login.destination in prompting
+            connection = Connection(Target(login.destination), self.directory, self.jump_hosts, is_listed)
+            self.hosts[name] = Host(name, login, connection)
+        for name, probe in self._probe_patiently(names, any_will_do=any_will_do).items():
+            try:
+                self._become_root(self.hosts[name], probe)
+            except HostError as error:
+                self.failures[name] = error
+                if isinstance(error, WrongPassword) and not any_will_do:
+                    self.require([name], "nothing was changed")
+
+    def _probe_patiently(self, names: Sequence[str], *, any_will_do: bool) -> dict[str, process.Outcome]:
+        """Go on for as long as waiting helps. All wait together, because they may share a limit that any attempt
+        prolongs. A revocation doesn't wait once it has a node to go to."""
+        probes, pause_s = self._probe(names), 0.0
+        while pause_s < RATE_LIMIT_S:
+            any_works = any(probe.status != SSH_FAILED for probe in probes.values())
+            limited = [name for name in names if may_be_limited(self.hosts[name], probes[name], any_works=any_works)]
+            if not limited or (any_will_do and any_works):
+                break
+            is_refused = any(REFUSED.search(probes[name].errors) for name in limited)
+            pause_s = RATE_LIMIT_S if pause_s or is_refused else _BUSY_PAUSE_S
+            with terminal.step(
+                abbreviate_list(limited), f"turned away; waiting {pause_s:.0f} s in case of a rate limit"
+            ):
+                time.sleep(pause_s)
+            for connection in self._connections:
+                connection.failure = None
+            probes |= self._probe(limited)
+            if any(probes[name].status != SSH_FAILED for name in limited):
+                pause_s = 0
+        return probes
+
+    def _probe(self, names: Sequence[str]) -> dict[str, process.Outcome]:
+        """Several logins can't share the terminal, so those that need it take turns."""
+        hosts, has_terminal = [self.hosts[name] for name in names], terminal.has_terminal()
+        listed = (host for host in hosts if has_terminal and host.connection.allows_prompts and host.route)
+        probes = {host.name: _probe_on_terminal(host) for host in listed}
+        others = [name for name in names if name not in probes]
+        for name, probe in self.each("logging in", _probe_quietly, others, MAX_LOGINS).items():
+            host = self.hosts[name]
+            probes[name] = _probe_on_terminal(host) if has_terminal and may_need_terminal(host, probe) else probe
+        return {name: probes[name] for name in names}
+
+    def disconnect(self, keep: Collection[Connection] = ()) -> None:
+        """Those that are borrowed aren't ours to close."""
+        with ThreadPoolExecutor(_MAX_COMMANDS) as pool:
+            list(
+                pool.map(
+                    Connection.close, [one for one in self._connections if one not in keep and not one.is_borrowed]
+                )
+            )
+
+    @property
+    def _connections(self) -> list[Connection]:
+        return [*(host.connection for host in self.hosts.values()), *self.jump_hosts.values()]
+
+    def _become_root(self, host: Host, probe: process.Outcome) -> None:
+        host.root = judge_probe(host, probe)
+        if host.root is Root.PASSWORD and not (host.login.is_local and self._use_ticket(host)):
+            self.passwords.provide(host)
+
+    def _use_ticket(self, host: Host) -> bool:
+        """Return whether sudo still remembers the user. If so, keep it from forgetting them halfway through."""
+
+        def renew() -> None:
+            while not self.has_ended.wait(_TICKET_RENEWAL_INTERVAL_S):
+                with suppress(HostError):
+                    host.try_sudo()
+
+        if replace(host, root=Root.SUDO, uses_ticket=True).try_sudo().status:
+            return False
+        host.root, host.uses_ticket = Root.SUDO, True
+        with uninterrupted():  # the thread inherits this, or it would receive the signals that we defer
+            threading.Thread(target=renew, daemon=True).start()
+        return True
+
+    def each(
+        self, activity: str, work: Callable[[Host], _T], names: Iterable[str] | None = None, limit: int = _MAX_COMMANDS
+    ) -> dict[str, _T]:
+        """Return the results of the hosts that succeed, in their order. By default, these are all `working` ones."""
+        chosen = [name for name in (self.hosts if names is None else names) if name not in self.failures]
+        terminal.announce(chosen, activity)
+
+        def track(host: Host) -> _T:
+            with terminal.track(host.name, activity):
+                return work(host)
+
+        results, failures = self.try_each(track, chosen, limit)
+        self.failures |= failures
+        return results
+
+    def one(self, activity: str, work: Callable[[Host], _T], name: str, consequence: str) -> _T:
+        """Raises CommandError if the host fails."""
+        results = self.each(activity, work, [name])
+        self.require([name], consequence)
+        return results[name]
+
+    def try_each(
+        self, work: Callable[[Host], _T], names: Iterable[str], limit: int = _MAX_COMMANDS
+    ) -> tuple[dict[str, _T], dict[str, HostError]]:
+        """Like `each`, but show nothing, and return the failures instead of setting those hosts aside."""
+        results, failures = dict[str, _T](), dict[str, HostError]()
+        pool = ThreadPoolExecutor(limit)
+        try:
+            for name, future in {name: pool.submit(work, self.hosts[name]) for name in names}.items():
+                try:
+                    results[name] = future.result()
+                except HostError as error:
+                    failures[name] = error
+        except BaseException:
+            process.cancelled.set()
+            raise
+        finally:
+            pool.shutdown(cancel_futures=True)
+        return results, failures
+
+    def require(self, names: Iterable[str], consequence: str) -> None:
+        """Raise CommandError if any of these hosts has failed."""
+        if failed := [name for name in names if name in self.failures]:
+            raise CommandError(f"{consequence}, because of the error on {abbreviate_list(failed)}")
+
+    def survey(self, names: Iterable[str] | None = None, *, with_statements: bool = False) -> dict[str, Facts]:
+        return self.each("reading its state", lambda host: read_facts(host, with_statements=with_statements), names)
+
+
+def _probe_quietly(host: Host) -> process.Outcome:
+    """The user's own ControlMaster comes second, since it may be stale, and proves nothing about new logins."""
+    probe = host.probe(may_ask=False)
+    if NO_GREETING in probe.errors and not host.proxy:  # behind one, a host that is off looks the same
+        host.connection.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S
+        probe = host.probe(may_ask=False)
+    with suppress(process.Unresponsive):
+        if probe.status == SSH_FAILED and host.route and host.connection.borrow():
+            return host.probe(may_ask=False)
+    return probe
+
+
+def _probe_on_terminal(host: Host) -> process.Outcome:
+    with terminal.step(host.name, "logging in; ssh may ask you something", may_ask=True):
+        return host.probe(may_ask=True)
+
+
+def read_facts(host: Host, *, with_statements: bool = False) -> Facts:
+    """A login that leads to another node must not get this one's settings or approval."""
+    return check_name(host, host.ask(GetFacts(with_statements=with_statements), Facts))
+
+
+def check_name(host: Host, facts: Facts) -> Facts:
+    """Return `facts`, or raise HostError if the node goes by another name."""
+    if facts.name.raw != host.name:
+        raise HostError(
+            f"it calls itself {facts.name}; if a rename was interrupted, run that again, and if you mean that node, "
+            f"write {facts.name}={host.login.destination} for its HOST"
+        )
+    return facts
+
+
+def read_running(host: Host, *, with_statements: bool = False) -> Running:
+    return require_running(read_facts(host, with_statements=with_statements))
+
+
+def require_running(facts: Facts) -> Running:
+    """Raises HostError if wesher is not running there."""
+    if facts.running is None:
+        raise HostError("wesher is not running; to see why, run there: sudo wesher status")
+    return facts.running
+
+
+def retry(timeout_s: float, attempt: Callable[[], _T], is_good: Callable[[_T], object] = bool) -> _T:
+    """Return the first good result, or else the last outcome when time is up, even if that is a HostError."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            if is_good(result := attempt()) or time.monotonic() > deadline:
+                return result
+        except HostError:
+            if time.monotonic() > deadline or process.cancelled.is_set():
+                raise
+        process.cancelled.wait(_RETRY_INTERVAL_S)
+
+
+@contextmanager
+def uninterrupted() -> Iterator[None]:
+    """Defer Ctrl-C and its relatives."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+@contextmanager
+def open_session(passwords_file: str) -> Iterator[Session]:
+    """At the end, close the connections, and quote the reasons of the hosts that have failed."""
+    directory = tempfile.mkdtemp(prefix="wesher-owner.", dir="/tmp")  # macOS's TMPDIR is too long for ssh's sockets
+    session = Session(directory, Passwords(passwords_file))
+    try:
+        yield session
+    finally:
+        with uninterrupted():
+            session.has_ended.set()
+            process.cancelled.clear()
+            session.disconnect()
+            shutil.rmtree(directory, ignore_errors=True)
+            for name, error in session.failures.items():
+                terminal.quote(name, map(session.hosts[name].login.adapt_commands, error.lines))

@@ -1,0 +1,198 @@
+"""Run commands as root on one host, through the user's own OpenSSH client.
+
+A library would understand only part of their configuration: jump hosts, certificates, agents and second factors.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Final, TypeVar
+
+from wesher.common.mesh_file.inventory import Login
+from wesher.common.rpc import protocol
+from wesher.owner.process import Outcome, Unresponsive, exchange
+from wesher.owner.remote.connection import LOGIN_TIMEOUT_S, SSH_FAILED, Connection
+
+ANSWER_TIMEOUT_S: Final = 20.0
+"""For a request that changes and tests nothing."""
+
+TEST_TIMEOUT_S: Final = 90.0
+CHANGE_TIMEOUT_S: Final = 600.0
+
+_PROBE: Final = (
+    "[ $(id -u) != 0 ] || exit 10; command -v sudo >/dev/null || exit 11; LC_ALL=C sudo -kn true && exit 12; exit 13"
+)
+_NOT_FOUND: Final = 12
+
+_COMMANDS_WITH_UNIT: Final = ("check", "join", "rpc", "set")
+
+_T = TypeVar("_T")
+
+
+class Root(IntEnum):
+    """How to become root. None is 0 or 1, which a ForceCommand or a nologin shell returns without running the probe."""
+
+    ALREADY = 10
+    NO_SUDO = 11
+    SUDO = 12
+    PASSWORD = 13
+
+
+class HostError(Exception):
+    """One host has failed. It may have chosen the `lines`, so show them only with `terminal.quote`."""
+
+    def __init__(self, *lines: str) -> None:
+        super().__init__(" ".join(lines))
+        self.lines = lines
+
+
+class NotInstalled(HostError):
+    """wesher is certainly absent."""
+
+
+class InContainer(HostError):
+    """The user has to recreate the node's containers."""
+
+
+class Unreachable(HostError):
+    """ssh has failed, or the host is silent."""
+
+
+@dataclass(eq=False)
+class Host:
+    """The methods raise HostError."""
+
+    name: str
+    login: Login
+    connection: Connection  # unused for this computer
+    root: Root = Root.ALREADY
+    uses_ticket: bool = False  # sudo ties that to our terminal
+    password: str = field(default="", repr=False)
+    delay_s: float = 0  # what the probe took, since a slow shell or sudo holds up every command
+
+    def ask(self, request: object, kind: type[_T], timeout_s: float = ANSWER_TIMEOUT_S) -> _T:
+        answer: _T = self.ask_for_any(request, (kind,), timeout_s)  # type: ignore[assignment]
+        return answer
+
+    def ask_for_any(self, request: object, kinds: Sequence[type], timeout_s: float = ANSWER_TIMEOUT_S) -> object:
+        """Return an answer of one of these `kinds`. Raises HostError for a refusal or an invalid answer."""
+        done = self.run(["wesher", "rpc"], protocol.encode(request), timeout_s)
+        try:
+            answer = protocol.decode(done.output, *kinds, protocol.Refusal)
+        except ValueError:
+            if done.status == 2 and "wesher: error: " in done.errors:
+                raise HostError("its wesher is too old for this command; run: wesher-owner upgrade FILE") from None
+            raise self.explain(done, "its answer is invalid") from None
+        if isinstance(answer, protocol.Refusal):
+            raise (InContainer if answer.is_container else HostError)(answer.text)
+        return answer
+
+    def run_ok(self, words: Sequence[str], data: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S) -> Outcome:
+        """Like `run`, but raise HostError if the command fails."""
+        done = self.run(words, data, timeout_s)
+        if done.status:
+            raise self.explain(done, f"{words[0]} has failed with status {done.status}")
+        return done
+
+    def explain(self, done: Outcome, fallback: str) -> HostError:
+        """Return the error for a command that has failed."""
+        if done.status == 127 and not self.login.wrapper and self.lacks_wesher():
+            return NotInstalled(f"wesher is not installed; after a rebuild, run: wesher-owner add {self.name}")
+        kind = {SSH_FAILED: Unreachable, 5: InContainer}.get(done.status, HostError)
+        return kind(*done.error_lines or [fallback])
+
+    def lacks_wesher(self) -> bool:
+        """An error must not count as a yes, which may lead to an installation (F-119)."""
+        return self.run(["sh", "-c", f"command -v wesher || exit {_NOT_FOUND}"]).status == _NOT_FOUND
+
+    def run(
+        self,
+        words: Sequence[str],
+        data: bytes = b"",
+        timeout_s: float = ANSWER_TIMEOUT_S,
+        max_bytes: int = protocol.MAX_BYTES,
+    ) -> Outcome:
+        if words[0] == "wesher":
+            words = _select_node(self.login, *words[1:])
+        return self.run_as_user(*self._elevate(words, data), timeout_s, max_bytes=max_bytes)
+
+    def try_sudo(self) -> Outcome:
+        """Its errors are in English, because its status is the same for every cause."""
+        words, data = self._elevate(["true"], b"")
+        return self.run_as_user(["env", "LC_ALL=C", *words], data)
+
+    def _elevate(self, words: Sequence[str], data: bytes) -> tuple[list[str], bytes]:
+        """-k and `env` make sudo read the password despite a ticket, or an exemption in sudoers. Otherwise the command
+        would get it."""
+        if self.root is Root.PASSWORD:
+            return ["sudo", "-kS", "--prompt=", "env", *words], os.fsencode(f"{self.password}\n") + data
+        return [*(() if self.root is Root.ALREADY else ("sudo", "-n")), "env", *words], data
+
+    def probe(self, *, may_ask: bool) -> Outcome:
+        """Open the connection that all later commands share. The status is a `Root` if that has worked."""
+        script = _PROBE if self.login.needs_root else f"exit {Root.ALREADY}"
+        try:
+            if may_ask and (failed := self.connection.open(may_ask=True)):
+                return failed
+            began = time.monotonic()
+            done = self.run_as_user(["sh", "-c", script], b"", LOGIN_TIMEOUT_S)
+        except (Unresponsive, Unreachable) as error:
+            return Outcome(SSH_FAILED, b"", f"{self.connection.read_log()}\n{error}")
+        self.delay_s = time.monotonic() - began
+        return done
+
+    def run_as_user(
+        self,
+        words: Sequence[str],
+        data: bytes = b"",
+        timeout_s: float = ANSWER_TIMEOUT_S,
+        *,
+        max_bytes: int = protocol.MAX_BYTES,
+    ) -> Outcome:
+        """Run a command without sudo. Raises Unreachable if it takes too long or prints too much."""
+        timeout_s += self.delay_s
+        try:
+            if self.login.is_local:
+                return exchange(words, data, timeout_s, in_background=self.uses_ticket, max_bytes=max_bytes)
+            return self.connection.run(words, data, timeout_s, max_bytes)
+        except Unresponsive as error:
+            raise Unreachable(str(error)) from None
+
+    def reconnect(self) -> None:
+        """Log in again if that takes the terminal, so call this outside any step. Otherwise the next command will."""
+        if self.needs_terminal:
+            with suppress(Unresponsive):
+                self.connection.open(may_ask=True)
+
+    @property
+    def needs_terminal(self) -> bool:
+        return any(hop.has_asked for hop in self.route)
+
+    @property
+    def route(self) -> Sequence[Connection]:
+        """It is empty for this computer, and if ssh's configuration is unusable, which the probe reports."""
+        with suppress(Unresponsive):
+            return () if self.login.is_local else self.connection.route
+        return ()
+
+    @property
+    def configuration(self) -> Mapping[str, str]:
+        return self.connection.configuration if self.route else {}
+
+    @property
+    def proxy(self) -> str:
+        return self.connection.proxy if self.route else ""
+
+
+def _select_node(login: Login, command: str, *arguments: str) -> list[str]:
+    """Return the arguments for `env` that run a command of wesher in the login's container or mesh."""
+    if not login.instance:
+        return [*login.wrapper, "wesher", command, *arguments]
+    if command in _COMMANDS_WITH_UNIT:
+        return ["wesher", command, "--unit", login.unit, *arguments]
+    return [f"WESHER_INTERFACE={login.instance}", "wesher", command, *arguments]

@@ -1,0 +1,94 @@
+"""The owner's own record of what they have signed and revoked, kept in FILE.signed next to their key FILE.
+
+The nodes know this too, but they may be compromised. Each line is one decision:
+
+    net NET                    the lines that follow are about this mesh; those before the first are about any
+    signed NAME ADDRESS KEY
+    signed PREFIX* RANGE KEY   a token
+    revoked KEY
+    replacing KEY KEY          a node that tries a new name or address is going to revoke one of these
+
+The file is append-only, so an interrupted command can't damage it, and lines that don't parse are ignored. The key
+comes last because of a full disk: a truncated key invalidates its line, whereas a truncated name would be another name.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ipaddress import ip_address, ip_network
+from typing import Final
+
+from privhelper.addressing import Address, Network
+from wesher.common.host.files import read_text
+
+OWNER_KEY_IN_HOME: Final = ".ssh/wesher.d/owner"
+"""Desktop keyrings offer every key pair in ~/.ssh itself through their ssh agent, unasked. Any server that the owner
+visited with `ssh -A` could then sign."""
+
+_KEY: Final = "[A-Za-z0-9+/]{43}="
+_LINE: Final = re.compile(
+    rf"(?:signed (?P<name>[!-~]+)(?: (?P<address>[0-9a-f.:/]+))?|revoked|replacing (?P<old>{_KEY})) (?P<key>{_KEY})"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerRecord:
+    """Public keys are in base64."""
+
+    names: dict[str, str] = field(default_factory=dict)  # by public key, including the revoked ones
+    revoked: set[str] = field(default_factory=set)
+    keys: dict[Address, str] = field(default_factory=dict)  # by address, likewise
+    ranges: dict[str, Network] = field(default_factory=dict)  # by the key of a token, including the revoked ones
+    replacements: list[tuple[str, str]] = field(default_factory=list)  # an old key and a new one
+
+    def find_related_keys(self, key: str) -> set[str]:
+        """Return all keys that one node has been given for new names or addresses, including this one."""
+        found = {key}
+        while more := {one for pair in self.replacements if found.intersection(pair) for one in pair} - found:
+            found |= more
+        return found
+
+    def add(self, line: str) -> None:
+        if (found := _LINE.fullmatch(line)) is None:
+            return
+        key, address = found["key"], found["address"] or ""
+        if found["old"]:
+            self.replacements.append((found["old"], key))
+        elif not found["name"]:
+            self.revoked.add(key)
+        else:
+            self.names.setdefault(key, found["name"])
+            with suppress(ValueError):
+                if "/" in address:
+                    self.ranges[key] = ip_network(address)
+                else:
+                    self.keys[ip_address(address)] = key
+
+
+def parse_record(text: str, net: Network) -> OwnerRecord:
+    record, is_relevant = OwnerRecord(), True
+    for line in text.splitlines():
+        if line.startswith("net "):
+            is_relevant = line == f"net {net}"
+        elif is_relevant:
+            record.add(line)
+    return record
+
+
+def read_record(key_path: str, net: Network) -> OwnerRecord:
+    """Return the record next to a key, which is empty if there is none. Raises OSError."""
+    return parse_record(read_text(f"{key_path}.signed"), net)
+
+
+def add_to_record(key_path: str, net: Network, lines: Iterable[str]) -> None:
+    """Append `lines`, and wait until they are on disk. Raises OSError."""
+    with open(os.open(f"{key_path}.signed", os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600), "r+b") as file:
+        end = file.read()[-1:]  # if the disk was full, the last line may be incomplete
+        text = "".join(f"{line}\n" for line in (f"net {net}", *lines))
+        file.write(("\n" * (end not in (b"", b"\n")) + text).encode("ascii"))
+        file.flush()
+        os.fsync(file.fileno())
