@@ -111,6 +111,7 @@ esac
 lint() {
   run ruff check
   run ruff format --check
+  "$venv/bin/lint-imports" --no-cache --no-logo
   run mypy
   [[ $mode == lint ]] || return 0
   run mypy tests/lab tests/vm/guest.py tests/vm/marker.py

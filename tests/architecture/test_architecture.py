@@ -1,94 +1,24 @@
-"""The rules for imports: layers import in one direction, pure modules reach no I/O, and each library has one home. The
-last tests compare the documents with the code."""
+"""The rules for imports that go beyond .importlinter: each library has one home, and the helper stays small. The last
+tests compare the documents with the code."""
 
 import ast
 import re
+import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Set
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 from tests.lab.code_lines import code_lines
+from wesher.cli.main import _LATE_IMPORTS
 
 ROOT = Path(__file__).parent.parent.parent
 
 Graph = Mapping[str, Set[str]]
 
-LAYERS = tuple(  # each may import only those before it
-    f"wesher.{name}"
-    for name in """
-    version caches text advice faults bounded_json journal log screen messages
-    wire swim mesh options destinations
-    host dns control gateway agent launcher owner diagnosis check settings joining installer fleet cli __main__
-    """.split()
-)
-CORE_WITHOUT_HELPER = ("wesher.common.wire", "wesher.agent.swim")  # these packages need no module of privhelper
-PURE = (
-    "wesher.common.wire",
-    "wesher.agent.swim",
-    "wesher.agent.mesh",
-    "wesher.common.config.options",
-    "wesher.common.config.destinations",
-    "wesher.common.config.agent",
-    "wesher.gateway.rules",
-    "wesher.gateway.foreign_rules",
-    "wesher.gateway.legacy_rules",
-    "wesher.gateway.budget",
-    "wesher.common.ipc.verdicts",
-    "wesher.gateway.names.answers",
-    "wesher.common.dns.messages",
-    "wesher.admin.diagnosis.health",
-    "wesher.common.access.ingress",
-    "wesher.cli.troubleshooting.graph.dot",
-    "wesher.cli.troubleshooting.graph.model",
-    "wesher.cli.troubleshooting.graph.text",
-    "wesher.admin.control.answers",
-    "wesher.admin.control.command_answers",
-    "wesher.admin.control.public_answers",
-    "wesher.common.wording.advice",
-    "wesher.common.parsing.bounded_json",
-    "wesher.common.caches",
-    "wesher.common.wording.faults",
-    "wesher.gateway.guests",
-    "wesher.common.wording.text",
-    "wesher.agent.relay.forwarding",
-    "wesher.agent.relay.queues",
-    "wesher.common.config.start_options",
-    "wesher.launcher.wireguard.overlay_check",
-    "privhelper.addressing",
-    "privhelper.lifetime",
-    "privhelper.mesh",
-    "privhelper.names",
-    "privhelper.options",
-    "privhelper.owner",
-    "privhelper.peer_table",
-    "privhelper.protocol",
-    "privhelper.repairs",
-    "privhelper.rules",
-    "privhelper.schedule",
-)
-SHARED = {  # the helper's modules that each part may import; the launcher may import all of them, and other parts none
-    "wesher.agent.mesh": {"addressing", "options", "owner", "protocol", "rules"},
-    "wesher.common.config.options": {"addressing", "options"},
-    "wesher.common.config.destinations": {"addressing"},
-    "wesher.common.host": {"addressing", "netlink", "options", "rules", "sandbox", "wireguard"},
-    "wesher.common.dns": {"addressing"},
-    "wesher.admin.control": {"addressing"},
-    "wesher.gateway": {"addressing", "host_networks", "netlink", "options", "rtnetlink", "rules"},
-    "wesher.agent": {"addressing", "options", "owner", "protocol", "rules", "sandbox", "service_manager"},
-    "wesher.admin.approvals": {"addressing", "options", "owner", "protocol", "rules"},
-    "wesher.admin.diagnosis": {"addressing", "options", "sandbox"},
-    "wesher.admin.readiness": {"addressing", "hosts", "options", "rules", "sandbox"},
-    "wesher.admin.settings": {"addressing", "hosts", "netlink", "options", "rules", "service_manager"},
-    "wesher.owner": {"addressing", "options", "owner", "rules"},
-    "wesher.cli": {"addressing", "options", "owner", "rules"},
-    "wesher.admin.joining": {"addressing", "options", "owner", "rules"},
-}
-IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a socket, random numbers or another process
-    "asyncio ctypes datetime fcntl http importlib io multiprocessing os pathlib random secrets select selectors shutil "
-    "signal socket ssl stat subprocess sys tempfile threading time urllib nacl.public nacl.utils prctl pyroute2 "
-    "pyseccomp landlockpy h11 click".split()
-)
+PROGRAMS = {"admin": "cli"} | {name: name for name in ("agent", "cli", "gateway", "launcher", "owner")}
 HOMES = {  # a library, and the only modules that may import it
     "ctypes": {
         "privhelper.sandbox",
@@ -113,7 +43,7 @@ HOMES = {  # a library, and the only modules that may import it
     "jeepney": {"wesher.common.service.dbus"},
     "dns": {"wesher.common.dns.messages", "wesher.gateway.names.answers"},
     "h11": {"wesher.agent.api.server"},
-    "click": {"wesher.cli"},
+    "click": {"wesher.cli", "wesher.owner.main"},
     "asyncio": {"wesher.agent"},
     "segno": {"wesher.cli.setup.guest"},
     "pwd": {"wesher.common.host.users"},
@@ -135,12 +65,12 @@ HELPER_MAY_IMPORT = frozenset(  # in addition to its own modules; a longer list 
 )
 
 
-def find_imports(source: str, *, with_types: bool = False) -> Iterator[str]:
-    """Yield the modules that a source imports at run time, and optionally those that only the type checker sees."""
+def find_imports(source: str) -> Iterator[str]:
+    """Yield the modules that a source imports at run time."""
     pending: list[ast.AST] = [ast.parse(source)]
     while pending:
         node = pending.pop()
-        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING" and not with_types:
+        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
             pending += node.orelse
             continue
         pending += (child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr))
@@ -152,14 +82,14 @@ def find_imports(source: str, *, with_types: bool = False) -> Iterator[str]:
 
 
 @cache
-def build_graph(*, with_types: bool = False) -> dict[str, set[str]]:
+def build_graph() -> dict[str, set[str]]:
     """Return the imports of each module of the product. Names that are imported from a module count only if they are
     modules."""
     paths = [path for package in ("wesher", "privhelper") for path in (ROOT / package).rglob("*.py")]
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in paths}
     found: dict[str, set[str]] = {}
     for name, path in names.items():
-        targets = set(find_imports(path.read_text(), with_types=with_types))
+        targets = set(find_imports(path.read_text()))
         own = {target for target in targets if target.split(".")[0] in ("wesher", "privhelper")}
         found[name] = {target for target in own if target in names} | (targets - own)
     return found
@@ -182,29 +112,6 @@ def find_dependencies(name: str, modules: Graph) -> set[str]:
     return seen
 
 
-def find_layer(name: str) -> int | None:
-    """Return the index of the module's layer."""
-    return next((index for index, root in enumerate(LAYERS) if is_inside(name, {root})), None)
-
-
-def find_wrong_directions(modules: Graph) -> set[tuple[str, str]]:
-    """Return the imports of a layer by an earlier one."""
-    pairs = {(name, target) for name, targets in modules.items() for target in targets}
-    return {(n, t) for n, t in pairs if (a := find_layer(n)) is not None and (b := find_layer(t)) is not None and b > a}
-
-
-def find_impurities(modules: Graph) -> set[tuple[str, str]]:
-    """Return the pure modules that reach a library for I/O, directly or indirectly, with this library."""
-    return {
-        (name, target)
-        for name in modules
-        if is_inside(name, PURE)
-        for module in find_dependencies(name, modules)
-        for target in modules[module]
-        if target.split(".")[0] in IO_LIBRARIES
-    }
-
-
 def find_cycles(modules: Graph) -> set[str]:
     """Return the modules that import themselves indirectly."""
     return {
@@ -224,57 +131,31 @@ def find_misplaced_imports(modules: Graph) -> set[tuple[str, str]]:
     }
 
 
-def find_forbidden_imports(modules: Graph) -> set[tuple[str, str]]:
-    """Return the daemon's imports of modules that the helper does not share."""
-    return {
-        (name, target)
-        for name, targets in modules.items()
-        if is_inside(name, {"wesher"})
-        for target in targets
-        if is_inside(target, {"privhelper"})
-        and not is_inside(name, {"wesher.launcher"})
-        and target.partition(".")[2].partition(".")[0] not in _get_shared_modules(name) | {""}
-    }
+@pytest.mark.full
+def test_nothing_that_root_can_import_loads_the_agent_or_the_owners_tool() -> None:
+    """Unlike the linter, this sees what Python loads. tests/deploy/test_privileges.py watches the real processes."""
+    unprivileged = "wesher.agent", "wesher.owner"
+    others = [name for name in build_graph() if not is_inside(name, unprivileged) and not name.endswith("__main__")]
+    script = f"import sys, {', '.join([*others, *_LATE_IMPORTS])}; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", script], cwd=ROOT, text=True).split()
+    assert "wesher.launcher.launch" in loaded
+    assert [name for name in loaded if is_inside(name, unprivileged)] == []
 
 
-def _get_shared_modules(name: str) -> set[str]:
-    return next((shared for root, shared in SHARED.items() if is_inside(name, {root})), set())
-
-
-def test_layers_import_in_one_direction() -> None:
-    assert find_wrong_directions(build_graph(with_types=True)) == set()
-
-
-def test_every_module_belongs_to_a_layer() -> None:
-    assert {name for name in build_graph() if name.startswith("wesher.") and find_layer(name) is None} == set()
-
-
-def test_the_helper_never_imports_the_daemon() -> None:
-    """The privileged process runs no code that faces the network."""
+def test_each_module_in_common_is_needed_by_two_programs() -> None:
+    """Otherwise it belongs in the folder of the one that needs it."""
     modules = build_graph()
-
-    assert {
-        n for n in modules if is_inside(n, {"privhelper"}) and any(is_inside(t, {"wesher"}) for t in modules[n])
-    } == set()
-
-
-def test_wire_and_swim_import_nothing_from_the_helper() -> None:
-    """They could be a separate library."""
-    modules = build_graph()
-
-    reached = {t for n in modules if is_inside(n, CORE_WITHOUT_HELPER) for t in find_dependencies(n, modules)}
-    assert {target for target in reached if is_inside(target, {"privhelper"})} == set()
+    shared = {name: set() for name in modules if name.startswith("wesher.common.") and modules[name]}
+    for folder, program in PROGRAMS.items():
+        own = {name for name in modules if is_inside(name, {f"wesher.{folder}"})}
+        for name in find_dependencies(folder, {folder: own} | {n: modules[n] for n in own | {*shared}}) & {*shared}:
+            shared[name].add(program)
+    assert {name for name, programs in shared.items() if len(programs) < 2} == set()
 
 
-def test_pure_modules_reach_no_clock_socket_file_or_random_numbers() -> None:
-    """They get the time, random numbers and bytes as arguments. This must also be true for the modules that they
-    import."""
-    assert find_impurities(build_graph()) == set()
-
-
-def test_the_daemon_imports_only_shared_modules_of_the_helper() -> None:
-    """Only the launcher needs the others, such as the helper's server."""
-    assert find_forbidden_imports(build_graph()) == set()
+def test_the_folders_of_the_unit_tests_mirror_the_source() -> None:
+    folders = {path.parent.relative_to(ROOT / "tests/unit") for path in ROOT.glob("tests/unit/**/*.py")}
+    assert {folder for folder in folders if not (ROOT / "wesher" / folder).is_dir()} == {Path("privhelper")}
 
 
 def test_only_the_listed_modules_of_the_helper_do_io() -> None:
@@ -366,6 +247,8 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.admin.diagnosis",
         "wesher.admin.joining",
         "wesher.admin.approvals",
+        "wesher.admin.rpc",
+        "wesher.common.ipc",
     }
     connecting = {n for n, targets in modules.items() if is_inside(n, commands) and "socket" in targets}
     assert connecting == {
@@ -393,12 +276,11 @@ def test_no_module_imports_itself_indirectly() -> None:
 
 
 def test_only_the_command_line_starts_processes() -> None:
-    """One module makes the plan, and another one carries it out. The agent does not import the launcher."""
+    """One module makes the plan, and another one carries it out."""
     modules = build_graph()
 
     starting = {n for n, targets in modules.items() if "wesher.launcher.launch" in targets}
     assert starting == {"wesher.cli.daemon.run", "wesher.launcher.plan"}
-    assert not any(is_inside(t, {"wesher.launcher"}) for t in find_dependencies("wesher.agent.process", modules))
 
 
 def test_the_helper_imports_only_listed_libraries() -> None:
@@ -412,15 +294,8 @@ def test_the_helper_imports_only_listed_libraries() -> None:
 
 def test_the_checks_themselves_can_fail() -> None:
     """Each check finds its kind of fault in an invented graph."""
-    assert find_wrong_directions({"wesher.common.wire.codec": {"wesher.agent.swim.node"}})
-    assert find_impurities(
-        {"wesher.agent.swim.node": {"wesher.agent.swim.helper"}, "wesher.agent.swim.helper": {"time"}}
-    )
     assert find_cycles({"a": {"b"}, "b": {"a"}})
     assert find_misplaced_imports({"wesher.agent.mesh.peer_selection": {"cryptography.hazmat"}})
-    assert find_forbidden_imports({"wesher.agent": {"privhelper.routes"}})
-    assert find_forbidden_imports({"wesher.cli.troubleshooting.status": {"privhelper.server.Server"}})
-    assert not find_forbidden_imports({"wesher.agent": {"privhelper", "privhelper.protocol"}})
     assert set(find_imports("if TYPE_CHECKING:\n    import os\nelse:\n    import time\nfrom socket import socket")) == {
         "time",
         "socket",
@@ -459,6 +334,16 @@ def test_each_module_that_the_documents_name_exists() -> None:
     named = set(re.findall(r"`((?:tests|wesher|privhelper)/[\w/]+\.py)`", read(pages)))
     assert len(named) > 50
     assert {path for path in named if not (ROOT / path).exists()} == set()
+
+
+def test_each_file_that_the_source_or_its_map_refers_to_exists() -> None:
+    """A reference may leave out the start of the path."""
+    files = [
+        path for top in ("wesher", "privhelper", "tests", "security", "dist") for path in ROOT.glob(f"{top}/**/*.py")
+    ]
+    endings = {"/".join(path.parts[start:]) for path in files for start in range(len(path.parts))}
+    text = read([ROOT / "ARCHITECTURE.md", *ROOT.glob("wesher/**/*.py"), *ROOT.glob("privhelper/*.py")])
+    assert set(re.findall(r"[\w/]+\.py\b", text)) - endings == set()
 
 
 def read(paths: Iterable[Path]) -> str:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.deploy.machine import CHECKOUT, Machine, MachineFactory
 from tests.deploy.mesh import EVERY_FEATURE, connect
-from tests.deploy.releases import on_each_debian
+from tests.deploy.releases import ROOT, on_each_debian
 from tests.lab import until
 from tests.lab.owner import Owner
 
@@ -33,6 +33,14 @@ for path in /dev/net/tun /var/tmp/public; do
   ! (: <$path) 2>/dev/null || echo $path
 done
 echo done
+"""
+
+TRIPWIRE: Final = """
+import os, sys
+with open("/proc/self/status") as status:
+    if 0 in os.getresuid() or "CapPrm:\\t" + 16 * "0" not in status.read():
+        print("tripped by", sys.argv, file=sys.stderr, flush=True)
+        os._exit(99)
 """
 
 _NOT_SANDBOX: Final = re.compile(r"Exec(?!Paths)|Type|Restart|Remain|Standard|Watchdog|RuntimeDirectory")
@@ -133,3 +141,20 @@ def test_root_follows_no_link_that_the_watcher_has_planted(machine: Machine, nam
     assert "password" not in machine.run_ok("nft", "list", "ruleset")
     assert machine.run("test", "-e", "/etc/planted").status == 1
     assert "symbolic link" in done.err
+
+
+def test_no_privileged_process_loads_a_module_of_the_agent(machine: Machine) -> None:
+    """Python runs a package's __init__.py before any of its modules."""
+    package = f"{ROOT}/current/lib/packages/wesher/agent"
+    machine.write(f"{package}/__init__.py", TRIPWIRE)
+    machine.run_ok("sh", "-c", f"rm {package}/__pycache__/__init__.*")  # it is never checked against its source
+    assert "tripped" in machine.run(f"{ROOT}/current/bin/python", "-IBc", "import wesher.agent.swim").err
+
+    connect(machine)
+    machine.run_ok("sh", "-ec", EVERY_FEATURE, Owner().option)
+    commands = "check", "status --check", "members", "graph", "key list", "invite", "set mtu=1380", "leave"
+    for command in (*commands, "uninstall"):
+        done = machine.run("wesher", *command.split())
+        assert done.status in (0, 4), done  # with 4, it has found that this node isn't approved
+        assert "tripped" not in done.err
+    assert "tripped" not in machine.run_ok("journalctl")
