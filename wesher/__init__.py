@@ -1,4 +1,4 @@
-"""The agent, the launcher and the commands of wesher. The privileged helper is the package `privhelper`."""
+"""Everything but the helper, `privhelper`. Each folder belongs to one program; ARCHITECTURE.md has their privileges."""
 
 from wesher.common.host.release import restrict_bundled_glibc
 

@@ -1,1 +1,3 @@
-"""The `wesher` command line: arguments and output. Each heading of `wesher --help` has a package; see main.py."""
+"""The `wesher` command line: arguments and output. wesher/admin, wesher/launcher and wesher/gateway do the work.
+
+This runs as the caller, usually root. Start at main.py, whose table gives each heading of `wesher --help` a package."""

@@ -1,11 +1,12 @@
-"""wesher-owner, which manages a mesh over ssh from one file. wesher/cli/owner has its arguments.
+"""wesher-owner, which manages a mesh over ssh from one file, and is the only program that uses an owner's key.
 
-    rpc/protocol.py    what it asks the nodes, and what they answer
-    rpc/key_proof.py   how a node shows that a new key is its own
-    terminal.py    everything that the user sees or types
-    local/         this computer: the owner's key, the mesh file, and what the user has reviewed of it
-    remote/        the hosts: logging in, becoming root, and asking many at once
+It runs as an ordinary user, on their own computer, and no other program imports it. Start at main.py.
+
     commands/      one module for each procedure
+    local/         this computer: the owner's key, the mesh file, and what the user has reviewed of it
+    remote/        the hosts: logging in, becoming root, and asking many at once (common/rpc has the messages)
+    signing/       what an owner may sign, and the record of it
+    terminal.py    everything that the user sees or types
 
 Two parties may be hostile. A node contributes nothing but its own public keys to what is signed, and its text is shown
 only under its name. Whoever can commit to the mesh file can change settings, which a plan shows, but gets no login,

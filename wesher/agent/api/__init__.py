@@ -1,1 +1,3 @@
-"""The control socket, through which commands such as `wesher status` talk to the running agent."""
+"""The control socket, through which commands such as `wesher status` talk to the running agent.
+
+The agent runs this, without privileges. Start at handlers.py."""

@@ -1,1 +1,3 @@
-"""Decisions about peers, paths, addresses and cluster keys. Nothing here touches a socket, a file or a clock."""
+"""Decisions about the members: their peers, paths, addresses, subnets and certificates.
+
+The agent runs this, without privileges, and it does no I/O. Start at peer_selection.py."""

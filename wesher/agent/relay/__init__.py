@@ -1,1 +1,3 @@
-"""Relaying WireGuard packets for nodes that have no direct path to each other."""
+"""Relaying WireGuard packets for nodes that have no direct path to each other.
+
+The agent runs this, without privileges. Start at forwarding.py."""

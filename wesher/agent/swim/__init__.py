@@ -1,7 +1,7 @@
 """Membership by gossip: nodes tell each other which members the mesh has, and which of them are alive.
 
-The protocol is SWIM with Lifeguard, as the Go library memberlist speaks it. Start with `Node` in node.py. The package
-has no sockets, clock or randomness of its own. It uses these terms:
+The protocol is SWIM with Lifeguard, as the Go library memberlist speaks it. Start with `Node` in node.py. The agent
+runs this without privileges, and it has no sockets, clock or randomness of its own. It uses these terms:
 
     gossip        several times a second, each node sends its queued messages to a few random members
     incarnation   a number in all messages about a member, which only that member raises; the highest one wins

@@ -1,1 +1,1 @@
-"""The commands that remove a node."""
+"""The commands that remove a node. The administrator runs them as root. Start at leave.py."""

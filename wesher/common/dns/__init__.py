@@ -1,4 +1,4 @@
-"""A DNS client for the agent, the commands and the guests' name server. Start at contacts.py.
+"""Asking this host's resolvers directly, without the C library.
 
-Root only needs files.py. The other modules load dnspython, which takes 3 MB, so import them on demand.
-"""
+The agent, the guests' name server and the commands run this, but root only needs files.py. The other modules load
+dnspython, which takes 3 MB, so import them on demand. Start at contacts.py."""

@@ -1,1 +1,3 @@
-"""Access to the host, shared by all processes: addresses, clocks, users, files, processes, programs and systemd."""
+"""Access to the operating system: addresses, clocks, users, files, processes and programs.
+
+Every program runs this, root's included. Start at users.py and reader.py, which drop privileges."""

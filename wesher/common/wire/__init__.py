@@ -1,8 +1,9 @@
 """The wire protocol of memberlist, a Go gossip library: encoding messages to bytes, and decoding them.
 
-This package has no sockets, clock or randomness. The caller passes in bytes, keys and nonces.
+The agent runs this, and so do root's commands when they probe a node. It has no sockets, clock or randomness: the
+caller passes in bytes, keys and nonces.
 
-The modules, from the innermost layer outwards:
+Read the modules from the innermost layer outwards:
 
     limits, errors, messages        sizes, errors, and the messages as values
     structs -> codec                a struct in msgpack; a message, which is a type byte and a struct
@@ -12,7 +13,8 @@ The modules, from the innermost layer outwards:
     keyring                         AES-GCM with the cluster keys
     envelope, knock                 with an owner: a message encrypted for one node; what strangers exchange
     packet, stream                  the layers of a UDP datagram, and of one direction of a TCP connection
-    traversal, carrier              not gossip: NAT traversal's datagrams, and tunnels over TCP
+    endpoint, timestamps            what the addresses and times in a message mean
+    view_query                      a push/pull that only asks
 
 wesher/agent/swim/__init__.py explains the terms of the gossip. "Protocol 1.4" in a docstring means section 1.4 of
 docs/internals/memberlist-protocol.md.

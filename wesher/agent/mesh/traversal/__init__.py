@@ -1,5 +1,7 @@
 """NAT traversal: the rules by which two hidden nodes replace their relayed path with a direct one.
 
+The agent runs this, without privileges, and it does no I/O. Start at attempts.py.
+
 A router lets packets in from an endpoint to which its host has just sent. So if both ends send to each other's public
 endpoint at about the same time, both routers open. This is UDP hole punching (RFC 5128, section 3.3).
 
