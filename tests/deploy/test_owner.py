@@ -389,9 +389,12 @@ def test_add_takes_the_next_address_if_another_owner_has_given_the_first_away(ma
 def test_a_lone_administrator_owns_the_mesh_from_a_node(make_site: MakeSite) -> None:
     """The administrator is an ordinary user with sudo, and logs in nowhere."""
     web1, web4 = make_site(["web1", "web4"], []).servers.values()
+    web1.run_ok("chown", "admin", "/home/admin/.ssh")
 
     def type_as_admin(command: str) -> str:
-        session = run_on_terminal(web1.command("su", "-", "admin", "-c", f"TERM=dumb {command}"), ANSWERS, 120)
+        session = run_on_terminal(
+            web1.command("su", "-", "admin", "--session-command", f"TERM=dumb {command}"), ANSWERS, 120
+        )
         assert session.status == 0, session.screen
         return session.screen
 

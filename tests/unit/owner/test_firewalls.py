@@ -32,7 +32,7 @@ def test_nobody_joins_unasked_if_that_would_break_a_login(
     desk: Desk, monkeypatch: pytest.MonkeyPatch, first: str, open_port: int, file: str, ssh: str, is_lost: bool
 ) -> None:
     """It doesn't matter which end is in the mesh first, and --yes is no answer."""
-    monkeypatch.setattr("wesher.owner.local.project.find_local_name", lambda: "desk")
+    monkeypatch.setattr("wesher.owner.local.project.find_local_name", lambda *_: "desk")
     hosts = desk.add_new_host("db1", ingress=make_ingress([open_port])), desk.add_new_host("local", hostname="desk")
     desk.network.configurations["db1"], desk.refused = ssh, "anyway"
     desk.add_new_host("elsewhere")
