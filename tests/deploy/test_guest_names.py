@@ -41,7 +41,7 @@ RESOLVERS = {
 """How to make each the machine's resolver. Debian's dnsmasq has port 53 of every address."""
 
 FIREWALLS = {
-    "ufw": ("ufw --force enable", "ufw reload"),
+    "ufw": ("ufw allow in on wgoverlay; ufw --force enable", "ufw reload"),
     "firewalld": ("systemctl start firewalld", "firewall-cmd --reload"),
 }
 """How to enable each, and how to reload it."""
