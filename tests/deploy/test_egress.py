@@ -79,7 +79,7 @@ def check(machine: Machine) -> str:
 
 
 def add_drop_in(machine: Machine, unit: str, line: str) -> None:
-    machine.run_ok("mkdir", f"/etc/systemd/system/{unit}.d")
+    machine.run_ok("mkdir", "-p", f"/etc/systemd/system/{unit}.d")
     machine.write(f"/etc/systemd/system/{unit}.d/own.conf", f"[Service]\n{line}\n")
     machine.run_ok("systemctl", "daemon-reload")
 
@@ -168,7 +168,13 @@ def test_drop_ins_never_remove_the_table_unnoticed(machine: Machine) -> None:
     log = machine.run_ok("journalctl", "-b", "-u", "wesher-egress")
     assert ("/root/wesher.env" in log, "Traceback" in log) == (True, False)
 
+    hold = "ExecStartPre=sleep infinity\nTimeoutStartSec=infinity"
+    add_drop_in(machine, "wesher-egress.service", hold)
+    until(lambda: "SubState=start-pre" in machine.run_ok("systemctl", "show", "wesher-egress"), 20, "it tries again")
+    assert expect_cause(Fault.EGRESS_UNIT_FAILED, unit="wesher-egress").is_in(check(machine))
+
     machine.run_ok("systemctl", "revert", "wesher-egress")
+    machine.run_ok("systemctl", "kill", "--signal=KILL", "wesher-egress")
     until(lambda: check(machine) == "", 20, "the unit has tried again")
     assert not can_send(machine)
 

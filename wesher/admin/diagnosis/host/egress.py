@@ -28,10 +28,12 @@ def find_lost_egress_table(interface: str) -> Iterator[Diagnosis]:
 
 def _check_service(instance: Instance) -> Iterator[Diagnosis]:
     unit = instance.get_unit("egress")
-    state = show_unit(unit, "LoadState", "ExecMainStatus", "Result")
+    state = show_unit(unit, "LoadState", "ActiveState", "NRestarts", "ExecMainStatus", "Result")
     is_meant = state["LoadState"] == "loaded" and state["ExecMainStatus"] != str(NO_TABLE_STATUS)
     if is_meant and _is_unconfined(show_unit(instance.get_unit(), "UID")["UID"]):
-        yield Fault.AGENT_NOT_CONFINED() if state["Result"] == "success" else Fault.EGRESS_UNIT_FAILED(unit=unit)
+        is_retrying = state["ActiveState"] == "activating" and state["NRestarts"] != "0"  # each attempt resets Result
+        has_failed = is_retrying or state["Result"] != "success"
+        yield Fault.EGRESS_UNIT_FAILED(unit=unit) if has_failed else Fault.AGENT_NOT_CONFINED()
 
 
 def _is_unconfined(uid_text: str) -> bool:
