@@ -46,6 +46,12 @@ def _check_rules(text: str) -> str:
     return text
 
 
+def _check_guests(text: str) -> str:
+    parse_guests(text)
+    return text
+
+
+GuestsText = Annotated[str, _check_guests]
 Key = Annotated[bytes, parse_public_key]
 Text = Annotated[str, replace_unprintable]
 RulesText = Annotated[str, _check_rules]
@@ -116,8 +122,38 @@ class Applicant:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Guest:
+    """A device that this node serves. Unless it `is_from_file`, other nodes take it for this node."""
+
     name: MemberName
     reach: tuple[Subnet, ...]
+    address: Address | None = None
+    public_key: Key | None = None
+    has_names: bool = False
+    has_exit: bool = False
+    is_from_file: bool = False
+    last_handshake_s: int | None = None  # ago; None if there was none since the interface came up
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GuestInterface:
+    """The WireGuard interface to which a node's guests connect. The node has the first address of `net`."""
+
+    net: Subnet
+    port: int
+    public_key: Key
+    is_up: bool
+    is_from_file: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Retired:
+    """The keys and addresses that no guest may have again."""
+
+    keys: tuple[Key, ...] = ()
+    addresses: tuple[Address, ...] = ()
+
+
+_NONE_RETIRED: Final = Retired()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,6 +164,7 @@ class Running:
     owners: tuple[Key, ...]
     unsigned: Text
     allow: RulesText
+    guests: GuestsText = ""  # the setting, as it is in force
     public_key: Key | None  # None without an owner, like the next
     gossip_key: Key | None
     address: Address
@@ -150,6 +187,8 @@ class Facts:
     from_file: tuple[Variable, ...] = ()
     networks: tuple[Subnet, ...] = ()
     guests: tuple[Guest, ...] = ()
+    guest_interface: GuestInterface | None = None
+    retired: Retired = _NONE_RETIRED
     ingress: Ingress | None = None
     running: Running | None
 
@@ -218,6 +257,24 @@ class Enrol:
     values: Values
     identity: Values
     may_open: bool = False
+
+
+# --- Guests
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetireGuests(Retired):
+    """Add these to `Facts.retired`, and cut off any guest that has one of them. Nothing rolls this back."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServeGuests:
+    """Serve exactly these guests, who connect to `host` and `port`. Without a `net`, remove their interface."""
+
+    net: Subnet | None
+    host: Text = ""
+    port: int = 0
+    guests: tuple[Guest, ...] = ()
 
 
 # --- A new name or address (rpc/identity.py)

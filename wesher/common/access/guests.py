@@ -1,0 +1,51 @@
+"""The guests of the mesh file, as the nodes that admit them know them: by a name for the rules, and an address."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from ipaddress import IPv4Address
+from typing import Final, NamedTuple
+
+from privhelper.rules import matches_name
+from wesher.common.access.rules import Rules
+
+MAX_GUESTS: Final = 1000
+"""With the longest names, the setting then takes 49 kB. Linux passes at most 128 kB in one variable."""
+
+GUEST_NAME: Final = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,31}")
+
+
+class GuestAddress(NamedTuple):
+    name: str
+    address: IPv4Address
+
+    def __str__(self) -> str:
+        return f"{self.name}={self.address}"
+
+
+def parse_guests(text: str) -> tuple[GuestAddress, ...]:
+    """Parse the setting `anna-mac=172.27.80.214,bob-phone=172.27.81.9`, which may be empty. Raises ValueError."""
+    guests = tuple(_parse_guest(part.strip()) for part in text.split(",")) if text else ()
+    if len(guests) > MAX_GUESTS:
+        raise ValueError(f"{len(guests)} guests are too many; list at most {MAX_GUESTS}")
+    if len({one.name for one in guests}) < len(guests) or len({one.address for one in guests}) < len(guests):
+        raise ValueError("two guests have the same name or address; list each only once")
+    return guests
+
+
+def _parse_guest(text: str) -> GuestAddress:
+    name, _, address = text.partition("=")
+    try:
+        if GUEST_NAME.fullmatch(name):
+            return GuestAddress(name, IPv4Address(address))
+    except ValueError:
+        pass
+    raise ValueError(f"'{text}' is not a valid guest; use NAME=ADDRESS in lower case, as in anna-mac=172.27.80.214")
+
+
+def list_admitted(rules: Rules, guests: Iterable[GuestAddress]) -> list[GuestAddress]:
+    """Return the guests to which a node with these rules opens any port."""
+    names = {name for rule in rules for name in rule.names} if rules else {"*"}
+    patterns = [name for name in names if name.endswith("*")]
+    return [one for one in guests if one.name in names or (patterns and matches_name(patterns, one.name))]

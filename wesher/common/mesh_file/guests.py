@@ -1,0 +1,188 @@
+"""The guests in the mesh file: devices with the official WireGuard app, and the nodes that serve them.
+
+    [hub1]
+    guest-net = "172.27.80.0/22"             hub1 has the first address, and advertises the network as a subnet
+    guest-endpoint = "vpn.example.com"       with an optional port
+
+    [anna-mac]
+    guest-of = "hub1"
+    public-key = "..."
+    address = "172.27.80.214"
+    names = true                             hub1 answers its DNS queries
+    exit = true                              and carries its Internet traffic, which implies names
+
+The serving node doesn't masquerade them, so that each destination can apply its own rules to a guest's own address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
+from ipaddress import IPv4Address, IPv4Network
+from typing import Any, Final, NamedTuple
+
+from privhelper.addressing import Network
+from wesher.common.access.guests import GUEST_NAME, MAX_GUESTS
+from wesher.common.admission.encoding import encode_key, parse_public_key
+from wesher.common.config.options import Contact, parse_shared_contact, parse_subnet
+
+SERVING_KEYS: Final = ("guest-net", "guest-endpoint")
+GUEST_KEYS: Final = ("guest-of", "public-key", "address", "names", "exit")
+
+DEFAULT_GUEST_PORT: Final = 51821
+
+_PRIVATE_NETS: Final = tuple(map(IPv4Network, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16")))
+"""Every node that admits a guest routes the whole network to the serving node, so it must not hide a public one."""
+
+_PREFIX_LENGTHS: Final = range(16, 31)
+
+Locate = Callable[..., AbstractContextManager[None]]
+"""Given a section and a key, adds their line to a ValueError."""
+
+
+class GuestNet(NamedTuple):
+    """What the guests of one node share. `endpoint` always has a port."""
+
+    net: IPv4Network
+    endpoint: Contact
+
+    def __str__(self) -> str:
+        return f"{self.net} at {self.endpoint}"
+
+
+class GuestEntry(NamedTuple):
+    """`via` is the serving node, as the file spells it."""
+
+    via: str
+    public_key: bytes
+    address: IPv4Address
+    has_names: bool = False
+    has_exit: bool = False
+
+    def __str__(self) -> str:
+        extra = " with an exit" if self.has_exit else " with names" * self.has_names
+        return f"{self.address} via {self.via}{extra}, key {encode_key(self.public_key)}"
+
+    def to_section(self) -> dict[str, str | bool]:
+        extra = {"exit": True} if self.has_exit else {"names": True} if self.has_names else {}
+        return {"guest-of": self.via, "public-key": encode_key(self.public_key), "address": str(self.address), **extra}
+
+
+def check_guest_name(name: str) -> str:
+    """Raises ValueError."""
+    if not GUEST_NAME.fullmatch(name) or name in ("none", "local"):
+        raise ValueError(f"{name!r} is not a guest's name; use up to 32 lower-case letters, digits and dashes")
+    return name
+
+
+def parse_guest_net(text: str) -> IPv4Network:
+    """Raises ValueError."""
+    net = parse_subnet(text)
+    if (
+        not isinstance(net, IPv4Network)
+        or not any(map(net.subnet_of, _PRIVATE_NETS))
+        or net.prefixlen not in _PREFIX_LENGTHS
+    ):
+        raise ValueError(f"{net} cannot hold guests; use a private IPv4 network from /16 to /30, as in 172.27.80.0/22")
+    return net
+
+
+def parse_guest_endpoint(text: str) -> Contact:
+    """Raises ValueError."""
+    try:
+        host, port = parse_shared_contact(text)
+    except ValueError:
+        raise ValueError(
+            f"{text!r} is not an endpoint; use an address or a full DNS name, and optionally :PORT"
+        ) from None
+    return Contact(host, port or DEFAULT_GUEST_PORT)
+
+
+def parse_guest_key(text: str) -> bytes:
+    """Raises ValueError, which doesn't repeat the text, in case that is a mangled private key."""
+    try:
+        if any(key := parse_public_key(text)):
+            return key
+    except ValueError:
+        pass
+    raise ValueError("this is not a WireGuard public key; copy all 44 characters from the device")
+
+
+def is_guest_section(table: object) -> bool:
+    return isinstance(table, dict) and ("guest-of" in table or "public-key" in table)
+
+
+def take_guest_nets(
+    tables: Mapping[str, Any], hosts: Collection[str], overlay_net: Network | None, locate: Locate
+) -> dict[str, GuestNet]:
+    """Remove the serving nodes' keys from a parsed file. `hosts` are the nodes that could serve guests, and
+    `overlay_net` is None without an owner. Raises ValueError."""
+    nets: dict[str, GuestNet] = {}
+    for name, table in tables.items():
+        if not isinstance(table, dict) or table.keys().isdisjoint(SERVING_KEYS):
+            continue
+        with locate(name, "guest-net"):
+            if overlay_net is None or overlay_net.version != 4:
+                raise ValueError(
+                    "guests in this file need owners and an IPv4 overlay-net; see: wesher guest add --help"
+                )
+            if name not in hosts:
+                raise ValueError(f"{name} cannot serve guests, which takes one node with a login, outside containers")
+            net = parse_guest_net(_take_text(table, "guest-net"))
+            if other := next(filter(net.overlaps, (overlay_net, *(one.net for one in nets.values()))), None):
+                raise ValueError(f"{net} overlaps {other}; guests need a network of their own")
+        with locate(name, "guest-endpoint"):
+            nets[name] = GuestNet(net, parse_guest_endpoint(_take_text(table, "guest-endpoint")))
+    return nets
+
+
+def read_guest_sections(
+    tables: Mapping[str, dict[str, Any]], nets: Mapping[str, GuestNet], others: Collection[str], locate: Locate
+) -> dict[str, GuestEntry]:
+    """`others` are the titles of the other sections, in lower case. Raises ValueError."""
+    guests, holders = dict[str, GuestEntry](), dict[object, str]()
+    for name, table in tables.items():
+        with locate(name):
+            if check_guest_name(name) in others or "ssh" in table:
+                raise ValueError(f"{name} cannot be both a guest and a node")
+            if len(guests) == MAX_GUESTS:
+                raise ValueError(f"a mesh can have at most {MAX_GUESTS} guests")
+        guest = guests[name] = _read_guest(name, table, nets, locate)
+        for key, value in (("public-key", guest.public_key), ("address", guest.address)):
+            with locate(name, key):
+                if (other := holders.setdefault(value, name)) != name:
+                    raise ValueError(f"{name} and {other} have the same {key}")
+    return guests
+
+
+def _read_guest(name: str, table: dict[str, Any], nets: Mapping[str, GuestNet], locate: Locate) -> GuestEntry:
+    for key, value in table.items():
+        with locate(name, key):
+            if key not in GUEST_KEYS:
+                raise ValueError(f"a guest has only {', '.join(GUEST_KEYS)}; its rights come from the nodes' rules")
+            if key in ("names", "exit") and not isinstance(value, bool):
+                raise ValueError(f"{key} must be true or false")
+    with locate(name, "guest-of"):
+        if (via := _take_text(table, "guest-of")) not in nets:
+            raise ValueError(f"{via!r} is not a node with a guest-net and a guest-endpoint")
+    with locate(name, "public-key"):
+        public_key = parse_guest_key(_take_text(table, "public-key"))
+    with locate(name, "address"):
+        address = _parse_address(_take_text(table, "address"), nets[via].net)
+    has_exit = table.get("exit", False)
+    return GuestEntry(via, public_key, address, has_exit or table.get("names", False), has_exit)
+
+
+def _parse_address(text: str, net: IPv4Network) -> IPv4Address:
+    try:
+        if net[1] < (address := IPv4Address(text)) < net[-1]:
+            return address
+    except ValueError:
+        pass
+    raise ValueError(f"{text!r} is not an address for a guest; use one from {net[2]} to {net[-2]}")
+
+
+def _take_text(table: dict[str, Any], key: str) -> str:
+    if not isinstance(value := table.pop(key, None), str):
+        raise ValueError(f"this section needs {key}, as a string")
+    return value
