@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import MAX_NAME, NOT_HOSTS, Address, Network, is_foreign_unicast
 from privhelper.options import AcceptedSubnet, AccessRule
+from wesher.common.config.guests import parse_guests
 from wesher.common.config.timing import PROFILES
 from wesher.common.metadata.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.common.wire.endpoint import Endpoint
@@ -569,6 +570,9 @@ PINNED_OPTIONS: Final = (
     Option("allow", "NAME[:PORTS],...", "", parse_access_rules, OptionGroup.OWNER,
         "With --owner, accept connections through the tunnels only from these nodes, to these TCP and UDP ports or "
         "all, as in `web*:5432,anna+bob:22+80-89,ci:192.168.7.0/24`. `none` accepts nobody."),
+    Option("guests", "NAME=ADDR,...", "", parse_guests, OptionGroup.OWNER,
+        "The guests that --allow can name, at addresses in --accept-routes. wesher-owner derives this from the mesh "
+        "file."),
     Option("unsigned", "NAME,...", "", parse_unsigned, OptionGroup.OWNER,
         "With --owner, accept the nodes with these names without approval, for example Go nodes. `all` accepts every "
         "node."),

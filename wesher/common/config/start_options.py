@@ -9,6 +9,7 @@ from typing import Any, Final
 from privhelper.addressing import Address, Network, is_edge
 from privhelper.options import AcceptedSubnet, AccessRule, Pinned
 from privhelper.rules import matches_name
+from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import (
     DAEMON_OPTIONS,
     HELPER_OPTIONS,
@@ -83,6 +84,7 @@ class StartOptions:
     accept_routes: tuple[AcceptedSubnet, ...] = ()
     owner: tuple[bytes, ...] = ()
     allow: tuple[AccessRule, ...] = ()
+    guests: tuple[GuestAddress, ...] = ()
     unsigned: tuple[str, ...] = ()
 
     # Only wesher-privhelper

@@ -22,8 +22,8 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Network
-from wesher.common.access.guests import GUEST_NAME, MAX_GUESTS
 from wesher.common.admission.encoding import encode_key, parse_public_key
+from wesher.common.config.guests import GUEST_NAME, MAX_GUESTS
 from wesher.common.config.options import Contact, parse_shared_contact, parse_subnet
 
 SERVING_KEYS: Final = ("guest-net", "guest-endpoint")

@@ -21,14 +21,14 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Address, Network, is_edge
 from privhelper.rules import HostsVerdict, judge_host_name, matches_name
+from wesher.common.config.guests import GuestAddress
 from wesher.common.config.mistakes import NAME_PATTERN
 from wesher.common.config.options import (
     describe_value,
@@ -38,6 +38,14 @@ from wesher.common.config.options import (
     parse_overlay_net,
     parse_owners,
 )
+from wesher.common.mesh_file.guests import (
+    GuestEntry,
+    GuestNet,
+    Locate,
+    is_guest_section,
+    read_guest_sections,
+    take_guest_nets,
+)
 from wesher.common.wording.advice import Setup
 from wesher.common.wording.text import replace_unprintable, shorten
 
@@ -46,9 +54,6 @@ LOCAL: Final = "local"
 
 HEAD_KEYS: Final = ("overlay-net", "owners", "publisher")
 LOGIN_KEYS: Final = ("ssh", "podman", "docker", "kubectl", "unit", "sudo")
-
-Locate = Callable[..., AbstractContextManager[None]]
-"""Given a section and a key, adds their line to a ValueError."""
 
 _WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}"
 _DESTINATION: Final = rf"(?:ssh://)?(?:{_WORD}@)?[A-Za-z0-9_][A-Za-z0-9_.:-]{{0,252}}"
@@ -139,6 +144,15 @@ class Inventory:
     groups: Mapping[str, Sequence[str]] = field(default_factory=dict)
     nodes: Mapping[str, Login | None] = field(default_factory=dict)
     addresses: Mapping[str, Address] = field(default_factory=dict)  # by name in lower case
+    guest_nets: Mapping[str, GuestNet] = field(default_factory=dict)  # by the serving node
+    guests: Mapping[str, GuestEntry] = field(default_factory=dict)
+
+    @property
+    def guest_addresses(self) -> list[GuestAddress]:
+        return sorted(GuestAddress(name, one.address) for name, one in self.guests.items())
+
+    def list_guests_of(self, node_name: str) -> dict[str, GuestEntry]:
+        return {name: one for name, one in self.guests.items() if one.via == node_name}
 
     @property
     def owner_keys(self) -> tuple[bytes, ...]:
@@ -189,6 +203,7 @@ def take_inventory(tables: dict[str, Any], locate: Locate) -> Inventory:
             raise ValueError("a file with owners needs overlay-net too, because their signatures only hold for one net")
     with locate("", "publisher"):
         publisher = _read_publisher(head["publisher"]) if "publisher" in head else ""
+    guest_tables = {name: tables.pop(name) for name in [*tables] if is_guest_section(tables[name])}
     groups, nodes, addresses = dict[str, list[str]](), dict[str, Login | None](), dict[str, Address]()
     for name, table in ((name, table) for name, table in tables.items() if isinstance(table, dict)):
         if name.startswith("@"):
@@ -200,7 +215,10 @@ def take_inventory(tables: dict[str, Any], locate: Locate) -> Inventory:
         if "address" in table:
             with locate(name, "address"):
                 addresses[check_node_name(name).lower()] = _read_address(table.pop("address"), net, addresses)
-    return Inventory(net, owners, publisher, groups, nodes, addresses)
+    hosts = [name for name, login in nodes.items() if login and not login.wrapper]
+    guest_nets = take_guest_nets(tables, hosts, net if owners else None, locate)
+    guests = read_guest_sections(guest_tables, guest_nets, {*map(str.lower, tables)}, locate)
+    return Inventory(net, owners, publisher, groups, nodes, addresses, guest_nets, guests)
 
 
 def check_node_name(name: str) -> str:

@@ -23,13 +23,14 @@ from privhelper.options import AccessRule
 from wesher.common.access.policy import allows_all, allows_any, describe_target, parse_rules
 from wesher.common.access.rules import Rules
 from wesher.common.config.changes import SETTABLE, add_items, check_settings, check_value, find_setting, is_list
+from wesher.common.config.guests import GuestAddress, list_admitted
 from wesher.common.config.mistakes import NAME_PATTERN
-from wesher.common.config.options import NO_RULES, NOBODY, parse_access_rule, parse_routes
+from wesher.common.config.options import NO_RULES, NOBODY, describe_value, parse_access_rule, parse_routes, parse_subnet
+from wesher.common.mesh_file.guests import SERVING_KEYS, Locate
 from wesher.common.mesh_file.inventory import (
     HEAD_KEYS,
     LOGIN_KEYS,
     Inventory,
-    Locate,
     matches,
     overlaps,
     require_list,
@@ -40,12 +41,15 @@ from wesher.common.mesh_file.inventory import (
 MAX_FILE_BYTES: Final = 1 << 20
 
 ALLOW: Final = SETTABLE["allow"].env_var
+GUESTS: Final = SETTABLE["guests"].env_var
+ROUTE_SETTINGS: Final = ("routes", "accept-routes")
 SHARED_PORTS: Final = ("cluster-port", "wireguard-port")
 
 _REFUSALS: Final = {
     **dict.fromkeys(("owner", "owners", "overlay-net", "publisher"), "it belongs above the first section"),
     "unsigned": "wesher-owner changes it in an order that keeps the tunnels up",
     "node-name": "a node's section is its name; see `wesher-owner rename --help`",
+    "guests": "each guest has a section of its own; see `wesher-owner guest add --help`",
     "address-range": "it comes from the token that has admitted the node",
 }
 
@@ -75,10 +79,41 @@ class MeshFile:
     def patterns(self) -> list[str]:
         """The names and patterns that the file tells apart. Any node has the settings of the narrowest that matches."""
         named = (pattern for one in self.sections if one.values for pattern in one.patterns)
-        return [*dict.fromkeys(map(str.lower, (*self.inventory.nodes, *named, "*")))]
+        found = dict.fromkeys(map(str.lower, (*self.inventory.nodes, *named, "*")))
+        return [one for one in found if one not in self.inventory.guests]
 
     def select(self, node_name: str) -> dict[str, str]:
         """Return the settings that the file has for this node, by variable. An empty value means the default."""
+        selected = self.select_written(node_name)
+        for name, items in self._derive_guest_settings(node_name):
+            option = SETTABLE[name]
+            selected[option.env_var] = add_items(option, selected.get(option.env_var, ""), items)
+        return selected
+
+    def _derive_guest_settings(self, node_name: str) -> Iterator[tuple[str, str]]:
+        """WireGuard takes an accepted subnet's packets only from its gateway, so no other node can pose as a guest."""
+        if admitted := self.select_guests(node_name):
+            yield "guests", describe_value(tuple(admitted))
+        serving = {self.inventory.guests[one.name].via for one in admitted}
+        for via, (net, _) in self.inventory.guest_nets.items():
+            if via.lower() == node_name.lower():
+                yield "routes", str(net)
+            elif via in serving:
+                yield "accept-routes", f"{net}={via}"
+
+    def select_guests(self, node_name: str) -> list[GuestAddress]:
+        """Return the guests to which the node opens any port."""
+        guests = self.inventory.guest_addresses
+        return guests and list_admitted(self.select_rules(node_name), guests)
+
+    def select_subnets(self, node_name: str) -> list[Network]:
+        """Return the subnets that the node advertises or accepts, apart from the networks of guests."""
+        selected = self.select_written(node_name)
+        texts = (selected.get(SETTABLE[name].env_var, "") for name in ROUTE_SETTINGS)
+        return [*dict.fromkeys(subnet for text in texts for subnet in list_subnets(text))]
+
+    def select_written(self, node_name: str) -> dict[str, str]:
+        """Like `select`, without what follows from the guests."""
         selected: dict[str, str] = {}
         for section in (one for one in self.sections if one.values and matches(one.patterns, node_name)):
             for name, value in section.values.items():
@@ -87,7 +122,7 @@ class MeshFile:
         return selected
 
     def select_rules(self, node_name: str) -> Rules:
-        return parse_rules(self.select(node_name).get(ALLOW, ""))
+        return parse_rules(self.select_written(node_name).get(ALLOW, ""))
 
     def select_required(self, node_name: str) -> Rules:
         """Return the node's assertions of the kind must-allow."""
@@ -96,10 +131,10 @@ class MeshFile:
 
     def overlooks(self, node_name: str) -> bool:
         """Return whether the file has access rules, but says nothing about this node's, as after a typo."""
-        return self.has_rules and ALLOW not in self.select(node_name)
+        return self.has_rules and ALLOW not in self.select_written(node_name)
 
     def may_relay(self, node_name: str) -> bool:
-        selected = self.select(node_name)
+        selected = self.select_written(node_name)
         return all(check_settings({one: selected.get(one, "")}).can_relay for one in _RELAY_VARIABLES)
 
     def list_doubts(self, names: Collection[str]) -> Iterator[str]:
@@ -110,7 +145,9 @@ class MeshFile:
             if is_used and patterns and not any(matches(patterns, name) for name in known):
                 yield f'the section ["{title}"] matches no node yet{suggest(title, known)}'
             sources = (name for _, rule in assertions for name in rule.names)
-            for source in (one for one in sources if not any(matches([one], name) for name in known)):
+            for source in (
+                one for one in sources if not any(matches([one], name) for name in (*known, *self.inventory.guests))
+            ):
                 yield f'{source} in an assertion of ["{title}"] matches no node yet{suggest(source, known)}'
 
     def list_idle_assertions(self, names: Collection[str]) -> Iterator[str]:
@@ -124,8 +161,13 @@ class MeshFile:
             if not is_known(patterns):
                 yield f'the section ["{title}"] has assertions, but matches no node{suggest(title, known)}'
             for source in (name for _, rule in assertions for name in rule.names):
-                if "*" not in source and not is_known([source]):
+                if "*" not in source and source not in self.inventory.guests and not is_known([source]):
                     yield f'{source} in an assertion of ["{title}"] is not a node{suggest(source, known)}'
+
+
+def list_subnets(routes: str) -> list[Network]:
+    """Return the networks in the value of one of the ROUTE_SETTINGS. Raises ValueError."""
+    return [parse_subnet(item.partition("=")[0].strip()) for item in routes.split(",") if item]
 
 
 def decode_mesh_file(content: bytes) -> str:
@@ -162,11 +204,21 @@ def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFil
         with locate(section.title, "allow"):
             for pattern in section.patterns:
                 file.select_rules(pattern)  # together with those of other sections, they may be too many
+    for via, (net, _) in inventory.guest_nets.items():
+        with locate(via, "guest-net"):
+            _check_guest_net(file, net)
     for section in file.sections if check_assertions else ():
         for kind, assertion in section.assertions:
             with locate(section.title, kind):
                 _check_assertion(file, section, assertion, is_allowed=kind == "must-allow")
     return file
+
+
+def _check_guest_net(file: MeshFile, net: Network) -> None:
+    for section in file.sections:
+        subnets = (one for name in ROUTE_SETTINGS for one in list_subnets(section.values.get(name, "")))
+        if other := next(filter(net.overlaps, subnets), None):
+            raise ValueError(f'{net} overlaps {other} in ["{section.title}"]; guests need a network of their own')
 
 
 def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) -> Section:
@@ -194,7 +246,7 @@ def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) 
 def _format_value(name: str, value: object, inventory: Inventory) -> str:
     if name in _REFUSALS:
         raise ValueError(f"{name} cannot be set in a section, because {_REFUSALS[name]}")
-    if name not in SETTABLE and (fix := suggest(name, (*_ASSERTIONS, *LOGIN_KEYS, "members"))):
+    if name not in SETTABLE and (fix := suggest(name, (*_ASSERTIONS, *LOGIN_KEYS, *SERVING_KEYS, "members"))):
         raise ValueError(f"there is no setting {name!r}" + (fix if name != "members" else "; only a group has members"))
     option = find_setting(name)
     match value:
@@ -231,7 +283,7 @@ def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *,
     """A pattern stands for every name that it matches, because a token may admit nodes that the file doesn't list.
     Patterns nest, so it is enough to try the assertion's own, and the narrower ones of sections and rules."""
     ruled = (pattern for one in file.sections if "allow" in one.values for pattern in one.patterns)
-    for node in _narrow(section.patterns, ruled):
+    for node in (one for one in _narrow(section.patterns, ruled) if one not in file.inventory.guests):
         rules = file.select_rules(node)
         named = (name for rule in rules if rule != NOBODY for name in rule.names)
         sources = [one for one in _narrow(assertion.names, named) if one != node or one.endswith("*")]
@@ -250,7 +302,7 @@ def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *,
 
 def _check_is_routed(file: MeshFile, node: str, destination: Network | None) -> None:
     """Routes that the file doesn't mention may have been set by hand."""
-    if destination is None or (text := file.select(node).get("WESHER_ROUTES")) is None:
+    if destination is None or (text := file.select_written(node).get("WESHER_ROUTES")) is None:
         return
     routes = parse_routes(text) if text else ()
     if not any(destination[0] in one.network and destination[-1] in one.network for one in routes):

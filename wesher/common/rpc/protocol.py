@@ -18,6 +18,7 @@ from privhelper.addressing import Network
 from wesher.common.access.ingress import Ingress
 from wesher.common.access.policy import parse_rules
 from wesher.common.admission.encoding import parse_public_key
+from wesher.common.config.guests import parse_guests
 from wesher.common.config.options import parse_overlay_net
 from wesher.common.parsing.bounded_json import parse_json, to_json
 from wesher.common.parsing.fields import (

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
+from privhelper.options import AccessRule
 from privhelper.rules import matches_name
-from wesher.common.access.rules import Rules
 
 MAX_GUESTS: Final = 1000
 """With the longest names, the setting then takes 49 kB. Linux passes at most 128 kB in one variable."""
@@ -44,7 +44,7 @@ def _parse_guest(text: str) -> GuestAddress:
     raise ValueError(f"'{text}' is not a valid guest; use NAME=ADDRESS in lower case, as in anna-mac=172.27.80.214")
 
 
-def list_admitted(rules: Rules, guests: Iterable[GuestAddress]) -> list[GuestAddress]:
+def list_admitted(rules: Sequence[AccessRule], guests: Iterable[GuestAddress]) -> list[GuestAddress]:
     """Return the guests to which a node with these rules opens any port."""
     names = {name for rule in rules for name in rule.names} if rules else {"*"}
     patterns = [name for name in names if name.endswith("*")]
