@@ -45,7 +45,7 @@ HOMES = {  # a library, and the only modules that may import it
     "h11": {"wesher.agent.api.server"},
     "click": {"wesher.cli", "wesher.owner.main"},
     "asyncio": {"wesher.agent"},
-    "segno": {"wesher.cli.setup.guest"},
+    "segno": {"wesher.common.output.guest_app"},
     "pwd": {"wesher.common.host.users"},
     "rich": {"wesher.owner.terminal"},
     "tomlkit": {"wesher.owner.local.editor"},

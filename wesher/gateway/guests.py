@@ -27,18 +27,10 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
+from wesher.common.config.guests import GUEST_MTU_BYTES
 from wesher.common.config.options import GUESTS_FILE
 
 GUESTS_INTERFACE: Final = "wesher-guests"
-
-DOMAIN: Final = "mesh"
-"""Guests with names know each node as NAME.mesh."""
-
-_MTU_BYTES: Final = 1280
-"""Small enough to get through any mobile network, even with WireGuard's headers added."""
-
-_KEEPALIVE_S: Final = 25
-"""NAT in routers and mobile networks may forget an idle phone after as little as 30 s, and then nothing reaches it."""
 
 _MAX_CANDIDATES: Final = 4096
 """How many free addresses a new guest's is drawn from. An IPv6 network has too many to list."""
@@ -78,7 +70,7 @@ def make_file(link: GuestsLink, hook: str = "") -> str:
     text = (
         "# The phones and laptops added by `wesher guest add`. wg-quick@wesher-guests.service uses this file.\n"
         f"[Interface]\nPrivateKey = {link.private_key}\nAddress = {link.address}\nListenPort = {link.port}\n"
-        f"MTU = {_MTU_BYTES}\n"
+        f"MTU = {GUEST_MTU_BYTES}\n"
     )
     return f"{text}PreUp = {hook}\nPostUp = {hook}\n" if hook else text
 
@@ -139,22 +131,6 @@ def choose_address(
     taken = {link.address.ip, *(guest.address for guest in guests)}
     free = [*islice((address for address in link.address.network.hosts() if address not in taken), _MAX_CANDIDATES)]
     return draw(free) if free else None
-
-
-def make_app_settings(
-    guest: Guest, private_key: str, link_public_key: str, endpoint: str, link_address: Address
-) -> str:
-    """Return the guest's own configuration, for the WireGuard app or for wg-quick."""
-    routed, dns = guest.reach, ""
-    if guest.names:
-        routed, dns = (*routed, ip_network(link_address)), f"DNS = {link_address}, {DOMAIN}\n"
-    if guest.has_exit:  # the exit carries no IPv6, but that must not go around the tunnel
-        routed = (ip_network("0.0.0.0/0"), ip_network("::/0"))
-    return (
-        f"[Interface]\nPrivateKey = {private_key}\nAddress = {ip_network(guest.address)}\nMTU = {_MTU_BYTES}\n{dns}\n"
-        f"[Peer]\nPublicKey = {link_public_key}\nEndpoint = {endpoint}\nAllowedIPs = {_format_networks(routed)}\n"
-        f"PersistentKeepalive = {_KEEPALIVE_S}\n"
-    )
 
 
 def select_rules(guest: Guest, rules: Iterable[AccessRule]) -> list[AccessRule]:

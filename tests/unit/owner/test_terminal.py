@@ -20,7 +20,7 @@ PRELUDE = f"import sys; sys.path.insert(0, {str(ROOT)!r}); from wesher.owner.ter
 
 WITHOUT_LINUX = """
 import os, select, socket, sys
-for name in "prctl pyroute2 pyseccomp landlockpy jeepney cryptography h11 segno pygments markdown_it".split():
+for name in "prctl pyroute2 pyseccomp landlockpy jeepney cryptography h11 pygments markdown_it".split():
     sys.modules[name] = None
 for name in "O_PATH O_TMPFILE getresuid memfd_create pidfd_open pipe2 epoll AF_NETLINK AF_PACKET SO_PEERCRED".split():
     for module in os, select, socket:

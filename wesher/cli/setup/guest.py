@@ -6,9 +6,7 @@ guests, so these commands only ask the daemon for its addresses.
 
 from __future__ import annotations
 
-import io
 import json
-import os
 import re
 import secrets
 import sys
@@ -23,9 +21,11 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.cli.terminal import say, show, show_table
+from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import describe_value, parse_port, parse_subnet
 from wesher.common.host.files import is_output_exposed
 from wesher.common.output import messages
+from wesher.common.output.guest_app import AppSettings, draw_qr_code_for_terminal
 from wesher.common.output.messages import CommandError
 from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.common.service.systemd import has_systemd
@@ -33,13 +33,11 @@ from wesher.common.wording.advice import adapt_commands
 from wesher.common.wording.text import Name, escape_name, format_duration
 from wesher.gateway.exits import read_exits
 from wesher.gateway.guests import (
-    DOMAIN,
     Guest,
     GuestsLink,
     add_guest,
     choose_address,
     describe_reach,
-    make_app_settings,
     read_guests,
     read_link,
     remove_guest,
@@ -54,8 +52,6 @@ _T = TypeVar("_T")
 _DEFAULT_PORT: Final = 51821
 
 _MIN_ADDRESSES: Final = 4  # the first and last are unused, and one is this node's
-
-_QR_BORDER_MODULES: Final = 2  # half of what the standard asks for, which phones still manage
 
 _NAME: Final = re.compile(r"[0-9A-Za-z_][0-9A-Za-z._@-]{0,31}")
 _ENDPOINT: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[0-9A-Za-z][0-9A-Za-z.-]*)(?::([0-9]+))?")
@@ -177,8 +173,9 @@ def guest_add(
             new = new._replace(has_exit=True, excepted=guest_link.list_outer_addresses(daemon, host))
         port = port or link.port
         link_key = guest_link.derive_public_key(link.private_key)
-        settings = make_app_settings(new, private_key, link_key, f"{host}:{port}", link.address.ip)
-        picture = _draw_qr_code_for_terminal(settings) if sys.stdout.isatty() else ""
+        name_server = link.address.ip if new.names else None
+        settings = AppSettings(private_key, address, link_key, f"{host}:{port}", reach, name_server, has_exit).format()
+        picture = draw_qr_code_for_terminal(settings) if sys.stdout.isatty() else ""
         after = add_guest(text, new)
         guest_link.replace_file_and_apply(before, after)
         if new.names:
@@ -243,25 +240,6 @@ def _require_free_udp_port(port: int) -> None:
         raise CommandError(
             f"UDP port {port} cannot be used for guests: {error.strerror}; choose another with --endpoint HOST:PORT"
         ) from None
-
-
-def draw_qr_code(text: str) -> str:
-    """Return the QR code of `text`. Each character holds two modules, one above the other, and the colours are
-    independent of the terminal's theme."""
-    import segno  # noqa: PLC0415 - slow, and only needed on a terminal
-
-    drawn = io.StringIO()
-    segno.make(text, error="l").terminal(drawn, border=_QR_BORDER_MODULES, compact=True)
-    return "\n".join(click.style(line, fg="bright_white", bg="black") for line in drawn.getvalue().splitlines())
-
-
-def _draw_qr_code_for_terminal(text: str) -> str:
-    """Return a blank line and the QR code. Raises CommandError if the terminal is too narrow for it."""
-    picture = draw_qr_code(text)
-    width, room = len(click.unstyle(picture.partition("\n")[0])), os.get_terminal_size(sys.stdout.fileno()).columns
-    if 0 < room < width:
-        raise CommandError(f"the QR code needs {width} columns, but this terminal has {room}; make it wider")
-    return f"\n{picture}"
 
 
 def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bool) -> Iterator[str]:

@@ -13,6 +13,12 @@ from privhelper.rules import matches_name
 MAX_GUESTS: Final = 1000
 """With the longest names, the setting then takes 49 kB. Linux passes at most 128 kB in one variable."""
 
+DOMAIN: Final = "mesh"
+"""Guests with names know each node as NAME.mesh."""
+
+GUEST_MTU_BYTES: Final = 1280
+"""Small enough to get through any mobile network, even with WireGuard's headers added."""
+
 GUEST_NAME: Final = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,31}")
 
 

@@ -9,8 +9,8 @@ from typing import Final
 from dns import flags, rcode, rdataclass, rdatatype
 
 from privhelper.addressing import Address, Network
+from wesher.common.config.guests import DOMAIN
 from wesher.common.dns.messages import ADDRESS_TYPES, Query, encode_response
-from wesher.gateway.guests import DOMAIN
 
 _MAX_ADDRESSES: Final = 8  # with the longest name, as many fit into the 512 bytes that every client accepts
 _BULK_TYPES: Final = range(251, 256)  # IXFR, AXFR, MAILB, MAILA and ANY

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from tests.unit.cli.qr_reader import decode
-from wesher.cli.setup.guest import draw_qr_code
+from wesher.common.output.guest_app import draw_qr_code
 
 
 def test_a_phone_reads_the_settings_from_the_terminal() -> None:

@@ -1,0 +1,65 @@
+"""A guest's own configuration, as a file or a QR code for the WireGuard app."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from collections.abc import Sequence
+from ipaddress import ip_network
+from typing import Final, NamedTuple
+
+import click
+
+from privhelper.addressing import Address, Network
+from wesher.common.config.guests import DOMAIN, GUEST_MTU_BYTES
+from wesher.common.output.messages import CommandError
+
+_KEEPALIVE_S: Final = 25
+"""NAT in routers and mobile networks may forget an idle phone after as little as 30 s, and then nothing reaches it."""
+
+_QR_BORDER_MODULES: Final = 2  # half of what the standard asks for, which phones still manage
+
+
+class AppSettings(NamedTuple):
+    """`peer_key` and `endpoint` are those of the serving node. `private_key` is "" if only the device has it."""
+
+    private_key: str
+    address: Address
+    peer_key: str
+    endpoint: str
+    reach: Sequence[Network]
+    name_server: Address | None
+    has_exit: bool
+
+    def format(self) -> str:
+        routed, dns = [*self.reach], ""
+        if self.name_server:
+            routed, dns = [*routed, ip_network(self.name_server)], f"DNS = {self.name_server}, {DOMAIN}\n"
+        if self.has_exit:  # the exit carries no IPv6, but that must not go around the tunnel
+            routed = [ip_network("0.0.0.0/0"), ip_network("::/0")]
+        key = f"PrivateKey = {self.private_key}" if self.private_key else "# Keep the device's own PrivateKey here."
+        return (
+            f"[Interface]\n{key}\nAddress = {ip_network(self.address)}\nMTU = {GUEST_MTU_BYTES}\n{dns}\n"
+            f"[Peer]\nPublicKey = {self.peer_key}\nEndpoint = {self.endpoint}\n"
+            f"AllowedIPs = {', '.join(map(str, routed))}\nPersistentKeepalive = {_KEEPALIVE_S}\n"
+        )
+
+
+def draw_qr_code(text: str) -> str:
+    """Return the QR code of `text`. Each character holds two modules, one above the other, and the colours are
+    independent of the terminal's theme."""
+    import segno  # noqa: PLC0415 - slow, and only needed on a terminal
+
+    drawn = io.StringIO()
+    segno.make(text, error="l").terminal(drawn, border=_QR_BORDER_MODULES, compact=True)
+    return "\n".join(click.style(line, fg="bright_white", bg="black") for line in drawn.getvalue().splitlines())
+
+
+def draw_qr_code_for_terminal(text: str) -> str:
+    """Return a blank line and the QR code. Raises CommandError if the terminal is too narrow for it."""
+    picture = draw_qr_code(text)
+    width, room = len(click.unstyle(picture.partition("\n")[0])), os.get_terminal_size(sys.stdout.fileno()).columns
+    if 0 < room < width:
+        raise CommandError(f"the QR code needs {width} columns, but this terminal has {room}; make it wider")
+    return f"\n{picture}"
