@@ -3,6 +3,7 @@
 It runs as an ordinary user, on their own computer, and no other program imports it. Start at main.py.
 
     commands/      one module for each procedure
+    guests/        what the file and the nodes say about guests, and how the two differ
     local/         this computer: the owner's key, the mesh file, and what the user has reviewed of it
     remote/        the hosts: logging in, becoming root, and asking many at once (common/rpc has the messages)
     signing/       what an owner may sign, and the record of it
@@ -10,7 +11,7 @@ It runs as an ordinary user, on their own computer, and no other program imports
 
 Two parties may be hostile. A node contributes nothing but its own public keys to what is signed, and its text is shown
 only under its name. Whoever can commit to the mesh file can change settings, which a plan shows, but gets no login,
-password or signature before the user has run `trust`.
+password, signature or guest before the user has run `trust`.
 
 This runs on macOS too, so nothing here may import what needs Linux.
 """

@@ -15,6 +15,7 @@ import click
 from privhelper.addressing import Address, Network
 from wesher.common.admission.grants import parse_expiry, parse_pattern
 from wesher.common.config.options import parse_address_range, parse_name_pattern, parse_overlay_addr, parse_overlay_net
+from wesher.common.mesh_file.guests import check_guest_name, parse_guest_endpoint, parse_guest_key, parse_guest_net
 from wesher.common.output.messages import UserError
 from wesher.owner import terminal
 from wesher.owner.commands import access as auditing
@@ -23,6 +24,7 @@ from wesher.owner.commands import owners as ownership
 from wesher.owner.commands import run as running
 from wesher.owner.commands import status as reporting
 from wesher.owner.commands import upgrade as upgrading
+from wesher.owner.commands.guests import adding as guests
 from wesher.owner.commands.releases import is_release_file
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.project import Project
@@ -33,7 +35,7 @@ from wesher.version import VERSION
 _HEADINGS: Final = {
     "Look at the mesh": ("status", "plan", "access"),
     "Change it": ("apply", "rename", "address", "upgrade", "run"),
-    "Add and remove nodes": ("init", "add", "approve", "invite", "remove", "revoke"),
+    "Add and remove devices": ("init", "add", "guest", "approve", "invite", "remove", "revoke"),
     "Work as a team": ("trust", "owners"),
 }
 
@@ -73,11 +75,15 @@ def _complete_node(ctx: click.Context, _param: click.Parameter, incomplete: str)
         inventory = Project(ctx.find_root().params["path"], OwnerKey("")).read().inventory
     except (UserError, OSError):
         return []
-    return [name for name in (*inventory.nodes, *inventory.groups) if name.startswith(incomplete) and "*" not in name]
+    names = (*inventory.nodes, *inventory.guests, *inventory.groups)
+    return [name for name in names if name.startswith(incomplete) and "*" not in name]
 
 
 _nodes: Final = click.argument("nodes", nargs=-1, shell_complete=_complete_node)
 _node: Final = click.argument("node", shell_complete=_complete_node)
+_names: Final = click.argument(
+    "names", nargs=-1, required=True, callback=_parsing(parse_name_pattern), shell_complete=_complete_node
+)
 _yes: Final = click.option("--yes", is_flag=True, help="Do not ask, unless there is a warning about a signature.")
 _json: Final = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 _cut_off: Final = click.option(
@@ -208,7 +214,7 @@ def plan(
     a member without a login differs from the file, and with 1 if a node can't be checked. Needs no owner key.
 
     With --against, it needs no login or `trust` either, and runs nothing, which makes it safe for a pull request. It
-    then also shows changed owners and logins, and deleted assertions.
+    then also shows changed owners, logins and guests, and deleted assertions.
     """
     if against is None:
         rollout.plan(project, nodes, cut_off, waived, as_json=as_json)
@@ -220,14 +226,22 @@ def plan(
 
 @cli.command()
 @_nodes
+@click.option(
+    "--from",
+    "source",
+    metavar="NAME",
+    default="",
+    shell_complete=_complete_node,
+    help="Only for this node, guest, group or pattern.",
+)
 @_json
 @click.pass_obj
-def access(project: Project, nodes: Sequence[str], as_json: bool) -> None:
+def access(project: Project, nodes: Sequence[str], source: str, as_json: bool) -> None:
     """Show who can reach which ports, by the rules that are in force.
 
     To ask about one port, write NODE:PORT, as in db1:5432.
     """
-    auditing.access(project, nodes, as_json=as_json)
+    auditing.access(project, nodes, source, as_json=as_json)
 
 
 @cli.command()
@@ -384,26 +398,27 @@ def invite(
 
 
 @cli.command()
-@_node
+@_names
 @_yes
 @click.pass_obj
-def remove(project: Project, node: str, yes: bool) -> None:
-    """Retire a node: revoke it, stop it if it answers, and delete its section.
+def remove(project: Project, names: Sequence[str], yes: bool) -> None:
+    """Retire nodes, guests or a group's devices, and delete their sections.
 
-    This logs in to the node, so use `revoke` for a stolen one.
+    A node is revoked along with its guests, and stopped if it answers. That takes a login, so use `revoke` for a stolen
+    one. A guest is revoked, and taken out of its groups and the nodes' settings.
     """
-    removal.remove(project, node, yes=yes)
+    removal.remove(project, names, yes=yes)
 
 
 @cli.command()
-@click.argument("names", nargs=-1, required=True, callback=_parsing(parse_name_pattern), shell_complete=_complete_node)
+@_names
 @_yes
 @click.pass_obj
 def revoke(project: Project, names: Sequence[str], yes: bool) -> None:
-    """Lock nodes out for good, without logging in to them.
+    """Lock nodes, guests or a group's devices out for good, without logging in to them.
 
-    A NAME can also be a key, or the pattern of a token, such as 'web-*'. The node's login is removed from the file, and
-    its settings stay.
+    A NAME can also be a key, or the pattern of a token, such as 'web-*'. A node's login is removed from the file, and
+    its settings stay. A guest's section is removed, and its place in groups and rules stays.
     """
     removal.revoke(project, names, yes=yes)
 
@@ -412,12 +427,66 @@ def revoke(project: Project, names: Sequence[str], yes: bool) -> None:
 @_yes
 @click.pass_obj
 def trust(project: Project, yes: bool) -> None:
-    """Review the file's logins, owners, overlay net and publisher.
+    """Review the file's logins, owners, guests, overlay net and publisher.
 
     You need to do this after a clone, and whenever somebody else has changed them. Otherwise a commit could send a
     node's password or approval to another machine. No other command's --yes implies it.
     """
     project.review(yes=yes)
+
+
+@cli.group(cls=_Group)
+def guest() -> None:
+    """Add a phone, Mac or Windows PC that has the WireGuard app.
+
+    To take one out again, use `wesher-owner remove` or `revoke`. `wesher-owner status` lists them.
+    """
+
+
+@guest.command("add")
+@click.argument("name", callback=_parsing(check_guest_name))
+@click.option(
+    "--via",
+    metavar="NODE",
+    default="",
+    shell_complete=_complete_node,
+    help="The public node that serves it. Optional if only one has guests.",
+)
+@click.option("--names", "has_names", is_flag=True, help="Answer its DNS queries, so it knows the nodes as NAME.mesh.")
+@click.option("--exit", "has_exit", is_flag=True, help="Route its Internet traffic through that node. Implies --names.")
+@click.option("--output", metavar="FILE", default="", type=click.Path(), help="Write a file instead of a QR code.")
+@click.option(
+    "--public-key", metavar="KEY", callback=_parsing(parse_guest_key), help="Use a key that the device has made itself."
+)
+@click.option(
+    "--endpoint",
+    metavar="HOST[:PORT]",
+    callback=_parsing(parse_guest_endpoint),
+    help="For a node's first guest: where devices reach it. Defaults to where ssh does, on UDP port 51821.",
+)
+@click.option(
+    "--net",
+    metavar="ADDR/MASK",
+    callback=_parsing(parse_guest_net),
+    help="For a node's first guest: the network of their addresses. Defaults to an unused /22.",
+)
+@_yes
+@click.pass_obj
+def add_guest(project: Project, /, yes: bool, **arguments: Any) -> None:
+    """Put a device into the file, apply that, and show its QR code.
+
+    It reaches whatever the access rules open to its NAME. Its private key is made on this computer, and goes neither to
+    a node nor into the file. Needs no owner key.
+    """
+    guests.add_guest(project, guests.NewGuest(**arguments), yes=yes)
+
+
+@guest.command()
+@click.argument("name", shell_complete=_complete_node)
+@click.pass_obj
+def config(project: Project, name: str) -> None:
+    """Print a guest's current configuration, without its private key."""
+    guests.show_config(project, name)
 
 
 @cli.group(cls=_Group)

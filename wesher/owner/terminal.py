@@ -42,7 +42,13 @@ class Table(NamedTuple):
     rows: Sequence[Sequence[object]]
 
 
-Shown = Table | str
+class Verbatim(NamedTuple):
+    """Lines that are meant to be copied, and so must not be wrapped."""
+
+    lines: Sequence[str]
+
+
+Shown = Table | Verbatim | str
 
 
 def show(*parts: Shown) -> None:
@@ -52,8 +58,7 @@ def show(*parts: Shown) -> None:
 
 def show_verbatim(*lines: str) -> None:
     """Print a result that is not prose, and so must not be wrapped."""
-    for line in lines:
-        print(replace_unprintable(line).rstrip(), flush=True)
+    show(Verbatim(lines))
 
 
 def show_json(value: object) -> None:
@@ -118,6 +123,8 @@ def _write(stream: TextIO, parts: Sequence[Shown]) -> None:
     for part in parts:
         if isinstance(part, str):
             print(format_prose(replace_unprintable(part).rstrip(), stream), file=stream)
+        elif isinstance(part, Verbatim):
+            stream.writelines(f"{replace_unprintable(line).rstrip()}\n" for line in part.lines)
         elif part.rows:
             console = _make_console(stream)
             with console.capture() as capture:

@@ -27,6 +27,7 @@ from wesher.common.access.policy import parse_rules
 from wesher.common.admission.statements import Certificate, Statements
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
 from wesher.common.config.changes import parse_changes
+from wesher.common.config.guests import parse_guests
 from wesher.common.config.options import describe_value, parse_owners
 from wesher.common.rpc import protocol, rules_reports
 from wesher.common.rpc.key_proof import prove_possession
@@ -72,6 +73,9 @@ class FakeHost:
     next_key: PrivateKey = field(default_factory=PrivateKey.generate)
     statements: set[SignedStatement] = field(default_factory=set)
     guests: Sequence[Guest] = ()
+    guest_interface: protocol.GuestInterface | None = None
+    retired: protocol.Retired = field(default_factory=protocol.Retired)
+    networks: Sequence[Network] = ()
     ingress: Ingress | None = None
     others: Sequence[Member] = ()
     lost: set[str] = field(default_factory=set)
@@ -136,7 +140,8 @@ class FakeHost:
         report = None
         if (other := self.network.hosts.get(name.raw)) and name.raw not in self.lost:
             rules = tuple(parse_rules(other.settings.get("WESHER_ALLOW", "")))
-            digest, is_wide_open = access_rules.digest_rules(rules), access_rules.is_wide_open(rules)
+            guests = parse_guests(other.settings.get("WESHER_GUESTS", ""))
+            digest, is_wide_open = access_rules.digest_rules(rules, guests), access_rules.is_wide_open(rules)
             report = rules_reports.ReportedRules(digest=digest, is_wide_open=is_wide_open, owners=other.owners)
         is_live = any(one.name == name and one.is_live for one in self._list_members())
         return rules_reports.AskedMember(name=name, is_live=is_live, rules=report)
@@ -260,7 +265,20 @@ class FakeHost:
                 )
             case protocol.AskMembers():
                 return rules_reports.RulesReports(members=(*map(self._ask_member, request.names),))
+            case protocol.RetireGuests() | protocol.ServeGuests():
+                self._change_guests(request)
         return Done()
+
+    def _change_guests(self, request: protocol.RetireGuests | protocol.ServeGuests) -> None:
+        if isinstance(request, protocol.RetireGuests):
+            keys, addresses = (*self.retired.keys, *request.keys), (*self.retired.addresses, *request.addresses)
+            self.retired = protocol.Retired(keys=keys, addresses=addresses)
+            self.guests = [one for one in self.guests if one.public_key not in keys and one.address not in addresses]
+            return
+        self.guests, key = request.guests, self.guest_interface.public_key if self.guest_interface else make_key()
+        self.guest_interface = request.net and protocol.GuestInterface(
+            net=request.net, port=request.port, public_key=key, is_up=True, is_from_file=True
+        )
 
     @property
     def _digest(self) -> str:
@@ -273,6 +291,7 @@ class FakeHost:
             owners=self.owners,
             unsigned=self.settings.get("WESHER_UNSIGNED", ""),
             allow=self.settings.get("WESHER_ALLOW", ""),
+            guests=self.settings.get("WESHER_GUESTS", ""),
             public_key=self.key if self.owners else None,
             gossip_key=self.gossip_key if self.owners else None,
             address=self.address,
@@ -292,6 +311,9 @@ class FakeHost:
             settings=(*self.settings.items(),),
             from_file=(*self.from_file,),
             guests=(*self.guests,),
+            guest_interface=self.guest_interface,
+            retired=self.retired,
+            networks=(*self.networks,),
             ingress=self.ingress,
             running=running if self.is_joined else None,
         )

@@ -215,7 +215,9 @@ def take_inventory(tables: dict[str, Any], locate: Locate) -> Inventory:
         if "address" in table:
             with locate(name, "address"):
                 addresses[check_node_name(name).lower()] = _read_address(table.pop("address"), net, addresses)
-    hosts = [name for name, login in nodes.items() if login and not login.wrapper]
+    # A node that has been revoked has no login, but keeps its guests for the day when it is rebuilt.
+    hosts = [name for name in tables if re.fullmatch(_WORD, name) and name.lower() not in map(str.lower, nodes)]
+    hosts += [name for name, login in nodes.items() if login and not login.wrapper]
     guest_nets = take_guest_nets(tables, hosts, net if owners else None, locate)
     guests = read_guest_sections(guest_tables, guest_nets, {*map(str.lower, tables)}, locate)
     return Inventory(net, owners, publisher, groups, nodes, addresses, guest_nets, guests)

@@ -10,9 +10,10 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
+from wesher.common.config.guests import list_admitted
 from wesher.common.config.options import NOBODY, is_open_to, join_ports
-from wesher.common.mesh_file.inventory import Inventory, matches
-from wesher.common.mesh_file.parser import ALLOW, SHARED_PORTS
+from wesher.common.mesh_file.inventory import Inventory, matches, suggest
+from wesher.common.mesh_file.parser import SHARED_PORTS
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, Member, Running
 from wesher.common.service.instance import Settings
@@ -21,7 +22,8 @@ from wesher.owner import terminal
 from wesher.owner.commands import census, firewalls
 from wesher.owner.commands.effects import Exposure, describe_sources
 from wesher.owner.commands.members import MemberCheck, Verdict, check_members
-from wesher.owner.local.project import Project, Selection, list_logins
+from wesher.owner.guests.rights import KnownGuests, ServedGuest, drop_guest_nets, list_served, read_settings_in_force
+from wesher.owner.local.project import Project, Selection, expand_word, list_logins
 from wesher.owner.remote.session import read_facts, require_running
 from wesher.owner.remote.ssh import Host
 
@@ -55,9 +57,36 @@ class Target(NamedTuple):
     addresses: Sequence[Network]
     peers: Sequence[Member]
     names: Sequence[str]
+    guests: KnownGuests
 
 
-def access(project: Project, words: Sequence[str], *, as_json: bool) -> None:
+class Sources(NamedTuple):
+    """The devices that the question is about. `word` is the value of --from, if any."""
+
+    word: str
+    patterns: Sequence[str]
+    guests: Sequence[ServedGuest]
+
+    @classmethod
+    def find(cls, word: str, inventory: Inventory, facts: Mapping[str, Facts]) -> Sources:
+        """Raises CommandError if `word` matches no device, or a typo would pass for a proof."""
+        patterns = expand_word(inventory, word or "*")
+        guests = [one for one in list_served(facts) if matches(patterns, one.guest.name.raw)]
+        known = [*census.list_names(census.list_running(facts).values(), inventory), *inventory.guests]
+        if not guests and not any(matches(patterns, name) for name in known):
+            raise CommandError(f"no node or guest matches {word}{suggest(word, (*known, *inventory.groups))}")
+        return cls(word, patterns, guests)
+
+    def list_notes(self, inventory: Inventory) -> Iterator[str]:
+        for via in inventory.guest_nets:
+            own = [one.guest for one in self.guests if one.via == via]
+            if leaving := [one.name for one in own if one.has_exit]:
+                yield f"{via} is the exit node of {abbreviate_list(leaving)}."
+            if own or (matches(self.patterns, via) and inventory.list_guests_of(via)):
+                yield f"Root on {via} can pose as any guest that it serves."
+
+
+def access(project: Project, words: Sequence[str], source: str, *, as_json: bool) -> None:
     """Every node is asked, because each only knows its own guests."""
     file = project.read_trusted()
     questions = [*map(_split_port, words)] or [("*", None)]
@@ -66,6 +95,7 @@ def access(project: Project, words: Sequence[str], *, as_json: bool) -> None:
         session.log_in(list_logins(inventory))
         facts = session.each("reading its state", _read_running_facts)
         nodes = census.list_running(facts)
+        sources = Sources.find(source, inventory, facts)
         members = check_members(session, file, nodes, selection)
         targets = [_make_target(facts[name]) for name in selection.chosen if name in facts]
         targets += _list_member_targets(members, nodes)
@@ -75,10 +105,13 @@ def access(project: Project, words: Sequence[str], *, as_json: bool) -> None:
                 port for word, port in questions if any(matches(selection.words[word], one) for one in target.names)
             )
             for port in [*dict.fromkeys(asked)] or [None]:
-                permissions = [*_list_permissions(target, facts, inventory, port)]
+                permissions = [*_list_permissions(target, sources, inventory, port)]
                 found += [one for one in permissions if one not in found]
-                if port is not None:
-                    answers.append(_answer(target, port, permissions, facts))
+                is_complete = not session.failures.keys() & inventory.guest_nets.keys()
+                if port is not None and is_complete:
+                    answers.append(_answer(target, port, permissions, facts, source))
+        if source and not found and not answers and not session.failures:
+            answers.append(f"None of the rules that could be read opens a port to {source}.")
         if as_json:
             errors = {name: str(error) for name, error in session.failures.items()}
             rules = [one._asdict() for one in found]
@@ -86,6 +119,8 @@ def access(project: Project, words: Sequence[str], *, as_json: bool) -> None:
         else:
             table = terminal.Table(("NODE", "DESTINATION", "PORTS", "RULE", "ADMITS"), [one.row for one in found])
             terminal.show(*answers, *[""] * bool(answers and found), table, *members.describe())
+            if notes := [*sources.list_notes(inventory)]:
+                terminal.show("", *notes)
         chosen = {name: facts[name] for name in selection.chosen if name in facts}
         firewalls.quote_closed_ports(file, chosen, with_notes=True)
         session.require(session.hosts, "rules and guests may be missing")
@@ -100,7 +135,9 @@ def _split_port(word: str) -> tuple[str, int | None]:
     return name, int(port) if colon else None
 
 
-def _answer(target: Target, port: int, permissions: Sequence[Permission], facts: Mapping[str, Facts]) -> str:
+def _answer(
+    target: Target, port: int, permissions: Sequence[Permission], facts: Mapping[str, Facts], source: str
+) -> str:
     """Say who can reach one port. All nodes have the same ports for wesher itself."""
     subject, own = f"Port {port} of {target.label}", facts.get(target.label)
     admitted = abbreviate_list([*dict.fromkeys(name for one in permissions for name in one.admits)], _MAX_NAMES)
@@ -109,7 +146,7 @@ def _answer(target: Target, port: int, permissions: Sequence[Permission], facts:
     ):
         return f"{subject} is one of wesher's own, to which no access rule applies."
     if not admitted:
-        return f"{subject} is closed to all other nodes."
+        return f"{subject} is closed to {source or 'all other nodes'}."
     if dropping := own and own.ingress and own.ingress.list_dropping(port):
         return f"{subject} would be open to {admitted}, but its firewall ({dropping[0].name}) closes it for TCP."
     return f"{subject} is open to {admitted}."
@@ -122,10 +159,12 @@ def _read_running_facts(host: Host) -> Facts:
 
 def _make_target(facts: Facts) -> Target:
     node = require_running(facts)
-    exposure = Exposure.read({**dict(facts.settings), ALLOW: node.allow})
+    name, settings = facts.name.raw, read_settings_in_force(facts)
     unclaimed = sorted({*node.unsigned.split(",")} - {"", "all", *(one.name.raw for one in node.members)})
-    peers = [*node.members, *(Member(name=Name(name), state="left") for name in unclaimed)]
-    return Target(facts.name.raw, exposure, [ip_network(node.address)], peers, [facts.name.raw])
+    peers = [*node.members, *(Member(name=Name(one), state="left") for one in unclaimed)]
+    return Target(
+        name, Exposure.read(settings), [ip_network(node.address)], peers, [name], KnownGuests.read(name, settings)
+    )
 
 
 def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> Iterator[Target]:
@@ -134,7 +173,10 @@ def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> 
     for one in members.findings:
         if one.verdict is Verdict.WIDE_OPEN or not (one.silence or "allow" in one.drift):
             rules = () if "allow" in one.drift else members.file.select_rules(one.member.name.raw)
-            groups.setdefault(one.label, {}).setdefault(Exposure(rules, one.member.subnets), []).append(one.member)
+            # One that is wide open may know any guest, and otherwise the digest has shown which.
+            guests = list_admitted(rules, members.file.inventory.guest_addresses)
+            exposure = Exposure(rules, one.member.subnets, () if rules and "guests" in one.drift else tuple(guests))
+            groups.setdefault(one.label, {}).setdefault(exposure, []).append(one.member)
     # No node lists itself, and there may be only one with a login.
     everyone = {
         Name(name): Member(name=Name(name), state="alive", signer=node.owners[0] if node.owners else None)
@@ -146,27 +188,24 @@ def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> 
             peers = [one for one in everyone.values() if [one] != own]
             text = f"{label} ({abbreviate_list([one.name for one in own], 3)})" if own[0].token else label
             addresses = [ip_network(one.address) for one in own if one.address]
-            yield Target(text, exposure, addresses, peers, [one.name.raw for one in own])
+            known = KnownGuests(label, {one.address: one.name for one in exposure.guests}, ())
+            yield Target(text, exposure, addresses, peers, [one.name.raw for one in own], known)
 
 
-def _list_permissions(
-    target: Target, facts: Mapping[str, Facts], inventory: Inventory, port: int | None
-) -> Iterator[Permission]:
-    """A node that is offline counts, because it has its rights again when it returns. A guest has its own name on the
-    node that serves it, and that node's rights everywhere else. A `port` is one of the node itself."""
+def _list_permissions(target: Target, sources: Sources, inventory: Inventory, port: int | None) -> Iterator[Permission]:
+    """A node that is offline counts, because it has its rights again when it returns. A `port` is one of the node
+    itself."""
     own_addresses = [None, *(one.network_address for one in target.addresses)]
     for rule in target.exposure.rules or [AccessRule("*")]:
         if port and not any(is_open_to(rule, address, port) for address in own_addresses):
             continue
-        subnets = () if port or rule.destination or rule == NOBODY else target.exposure.subnets
+        subnets = (
+            () if port or rule.destination or rule == NOBODY else drop_guest_nets(target.exposure.subnets, inventory)
+        )
         reached = [rule.destination] if rule.destination else [*target.addresses, *subnets]
-        admitted = []
-        for peer in (one for one in target.peers if one.state != "revoked" and matches_name(rule.names, one.name.raw)):
-            is_unapproved = inventory.owners and not peer.signer and peer.state != "absent"
-            admitted.append(f"{peer.name}" + (" (not approved)" if is_unapproved else ""))
-            admitted += [f"{name} (guest of {peer.name})" for name in _list_guests(facts.get(peer.name.raw), reached)]
-        own = _list_guests(facts.get(target.label), reached)
-        admitted += [f"{name} (its own guest)" for name in own if matches_name(rule.names, name.raw)]
+        admitted = [*_list_nodes(target, sources, rule, inventory), *_list_guests(target, sources, rule, reached)]
+        if sources.word and not admitted:
+            continue
         text = (describe_sources(rule, inventory) or "none") if target.exposure.rules else None
         destination = None if rule.destination is None else str(rule.destination)
         yield Permission(
@@ -174,7 +213,14 @@ def _list_permissions(
         )
 
 
-def _list_guests(facts: Facts | None, networks: Sequence[Network]) -> list[Name]:
-    """Return those of a node's guests that may reach any of the `networks`."""
-    guests = facts.guests if facts else ()
-    return [one.name for one in guests if any(own.overlaps(net) for own in one.reach for net in networks)]
+def _list_nodes(target: Target, sources: Sources, rule: AccessRule, inventory: Inventory) -> Iterator[str]:
+    for peer in (one for one in target.peers if one.state != "revoked"):
+        if matches_name(rule.names, peer.name.raw) and matches(sources.patterns, peer.name.raw):
+            is_unapproved = inventory.owners and not peer.signer and peer.state != "absent"
+            yield f"{peer.name}" + (" (not approved)" if is_unapproved else "")
+
+
+def _list_guests(target: Target, sources: Sources, rule: AccessRule, reached: Sequence[Network]) -> Iterator[str]:
+    for one in sources.guests:
+        if (name := target.guests.identify(one)) and matches_name(rule.names, name) and one.is_routed_to(reached):
+            yield f"{one.guest.name} ({'its own guest' if one.via == target.label else f'guest of {one.via}'})"

@@ -22,6 +22,7 @@ from wesher.common.rpc.protocol import Done, Enrol, Facts, GetFacts, Running
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census, effects, firewalls
+from wesher.owner.commands.guests.serving import NEW_CONFIG_HINT
 from wesher.owner.commands.invitations import Inviter
 from wesher.owner.commands.releases import UPLOAD_TIMEOUT_S, Release, fetch_installer
 from wesher.owner.commands.signing import Signing, check_is_owner
@@ -291,6 +292,11 @@ class Adding:
             rules = "" if node.allow else f"; it has no access rules, so {effects.WIDE_OPEN} of it"
             terminal.show(f"{name} is in the mesh, at {self._addresses.get(name, node.address)}{rules}")
             census.quote_unsigned({name: node})
-            if list_drift(self.file, facts[name]):
+            if (guests := self.file.inventory.list_guests_of(name)) and facts[name].guest_interface is None:
+                terminal.warn(
+                    f"{name} serves its guests again once you run `wesher-owner apply`, but with a new key, so the "
+                    f"configuration on {abbreviate_list([*guests])} must then be edited; {NEW_CONFIG_HINT}"
+                )
+            elif list_drift(self.file, facts[name]):
                 terminal.warn(f"the settings of {name} differ from the file; run: wesher-owner apply {name}")
         self.session.require(facts, "the approval is out, but the command has failed")

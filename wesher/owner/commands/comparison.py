@@ -12,6 +12,7 @@ from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.owner import terminal
 from wesher.owner.commands.effects import Update, describe_changes
+from wesher.owner.guests.changes import list_reach
 from wesher.owner.local.project import Project
 from wesher.owner.local.trust import list_untrusted
 
@@ -22,6 +23,7 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
     new, old = project.read(), replace(project, path=old_path).read(check_assertions=False)
     inventory, names = new.inventory, [*new.inventory.nodes]
     entries, updates = [*_compare_inventories(old.inventory, inventory)], dict(_list_updates(old, new))
+    entries += _compare_guests_routes(old, new)
     assertions = [*dict.fromkeys(_list_deleted_assertions(old, new))]
     # Only the nodes know the tokens, so whatever a section or a rule names may exist.
     named = {name for pattern in new.patterns for rule in new.select_rules(pattern) for name in rule.names}
@@ -53,10 +55,18 @@ def _compare_inventories(old: Inventory, new: Inventory) -> Iterator[tuple[str, 
             yield f"address of {name}", str(before), str(after)
 
 
+def _compare_guests_routes(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str, str]]:
+    for node in (one for one in new.inventory.guest_nets if old.inventory.list_guests_of(one)):
+        before, after = (", ".join(sorted(map(str, list_reach(file, node)))) for file in (old, new))
+        if before != after:
+            yield f"routes to edit on each guest of {node}", before, after
+
+
 def _list_updates(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, Update]]:
     """A pattern stands for the nodes that neither file lists, such as those of a token."""
     patterns = sorted(dict.fromkeys((*new.patterns, *old.patterns)), key=lambda one: (one.endswith("*"), one == "*"))
-    for pattern in patterns:
+    guests = {*old.inventory.guests, *new.inventory.guests}.difference(map(str.lower, new.inventory.nodes))
+    for pattern in (one for one in patterns if one not in guests):
         if (update := Update.between(old.select(pattern), new.select(pattern))).changes:
             has_narrower = pattern.endswith("*") and any(one != pattern and matches([pattern], one) for one in patterns)
             yield f"other {'nodes' if pattern == '*' else pattern}" if has_narrower else pattern, update

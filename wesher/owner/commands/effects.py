@@ -11,6 +11,7 @@ from wesher.common.access import policy
 from wesher.common.access.policy import describe_target, list_gains, parse_rules
 from wesher.common.access.rules import Rules
 from wesher.common.config.changes import Change, list_changes
+from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import NOBODY, describe_value
 from wesher.common.mesh_file.inventory import Inventory, matches, suggest
 from wesher.common.mesh_file.parser import ALLOW, SHARED_PORTS
@@ -18,6 +19,7 @@ from wesher.common.output.messages import CommandError
 from wesher.common.service.instance import Settings
 from wesher.common.wording.text import Colour, Span, abbreviate_list, shorten
 from wesher.owner import terminal
+from wesher.owner.guests.rights import drop_guest_nets
 
 WIDE_OPEN: Final = "every node can reach every port"
 
@@ -27,16 +29,17 @@ _T = TypeVar("_T")
 
 
 class Exposure(NamedTuple):
-    """A node's access rules, and the subnets that they cover along with it."""
+    """A node's access rules, the subnets that they cover along with it, and the guests that they admit."""
 
     rules: Rules
     subnets: Sequence[Network]
+    guests: Sequence[GuestAddress] = ()
 
     @classmethod
     def read(cls, settings: Mapping[str, str]) -> Exposure:
         """Raises ValueError if the rules are invalid."""
-        routes = Settings(settings).parse_if_valid("routes") or ()
-        return cls(parse_rules(settings.get(ALLOW, "")), [one.network for one in routes])
+        routes, guests = (Settings(settings).parse_if_valid(name) or () for name in ("routes", "guests"))
+        return cls(parse_rules(settings.get(ALLOW, "")), [one.network for one in routes], guests)
 
 
 class Update(NamedTuple):
@@ -73,8 +76,9 @@ class Update(NamedTuple):
 def list_effects(update: Update, inventory: Inventory, names: Collection[str]) -> Iterator[str]:
     """`names` are those of the nodes in the mesh."""
     old, new = update.old.rules, update.new.rules
-    kept = [one for one in update.new.subnets if one in update.old.subnets]
-    added = [one for one in update.new.subnets if one not in kept]
+    names, subnets = [*names, *inventory.guests], drop_guest_nets(update.new.subnets, inventory)
+    kept = [one for one in subnets if one in update.old.subnets]
+    added = [one for one in subnets if one not in kept]
     also = f", also in {', '.join(map(str, kept))}" if kept else ""
 
     def describe(rule: AccessRule, preposition: str, before: Rules = (NOBODY,)) -> str:
@@ -88,10 +92,12 @@ def list_effects(update: Update, inventory: Inventory, names: Collection[str]) -
         yield from (f"  {describe(one, 'from')}" for one in new if one != NOBODY)
     else:
         for gain in list_gains(old, new):
-            if gain.destination not in added:  # those follow in full
-                yield f"opens {describe(gain, 'to', old)}"
+            nodes = "+".join(name for name in gain.names if name not in inventory.guests)
+            if nodes and gain.destination not in added:  # guests and new subnets follow in full
+                yield f"opens {describe(gain._replace(pattern=nodes), 'to', old)}"
         for lost in list_gains(new, old):
             yield f"no longer allows {describe_target(lost)} from {describe_sources(lost, inventory)}"
+    yield from _list_guest_effects(update, inventory, also)
     for subnet in added:
         rules = policy.restrict_to_subnet(new, subnet)
         yield f"opens the subnet {subnet}:" if rules else f"advertises the subnet {subnet}, which no rule opens"
@@ -99,6 +105,23 @@ def list_effects(update: Update, inventory: Inventory, names: Collection[str]) -
     for option, before, after in update.changes:
         if option.name in SHARED_PORTS and (port := after or option.default) != (before or option.default):
             yield f"opens port {port} to every node, because no rule applies to wesher's own ports"
+
+
+def _list_guest_effects(update: Update, inventory: Inventory, also: str) -> Iterator[str]:
+    """A guest gains rights without any change to the rules if a pattern matches its name."""
+    known, gaining = {*update.old.guests}, dict[tuple[AccessRule, str], list[str]]()
+    for guest in (one for one in update.new.guests if one.name in inventory.guests):
+        if guest in known and update.old.rules == update.new.rules:
+            continue
+        rules = (rule for rule in update.new.rules or [AccessRule("*")] if matches(rule.names, guest.name))
+        own = [rule._replace(pattern=guest.name) for rule in rules]
+        for gain in dict.fromkeys(list_gains(update.old.rules if guest in known else [NOBODY], own)):
+            gaining.setdefault((gain._replace(pattern=""), inventory.guests[guest.name].via), []).append(guest.name)
+    for (rule, via), names in gaining.items():
+        who = f"{', '.join(names)} ({'guest' if len(names) == 1 else 'guests'} of {via})"
+        yield f"opens {describe_target(rule)} to {who}{'' if rule.destination else also}"
+    if gone := sorted({one.name for one in known} - {one.name for one in update.new.guests}):
+        yield f"no longer admits {abbreviate_list(gone, 20)}"
 
 
 def _describe_source(pattern: str, rule: AccessRule, old: Rules, names: Collection[str], inventory: Inventory) -> str:
@@ -116,6 +139,8 @@ def describe_sources(rule: AccessRule, inventory: Inventory) -> str:
 
 
 def _describe_value(change: Change, text: str, inventory: Inventory) -> str:
+    if change.option.name == "guests" and (same := {*change.old.split(",")} & {*change.new.split(",")} - {""}):
+        return ", ".join([*(one for one in text.split(",") if one not in same), f"{len(same)} unchanged"])
     if change.option.name != "allow" or not text:
         return change.describe(text).replace(",", ", ")
     rules = (rule._replace(pattern=describe_sources(rule, inventory)) for rule in parse_rules(text))

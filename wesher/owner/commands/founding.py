@@ -30,6 +30,20 @@ from wesher.owner.terminal import noting
 _NETS: Final = [ip_network(f"10.{number}.0.0/16") for number in range(65, 88)]
 """For a new mesh. Clouds, k3s, Podman and Kubernetes start with ranges below or above these."""
 
+_EXAMPLE: Final = """\
+# Until a node has access rules, every other device can reach all of its ports.
+# To change that, adapt this example, and run `wesher-owner plan` and `wesher-owner apply`.
+#
+# ["@admins"]
+# members = ["anna", "anna-*"]  # nodes and guests
+#
+# ["*"]
+# allow = ["@admins:22"]
+#
+# ["db*"]
+# allow = ["web*:5432"]
+"""
+
 
 def init(project: Project, words: Sequence[str], net: Network | None, choices: Choices) -> None:
     """Found a mesh on the hosts, or adopt the one that they run. Raises CommandError."""
@@ -62,10 +76,13 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
         owners = _add_own_key(project, inventory, owners, net)
 
         def write_mesh(editor: Editor) -> None:
+            is_new = not editor.text
             write_logins(typed)(editor)
             if inventory.net is None:
                 editor.set_head("overlay-net", str(net))
             editor.set_owners(owners)
+            if is_new:
+                editor.append(_EXAMPLE)
 
         project.edit(write_mesh)
         file = project.read_trusted()

@@ -80,6 +80,8 @@ def change_identity(project: Project, word: str, new_name: str | None, address: 
         terminal.show(f"Its login has changed, so let ssh record the host key: ssh {new_login.destination} true")
     if new_name != name:
         project.point_out_mentions(name)
+        if inventory.list_guests_of(name):
+            terminal.warn("its guests reach no other node until you run: wesher-owner apply")
         terminal.show("Its settings go by its name, so check them with: wesher-owner plan")
 
 

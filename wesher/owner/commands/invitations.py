@@ -59,7 +59,7 @@ class Inviter:
         raise CommandError(f"cannot get a token from {self.via or 'any node'}; see: wesher-owner status")
 
     def _ask(self, host: Host, values: Mapping[str, str]) -> Invitation:
-        at = self.at or _find_public_address(host)
+        at = self.at or find_public_address(host)
         output = host.run_ok(["wesher", "invite", *[f"--at={at}"] * bool(at)], timeout_s=TEST_TIMEOUT_S).output
         try:
             found = decode_token(output[-(1 << 14) :].decode("latin-1"))
@@ -71,7 +71,7 @@ class Inviter:
         return found
 
 
-def _find_public_address(host: Host) -> str:
+def find_public_address(host: Host) -> str:
     """A server in a cloud doesn't know its public address, but ssh does."""
     with suppress(ValueError):
         if not host.proxy and not is_private(address := ip_address(host.configuration.get("hostname", ""))):

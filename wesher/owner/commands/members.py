@@ -16,12 +16,13 @@ from typing import Final
 from wesher.common.access.policy import parse_rules
 from wesher.common.access.rules import digest_rules, is_wide_open
 from wesher.common.admission.statements import Statements
+from wesher.common.config.changes import SETTABLE
 from wesher.common.config.options import describe_value
 from wesher.common.mesh_file.inventory import Inventory, OwnerEntry, matches, overlaps
-from wesher.common.mesh_file.parser import ALLOW, MeshFile
+from wesher.common.mesh_file.parser import ALLOW, GUESTS, MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import MAX_ASKED_MEMBERS, AskMembers, Member, Running
-from wesher.common.rpc.rules_reports import AskedMember, RulesReports
+from wesher.common.rpc.rules_reports import AskedMember, ReportedRules, RulesReports
 from wesher.common.wording.text import Colour, Name, Span, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
@@ -162,9 +163,9 @@ def check_members(session: Session, file: MeshFile, nodes: Mapping[str, Running]
     known = {name: Member(name=Name(name), state="absent") for name in inventory.nodes if name not in logins}
     known |= {one.name.raw: one for one in census.list_others(nodes.values(), logins)}
     tokens = list_tokens(nodes.values(), inventory)
-    selection.check([*logins, *known, *tokens])
+    selection.check([*logins, *known, *tokens], inventory.guests)
     census.quote_unsigned(nodes)
-    members = [one for name, one in known.items() if matches(selection.patterns, name)]
+    members = [one for name, one in known.items() if matches(selection.patterns, name) and selection.is_affected(name)]
     has_owner = bool(inventory.owners) or any(node.owners for node in nodes.values())
     asked = {one.name for one in members if has_owner and one.is_live and not one.is_go}
     answers = _ask(session, nodes, asked, {name for name in asked if not matches(selection.waived, name.raw)})
@@ -182,11 +183,20 @@ def check_members(session: Session, file: MeshFile, nodes: Mapping[str, Running]
             return Finding(member, Verdict.UNKNOWN, silence, is_waived=is_waived)
         others = [key for key in rules.owners if inventory.owners and key not in inventory.owner_keys]
         missing = [one for one in current if one.key not in rules.owners]
-        drift = ["allow"] * (rules.digest != digest_rules(wanted)) + ["owner"] * bool(others or missing)
+        drift = _compare_rules(file, name, rules) + ["owner"] * bool(others or missing)
         verdict = Verdict.WIDE_OPEN if rules.is_wide_open else Verdict.DIFFERING if drift else Verdict.MATCHING
         return Finding(member, verdict, None, drift, others, missing, is_waived and not others)
 
     return MemberCheck(file, [*map(judge, members)], [one for one in tokens if overlaps(selection.patterns, one)])
+
+
+def _compare_rules(file: MeshFile, name: str, reported: ReportedRules) -> list[str]:
+    """One digest covers both the rules and the guests, so `allow` may stand for either."""
+    rules, guests = tuple(file.select_rules(name)), tuple(file.select_guests(name))
+    if reported.digest == digest_rules(rules, guests):
+        return []
+    is_open_as_meant = bool(file.inventory.guest_nets) and reported.is_wide_open and not rules
+    return ["guests" if is_open_as_meant or reported.digest == digest_rules(rules) else "allow"]
 
 
 def list_ignoring(session: Session, nodes: Mapping[str, Running], owner: bytes, skipped: Collection[str]) -> list[Name]:
@@ -228,6 +238,16 @@ def _ask(
     return answers
 
 
+def _list_assignments(file: MeshFile, name: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the setting, operator and value for all that the digest covers. The member may accept other routes too."""
+    selected = file.select(name)
+    yield "allow", "=", selected.get(ALLOW, "")
+    if file.inventory.guest_nets:
+        yield "guests", "=", selected.get(GUESTS, "")
+    if GUESTS in selected and (routes := selected.get(SETTABLE["accept-routes"].env_var)):
+        yield "accept-routes", "+=", routes
+
+
 def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[tuple[str, ...]]:
     """Yield each as a sentence, followed by its commands."""
     rules, is_replaceable = file.select(finding.member.name.raw).get(ALLOW), bool(finding.member.token)
@@ -238,14 +258,21 @@ def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[tuple[str, ...]]:
         )
     if "allow" in finding.drift and rules is None:
         yield ('the file says nothing about the rules there; add them, or write allow = "" if there should be none',)
-    elif "allow" in finding.drift and rules is not None:
-        aim = "to open EVERY port, as the file says" if is_wide_open(parse_rules(rules)) else "to set the file's rules"
-        yield f"{aim}, run this there:", f"sudo wesher set allow={shlex.quote(rules)}"
+    elif {"allow", "guests"}.intersection(finding.drift):
+        aim = (
+            "to open EVERY port, as the file says"
+            if is_wide_open(parse_rules(rules or ""))
+            else "to set the file's rules"
+        )
+        aim = aim if "allow" in finding.drift else "to admit the file's guests"
+        assignments = [*_list_assignments(file, finding.member.name.raw)]
+        words = (f"{name}{operator}{shlex.quote(value)}" for name, operator, value in assignments)
+        yield f"{aim}, run this there:", f"sudo wesher set {' '.join(words)}"
         if is_replaceable:
             yield (
                 "for new instances, put the current mesh file into the user data. For pods, set this in wesher's "
                 "ConfigMap instead, and restart them:",
-                f"{ALLOW}={rules}",
+                *(f"{SETTABLE[name].env_var}={value}" for name, _, value in assignments),
             )
     action = "update the user data or ConfigMap, and run this there:" if is_replaceable else "run this there:"
     for owner in finding.missing_owners:

@@ -6,21 +6,39 @@ import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.mesh_file.inventory import Inventory, matches, suggest
+from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
+from wesher.owner.commands.guests.revoking import find_guests, require_cut_off, revoke_guests
 from wesher.owner.commands.members import list_ignoring
+from wesher.owner.commands.rollout import Rollout
 from wesher.owner.commands.signing import Signing, check_is_owner, require_net
+from wesher.owner.guests.rights import ServedGuest, list_served
 from wesher.owner.local.editor import Editor
-from wesher.owner.local.project import Project, list_logins
+from wesher.owner.local.project import Project, expand_word, list_logins
 from wesher.owner.remote.session import Session, check_name, read_facts
 from wesher.owner.remote.ssh import Host, HostError, Unreachable
 from wesher.owner.signing.record import OwnerRecord
+
+
+class Targets(NamedTuple):
+    """`words` are the names of nodes, keys and tokens, and `guests` are patterns. An unlisted name is in both."""
+
+    words: Sequence[str]
+    guests: Sequence[str]
+
+
+class Revoked(NamedTuple):
+    words: Sequence[str]  # those of the targets that have turned out to be no guest's name
+    nodes: Sequence[str]  # of the file, which have lost all their keys
+    unconfirmed: Sequence[ServedGuest]
 
 
 def revoke(project: Project, words: Sequence[str], *, yes: bool) -> None:
@@ -28,36 +46,94 @@ def revoke(project: Project, words: Sequence[str], *, yes: bool) -> None:
     inventory = project.trust_file.read()
     if not inventory.owners:
         inventory = project.read_trusted().inventory
+    groups = {
+        word: expand_word(project.read(check_assertions=False).inventory, word)
+        for word in words
+        if word.startswith("@")
+    }
+    targets = _sort_out(inventory, words, groups)
     with project.open_session() as session:
-        names = _revoke(project, session, inventory, words, yes=yes)
-    for name in names:
+        revoked = _revoke(project, session, inventory, targets, yes=yes)
+    for name in revoked.nodes:
         with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
             project.edit(partial(Editor.drop_login, name=name))
         project.forget_login(name)
+        if stranded := [*project.trust_file.read().list_guests_of(name)]:
+            terminal.show(
+                f"The guests of {name} stay in the file, but reach no other node until you rebuild it: "
+                f"{abbreviate_list(stranded)}. Switch their tunnels off, since {name} can read what they send to it."
+            )
+    require_cut_off(revoked.unconfirmed)
+    if any(matches(targets.guests, name) for name in inventory.guests):
+        terminal.show("To tidy up the other nodes' settings, run: wesher-owner apply")
 
 
-def remove(project: Project, word: str, *, yes: bool) -> None:
-    """The revocation comes first. It may cut off the login to the node, but unlike the rest, it must happen."""
-    inventory = project.read_trusted().inventory
-    name = inventory.find_node(word) or word
-    login = list_logins(inventory).get(name)
+def remove(project: Project, words: Sequence[str], *, yes: bool) -> None:
+    """The revocation comes first. It may cut off the login to a node, but unlike the rest, it must happen."""
+    file = project.read_trusted()
+    inventory = file.inventory
+    groups = {word: expand_word(inventory, word) for word in words if word.startswith("@")}
+    names, patterns = _sort_out(inventory, words, groups)
+    if stranded := [guest for name in names for guest in inventory.list_guests_of(name)]:
+        terminal.say(
+            f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first give each another guest-of and "
+            "address in the file, and apply that."
+        )
+    logins = {name: login for name, login in list_logins(inventory).items() if name in names}
     with project.open_session() as session:
-        if login is not None:
-            session.log_in({name: login}, any_will_do=True)
-            session.survey([name])
+        session.log_in(logins, any_will_do=True)
+        session.survey(logins)
         if inventory.owners:
-            _revoke(project, session, inventory, [name], yes=yes)
+            revoked = _revoke(project, session, inventory, Targets(names, [*patterns, *stranded]), yes=yes)
         else:
-            terminal.confirm(f"Remove {Name(name)} from the mesh?", is_given=yes, no="nothing was changed")
-        leave = partial(Host.run_ok, words=["wesher", "leave"], timeout_s=30)
-        has_left = bool(login and session.each("leaving the mesh", leave, [name]))
-        if not has_left and not inventory.owners:
-            _forget(session, inventory, name)
+            question = f"Remove {abbreviate_list([*map(Name, names)]) or 'nothing'} from the mesh?"
+            terminal.confirm(question, is_given=yes, no="nothing was changed")
+            revoked = Revoked(names, names, ())
+        for name in revoked.words:
+            _retire_node(project, session, inventory, name)
+        require_cut_off(revoked.unconfirmed)
+        if guests := [name for name in inventory.guests if matches([*patterns, *stranded], name)]:
+            session.dismiss(revoked.words)
+            _tidy_up(project, session, file, guests, yes=yes)
+
+
+def _sort_out(inventory: Inventory, words: Sequence[str], groups: Mapping[str, Sequence[str]]) -> Targets:
+    """`groups` have their members. Those need no `trust`, so a commit could slip a server in among them."""
+    plain = [inventory.find_node(word) or word for word in words if word not in groups]
+    members = [member for own in groups.values() for member in own]
+    grouped = [name for name in inventory.nodes if matches(members, name) and name not in plain]
+    if servers := [name for name in grouped if (login := inventory.nodes[name]) and not login.is_personal]:
+        warning = f"{abbreviate_list([*groups])} includes nodes that you log in to: {', '.join(servers)}"
+        terminal.confirm("Lock them out too?", warnings=[warning], no="nothing was changed")
+    guests = [word for word in plain if word not in inventory.nodes and not word.endswith("*")]
+    return Targets([*(word for word in plain if word.lower() not in inventory.guests), *grouped], [*guests, *members])
+
+
+def _retire_node(project: Project, session: Session, inventory: Inventory, name: str) -> None:
+    login = list_logins(inventory).get(name)
+    leave = partial(Host.run_ok, words=["wesher", "leave"], timeout_s=30)
+    has_left = bool(login and session.each("leaving the mesh", leave, [name]))
+    if not has_left and not inventory.owners:
+        _forget(session, inventory, name)
     project.edit(partial(Editor.drop_node, name=name))
     project.point_out_mentions(name)
     fix = login.adapt_commands("sudo wesher leave") if login and login.instance else "sudo wesher uninstall"
     rest = "wesher is stopped there" if has_left else f"if the machine still exists, run there: {fix}"
     terminal.show(f"{Name(name)} is removed; {rest}")
+
+
+def _tidy_up(project: Project, session: Session, before: MeshFile, guests: Collection[str], *, yes: bool) -> None:
+    """Take revoked guests out of the groups, and out of the settings of the nodes that admitted them."""
+    with terminal.noting("The guests are cut off all the same. To finish tidying up, run: wesher-owner apply"):
+        project.edit(partial(Editor.drop_from_groups, names=guests))
+        for name in guests:
+            project.point_out_mentions(name)
+        rollout = Rollout.of_edit(session, before, project.read_trusted())
+        rollout.prepare()
+        rollout.carry_out(rollout.confirm((), yes=yes))
+        rollout.show_members(on_stderr=False)
+        rollout.require_match()
+    terminal.show(f"Removed {abbreviate_list([*guests], 20)}.")
 
 
 def _forget(session: Session, inventory: Inventory, name: str) -> None:
@@ -68,20 +144,49 @@ def _forget(session: Session, inventory: Inventory, name: str) -> None:
     raise CommandError(f"no node has forgotten {Name(name)}")
 
 
-def _revoke(project: Project, session: Session, inventory: Inventory, words: Sequence[str], *, yes: bool) -> list[str]:
-    """Return the names that have lost all their keys. No such node is logged in to, or it would get a password."""
-    check_is_owner(project.key, inventory)
-    if project.key.successor.exists:
-        terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
-    record = project.key.read_record(require_net(inventory))
-    others = list_logins(inventory)
-    for name in _find_targets(record, inventory, words).intersection(others):
-        session.passwords.stop_sharing(others.pop(name).destination)
+def _revoke(project: Project, session: Session, inventory: Inventory, targets: Targets, *, yes: bool) -> Revoked:
+    """No node that is revoked is logged in to, or it would get a password."""
+    words, others = targets.words, list_logins(inventory)
+    if words:
+        check_is_owner(project.key, inventory)
+        if project.key.successor.exists:
+            terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
+        record = project.key.read_record(require_net(inventory))
+        for name in _find_targets(record, inventory, words).intersection(others):
+            session.passwords.stop_sharing(others.pop(name).destination)
     session.log_in(others, any_will_do=True)
     facts = session.each("reading its state", _read_facts, others)
-    signing = Signing.open(project.key, inventory, census.list_running(facts))
-    if not signing.nodes:
-        raise CommandError("no other node answers, so nothing was signed")
+    guests, signing = find_guests(inventory, facts, targets.guests), None
+    if words:
+        signing = Signing.open(project.key, inventory, census.list_running(facts))
+        if not signing.nodes:
+            raise CommandError("no other node answers, so nothing was signed")
+        found = {one.guest.name.raw.lower() for one in guests}
+        words = [word for word in words if word.lower() not in found or _is_key(word) or signing.ledger.find_keys(word)]
+        for word in words:
+            _find_keys(signing, word)  # a typo must change nothing
+    elif not guests:
+        raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
+    _warn_of_unlisted(facts, inventory, targets)
+    unconfirmed = revoke_guests(project, session, inventory, guests, yes=yes) if guests else []
+    nodes = _revoke_keys(session, signing, words, yes=yes) if signing and words else []
+    if words:
+        terminal.show(*_remind_of_guests(facts, targets.guests))
+    return Revoked(words, nodes, [one for one in unconfirmed if one.via in inventory.nodes and one.via not in nodes])
+
+
+def _warn_of_unlisted(facts: Mapping[str, Facts], inventory: Inventory, targets: Targets) -> None:
+    others = census.list_others(census.list_running(facts).values(), {*inventory.nodes, *targets.words})
+    if kept := [one.name for one in others if matches(targets.guests, one.name.raw)]:
+        terminal.warn(
+            f"these nodes match too, but KEEP their access, because the file that you have trusted lacks them: "
+            f"{abbreviate_list(kept)}; revoke them or their token by name"
+        )
+
+
+def _revoke_keys(session: Session, signing: Signing, words: Sequence[str], *, yes: bool) -> list[str]:
+    """Return the nodes of the file that have lost all their keys."""
+    inventory = signing.inventory
     keys = [key for word in words for key in sorted(_find_keys(signing, word))]
     related = {one for key in keys for one in _list_other_keys(signing.ledger.record, inventory, key)}
     keys += sorted(filter(signing.list_unaware_nodes, related))
@@ -90,7 +195,6 @@ def _revoke(project: Project, session: Session, inventory: Inventory, words: Seq
     signing.warnings += _warn_of_aliases(signing, words)
     told = signing.deliver(session, signing.sign(yes=yes))
     terminal.show(f"The revocation has reached {abbreviate_list(told)}. Other nodes learn of it from them.")
-    terminal.show(*_remind_of_guests(facts))
     revoked = {*keys, *signing.ledger.find_revoked()}
     ledger = signing.ledger
     ended = [name for key, name in ledger.list_names() if key in keys and ledger.find_keys(name) <= revoked]
@@ -162,7 +266,13 @@ def _find_keys(signing: Signing, word: str) -> Collection[str]:
     if keys := signing.ledger.find_keys(word):
         return keys
     if word.endswith("*"):
-        raise CommandError(f"no token is known for {Name(word[:-1])}*; see: wesher-owner invite --list")
+        devices = [name for name in (*signing.inventory.nodes, *signing.inventory.guests) if matches([word], name)]
+        fix = (
+            f"for devices, use a group or their names: {' '.join(devices)}"
+            if devices
+            else "see: wesher-owner invite --list"
+        )
+        raise CommandError(f"no token is known for {Name(word[:-1])}*; {fix}")
     for token in signing.ledger.statements.tokens:
         if word.startswith(token.prefix):
             raise CommandError(
@@ -170,12 +280,9 @@ def _find_keys(signing: Signing, word: str) -> Collection[str]:
                 f"token and all its nodes, run: wesher-owner revoke {shlex.quote(token.prefix + '*')}"
             )
     names = [str(Name(name)) for _, name in signing.ledger.list_names()]
-    raise CommandError(f"no approved key is known for {Name(word)}{suggest(word, names)}")
+    raise CommandError(f"no approved key is known for {Name(word)}{suggest(word, (*names, *signing.inventory.guests))}")
 
 
-def _remind_of_guests(facts: Mapping[str, Facts]) -> Iterator[str]:
-    if guests := [f"{guest.name} on {name}" for name, one in facts.items() for guest in one.guests]:
-        yield (
-            f"A machine that is also a guest keeps that access. The guests are {abbreviate_list(guests)}; to remove "
-            "one, run: wesher-owner run NODE guest remove NAME"
-        )
+def _remind_of_guests(facts: Mapping[str, Facts], revoked: Collection[str]) -> Iterator[str]:
+    if guests := [one.name for _, one in list_served(facts) if not matches(revoked, one.name.raw)]:
+        yield f"A machine that is also a guest keeps that access. The guests are {abbreviate_list(guests)}."

@@ -15,9 +15,11 @@ from wesher.common.rpc.protocol import Apply, Done, Facts, GetPlan, Plan, Runnin
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census, effects, firewalls
+from wesher.owner.commands.guests.serving import Serving
 from wesher.owner.commands.members import MemberCheck, check_members, list_tokens
-from wesher.owner.commands.status import find_deviations, list_drift
+from wesher.owner.commands.status import find_deviations, list_setting_drift
 from wesher.owner.commands.tunnels import TunnelWatch, quote_losses
+from wesher.owner.guests.changes import ServingPlan
 from wesher.owner.local.project import Project, Selection, list_logins
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, Unreachable
@@ -38,13 +40,27 @@ class Rollout:
     file: MeshFile
     selection: Selection
     cut_off: Sequence[str]
+    edited_guests: Collection[str] = ()  # those that the command itself adds or removes
     facts: dict[str, Facts] = field(default_factory=dict)
     plans: Mapping[str, NodePlan] = field(default_factory=dict)  # of the nodes that differ from the file
     applied: list[str] = field(default_factory=list)
     members: MemberCheck = field(init=False)
+    serving: Serving = field(init=False)
 
     def __post_init__(self) -> None:
-        self.members = MemberCheck(self.file)
+        self.members, self.serving = MemberCheck(self.file), Serving(self.session, self.file)
+
+    @classmethod
+    def of_edit(cls, session: Session, old: MeshFile, new: MeshFile) -> Rollout:
+        """Return a rollout to those nodes only that adding or removing guests affects."""
+        before, after = old.inventory.guests, new.inventory.guests
+        edited = {name: one.via for name, one in {**before, **after}.items() if before.get(name) != after.get(name)}
+
+        def is_affected(name: str) -> bool:
+            return name in edited.values() or old.select(name) != new.select(name)
+
+        logins = {name: login for name, login in list_logins(new.inventory).items() if is_affected(name)}
+        return cls(session, new, Selection({"*": ["*"]}, [*logins], logins, (), is_affected), (), edited)
 
     @property
     def nodes(self) -> dict[str, Running]:
@@ -58,11 +74,17 @@ class Rollout:
     def containers(self) -> list[str]:
         return [name for name, plan in self.plans.items() if plan.answer.digest is None]
 
+    @property
+    def settable(self) -> list[str]:
+        return [name for name, plan in self.plans.items() if plan.answer.digest is not None]
+
     def plan(self, chosen: Collection[str]) -> None:
         """Ask the `chosen` nodes what would change. Raises CommandError if an assertion matches no node."""
-        self.facts = self.session.survey(self.selection.logins, with_statements=True)
+        asked = self.session.hosts if self.file.inventory.guest_nets else self.selection.logins
+        self.facts = self.session.survey(asked, with_statements=True)
+        self.serving.plan(self.facts, chosen)
         names, tokens = self.names, list_tokens(self.nodes.values(), self.file.inventory)
-        for mistake in self.file.list_idle_assertions([*names, *tokens]):
+        for mistake in self.file.list_idle_assertions([*names, *tokens]) if not self.edited_guests else ():
             raise CommandError(mistake)
         # Before any change, because a node that has just restarted may take a member for offline.
         self.members = check_members(self.session, self.file, self.nodes, self.selection)
@@ -79,8 +101,8 @@ class Rollout:
             variables = " ".join(f"{one.option.env_var}={one.new}" for one in self.plans[name].update.changes)
             terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")
 
-    def show_members(self, *, as_json: bool) -> None:
-        (terminal.say if as_json else terminal.show)(*self.members.describe())
+    def show_members(self, *, on_stderr: bool) -> None:
+        (terminal.say if on_stderr else terminal.show)(*self.members.describe())
 
     def warn_of_deviations(self) -> list[str]:
         """Return the nodes that differ from the file in what `apply` can't change."""
@@ -91,7 +113,9 @@ class Rollout:
                 continue
             texts = [*find_deviations(self.file.inventory, name, node).values()]
             is_saved = name not in self.plans or name in self.applied
-            if is_saved and "allow" in list_drift(self.file, self.facts[name]):
+            if ServingPlan.of(self.file, self.facts[name]).unlisted:
+                texts.append(f"{name} has guests that are not in the file")
+            if is_saved and {"allow", "guests"}.intersection(list_setting_drift(self.file, self.facts[name])):
                 texts.append(f"{name} has saved its access rules, but still runs with others; restart wesher there")
             for text in texts:
                 terminal.warn(text)
@@ -120,9 +144,57 @@ class Rollout:
 
     def describe(self) -> list[terminal.Shown]:
         updates = {name: plan.update for name, plan in self.plans.items()}
-        return effects.describe_changes(updates, self.file.inventory, self.names)
+        settings = effects.describe_changes(updates, self.file.inventory, self.names)
+        return [*settings, *[""] * bool(updates and self.serving.changes), *self.serving.describe(self.edited_guests)]
 
-    def roll_out(self, chosen: Sequence[str], may_open: Collection[str]) -> None:
+    def prepare(self) -> None:
+        """Plan for the chosen nodes that can be reached. Raises CommandError."""
+        session, chosen, inventory = self.session, self.selection.chosen, self.file.inventory
+        session.log_in(list_logins(inventory))  # the others' tunnels are at stake too
+        reached = [name for name in chosen if name in session.working]
+        if missed := [name for name in chosen if name not in reached]:
+            terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
+        self.plan(reached)
+        session.require(reached, "nothing was changed")
+        if self.edited_guests:
+            self.serving.refuse_to_revoke_others(self.edited_guests)
+        if unlisted := census.list_unlisted(self.nodes.values(), inventory):
+            terminal.warn(census.describe_unlisted(unlisted))
+        terminal.show_remarks()
+
+    def confirm(self, may_open: Collection[str], *, yes: bool) -> list[str]:
+        """Show the plan, and return the nodes whose filtering it turns off. Raises CommandError."""
+        if changing := [*dict.fromkeys((*self.settable, *self.serving.plans))]:
+            question = f"Apply this to {abbreviate_list(changing)}?"
+            terminal.confirm(question, *self.describe(), is_given=yes, no="nothing was changed")
+        opened = [name for name in self.settable if self.plans[name].update.turns_filtering_off]
+        if opened and self.edited_guests:
+            raise CommandError(f"the file also turns off the filtering of {opened[0]}; first see: wesher-owner plan")
+        effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
+        return opened
+
+    def carry_out(self, opened: Collection[str]) -> None:
+        """Raises CommandError."""
+        self.serving.begin()
+        if self.settable:  # a guests' network is advertised before it is accepted
+            self._roll_out(sorted(self.settable, key=lambda name: name not in self.file.inventory.guest_nets), opened)
+        self.serving.finish()
+        self.facts |= self.session.survey(dict.fromkeys((*self.settable, *self.serving.plans)), with_statements=True)
+        self.serving.require_done(self.facts)
+
+    def require_match(self) -> None:
+        """Raise CommandError unless the chosen nodes now match the file."""
+        deviating = self.warn_of_deviations()
+        self.session.require(self.selection.logins, "not all nodes match the file")
+        if deviating:
+            raise CommandError(
+                f"the settings are applied, but that is not all that differs on {abbreviate_list(deviating)}"
+            )
+        if self.containers:
+            raise CommandError(f"recreate the containers of {abbreviate_list(self.containers)}, as shown above")
+        self.members.require()
+
+    def _roll_out(self, chosen: Sequence[str], may_open: Collection[str]) -> None:
         """Change one node first, and then the others in turns. This computer may be the way to them, so it is last.
         Raises CommandError as soon as a turn fails or breaks a tunnel."""
         session = self.session
@@ -157,7 +229,6 @@ class Rollout:
                     f"stopped after changing {abbreviate_list(turn)}; if the new settings are the cause, apply the "
                     "previous file again"
                 )
-        self.facts |= session.survey(chosen, with_statements=True)
 
     @contextmanager
     def reporting(self, *, as_json: bool) -> Iterator[None]:
@@ -168,7 +239,10 @@ class Rollout:
             if as_json:
                 nodes = [self._to_json(name, plan) for name, plan in self.plans.items()]
                 errors = {name: str(error) for name, error in self.session.failures.items()}
-                terminal.show_json({"nodes": nodes, "members": self.members.to_json(), "errors": errors})
+                guests = [one._asdict() for one in self.serving.changes]
+                terminal.show_json(
+                    {"nodes": nodes, "guests": guests, "members": self.members.to_json(), "errors": errors}
+                )
 
     def _to_json(self, name: str, plan: NodePlan) -> dict[str, object]:
         return {
@@ -185,22 +259,21 @@ def plan(
     """Show what `apply` would change. Raises ProblemFound if a node differs, or CommandError if that is unknown."""
     file = project.read_trusted()
     selection = Selection.parse(file.inventory, words, waived)
-    chosen = selection.chosen
     with (
         project.open_session() as session,
         (rollout := Rollout(session, file, selection, cut_off)).reporting(as_json=as_json),
     ):
         session.log_in(selection.logins)
-        rollout.plan(chosen)
+        rollout.plan(selection.chosen)
         if not as_json:
             terminal.show(*rollout.describe())
-        rollout.show_members(as_json=as_json)
+        rollout.show_members(on_stderr=as_json)
         deviating = rollout.warn_of_deviations()
         session.require(selection.logins, "the plan is incomplete")
         if not words:
             census.require_all_listed(rollout.nodes.values(), file.inventory)
         rollout.members.require()
-        if rollout.plans or deviating:
+        if rollout.plans or rollout.serving.changes or deviating:
             raise ProblemFound
         rollout.conclude(project.path)
 
@@ -218,34 +291,12 @@ def apply(
     """Give the nodes their settings from the file. Raises CommandError unless they all match it afterwards."""
     file = project.read_trusted()
     selection = Selection.parse(file.inventory, words, waived)
-    chosen = selection.chosen
     with (
         project.open_session() as session,
         (rollout := Rollout(session, file, selection, cut_off)).reporting(as_json=as_json),
     ):
-        session.log_in(list_logins(file.inventory))  # the others' tunnels are at stake too
-        reached = [name for name in chosen if name in session.working]
-        if missed := [name for name in chosen if name not in reached]:
-            terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
-        rollout.plan(reached)
-        session.require(reached, "nothing was changed")
-        if unlisted := census.list_unlisted(rollout.nodes.values(), file.inventory):
-            terminal.warn(census.describe_unlisted(unlisted))
-        terminal.show_remarks()
-        if changing := [name for name in rollout.plans if name not in rollout.containers]:
-            question = f"Apply this to {abbreviate_list(changing)}?"
-            terminal.confirm(question, *rollout.describe(), is_given=yes, no="nothing was changed")
-            opened = [name for name in changing if rollout.plans[name].update.turns_filtering_off]
-            effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
-            rollout.roll_out(changing, opened)
-        rollout.show_members(as_json=as_json)
-        deviating = rollout.warn_of_deviations()
-        session.require(selection.logins, "not all nodes match the file")
-        if deviating:
-            raise CommandError(
-                f"the settings are applied, but that is not all that differs on {abbreviate_list(deviating)}"
-            )
-        if rollout.containers:
-            raise CommandError(f"recreate the containers of {abbreviate_list(rollout.containers)}, as shown above")
-        rollout.members.require()
+        rollout.prepare()
+        rollout.carry_out(rollout.confirm(may_open, yes=yes))
+        rollout.show_members(on_stderr=as_json)
+        rollout.require_match()
         rollout.conclude(project.path)

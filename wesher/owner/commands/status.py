@@ -12,7 +12,7 @@ from wesher.common.access.policy import parse_rules
 from wesher.common.access.rules import is_wide_open
 from wesher.common.config.changes import BY_VARIABLE, list_differences
 from wesher.common.mesh_file.inventory import Inventory
-from wesher.common.mesh_file.parser import ALLOW, MeshFile
+from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import ProblemFound
 from wesher.common.rpc.protocol import Facts, GetHealth, Health, Member, Running
 from wesher.common.wording.faults import Fault
@@ -20,6 +20,9 @@ from wesher.common.wording.text import SHOWN_NAME, Colour, Span, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
 from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
+from wesher.owner.guests import overview
+from wesher.owner.guests.changes import ServingPlan
+from wesher.owner.guests.rights import read_settings_in_force
 from wesher.owner.local.project import Project, Selection
 from wesher.owner.remote.session import require_running
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S
@@ -85,12 +88,21 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
     unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
     others = [_report_member(one, is_unlisted=one.member.name in unlisted) for one in members.findings]
     waiting = sorted({str(one.name) for node in nodes.values() for one in node.applicants})
+    guests = overview.list_guest_reports(file, facts, selection.patterns)
     if as_json:
         listed = [*map(asdict, (*reports, *others))]
-        terminal.show_json({"nodes": listed, "members": members.to_json(), "waiting": waiting})
+        terminal.show_json(
+            {
+                "nodes": listed,
+                "members": members.to_json(),
+                "guests": [one._asdict() for one in guests],
+                "waiting": waiting,
+            }
+        )
     else:
         headings = "NODE", "STATE", "ADDRESS", "VERSION", "PEERS", "RULES", "FILE"
         terminal.show(terminal.Table(headings, [one.row for one in reports]), *_describe_members(members))
+        terminal.show(*[""] * bool(guests), terminal.Table(overview.HEADINGS, [one.row for one in guests]))
         terminal.show(*_describe_waiting(waiting))
         for report in sorted((*reports, *others), key=lambda one: one.name not in firewalled):
             terminal.quote(report.name, (*report.problems, *(f"warning: {text}" for text in report.warnings)))
@@ -120,13 +132,18 @@ def _describe_waiting(names: Sequence[str]) -> Iterator[str]:
 
 
 def list_drift(file: MeshFile, facts: Facts) -> list[str]:
-    """Return the settings that `apply` would change. For the access rules, those in force count."""
-    present = dict(facts.settings) | ({ALLOW: facts.running.allow} if facts.running else {})
+    """Like `list_setting_drift`, but `guests` also stands for those that the node serves."""
+    drift, serving = list_setting_drift(file, facts), ServingPlan.of(file, facts)
+    return [*dict.fromkeys([*drift, "guests"])] if serving.unlisted or any(serving.list_changes()) else drift
+
+
+def list_setting_drift(file: MeshFile, facts: Facts) -> list[str]:
+    """Return the settings that differ from the file. For the access rules and the guests, those in force count."""
     wanted = {
         **dict.fromkeys((one for one in facts.from_file if one in BY_VARIABLE), ""),
         **file.select(facts.name.raw),
     }
-    return [one.option.name for one in list_differences(present, wanted)]
+    return [one.option.name for one in list_differences(read_settings_in_force(facts), wanted)]
 
 
 def _report_stopped(file: MeshFile, facts: Facts, nodes: Mapping[str, Running]) -> NodeReport:

@@ -8,7 +8,7 @@ such a line in a string, and so turn an edit into another one (F-189). Each meth
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,6 +16,7 @@ from typing import Any
 import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
+from wesher.common.mesh_file.guests import GuestEntry, GuestNet, is_guest_section
 from wesher.common.mesh_file.inventory import LOGIN_KEYS, OwnerEntry
 from wesher.common.mesh_file.parser import find_line
 from wesher.common.output.messages import CommandError
@@ -71,7 +72,7 @@ class Editor:
         title = self._find_title(name)
         self._meant.setdefault(title or name, {})[key] = value
         if title is None:
-            self.text = f"{self.text.rstrip()}\n\n{tomlkit.dumps({name: {key: value}})}".lstrip()
+            self.append(tomlkit.dumps({name: {key: value}}))
             return
         document: Any = tomlkit.parse(self.text)
         header, ssh = find_line(self.text, title), find_line(self.text, title, "ssh")
@@ -82,6 +83,29 @@ class Editor:
             self._insert((ssh or header) + 1, tomlkit.dumps({key: value}).rstrip())
         if title != name:
             self.rename(title, name)
+
+    def append(self, text: str) -> None:
+        self.text = f"{self.text.rstrip()}\n\n{text}".lstrip()
+
+    def add_guest(self, name: str, entry: GuestEntry, served: GuestNet) -> None:
+        if "guest-net" not in self._meant[entry.via]:
+            self.set_value(entry.via, "guest-endpoint", str(served.endpoint))
+            self.set_value(entry.via, "guest-net", str(served.net))
+        self._meant[name] = entry.to_section()
+        self.append(tomlkit.dumps({name: entry.to_section()}))
+
+    def drop_guests(self, names: Collection[str]) -> None:
+        for name in (one for one in names if is_guest_section(self._meant.get(one))):
+            self._drop(name, None)
+
+    def drop_from_groups(self, names: Collection[str]) -> None:
+        """`names` are in lower case."""
+        document: Any = tomlkit.parse(self.text)
+        for group in (title for title in self._meant if title.startswith("@")):
+            for member in [one for one in self._meant[group]["members"] if one.lower() in names]:
+                document[group]["members"].remove(member)
+                self._meant[group]["members"].remove(member)
+        self.text = document.as_string()
 
     def drop_login(self, name: str) -> None:
         """The node's settings stay, for the day when it is rebuilt."""
@@ -99,6 +123,11 @@ class Editor:
         if header is not None:
             lines[header] = f"[{tomlkit.key(new).as_string()}]{lines[header].partition(']')[2]}"
             self.text = "\n".join(lines)
+        document: Any = tomlkit.parse(self.text)
+        for title, table in self._meant.items():
+            if is_guest_section(table) and table.get("guest-of") == old:
+                document[title]["guest-of"] = table["guest-of"] = new
+        self.text = document.as_string()
 
     def _drop(self, name: str, keys: Sequence[str] | None) -> None:
         if (title := self._find_title(name)) is None:

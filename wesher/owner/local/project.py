@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Mapping, Sequence
+import shlex
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
@@ -63,8 +64,8 @@ class Project:
             is_under_sudo = "SUDO_USER" in os.environ and os.geteuid() == 0
             sudo = "if you normally run this without sudo, leave it out; otherwise " if is_under_sudo else ""
             raise CommandError(
-                f"the logins, owners, overlay net or publisher in {self.path} are not the ones that you have reviewed; "
-                f"{sudo}run: wesher-owner trust"
+                f"the logins, owners, guests, overlay net or publisher in {self.path} are not the ones that you have "
+                f"reviewed; {sudo}run: wesher-owner trust"
             )
         return file if edit is None else self._apply(edit, text, file.inventory)[1]
 
@@ -74,9 +75,10 @@ class Project:
         inventory = replace(self, may_create=bool(trusted.publisher)).read().inventory
         if rows := [*list_untrusted(trusted, inventory)]:
             caution = "A login gets that node's sudo password and approval, and an owner can admit any machine."
+            caution += " Whoever has a guest's key gets the rights of its name." * (inventory.guests != trusted.guests)
             terminal.confirm("Trust this?", terminal.Table(("WHAT", "TRUSTED", "NEW"), rows), caution, is_given=yes)
         self.trust_file.save(inventory)
-        terminal.show(f"You trust the logins and owners in {self.path}.")
+        terminal.show(f"You trust the logins, owners and guests in {self.path}.")
 
     def edit(self, edit: Edit) -> None:
         """Change the file as it is now, which a `git pull` may have done too, and trust only this change."""
@@ -144,7 +146,7 @@ def select_logins(inventory: Inventory, words: Sequence[str]) -> dict[str, Login
     """Return the logins for names, patterns and groups, or all if there are no `words`. Raises CommandError."""
     logins, selected = list_logins(inventory), dict[str, Login]()
     for word in words or ["*"]:
-        patterns = _expand(inventory, word)
+        patterns = expand_word(inventory, word)
         found = {name: login for name, login in logins.items() if matches(patterns, name)}
         if not found:
             fix = suggest(word, logins) or '; add one to its section, as in ssh = "admin@192.0.2.7"'
@@ -153,7 +155,8 @@ def select_logins(inventory: Inventory, words: Sequence[str]) -> dict[str, Login
     return selected
 
 
-def _expand(inventory: Inventory, word: str) -> Sequence[str]:
+def expand_word(inventory: Inventory, word: str) -> Sequence[str]:
+    """Return the patterns that a name, pattern or group stands for. Raises CommandError."""
     try:
         return inventory.expand(word)
     except ValueError as error:
@@ -168,22 +171,28 @@ class Selection:
     chosen: Sequence[str]  # those with a login
     logins: Mapping[str, Login]  # theirs, or all if it takes another node to ask a member
     waived: Sequence[str]  # the patterns of --allow-drift
+    is_affected: Callable[[str], bool] = bool  # narrows the members that the words stand for
 
     @classmethod
     def parse(cls, inventory: Inventory, words: Sequence[str], waived: Sequence[str] = ()) -> Selection:
-        expanded, logins = {word: _expand(inventory, word) for word in words or ["*"]}, select_logins(inventory, ())
+        expanded, logins = {word: expand_word(inventory, word) for word in words or ["*"]}, select_logins(inventory, ())
         chosen = {name: logins[name] for own in expanded.values() for name in logins if matches(own, name)}
-        return cls(expanded, [*chosen], chosen or logins, [one for word in waived for one in _expand(inventory, word)])
+        return cls(
+            expanded, [*chosen], chosen or logins, [one for word in waived for one in expand_word(inventory, word)]
+        )
 
     @property
     def patterns(self) -> list[str]:
         return [pattern for own in self.words.values() for pattern in own]
 
-    def check(self, known: Collection[str]) -> None:
+    def check(self, known: Collection[str], guests: Collection[str]) -> None:
         """Raise CommandError for a word that matches none of the `known` names and tokens."""
         for word, own in self.words.items():
             if not any(matches(own, name) for name in known):
-                raise CommandError(f"no node matches {word}{suggest(word, (str(Name(name)) for name in known))}")
+                fix = suggest(word, (str(Name(name)) for name in known))
+                if any(matches(own, name) for name in guests):
+                    fix = f"; to see what a guest can reach, run: wesher-owner access --from {shlex.quote(word)}"
+                raise CommandError(f"no node matches {word}{fix}")
 
 
 def parse_hosts(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:

@@ -1,22 +1,28 @@
 """What the user has reviewed of a mesh file.
 
 Whoever can commit to the file could point a node's name at their own machine, and collect its sudo password and its
-approval, or make themselves an owner of new nodes. So the file's logins, owners, overlay net and publisher only count
-once they are in the trust file, which has an entry for each mesh file by its path.
+approval, make themselves an owner of new nodes, or admit a device of their own as a guest. So the file's logins,
+owners, guests, overlay net and publisher only count once they are in the trust file, which has an entry for each mesh
+file by its path.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
-from ipaddress import ip_network
-from typing import Any
+from ipaddress import IPv4Address, IPv4Network, ip_network
+from typing import Any, TypeVar
 
+from wesher.common.admission.encoding import encode_key, parse_public_key
+from wesher.common.config.options import Contact
 from wesher.common.host.files import read_text, write_file
+from wesher.common.mesh_file.guests import GuestEntry, GuestNet
 from wesher.common.mesh_file.inventory import Inventory, Login, OwnerEntry, make_ssh_fingerprint
 from wesher.common.output.messages import CommandError
+
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +44,11 @@ class TrustFile:
             "owners": [one.line for one in inventory.owners],
             "publisher": inventory.publisher,
             "logins": inventory.nodes,
+            "guest-nets": {name: (str(net), endpoint) for name, (net, endpoint) in inventory.guest_nets.items()},
+            "guests": {
+                name: (via, encode_key(key), str(address), *rest)
+                for name, (via, key, address, *rest) in inventory.guests.items()
+            },
         }
         os.makedirs(os.path.dirname(self.path), 0o700, exist_ok=True)
         write_file(self.path, json.dumps({**self._read_all(), self.mesh_file: entry}, indent=1).encode("ascii"))
@@ -55,6 +66,14 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
         owners=[*map(OwnerEntry.parse, entry["owners"])],
         publisher=entry["publisher"],
         nodes={name: one and Login(one[0], tuple(one[1]), *one[2:]) for name, one in entry["logins"].items()},
+        guest_nets={
+            name: GuestNet(IPv4Network(net), Contact(*endpoint))
+            for name, (net, endpoint) in entry.get("guest-nets", {}).items()
+        },
+        guests={
+            name: GuestEntry(via, parse_public_key(key), IPv4Address(address), *rest)
+            for name, (via, key, address, *rest) in entry.get("guests", {}).items()
+        },
     )
 
 
@@ -67,23 +86,41 @@ def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[tuple[str, 
     yield from (("owner", "-", str(one)) for one in found.owners if one not in trusted.owners)
     if found.publisher != trusted.publisher:
         yield "publisher", _describe_publisher(trusted), _describe_publisher(found)
-    old, new = trusted.nodes, found.nodes
+    yield from _compare("login for", trusted.nodes, found.nodes)
+    yield from _compare("guests of", trusted.guest_nets, found.guest_nets)
+    yield from _compare("guest", trusted.guests, found.guests)
+
+
+def _compare(label: str, old: Mapping[str, object], new: Mapping[str, object]) -> Iterator[tuple[str, str, str]]:
     for name in (one for one in {**old, **new} if old.get(one, "-") != new.get(one, "-")):
-        yield f"login for {name}", str(old.get(name, "-") or "none"), str(new.get(name, "-") or "none")
+        yield f"{label} {name}", str(old.get(name, "-") or "none"), str(new.get(name, "-") or "none")
 
 
 def follow_edit(trusted: Inventory, before: Inventory, after: Inventory) -> Inventory:
     """Return `trusted` with the changes that one of our own commands has made to the file, and with no others."""
-    old, new = before.nodes, after.nodes
-    kept = {name: login for name, login in trusted.nodes.items() if name in new or name not in old}
+    # Renaming a node rewrites the sections of its guests, among which may be one that a `git pull` has just brought.
+    pulled = {
+        name for name, one in before.guests.items() if one not in (trusted.guests.get(name), after.guests.get(name))
+    }
     gone = {*before.owner_keys} - {*after.owner_keys}
     added = [one for one in after.owners if one.key not in (*before.owner_keys, *trusted.owner_keys)]
     return replace(
         trusted,
         net=trusted.net if after.net == before.net else after.net,
         owners=[*(one for one in trusted.owners if one.key not in gone), *added],
-        nodes=kept | {name: login for name, login in new.items() if name not in old or login != old[name]},
+        nodes=_follow(trusted.nodes, before.nodes, after.nodes),
+        guest_nets=_follow(trusted.guest_nets, before.guest_nets, after.guest_nets),
+        guests={
+            name: one
+            for name, one in _follow(trusted.guests, before.guests, after.guests).items()
+            if name not in pulled
+        },
     )
+
+
+def _follow(trusted: Mapping[str, _T], old: Mapping[str, _T], new: Mapping[str, _T]) -> dict[str, _T]:
+    kept = {name: value for name, value in trusted.items() if name in new or name not in old}
+    return kept | {name: value for name, value in new.items() if name not in old or value != old[name]}
 
 
 def _describe_publisher(inventory: Inventory) -> str:

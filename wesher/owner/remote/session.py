@@ -115,6 +115,12 @@ class Session:
             probes[name] = _probe_on_terminal(host) if has_terminal and may_need_terminal(host, probe) else probe
         return {name: probes[name] for name in names}
 
+    def dismiss(self, names: Iterable[str]) -> None:
+        """Have no more to do with these hosts."""
+        for host in [self.hosts.pop(name) for name in names if name in self.working]:
+            if not host.connection.is_borrowed:
+                host.connection.close()
+
     def disconnect(self, keep: Collection[Connection] = ()) -> None:
         """Those that are borrowed aren't ours to close."""
         with ThreadPoolExecutor(_MAX_COMMANDS) as pool:

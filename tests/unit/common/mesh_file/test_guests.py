@@ -1,0 +1,79 @@
+"""Guests' sections, and the settings that follow from them."""
+
+from __future__ import annotations
+
+import pytest
+
+from wesher.common.admission.encoding import encode_key
+from wesher.common.mesh_file.parser import parse_mesh_file
+
+ANNAS_KEY, BOBS_KEY = (encode_key(bytes([number] * 32)) for number in (1, 2))
+OWNERS = 'owners = ["AAAAC3NzaC1lZDI1NTE5AAAAIBERERERERERERERERERERERERERERERERERERERERER"]'
+FILE = f"""\
+overlay-net = "10.70.0.0/16"
+{OWNERS}
+[hub1]
+ssh = "hub1"
+guest-net = "172.27.80.0/22"
+guest-endpoint = "vpn.example.com"
+allow = []
+[db1]
+allow = ["anna*:22"]
+accept-routes = ["192.168.7.0/24"]
+must-deny = ["bob-pc"]
+[anna-mac]
+guest-of = "hub1"
+public-key = "{ANNAS_KEY}"
+address = "172.27.80.9"
+exit = true
+[bob-pc]
+guest-of = 'hub1'
+public-key = "{BOBS_KEY}"
+address = "172.27.80.10"
+"""
+
+
+def test_a_node_learns_only_of_the_guests_that_it_admits() -> None:
+    file = parse_mesh_file(FILE.encode())
+    assert file.select("hub1") == {"WESHER_ALLOW": "none", "WESHER_ROUTES": "172.27.80.0/22"}
+    assert file.select("db1") == {
+        "WESHER_ALLOW": "anna*:22",
+        "WESHER_ACCEPT_ROUTES": "192.168.7.0/24,172.27.80.0/22=hub1",
+        "WESHER_GUESTS": "anna-mac=172.27.80.9",
+    }
+    assert [one.name for one in file.select_guests("without-rules")] == ["anna-mac", "bob-pc"]
+    assert not [*file.list_doubts(["db1"]), *file.list_idle_assertions(["db1"])]
+
+
+def test_a_guest_is_no_destination_for_an_assertion() -> None:
+    parse_mesh_file(f'{FILE}["@mixed"]\nmembers = ["db1", "anna-mac"]\nmust-deny = ["bob*"]'.encode())
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "line"),
+    [
+        (OWNERS, "", 5),
+        ("10.70.0.0/16", "fd00::/64", 5),
+        ('ssh = "hub1"', "ssh = false", 5),
+        ('ssh = "hub1"', 'ssh = "hub1"\npodman = "agent"', 6),
+        *(("172.27.80.0/22", net, 5) for net in ("10.70.4.0/24", "8.8.8.0/24", "172.16.0.0/12", "fd01::/64", "x")),
+        ("192.168.7.0/24", "172.27.0.0/16", 5),
+        *(("vpn.example.com", text, 6) for text in ("HOST:1", "a.example\\nPostUp = id", "a.example:0")),
+        ('guest-endpoint = "vpn.example.com"', "", 3),
+        ("allow = []", 'guests = "eve=172.27.80.9"', 7),
+        ("anna*:22", "*:22", 11),
+        *(("[anna-mac]", title, 12) for title in ('["anna*"]', '["@anna"]', "[Anna]", "[none]")),
+        ("[db1]", "[ANNA-MAC]", 12),
+        ("exit = true", 'ssh = "anna"', 12),
+        ('guest-of = "hub1"', "", 12),
+        ('guest-of = "hub1"', 'guest-of = "db1"', 13),
+        (ANNAS_KEY, ANNAS_KEY[1:], 14),
+        *(("172.27.80.9", text, 15) for text in ("172.27.80.1", "172.27.83.255", "10.70.0.9", "::1")),
+        *(("exit = true", text, 16) for text in ('exit = "no"', 'allow = ["*"]')),
+        (BOBS_KEY, ANNAS_KEY, 19),
+        ("172.27.80.10", "172.27.80.9", 20),
+    ],
+)
+def test_a_bad_entry_is_an_error_with_its_line(old: str, new: str, line: int) -> None:
+    with pytest.raises(ValueError, match=f"^line {line}: "):
+        parse_mesh_file(FILE.replace(old, new).encode())

@@ -1,0 +1,329 @@
+"""Guests in the mesh file, from `guest add` to `remove`. tests/deploy sends their packets."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import tomllib
+from dataclasses import dataclass, replace
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+
+import pytest
+from nacl.public import PrivateKey
+
+from tests.unit.owner.desk import Desk, Run
+from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost, make_key
+from wesher.common.admission.encoding import encode_key
+from wesher.common.mesh_file.parser import parse_mesh_file
+from wesher.common.rpc.protocol import Facts, Guest, GuestInterface
+from wesher.common.wording.text import Name
+
+RULES = """
+["@bob"]
+members = ["bob-mac", "bob-phone", "bob"]
+["*"]
+allow = ["anna*:22"]
+["web*"]
+allow = ["@bob:443"]
+["db*"]
+allow = ["hub1:5432"]
+must-deny = ["bob*"]
+"""
+
+
+@dataclass
+class Team:
+    desk: Desk
+    outside: Path
+    hub1: FakeHost
+    web1: FakeHost
+    db1: FakeHost
+
+    def try_add(self, name: str, options: str = "") -> Run:
+        return self.desk.run(f"guest add {name} --via hub1 --output {self.outside / name} {options}")
+
+    def add(self, *names: str) -> Run:
+        for name in names:
+            assert (done := self.try_add(name)).status == 0, done.screen
+        return done
+
+    @property
+    def served(self) -> list[str]:
+        return sorted(one.name.raw for one in self.hub1.guests)
+
+    def read(self, name: str) -> dict[str, str]:
+        return tomllib.loads(self.desk.file.read_text()).get(name, {})
+
+    def commit(self, text: str) -> None:
+        self.desk.file.write_text(text)
+        self.desk.succeed("trust")
+
+    def change(self, old: str, new: str) -> None:
+        assert old in self.desk.file.read_text()
+        self.commit(self.desk.file.read_text().replace(old, new))
+
+    def list_reached(self, source: str) -> set[tuple[str, str]]:
+        rules = json.loads(self.desk.succeed(f"access --json --from {source}").out)["rules"]
+        assert not any(one["subnets"] for one in rules)
+        return {(one["node"], one["ports"]) for one in rules}
+
+    def assert_refused(self, words: str) -> Run:
+        before, done = self.desk.file.read_text(), self.desk.run(words)
+        assert done.status in (1, 2), done.screen
+        assert self.desk.file.read_text() == before
+        assert not {"Apply", "ServeGuests", "RetireGuests", "Deliver"} & {line for _, line in self.desk.network.log}
+        return done
+
+
+@pytest.fixture
+def team(desk: Desk, tmp_path_factory: pytest.TempPathFactory) -> Team:
+    desk.network.configurations["hub1"] = "hostname 45.33.1.1\n"
+    hosts = desk.own("hub1", "web1", "db1")
+    desk.append(RULES)
+    desk.succeed("apply")
+    return Team(desk, tmp_path_factory.mktemp("home"), *hosts)
+
+
+def test_a_guest_gets_the_rights_of_its_own_name_and_no_others(team: Team) -> None:
+    team.add("bob-mac")
+    assert team.desk.network.list_hosts_that_ran("Apply") == ["hub1", "web1"]
+    team.add("anna-mac")
+    assert team.list_reached("bob-mac") == team.list_reached("@bob") == {("web1", "443")}
+    assert team.list_reached("anna-mac") == {("hub1", "22"), ("web1", "22"), ("db1", "22")}
+    assert team.list_reached("hub1") == {("db1", "5432")}
+    team.assert_refused("access --from bob-mca")
+    team.desk.succeed("plan")
+    guests = json.loads(team.desk.succeed("status --json").out)["guests"]
+    assert [(one["name"], one["file"]) for one in guests] == [("anna-mac", "matches"), ("bob-mac", "matches")]
+
+
+def test_the_private_key_is_only_in_the_output(team: Team) -> None:
+    screen, path = team.add("bob-mac").screen, team.outside / "bob-mac"
+    (key,) = re.findall("PrivateKey = (.*)", path.read_text())
+    assert bytes(PrivateKey(base64.b64decode(key)).public_key) == team.hub1.guests[0].public_key
+    assert path.stat().st_mode & 0o077 == 0
+    again = team.desk.succeed("guest config bob-mac").out
+    assert again.splitlines()[2:] == path.read_text().splitlines()[2:]
+    sent = [data.decode() for host in team.desk.network.hosts.values() for data in host.received]
+    assert not any(key in text for text in (screen, again, *sent, *map(Path.read_text, team.desk.directory.iterdir())))
+
+
+def test_a_private_key_goes_neither_into_the_repository_nor_into_a_log(team: Team) -> None:
+    (repository := team.outside / "repository").joinpath(".git").mkdir(parents=True)
+    (repository / "mesh.toml").write_text(team.desk.file.read_text())
+    team.desk.succeed(f"-f {repository}/mesh.toml trust")
+    command = f"-f {repository}/mesh.toml guest add bob-mac --via hub1"
+    team.assert_refused(f"{command} --output {repository}/bob.conf")
+    team.assert_refused(command)
+    assert "[Peer]" in team.desk.succeed(f"{command} --public-key {encode_key(make_key())}").out
+
+
+@pytest.mark.parametrize(
+    "words", ["db1", "bob-mac", "Bob", "x --via nope", "x --via '*'", "x --net 10.9.0.0/24", "x --via db1"]
+)
+def test_a_bad_argument_changes_nothing(team: Team, words: str) -> None:
+    team.add("bob-mac")
+    team.desk.network.configurations["db1"] = "hostname 192.168.1.1\n"
+    team.assert_refused(f"guest add {words} --output {team.outside}/new")
+    assert not (team.outside / "new").exists()
+
+
+@pytest.mark.parametrize("changes", range(1, 5))
+def test_an_interrupted_addition_can_be_repeated(team: Team, changes: int) -> None:
+    def fail_after_changes() -> object:
+        done = [line for _, line in team.desk.network.log[:-1] if line in ("Apply", "ServeGuests")]
+        return TIMED_OUT if len(done) >= changes else None
+
+    team.hub1.faults = team.web1.faults = {"": fail_after_changes}
+    assert team.try_add("bob-mac").status == 1
+    assert not team.read("bob-mac")
+    assert not any(team.outside.iterdir())
+    team.hub1.faults.clear()
+    net = team.hub1.guest_interface.net
+    team.add("bob-mac")
+    assert (team.served, team.hub1.guest_interface.net) == (["bob-mac"], net)
+    team.desk.succeed("plan")
+
+
+def test_a_node_that_is_offline_does_not_cost_the_configuration(team: Team) -> None:
+    team.web1.faults[""] = lambda: TIMED_OUT
+    assert team.try_add("bob-mac").status == 1
+    assert (team.outside / "bob-mac").exists()
+    team.web1.faults.clear()
+    assert team.list_reached("bob-mac") == set()
+    team.desk.succeed("apply")
+    assert team.list_reached("bob-mac") == {("web1", "443")}
+
+
+@pytest.mark.parametrize("command", ["remove bob-mac", "revoke bob-mac", "revoke @bob", "apply"])
+@pytest.mark.parametrize("is_rebuilt", [False, True])
+def test_an_old_checkout_brings_back_no_guest(team: Team, command: str, is_rebuilt: bool) -> None:
+    team.add("anna-mac")
+    without = team.desk.file.read_text()
+    team.add("bob-mac")
+    old, key = team.desk.file.read_text(), team.read("bob-mac")["public-key"]
+    if command == "apply":
+        team.commit(without)
+    team.desk.succeed(command)
+    assert (team.served, team.read("bob-mac")) == (["anna-mac"], {})
+    if is_rebuilt:
+        team.hub1 = team.desk.add_new_host("hub1")
+        assert "anna-mac" in team.desk.succeed("add hub1").screen.splitlines()[-2]
+    team.commit(old)
+    team.assert_refused("apply hub1")
+    team.change(key, encode_key(make_key()))  # nor does another device get its address
+    team.assert_refused("apply")
+
+
+def test_removing_a_group_takes_all_its_devices_and_leaves_no_drift(team: Team) -> None:
+    team.add("bob-mac", "bob-phone", "anna-mac")
+    laptop = team.desk.add_member("bob", "anna*:22")
+    team.desk.succeed("remove --yes @bob")
+    assert team.served == ["anna-mac"]
+    assert team.desk.is_revoked(laptop.key, team.web1)
+    assert "bob-" not in team.desk.file.read_text() + repr(team.web1.settings)
+    team.desk.succeed("plan")
+
+
+def test_a_commit_cannot_have_a_server_revoked_along_with_a_group(team: Team) -> None:
+    team.add("bob-mac")
+    team.change('"bob"]', '"db1"]')
+    team.desk.has_terminal = False
+    team.assert_refused("revoke --yes @bob")
+
+
+def test_a_guest_is_revoked_despite_a_broken_file_and_without_an_owner_key(team: Team) -> None:
+    team.add("bob-mac")
+    team.desk.become("ci")
+    team.desk.append("<<<<<<< HEAD")
+    team.desk.succeed("revoke bob-mac")
+    assert team.served == []
+
+
+def test_a_revocation_fails_while_the_serving_node_is_away_and_apply_completes_it(team: Team) -> None:
+    team.add("bob-mac")
+    team.hub1.faults[""] = lambda: TIMED_OUT
+    assert team.desk.run("revoke bob-mac").status == team.desk.run("apply").status == 1
+    assert not team.web1.settings["WESHER_GUESTS"]
+    team.hub1.faults.clear()
+    team.desk.succeed("apply")
+    assert team.served == []
+
+
+def test_a_node_cannot_have_the_guest_of_another_revoked(team: Team) -> None:
+    team.add("anna-mac", "bob-mac")
+    forged = replace(team.hub1.guests[0], name=Name("bob-mac"))
+    team.db1.lie = lambda answer: replace(answer, guests=(forged,)) if isinstance(answer, Facts) else answer
+    team.desk.succeed("revoke bob-mac")
+    assert team.served == ["anna-mac"]
+
+
+def test_adding_a_guest_from_an_old_checkout_revokes_nobody(team: Team) -> None:
+    team.add("bob-mac")
+    old = team.desk.file.read_text()
+    team.add("anna-mac")
+    team.commit(old)
+    team.assert_refused(f"guest add bob-phone --yes --output {team.outside}/new")
+    team.desk.succeed("revoke anna-mac")
+    assert team.served == ["bob-mac"]
+
+
+def test_a_key_from_a_commit_needs_trust_and_shows_in_both_plans(team: Team) -> None:
+    team.add("anna-mac")
+    (old := team.outside / "old.toml").write_text(team.desk.file.read_text())
+    key = encode_key(make_key())
+    team.desk.file.write_text(old.read_text().replace(team.read("anna-mac")["public-key"], key))
+    team.assert_refused("apply --yes")
+    for words, status in ((f"plan --against {old}", 4), ("trust", 0), ("plan", 4), ("apply", 0)):
+        done = team.desk.run(words)
+        assert (done.status, key in done.screen) == (status, True)
+    assert [encode_key(one.public_key) for one in team.hub1.guests] == [key]
+
+
+def test_plans_say_what_a_pattern_opens_to_a_new_guest(team: Team) -> None:
+    (old := team.outside / "old.toml").write_text(team.desk.file.read_text())
+    for done in (team.add("anna-mac"), team.desk.run(f"plan --against {old}")):
+        assert re.search(r"db1.* 22 .*anna-mac.*hub1", done.screen)
+        assert "subnet" not in done.screen
+
+
+def test_a_new_subnet_means_a_new_configuration(team: Team) -> None:
+    team.add("bob-mac")
+    team.change("[hub1]", '[hub1]\nroutes = ["192.168.7.0/24"]')
+    (change,) = json.loads(team.desk.succeed("apply --json").out)["guests"]
+    assert (change["guest"], change["needs_new_config"]) == ("bob-mac", True)
+    assert "192.168.7.0/24" in team.desk.succeed("guest config bob-mac").out
+
+
+def test_a_guest_that_was_added_by_hand_is_drift_until_the_printed_section_adopts_it(team: Team) -> None:
+    net = ip_network("172.31.87.0/24")
+    team.hub1.guest_interface = GuestInterface(net=net, port=500, public_key=make_key(), is_up=True, is_from_file=False)
+    team.hub1.guests = [Guest(name=Name("Bob@Mac"), reach=(NET,), address=net[9], public_key=make_key())]
+    assert team.list_reached("bob*") == {("db1", "5432")}
+    team.assert_refused(f"guest add anna-mac --via hub1 --output {team.outside}/new")
+    done = team.desk.run("plan")
+    assert done.status == team.desk.run("status").status == 4
+    lines = "\n".join(re.findall(r"(?m)^    (.*)", done.screen)).replace("HOST", "vpn.example.com")
+    team.change('ssh = "hub1"', f'ssh = "hub1"\n{lines}')
+    team.desk.succeed("apply")
+    assert team.list_reached("bob*") == {("web1", "443")}
+
+
+@pytest.mark.parametrize("rules", ["anna*:22", ""])
+def test_a_member_without_a_login_is_named_until_it_knows_the_guests(team: Team, rules: str) -> None:
+    member = team.desk.add_member("ci1", rules)
+    if not rules:
+        team.change("[ci1]", '[ci1]\nallow = ""')
+    for done in (lambda: team.try_add("anna-mac"), lambda: team.desk.run("remove anna-mac")):
+        assert done().status == (plan := team.desk.run("plan")).status == 6
+        plan.paste_fix(member)
+        team.desk.succeed("plan")
+
+
+def test_the_guests_network_avoids_those_of_the_hosts(team: Team) -> None:
+    team.web1.networks = [ip_network("10.63.0.0/16")]
+    team.assert_refused(f"guest add bob-mac --via hub1 --net 10.63.4.0/24 --output {team.outside}/new")
+    team.add("bob-mac")
+    assert ip_address(team.read("bob-mac")["address"]) not in team.web1.networks[0]
+
+
+def test_the_guests_network_replaces_no_route_that_was_set_by_hand(team: Team) -> None:
+    team.web1.settings["WESHER_ACCEPT_ROUTES"] = "192.168.7.0/24"
+    team.assert_refused(f"guest add bob-mac --via hub1 --output {team.outside}/new")
+    team.change("[web1]", '[web1]\naccept-routes = ["192.168.7.0/24"]')
+    team.add("bob-mac")
+    assert team.web1.settings["WESHER_ACCEPT_ROUTES"].startswith("192.168.7.0/24,")
+
+
+def test_guests_go_with_a_removed_node(team: Team) -> None:
+    team.add("bob-mac")
+    assert "bob-mac" in team.desk.succeed("remove hub1").asked[0]
+    assert not any((team.served, team.read("bob-mac"), team.web1.settings["WESHER_ACCEPT_ROUTES"]))
+    team.desk.succeed("plan")
+
+
+def test_guests_outlast_the_revocation_and_rebuilding_of_their_node(team: Team) -> None:
+    team.add("bob-mac")
+    assert "bob-mac" in team.desk.succeed("revoke hub1").out
+    team.hub1 = team.desk.add_new_host("hub1")
+    team.desk.succeed("add hub1")
+    assert "guest config" in team.desk.succeed("apply").asked[0]
+    assert encode_key(team.hub1.guest_interface.public_key) in team.desk.succeed("guest config bob-mac").out
+
+
+def test_guests_follow_a_renamed_node(team: Team) -> None:
+    team.add("bob-mac")
+    team.desk.succeed("rename hub1 vpn1")
+    team.desk.succeed("apply")
+    assert team.served == ["bob-mac"]
+    assert team.web1.settings["WESHER_ACCEPT_ROUTES"].endswith("=vpn1")
+
+
+def test_the_example_in_a_new_file_works_once_it_is_uncommented(desk: Desk) -> None:
+    desk.own("db1")
+    assert not parse_mesh_file(desk.file.read_bytes()).has_rules
+    file = parse_mesh_file(re.sub(r"(?m)^# (?=\[|\w+ = )", "", desk.file.read_text()).encode())
+    assert file.inventory.groups
+    assert len(file.select_rules("db1")) == 2

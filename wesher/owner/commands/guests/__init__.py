@@ -1,0 +1,3 @@
+"""Adding, serving and revoking guests."""
+
+from __future__ import annotations

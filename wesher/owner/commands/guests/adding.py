@@ -1,0 +1,237 @@
+"""`guest add` and `guest config`.
+
+The private key only exists in this process, so the mesh file gets the new section last, together with the output.
+An interrupted run leaves at most a public key that nobody can use, and the next one revokes that.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import IPv4Address, IPv4Network
+from typing import Final
+
+from nacl.public import PrivateKey
+
+from wesher.common.admission.encoding import encode_key
+from wesher.common.config.guests import DOMAIN, parse_guests
+from wesher.common.config.options import Contact, is_dns_name
+from wesher.common.host.files import write_file
+from wesher.common.mesh_file.guests import DEFAULT_GUEST_PORT, GuestEntry, GuestNet
+from wesher.common.mesh_file.inventory import Inventory, suggest
+from wesher.common.mesh_file.parser import ROUTE_SETTINGS, MeshFile
+from wesher.common.output.guest_app import AppSettings, draw_qr_code_for_terminal
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Facts
+from wesher.common.wire.endpoint import is_private
+from wesher.owner import terminal
+from wesher.owner.commands import census
+from wesher.owner.commands.invitations import find_public_address
+from wesher.owner.commands.rollout import Rollout
+from wesher.owner.commands.signing import require_net
+from wesher.owner.guests.changes import can_have_guests, list_reach
+from wesher.owner.guests.conflicts import list_routes
+from wesher.owner.local.editor import Editor
+from wesher.owner.local.project import Project, list_logins, select_logins
+from wesher.owner.local.repository import is_in_repository
+from wesher.owner.remote.session import read_facts, uninterrupted
+from wesher.owner.remote.ssh import Host
+from wesher.owner.terminal import noting
+
+_POOLS: Final = tuple(map(IPv4Network, ("10.63.0.0/16", "172.27.0.0/16", "192.168.192.0/20")))
+"""In order of preference. Docker takes parts of the last two on a host with many networks."""
+
+_PREFIX_LENGTH: Final = 22  # no address is used twice, so there must be room for years of lost phones
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NewGuest:
+    """The arguments of `guest add`."""
+
+    name: str
+    via: str
+    endpoint: Contact | None
+    net: IPv4Network | None
+    has_names: bool
+    has_exit: bool
+    public_key: bytes | None
+    output: str
+
+
+def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
+    """Raises CommandError."""
+    before = project.read_trusted()
+    via = _check_arguments(before, new)
+    _check_output(project, new)
+    key = PrivateKey.generate()
+    public_key, private_key = (
+        (new.public_key, "") if new.public_key else (bytes(key.public_key), encode_key(bytes(key)))
+    )
+    with project.open_session() as session:
+        session.log_in(list_logins(before.inventory))
+        facts = session.survey()
+        session.require([via], "nothing was changed")
+        _check_is_no_member(new.name, facts)
+        served = before.inventory.guest_nets.get(via) or GuestNet(
+            new.net or _choose_net(before, via, facts), new.endpoint or _find_endpoint(session.hosts[via], facts[via])
+        )
+        address = _choose_address(served.net, before.inventory, facts)
+        entry = GuestEntry(via, public_key, address, new.has_names, new.has_exit)
+        edit = partial(Editor.add_guest, name=new.name, entry=entry, served=served)
+        file = project.read_trusted(edit)
+        _format(new, _make_settings(file, new.name, private_key, public_key))  # the terminal may be too narrow
+        rollout = Rollout.of_edit(session, before, file)
+        rollout.prepare()
+        if not any(new.name == one.name for node in rollout.names for one in file.select_guests(node)):
+            terminal.warn(f"no node admits {new.name}, so it reaches no port until you add it to a rule or a group")
+        opened = rollout.confirm((), yes=yes)
+        with noting(f"{new.name} is not in {project.path} yet. Run the same command again."):
+            rollout.carry_out(opened)
+            session.require([via], "stopped")
+            text = _format(new, _make_settings(file, new.name, private_key, _get_key(rollout.facts[via])))
+        terminal.show_remarks()
+        rollout.show_members(on_stderr=True)
+        with uninterrupted():
+            if new.output:
+                write_file(os.path.abspath(new.output), text.encode(), overwrite=False)
+            project.edit(edit)
+            if not new.output:
+                print(text, flush=True)
+        _say_next_steps(new, via, served)
+        with noting(f"{new.name} has been added all the same, and its configuration stays valid."):
+            rollout.require_match()
+
+
+def show_config(project: Project, name: str) -> None:
+    """Print a guest's configuration, without a private key. Raises CommandError."""
+    file = project.read_trusted()
+    if (entry := file.inventory.guests.get(name)) is None:
+        raise CommandError(f"the mesh file has no guest {name}{suggest(name, file.inventory.guests)}")
+    with project.open_session() as session:
+        session.log_in(select_logins(file.inventory, [entry.via]))
+        facts = session.one("reading its state", read_facts, entry.via, "its key is unknown")
+    if all(one.public_key != entry.public_key for one in facts.guests):
+        raise CommandError(f"{entry.via} does not serve {name}; see: wesher-owner plan")
+    terminal.show_verbatim(*_make_settings(file, name, "", _get_key(facts)).format().splitlines())
+
+
+def _check_arguments(file: MeshFile, new: NewGuest) -> str:
+    """Return the serving node."""
+    inventory, name = file.inventory, new.name
+    if not can_have_guests(inventory):
+        raise CommandError("guests in the file need an owner and IPv4; on a node, see: wesher guest add --help")
+    if name in inventory.guests:
+        raise CommandError(f"the guest {name} exists already; for a new key, first run: wesher-owner revoke {name}")
+    if any(one.title.lower() == name for one in file.sections):
+        raise CommandError(f"{name} is the name of a node; choose another, such as {name}-phone")
+    if not new.via and len(inventory.guest_nets) != 1:
+        raise CommandError("choose a public node to serve the guest, and pass it to --via")
+    via, *others = select_logins(inventory, [new.via or next(iter(inventory.guest_nets))])
+    if others or inventory.logins[via].wrapper:
+        raise CommandError("--via must be a single node that does not run in containers")
+    served = inventory.guest_nets.get(via)
+    if served and (new.net or served.net, new.endpoint or served.endpoint) != served:
+        raise CommandError(f"all guests of {via} have {served}; leave out --net and --endpoint, or change the file")
+    return via
+
+
+def _check_output(project: Project, new: NewGuest) -> None:
+    """Redirected output could end up in the repository, or in the log of a CI job."""
+    fix = f"pass --output ~/{new.name[:15]}.conf"  # wg-quick names its interface after the file
+    if not new.output:
+        if not new.public_key and not sys.stdout.isatty():
+            raise CommandError(f"the configuration has a private key, so it is only shown on a terminal; {fix}")
+        return
+    if not new.public_key and is_in_repository(new.output, project.path):
+        raise CommandError(f"{new.output} would put a private key into the repository of {project.path}; {fix}")
+    directory = os.path.dirname(os.path.abspath(new.output))
+    if os.path.lexists(new.output) or not (os.path.isdir(directory) and os.access(directory, os.W_OK)):
+        raise CommandError(f"{new.output} exists already, or cannot be created; choose another --output")
+
+
+def _check_is_no_member(name: str, facts: Mapping[str, Facts]) -> None:
+    if any(one.name.raw.lower() == name for one in census.list_others(census.list_running(facts).values(), ())):
+        raise CommandError(f"the mesh has a node called {name}; choose another name")
+
+
+def _find_endpoint(host: Host, facts: Facts) -> Contact:
+    """ssh knows where the node is, unless it gets there through a jump host or a private network."""
+    address, name = find_public_address(host), host.configuration.get("hostname", "")
+    if not address and not host.proxy and not host.login.is_local:
+        with suppress(OSError, UnicodeError):
+            if not is_private(found := IPv4Address(socket.gethostbyname(name))):
+                address = name if is_dns_name(name) else str(found)
+    if not address:
+        raise CommandError(
+            f"cannot tell where devices reach {host.name}; pass its public address or name to --endpoint"
+        )
+    return Contact(address, facts.guest_interface.port if facts.guest_interface else DEFAULT_GUEST_PORT)
+
+
+def _choose_net(file: MeshFile, via: str, facts: Mapping[str, Facts]) -> IPv4Network:
+    """An interrupted run may have chosen one already. No node can get us to go outside the pools."""
+    inventory, interface = file.inventory, facts[via].guest_interface
+    begun = interface and interface.net
+    routed = {net for one in facts.values() for name in ROUTE_SETTINGS for net in list_routes(dict(one.settings), name)}
+    used = {net for net in routed if net != begun} | {net for one in facts.values() for net in one.networks}
+    used |= {net for pattern in file.patterns for net in file.select_subnets(pattern)}
+    used |= {require_net(inventory), *(one.net for one in inventory.guest_nets.values())}
+    for pool in _POOLS:
+        if free := [net for net in pool.subnets(new_prefix=_PREFIX_LENGTH) if not any(map(net.overlaps, used))]:
+            return next((net for net in free if net == begun), secrets.choice(free))
+    raise CommandError("the mesh uses all the usual ranges; pass an unused one to --net")
+
+
+def _choose_address(net: IPv4Network, inventory: Inventory, facts: Mapping[str, Facts]) -> IPv4Address:
+    """It is random, so that two colleagues rarely choose the same."""
+    taken: set[object] = {net[1], *(one.address for one in inventory.guests.values())}
+    for own in facts.values():
+        taken.update(own.retired.addresses, (one.address for one in own.guests))
+        taken.update(one.address for one in parse_guests(own.running.guests if own.running else ""))
+    if not (free := [address for address in net.hosts() if address not in taken]):
+        raise CommandError(f"every address in {net} has been used; widen the guest-net in the file, and apply that")
+    return secrets.choice(free)
+
+
+def _get_key(facts: Facts) -> bytes:
+    if facts.guest_interface is None:
+        raise CommandError(f"{facts.name} has no interface for guests; see: wesher-owner plan")
+    return facts.guest_interface.public_key
+
+
+def _make_settings(file: MeshFile, name: str, private_key: str, peer_key: bytes) -> AppSettings:
+    """wg-quick runs commands from this file, so the serving node contributes nothing but its key."""
+    entry = file.inventory.guests[name]
+    net, endpoint = file.inventory.guest_nets[entry.via]
+    reach, name_server = list_reach(file, entry.via), net[1] if entry.has_names else None
+    return AppSettings(
+        private_key, entry.address, encode_key(peer_key), str(endpoint), reach, name_server, entry.has_exit
+    )
+
+
+def _format(new: NewGuest, settings: AppSettings) -> str:
+    text = settings.format()
+    return text if new.output or new.public_key else f"\n{text}{draw_qr_code_for_terminal(text)}"
+
+
+def _say_next_steps(new: NewGuest, via: str, served: GuestNet) -> None:
+    if new.public_key:
+        first = f"Copy {new.output or 'this'} into the device's tunnel, and keep its private key."
+    elif new.output:
+        first = (
+            f"Import {new.output} into the WireGuard app, and then delete it. It has the only copy of the private key."
+        )
+    else:
+        first = "Scan this with the WireGuard app. It is shown only once."
+    terminal.say(
+        first,
+        f"The device connects to {served.endpoint}, so that UDP port must be open on {via}.",
+        *[f"It knows each node as NAME.{DOMAIN}."] * (new.has_names or new.has_exit),
+        f"To see what it can reach, run: wesher-owner access --from {new.name}",
+    )

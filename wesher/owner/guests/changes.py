@@ -1,0 +1,172 @@
+"""How the guests that a node serves differ from those in the mesh file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Address
+from typing import NamedTuple
+
+import tomlkit
+
+from privhelper.addressing import Network
+from wesher.common.admission.encoding import encode_key
+from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.rpc.protocol import Facts, Guest, RetireGuests, ServeGuests
+from wesher.common.wording.text import Name, abbreviate_list
+
+
+class GuestChange(NamedTuple):
+    """The fields are those of --json. `guest` is "" for a change that concerns all guests of the `node`."""
+
+    node: str
+    guest: str
+    change: str
+    needs_new_config: bool = False
+
+
+def list_reach(file: MeshFile, node: str) -> tuple[Network, ...]:
+    """Return the networks that the node's guests route to it. They only come from the file, or a hostile node could
+    draw a device's other traffic."""
+    net = file.inventory.net
+    return () if net is None else (net, *(one for one in file.select_subnets(node) if one[0] not in net))
+
+
+def make_request(file: MeshFile, node: str) -> ServeGuests:
+    """Return what the file has this node serve."""
+    inventory = file.inventory
+    if node not in inventory.guest_nets:
+        return ServeGuests(net=None)
+    (net, (host, port)), reach = inventory.guest_nets[node], list_reach(file, node)
+    guests = (replace(to_guest(name, one), reach=reach) for name, one in inventory.list_guests_of(node).items())
+    return ServeGuests(net=net, host=host, port=port, guests=tuple(guests))
+
+
+def to_guest(name: str, entry: GuestEntry) -> Guest:
+    return Guest(
+        name=Name(name),
+        reach=(),
+        address=entry.address,
+        public_key=entry.public_key,
+        has_names=entry.has_names,
+        has_exit=entry.has_exit,
+        is_from_file=True,
+    )
+
+
+def make_retirement(guests: Sequence[Guest], kept: Iterable[GuestEntry] = ()) -> RetireGuests:
+    """Return the keys and addresses of `guests`, apart from those that the `kept` entries have."""
+    in_use = {value for one in kept for value in (one.public_key, one.address)}
+    return RetireGuests(
+        keys=tuple(one.public_key for one in guests if one.public_key and one.public_key not in in_use),
+        addresses=tuple(one.address for one in guests if one.address and one.address not in in_use),
+    )
+
+
+def can_have_guests(inventory: Inventory) -> bool:
+    return bool(inventory.owners) and inventory.net is not None and inventory.net.version == 4
+
+
+@dataclass(frozen=True, slots=True)
+class ServingPlan:
+    """One node's guests as they are, and as the file has them."""
+
+    inventory: Inventory
+    facts: Facts
+    wanted: ServeGuests
+
+    @classmethod
+    def of(cls, file: MeshFile, facts: Facts) -> ServingPlan:
+        return cls(file.inventory, facts, make_request(file, facts.name.raw))
+
+    @property
+    def node(self) -> str:
+        return self.facts.name.raw
+
+    @property
+    def retirement(self) -> RetireGuests:
+        return make_retirement([one for one in self.facts.guests if one.is_from_file], self.inventory.guests.values())
+
+    @property
+    def revoked(self) -> list[Guest]:
+        keys = {*self.retirement.keys}
+        return [one for one in self.facts.guests if one.public_key in keys]
+
+    @property
+    def unlisted(self) -> list[Guest]:
+        """The guests that were added by hand, although they could be in the file."""
+        adopted = {(one.public_key, one.address) for one in self.wanted.guests}
+        found = self.facts.guests if can_have_guests(self.inventory) else ()
+        return [one for one in found if not one.is_from_file and (one.public_key, one.address) not in adopted]
+
+    def list_changes(self) -> Iterator[GuestChange]:
+        """Yield what `apply` would do."""
+        yield from self._list_interface_changes()
+        for guest in self.revoked:
+            yield GuestChange(self.node, str(guest.name), f"is REVOKED for good, with the key {_show_key(guest)}")
+        present = {one.public_key: one for one in self.facts.guests}
+        for name, entry in self.inventory.guests.items():
+            if entry.via != self.node and entry.public_key in present and present[entry.public_key].is_from_file:
+                yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=True)
+        for new in self.wanted.guests:
+            for text, needs_new_config in _compare(present.get(new.public_key), new):
+                yield GuestChange(self.node, new.name.raw, text, needs_new_config)
+
+    def _list_interface_changes(self) -> Iterator[GuestChange]:
+        present, wanted = self.facts.guest_interface, self.wanted
+        place = f"{wanted.net} on UDP port {wanted.port}"
+        if wanted.net is None:
+            if present and present.is_from_file:
+                yield GuestChange(self.node, "", "stops serving guests")
+        elif present is None:
+            yield GuestChange(self.node, "", f"starts serving {place}, with a new key", needs_new_config=True)
+        elif (present.net, present.port) != (wanted.net, wanted.port):
+            text = f"serves {place}, instead of {present.net} on port {present.port}"
+            yield GuestChange(self.node, "", text, needs_new_config=True)
+        elif not (present.is_up and present.is_from_file):
+            yield GuestChange(self.node, "", f"serves {place}" + (" from the file" if present.is_up else " again"))
+
+    def describe_adoption(self) -> Iterator[str]:
+        """Yield an explanation of the `unlisted` guests, and then the lines that put them into the file."""
+        interface, node = self.facts.guest_interface, self.node
+        yield (
+            f"{node} has guests that were added by hand, and so have all its rights: "
+            f"{abbreviate_list([one.name for one in self.unlisted])}. Remove each with `wesher-owner revoke NAME`, or "
+            "adopt it by adding this to the file, along with rules that name it:"
+        )
+        if interface and self.wanted.net != interface.net:
+            yield from ("", f"    # in the section [{node}], with the HOST that the devices connect to")
+            yield from (f'    guest-net = "{interface.net}"', f'    guest-endpoint = "HOST:{interface.port}"')
+        for guest in self.unlisted:
+            if guest.public_key and isinstance(guest.address, IPv4Address):
+                entry = GuestEntry(node, guest.public_key, guest.address, guest.has_names, guest.has_exit)
+                name = re.sub(r"[^a-z0-9_.-]", "-", guest.name.raw.lower())[:32].lstrip(".-") or "guest"
+                yield from ("", *(f"    {line}" for line in tomlkit.dumps({name: entry.to_section()}).splitlines()))
+
+
+def _compare(old: Guest | None, new: Guest) -> Iterator[tuple[str, bool]]:
+    """Yield each change to one device, and whether its configuration must follow."""
+    if old is None:
+        yield f"is admitted at {new.address} with {_describe_extras(new)}, and the key {_show_key(new)}", False
+        return
+    if not old.is_from_file:
+        yield "is adopted, and loses the rights of its serving node", False
+    if old.name != new.name:
+        yield f"is the device that was called {old.name}", False
+    if old.address != new.address:
+        yield f"moves from {old.address} to {new.address}", True
+    if _describe_extras(old) != _describe_extras(new):
+        yield f"has {_describe_extras(new)}, instead of {_describe_extras(old)}", True
+    if {*old.reach} != {*new.reach}:
+        yield f"is routed to {', '.join(map(str, new.reach))}", not new.has_exit
+
+
+def _describe_extras(guest: Guest) -> str:
+    return "names and an exit" if guest.has_exit else "names" if guest.has_names else "neither names nor an exit"
+
+
+def _show_key(guest: Guest) -> str:
+    return encode_key(guest.public_key or b"")

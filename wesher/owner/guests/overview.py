@@ -1,0 +1,55 @@
+"""The guests in `status`: those in the file, and any others that a node serves."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from wesher.common.mesh_file.inventory import matches
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.rpc.protocol import Facts
+from wesher.common.wording.text import Colour, Span, format_duration
+from wesher.owner.guests.changes import ServingPlan
+
+HEADINGS: Final = ("GUEST", "VIA", "ADDRESS", "HANDSHAKE", "FILE")
+
+
+class GuestReport(NamedTuple):
+    """The fields are those of --json (docs/reference/json.md)."""
+
+    name: str
+    via: str
+    address: str | None
+    last_handshake_s: int | None
+    file: str
+
+    @property
+    def row(self) -> tuple[object, ...]:
+        age = "-" if self.last_handshake_s is None else f"{format_duration(self.last_handshake_s)} ago"
+        file = Span(self.file, None if self.file == "matches" else Colour.DOUBTFUL)
+        return self.name, self.via, self.address or "", age, file
+
+
+def list_guest_reports(file: MeshFile, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[GuestReport]:
+    """Return the guests that match the `patterns`, or whose serving nodes do."""
+    reports = [one for own in facts.values() for one in _list_served(ServingPlan.of(file, own))]
+    served = {(one.name, one.via) for one in reports}
+    for name, entry in file.inventory.guests.items():
+        if (name, entry.via) not in served:
+            verdict = "not applied" if entry.via in facts else "unknown"
+            reports.append(GuestReport(name, entry.via, str(entry.address), None, verdict))
+    chosen = (one for one in reports if matches(patterns, one.name) or matches(patterns, one.via))
+    return sorted(chosen, key=lambda one: one.name)
+
+
+def _list_served(plan: ServingPlan) -> Iterator[GuestReport]:
+    changing = {one.guest for one in plan.list_changes()}
+    for guest in plan.facts.guests:
+        if not guest.is_from_file:
+            verdict = "added by hand"
+        elif guest.name.raw not in plan.inventory.guests:
+            verdict = "not in the file"
+        else:
+            verdict = "differs" if changing & {"", guest.name.raw} else "matches"
+        address = None if guest.address is None else str(guest.address)
+        yield GuestReport(str(guest.name), plan.node, address, guest.last_handshake_s, verdict)
