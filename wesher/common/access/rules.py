@@ -13,6 +13,7 @@ from typing import Final
 
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
+from wesher.common.config.guests import GuestAddress, list_admitted
 from wesher.common.wire.limits import DIGEST_SIZE
 
 Rules = Sequence[AccessRule]
@@ -34,9 +35,10 @@ def find_closed_ports(rules: Rules, source: str, wanted: AccessRule) -> Ports:
 
 
 @cache  # any member can ask for it
-def digest_rules(rules: tuple[AccessRule, ...]) -> bytes:
+def digest_rules(rules: tuple[AccessRule, ...], guests: tuple[GuestAddress, ...] = ()) -> bytes:
     """Return a hash that doesn't depend on the order of the rules, on how names and ports are spread over them, or on
-    whatever a broader rule already allows. It is part of the wire format."""
+    whatever a broader rule already allows. It covers the names and addresses of those `guests` that the rules admit.
+    It is part of the wire format."""
     by_name: dict[str, list[AccessRule]] = {}
     for rule in rules:
         for name in filter(None, rule.names):
@@ -50,7 +52,8 @@ def digest_rules(rules: tuple[AccessRule, ...]) -> bytes:
             broader = (rule for rule in (*inherited, *{*own}.difference(same)) if _contains(rule, same[0]))
             ports = subtract_ports(_list_ports(same), _list_ports(broader))
             lines += [f"{name} {destination or '*'} {first}-{last}\n" for first, last in ports]
-    return blake2b(("".join(sorted(lines)) if rules else "unfiltered").encode(), digest_size=DIGEST_SIZE).digest()
+    lines += [f"{guest}\n" for guest in list_admitted(rules, guests)]
+    return blake2b(("".join(sorted(lines)) + ("" if rules else "unfiltered")).encode(), digest_size=DIGEST_SIZE).digest()
 
 
 def _list_ports(rules: Iterable[AccessRule]) -> Ports:
