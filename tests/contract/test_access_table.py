@@ -24,6 +24,7 @@ from tests.contract.test_loop_filter import checksum
 from tests.lab import Lab, Node, until
 from tests.lab.namespaces import inside
 from wesher.admin.settings.clients import Client, is_outsider, list_tracked_clients
+from wesher.common.config.guests import GuestAddress, leave_out_guests
 from wesher.common.config.options import MAX_ACCEPTED_ROUTES, MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
 from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.launcher.nftables import NETLINK_NETFILTER
@@ -52,26 +53,29 @@ class Bench:
     pinned: Pinned
     stack: ExitStack
     owner: socket.socket | None = None
+    guests: tuple[GuestAddress, ...] = ()
     source_ports: Iterator[int] = field(default_factory=lambda: count(20000))
 
     def locate(self, name: str) -> str:
-        return str(self.pinned.overlay_net[NUMBERS[name]])
+        """Anything but the name of a node is an address already."""
+        return str(self.pinned.overlay_net[NUMBERS[name]]) if name in NUMBERS else name
 
     def start(self, rules: str) -> AccessSets | None:
         """Do what the launcher does under systemd, which has kept the previous socket."""
         pinned = replace(self.pinned, allow=parse_access_rules(rules) if rules else ())
         with inside(self.host.inside):
-            self.owner = open_access_table(pinned, GOSSIP_PORT, self.owner, has_successor=True)
-        sets = {rule.pattern: name_set(pinned, rule.pattern) for rule in pinned.allow}
+            self.owner = open_access_table(pinned, GOSSIP_PORT, self.owner, has_successor=True, guests=self.guests)
+        sets = {rule.pattern: name_set(pinned, rule.pattern) for rule in leave_out_guests(pinned.allow, self.guests)}
         table = name_table(pinned.interface)
         return self.owner and AccessSets(Netlink(self.stack.enter_context(self.owner)), table, sets)
 
     def start_with(self, rules: str, *names: str) -> AccessSets:
         sets = self.start(rules)
         assert sets is not None
+        for_nodes = leave_out_guests(parse_access_rules(rules), self.guests)
         for name in NUMBERS:
             address = ip_address(self.locate(name))
-            patterns = [rule.pattern for rule in parse_access_rules(rules) if matches_name(rule.names, name)]
+            patterns = [rule.pattern for rule in for_nodes if matches_name(rule.names, name)]
             granted = patterns if name in names else []
             sets.withdraw(address, except_for=granted)
             sets.grant(address, granted)

@@ -1,7 +1,7 @@
 """Plans and assertions, compared with what the real kernel lets through.
 
-The launcher's code loads a gateway's rules, the helper's fills the sets, and each node then sends TCP and UDP to each
-address and port. A TUN device stands in for the tunnels, and a later chain records which packets have survived.
+The launcher's code loads a gateway's rules, the helper's fills the sets, and each node and guest then sends TCP and UDP
+to each address and port. A TUN device stands in for the tunnels, and a later chain records which packets have survived.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from itertools import product
 from random import Random
 from typing import NamedTuple
@@ -27,9 +27,13 @@ from privhelper.options import AccessRule, Pinned
 from privhelper.protocol import Peer
 from privhelper.rules import list_access_patterns
 from privhelper.service_manager import ServiceManager
+from tests.e2e.owned_mesh import OWNER
 from tests.lab import Lab, Node
 from tests.lab.namespaces import inside
 from wesher.common.access.policy import list_gains
+from wesher.common.admission.encoding import encode_key
+from wesher.common.config.changes import check_settings
+from wesher.common.config.guests import leave_out_guests
 from wesher.common.config.options import is_open_to
 from wesher.common.mesh_file.inventory import matches
 from wesher.common.mesh_file.parser import MeshFile, parse_mesh_file
@@ -54,6 +58,18 @@ SOURCES = (*LISTED, "*", "web*", "web-*", "WEB-a*", "web-admin", "@admins")
 PORT_LISTS = ("", ":22", ":443+23", ":255-512", ":1-22+256-65535")
 PORTS = (1, 22, 23, 24, 255, 256, 443, 513, 65535)
 HEAD = '["@admins"]\nmembers = ["anna", "bob"]\n' + "".join(f"[{name}]\nssh = false\n" for name in LISTED)
+
+GUESTS = {"bob": ip_address("172.27.80.2"), "web-admin": ip_address("172.27.80.3"), "web2": ip_address("172.27.80.4")}
+"""In one variant, these are guests instead of nodes."""
+HEAD_WITH_GUESTS = (
+    f'owners = ["ssh-ed25519 {OWNER.option}"]\noverlay-net = "10.70.0.0/16"\n'
+    + HEAD.replace("[bob]\nssh = false\n", "")
+    + '[hub]\nssh = "hub"\nguest-net = "172.27.80.0/22"\nguest-endpoint = "vpn.example.com"\n'
+    + "".join(
+        f'[{name}]\nguest-of = "hub"\naddress = "{address}"\npublic-key = "{encode_key(address.packed * 8)}"\n'
+        for name, address in GUESTS.items()
+    )
+)
 
 FIRST_SOURCE_PORT = 40000
 TUNSETIFF, TUN_WITHOUT_HEADER = 0x400454CA, 0x1001  # <linux/if_tun.h>
@@ -83,7 +99,8 @@ class Probe(NamedTuple):
 
 
 class Gateway:
-    def __init__(self, node: Node, stack: ExitStack, overlay: Network, subnet: Network) -> None:
+    def __init__(self, node: Node, stack: ExitStack, overlay: Network, subnet: Network, head: str) -> None:
+        self._head = head
         self._node, self._stack, self._subnet = node, stack, subnet
         self._owner: socket.socket | None = None
         self._pinned = Pinned("gw", overlay, "wgoverlay", 51820, 1420, 99, 0, False, address=overlay[1])
@@ -96,18 +113,24 @@ class Gateway:
         node.inside.ip("link set wgoverlay up", f"address add {overlay[1]} dev wgoverlay")
         node.run("nft", WITNESS)
 
+    def parse(self, allow: Sequence[str], assertion: str = "") -> MeshFile:
+        return parse_mesh_file(f"{self._head}[gw]\nallow = {json.dumps(allow)}\n{assertion}".encode())
+
     def draw_rule(self, rng: Random) -> str:
         part = rng.choice((self._subnet, *self._subnet.subnets(), self._subnet[5]))
         destination = rng.choice(("", f":[{part}]" if part.version == 6 else f":{part}"))
         return "+".join(rng.sample(SOURCES, rng.choice((1, 1, 2)))) + destination + rng.choice(PORT_LISTS)
 
-    def list_passing(self, rules: Sequence[AccessRule]) -> set[Probe]:
+    def list_passing(self, file: MeshFile) -> set[Probe]:
         """Replace the rules as a restart does, and send every probe."""
-        pinned = replace(self._pinned, allow=tuple(rules))
+        shared = {"WESHER_OWNER": OWNER.option, "WESHER_OVERLAY_NET": str(self._pinned.overlay_net)}
+        options = check_settings(shared | file.select("gw"))
+        pinned = replace(self._pinned, allow=options.allow, accept_routes=options.accept_routes)
         with inside(self._node.inside):
-            self._owner = open_access_table(pinned, 7946, self._owner, has_successor=True)
+            self._owner = open_access_table(pinned, 7946, self._owner, has_successor=True, guests=options.guests)
         assert self._owner is not None
-        names = {one.pattern: name_set(pinned, one.pattern) for one in rules}
+        pinned = replace(pinned, allow=leave_out_guests(pinned.allow, options.guests))
+        names = {one.pattern: name_set(pinned, one.pattern) for one in pinned.allow}
         sets = AccessSets(Netlink(self._stack.enter_context(self._owner)), name_table("wgoverlay"), names)
         for name, address in self._sources.items():
             patterns = list_access_patterns(pinned, Peer(bytes(32), address, address, name))
@@ -116,29 +139,34 @@ class Gateway:
         self._node.run(
             "sh", "-ec", "nft flush set inet witness passed; echo 0 >/proc/sys/net/netfilter/nf_conntrack_checksum"
         )
+        sources = self._sources | dict(file.inventory.guest_addresses)
         for port, probe in enumerate(self.probes, FIRST_SOURCE_PORT):
-            self._tunnel.write(probe.encode(self._sources[probe.name], port))
+            self._tunnel.write(probe.encode(sources[probe.name], port))
         listed = json.loads(self._node.run("nft", "--json", "list set inet witness passed").stdout)["nftables"][1][
             "set"
         ]
         return {self.probes[port - FIRST_SOURCE_PORT] for port in listed.get("elem", ())}
 
 
-@pytest.fixture(params=[("10.70.0.0/16", "192.168.7.0/24"), ("fd70::/64", "fd07::/120")], ids=["ipv4", "ipv6"])
+@pytest.fixture(
+    params=[
+        ("10.70.0.0/16", "192.168.7.0/24", HEAD),
+        ("fd70::/64", "fd07::/120", HEAD),
+        ("10.70.0.0/16", "192.168.7.0/24", HEAD_WITH_GUESTS),
+    ],
+    ids=["ipv4", "ipv6", "guests"],
+)
 def gateway(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gateway]:
     monkeypatch.setenv("NOTIFY_SOCKET", "@none")
     monkeypatch.setattr(access_table, "ServiceManager", lambda _: ServiceManager({}))
     with Lab(1) as lab, ExitStack() as stack:
-        yield Gateway(lab.nodes[0], stack, *map(ip_network, request.param))
+        overlay, subnet, head = request.param
+        yield Gateway(lab.nodes[0], stack, ip_network(overlay), ip_network(subnet), head)
 
 
-def parse(allow: Sequence[str], assertion: str = "") -> MeshFile:
-    return parse_mesh_file(f"{HEAD}[gw]\nallow = {json.dumps(allow)}\n{assertion}".encode())
-
-
-def holds(allow: Sequence[str], assertion: str) -> bool:
+def holds(gateway: Gateway, allow: Sequence[str], assertion: str) -> bool:
     try:
-        parse(allow, assertion)
+        gateway.parse(allow, assertion)
     except ValueError as error:
         if "assertion fails" not in str(error):
             raise
@@ -148,11 +176,12 @@ def holds(allow: Sequence[str], assertion: str) -> bool:
 
 def test_plans_and_assertions_say_exactly_what_the_kernel_does(gateway: Gateway) -> None:
     rng, allow, outcomes = Random(1), list[str](), set()
-    rules, passing = parse(allow).select_rules("gw"), set[Probe]()
+    rules, passing = gateway.parse(allow).select_rules("gw"), set[Probe]()
     for _ in range(60):
         old_rules, passed = rules, passing
         allow = rng.sample(allow, min(len(allow), 3)) + [gateway.draw_rule(rng) for _ in range(rng.choice((1, 2, 12)))]
-        passing = gateway.list_passing(rules := parse(allow).select_rules("gw"))
+        file = gateway.parse(allow)
+        rules, passing = file.select_rules("gw"), gateway.list_passing(file)
         gains, opened = [*list_gains(old_rules, rules)], passing - passed
         assert opened <= {one for gain in gains for one in gateway.probes if one.is_within(gain)} <= passing, allow
         for gain in gains:
@@ -160,14 +189,16 @@ def test_plans_and_assertions_say_exactly_what_the_kernel_does(gateway: Gateway)
                 new_ports = {one.port for one in opened if one.is_within(gain._replace(pattern=name))}
                 assert new_ports == {*filter(gain.covers, PORTS)}, (old_rules, gain)
         for text in (gateway.draw_rule(rng) for _ in range(4)):
-            (assertion,) = parse([text]).select_rules("gw")
+            (assertion,) = gateway.parse([text]).select_rules("gw")
             results = [one in passing for one in gateway.probes if one.is_within(assertion)]
-            outcomes.add(outcome := tuple(holds(allow, f'must-{kind} = ["{text}"]') for kind in ("allow", "deny")))
+            outcomes.add(
+                outcome := tuple(holds(gateway, allow, f'must-{kind} = ["{text}"]') for kind in ("allow", "deny"))
+            )
             assert outcome == (all(results), not any(results)), (allow, text)
     assert len(outcomes) == 3
 
 
 @pytest.mark.guards("F-207")
 def test_two_groups_never_share_their_rights(gateway: Gateway) -> None:
-    passing = gateway.list_passing(parse(["@admins:22", f"{TWIN_OF_ADMINS}:443"]).select_rules("gw"))
+    passing = gateway.list_passing(gateway.parse(["@admins:22", f"{TWIN_OF_ADMINS}:443"]))
     assert {(one.name, one.port) for one in passing} == {("anna", 22), ("bob", 22), ("ci1", 443)}

@@ -14,10 +14,11 @@ import hashlib
 import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from privhelper.options import Pinned
+from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import (
     FALSE_VALUES,
     HELPER_OPTIONS,
@@ -55,6 +56,7 @@ class HelperArguments:
     key_dir: str
     log_level: str
     log_format: str
+    guests: tuple[GuestAddress, ...] = ()
     allowed_cluster_port: str = ""  # with --allow, the agent's variable, so that a change of it changes the digest
     port_contacts: tuple[Contact, ...] = ()  # those in the agent's --join that name a port, for `wesher invite`
 
@@ -80,6 +82,7 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
     for option in _OPTIONS:
         _add_option(parser, groups[option.group].add_argument, option, environment)
     options = StartOptions.from_values(vars(parser.parse_args(argv)))
+    options = replace(options, routes=Settings(environment).parse_if_valid("routes") or ())  # guests may be in those
     try:
         kept_name = read_recorded_name(options.key_dir, options.interface) if options.owner else ""
         pinned = build_pinned(options.node_name or kept_name or NODE_NAME_OPTION.parse(socket.gethostname()), options)
@@ -103,6 +106,7 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
         key_dir=options.key_dir,
         log_level=options.log_level,
         log_format=options.log_format,
+        guests=options.guests,
         allowed_cluster_port=cluster_port,
         port_contacts=tuple(contact for contact in Settings(environment).parse_if_valid("join") or () if contact.port),
     )

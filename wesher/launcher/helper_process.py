@@ -20,6 +20,7 @@ from privhelper.options import Pinned
 from privhelper.rtnetlink import read_links
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from privhelper.service_manager import ServiceManager
+from wesher.common.config.guests import GuestAddress, leave_out_guests
 from wesher.common.config.options import OPTIONS_BY_NAME, SANDBOX_OFF, Contact, describe_value
 from wesher.common.host.files import identify_file
 from wesher.common.host.programs import BASE_ENVIRONMENT
@@ -88,6 +89,7 @@ class HelperConfig:
     child_pids: tuple[int, ...] = ()
     kept_open_fds: tuple[int, ...] = ()
     cluster_port: str = ""
+    guests: tuple[GuestAddress, ...] = ()
     port_contacts: Sequence[Contact] = ()
     egress: Egress | None = None
     stored_netfilter: socket.socket | None = None  # the previous helper's, which the service manager has kept
@@ -128,11 +130,12 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     inheritance = take_inheritance(routing, generic, config.pinned, config.link)
     cluster_port = int(config.cluster_port or OPTIONS_BY_NAME["cluster-port"].default) if config.pinned.allow else 0
     netfilter = open_access_table(
-        config.pinned, cluster_port, config.stored_netfilter, has_successor=config.has_successor
+        config.pinned, cluster_port, config.stored_netfilter, has_successor=config.has_successor, guests=config.guests
     )
+    for_nodes = replace(config.pinned, allow=leave_out_guests(config.pinned.allow, config.guests))
     # The helper withdraws a peer's rights by its address, which it doesn't know for one of a former overlay net.
     if netfilter is not None and (not inheritance.peers or None in inheritance.peers.values()):
-        empty_sets(netfilter, config.pinned)
+        empty_sets(netfilter, for_nodes)
     opened = {
         "netfilter": _get_fileno(netfilter),
         "routing": routing.socket.detach(),
@@ -151,7 +154,7 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     first = CONFIGURATION_FD + 1
     environment = build_main_environment(config.log_fd)
     start = Configuration(
-        pinned=config.pinned,
+        pinned=for_nodes,
         link=config.link.index,
         keeps_link=config.link.keep,
         public_key=config.link.public_key,
@@ -170,13 +173,14 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
             config.node_keys.private_gossip_key,
             config.egress,
             has_hosts_file=hosts_fd is not None,
+            guests=config.guests,
         ),
         agent_uid=config.agent_uid,
         linger=config.linger,
         has_successor=config.has_successor,
         children=len(config.child_pids),
         access_table=name_table(config.pinned.interface),
-        access_sets={rule.pattern: name_set(config.pinned, rule.pattern) for rule in config.pinned.allow},
+        access_sets={rule.pattern: name_set(for_nodes, rule.pattern) for rule in for_nodes.allow},
         log=Log(config.log_level, config.log_format == "json", JOURNAL in environment, bool(config.child_pids)),
         sandbox=prepared.to_sandbox(first + len(given_fds)),
         remark=prepared.remark,
@@ -227,6 +231,7 @@ def encode_greeting(
     egress: Egress | None = None,
     *,
     has_hosts_file: bool,
+    guests: tuple[GuestAddress, ...] = (),
 ) -> bytes:
     """Return what the helper tells each agent (`PinnedPolicy` in agent/tunnels/helper_client.py)."""
     state = {
@@ -234,6 +239,7 @@ def encode_greeting(
         "public_key": link.public_key,
         "has_hosts_file": has_hosts_file,
         "private_gossip_key": private_gossip_key,
+        "guests": ",".join(map(str, guests)),
         "destinations": [] if egress is None else [*map(str, egress.destinations)],
     }
     return _encode_json(asdict(replace(pinned, hosts_file="")) | state)
@@ -275,6 +281,8 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
         settings["accept-routes"] = describe_value(pinned.accept_routes)
     if pinned.allow:
         settings["allow"] = describe_value(pinned.allow)
+    if config.guests:
+        settings["guests"] = describe_value(config.guests)
     if pinned.owners:
         from wesher.common.wire.envelope import GossipKey  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
 

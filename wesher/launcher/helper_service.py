@@ -125,6 +125,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             linger=arguments.linger,
             has_successor=has_successor,
             cluster_port=unquote_variables(os.environ).get("WESHER_CLUSTER_PORT", ""),
+            guests=arguments.guests,
             port_contacts=arguments.port_contacts,
             egress=egress,
             stored_netfilter=netfilter,

@@ -31,6 +31,7 @@ from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from privhelper.service_manager import ServiceManager
 from wesher.common.config.agent import HELPER_FD, AgentConfig
+from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import SANDBOX_OFF
 from wesher.common.host.programs import BASE_ENVIRONMENT
 from wesher.common.host.release import is_in_container
@@ -105,6 +106,7 @@ class LaunchPlan:
     open_sockets: Callable[[Sequence[socket.socket]], Sequence[socket.socket]]
     state_dir: str
     key_dir: str
+    guests: tuple[GuestAddress, ...] = ()
 
 
 def launch(plan: LaunchPlan) -> NoReturn:
@@ -156,6 +158,7 @@ def launch(plan: LaunchPlan) -> NoReturn:
                 child_pids=tuple(children),
                 kept_open_fds=(kill_pipe_writer,),
                 cluster_port=str(config.cluster_port),
+                guests=plan.guests,
                 port_contacts=[contact for contact in config.join if contact.port],
                 egress=egress,
             )

@@ -14,28 +14,31 @@ from __future__ import annotations
 import os
 import socket
 import struct
+from collections.abc import Iterable
 from contextlib import closing, suppress
 from enum import IntEnum, IntFlag
 from typing import Final
 
 from privhelper.access import DELETE_ELEMENTS, DELETE_TABLE, commit, encode_table, encode_text
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
 from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, nested
 from wesher.common.host.files import read_text
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 
 # Messages
 _NEWTABLE, _GETTABLE, _NEWCHAIN, _NEWRULE, _DELRULE = 0xA00, 0xA01, 0xA03, 0xA06, 0xA08
-_NEWSET, _GETSET, _DELSET = 0xA09, 0xA0A, 0xA0B
+_GETCHAIN, _DELCHAIN = 0xA04, 0xA05
+_NEWSET, _GETSET, _DELSET, _NEWSETELEM = 0xA09, 0xA0A, 0xA0B, 0xA0C
 _NFGENMSG_BYTES: Final = 4  # what comes before the attributes
 
 # Attributes of messages
 _TABLE_FLAGS = 2
-_CHAIN_NAME, _CHAIN_HOOK, _CHAIN_TYPE = 3, 4, 7
+_CHAIN_TABLE, _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_TYPE = 1, 3, 4, 7
 _HOOK_HOOKNUM, _HOOK_PRIORITY = 1, 2
 _RULE_CHAIN, _RULE_EXPRESSIONS = 2, 4
 _SET_NAME, _SET_FLAGS, _SET_KEY_TYPE, _SET_KEY_LEN, _SET_ID, _SET_TIMEOUT = 2, 3, 4, 5, 10, 11
-_SET_ELEM_LIST_SET = 2
+_SET_ELEM_LIST_SET, _SET_ELEM_LIST_ELEMENTS = 2, 3
+_SET_ELEM_KEY = 1
 
 # Attributes of expressions
 _LIST_ELEM = 1
@@ -54,7 +57,7 @@ _PAYLOAD_DREG, _PAYLOAD_BASE, _PAYLOAD_OFFSET, _PAYLOAD_LEN = 1, 2, 3, 4
 
 # Their values
 _REG_VERDICT, _REG_1, _REG32_00 = 0, 1, 8  # _REG_1 has 16 bytes, and overlaps the first four 32-bit registers
-_DROP, _ACCEPT, _GOTO, _RETURN = 0, 1, -4, -5
+_DROP, _ACCEPT, _JUMP, _GOTO, _RETURN = 0, 1, -3, -4, -5
 _SET_HAS_TIMEOUT, _SET_EVAL = 0x10, 0x20
 _DYNSET_OP_UPDATE = 1
 _META_MARK, _META_IIFNAME, _META_OIFNAME, _META_SKUID = 3, 6, 7, 10
@@ -135,6 +138,18 @@ def read_set_names(table: str) -> set[str]:
     return set()
 
 
+def read_chain_names(table: str) -> set[str]:
+    """Like `read_set_names`. The kernel lists the chains of all tables."""
+
+    def read_name(body: bytes) -> str | None:
+        fields = attributes(body, _NFGENMSG_BYTES)
+        is_wanted = fields[_CHAIN_TABLE].rstrip(b"\0") == table.encode()
+        return fields[_CHAIN_NAME].rstrip(b"\0").decode() if is_wanted else None
+
+    with open_netfilter() as netfilter:
+        return set(netfilter.dump(_GETCHAIN, encode_table(table), read_name))
+
+
 def has_table(table: str) -> bool:
     """Raises OSError."""
     if not _is_loaded():  # asking would load it
@@ -182,6 +197,10 @@ def flush_chain(table: str, chain: str) -> Change:
     return Change(_DELRULE, encode_table(table) + encode_text(_RULE_CHAIN, chain))
 
 
+def delete_chain(table: str, chain: str) -> Change:
+    return Change(_DELCHAIN, encode_table(table) + encode_text(_CHAIN_NAME, chain))
+
+
 def add_rule(table: str, chain: str, rule: bytes) -> Change:
     body = encode_table(table) + encode_text(_RULE_CHAIN, chain) + nested(_RULE_EXPRESSIONS, rule)
     return Change(_NEWRULE, body, CREATE | APPEND)
@@ -214,6 +233,13 @@ def _add_expiring_set(table: str, name: str, kind: int, key_bytes: int, set_id: 
 def _add_set(table: str, name: str, fields: bytes, set_id: int) -> Change:
     body = encode_table(table) + encode_text(_SET_NAME, name) + fields + _number(_SET_ID, set_id)
     return Change(_NEWSET, body, CREATE)
+
+
+def fill_set(table: str, name: str, addresses: Iterable[Address]) -> Change:
+    """An IPv4 address takes 16 bytes, and there is room for 64 kB."""
+    elements = (nested(_LIST_ELEM, _data(_SET_ELEM_KEY, one.packed)) for one in addresses)
+    body = encode_text(_SET_ELEM_LIST_SET, name) + nested(_SET_ELEM_LIST_ELEMENTS, *elements)
+    return Change(_NEWSETELEM, encode_table(table) + body, CREATE)
 
 
 def flush_set(table: str, name: str) -> Change:
@@ -385,6 +411,10 @@ def leave_chain() -> bytes:
 
 def count_and_drop() -> bytes:
     return _expression("counter") + _decide(_DROP)
+
+
+def jump(chain: str) -> bytes:
+    return _decide(_JUMP, encode_text(_VERDICT_CHAIN, chain))
 
 
 def go_to(chain: str) -> bytes:

@@ -88,6 +88,7 @@ def make_plan(options: StartOptions) -> LaunchPlan:
         open_sockets=open_sockets,
         state_dir=options.state_dir,
         key_dir=options.key_dir,
+        guests=options.guests,
     )
 
 

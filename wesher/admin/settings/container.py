@@ -13,7 +13,16 @@ from wesher.common.output.messages import NotPossibleInContainer
 from wesher.common.service.instance import Settings
 from wesher.common.service.running_helper import find_helper
 
-_PUBLISHED: Final = ("owner", "unsigned", "allow", "accept-routes", "hosts-suffix", "overlay-net", "wireguard-port")
+_PUBLISHED: Final = (
+    "owner",
+    "unsigned",
+    "allow",
+    "guests",
+    "accept-routes",
+    "hosts-suffix",
+    "overlay-net",
+    "wireguard-port",
+)
 """The helper's container has an environment of its own, and for these, what it has published is what counts."""
 
 

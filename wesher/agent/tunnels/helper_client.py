@@ -25,6 +25,7 @@ from privhelper.addressing import MAX_ATTEMPT, Address, Network
 from privhelper.options import Pinned, parse_pinned
 from privhelper.protocol import LAYOUTS, Event, Op, Peer, Topic
 from privhelper.rules import HostsVerdict, PeerVerdict
+from wesher.common.config.guests import GuestAddress, parse_guests
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.host.wireguard import Backend, PeerParser
 
@@ -54,12 +55,14 @@ class PinnedPolicy(Pinned):
     has_hosts_file: bool = True  # False with --no-etc-hosts, or if the launcher couldn't open it
     private_gossip_key: bytes = field(default=b"", repr=False)  # empty in a mesh without an owner
     destinations: tuple[str, ...] = ()  # those that the egress table permits, if the helper's launcher has loaded it
+    guests: tuple[GuestAddress, ...] = ()  # unlike the helper's own copy, `allow` has their names here
 
     @classmethod
     def from_json(cls, text: bytes) -> Self:
         values = parse_pinned(json.loads(text))
         values["backend"] = Backend(values["backend"])
         values["destinations"] = tuple(values["destinations"])
+        values["guests"] = parse_guests(values.get("guests", ""))
         for name in ("public_key", "private_gossip_key"):
             values[name] = bytes.fromhex(values[name])
         return cls(**values)

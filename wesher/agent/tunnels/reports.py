@@ -14,18 +14,18 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.options import Pinned
 from privhelper.protocol import LEARNED, Peer
-from privhelper.rules import LOOPBACK, list_access_patterns
+from privhelper.rules import LOOPBACK, matches_name
 from wesher.agent.dialler import HangUp
 from wesher.agent.local_node import LocalNode
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
+from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, PinnedPolicy
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.common.access.rules import digest_rules, is_wide_open
+from wesher.common.config.guests import leave_out_guests
 from wesher.common.config.options import is_open_to
 from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
@@ -179,16 +179,18 @@ class TunnelReporter:
         return "" if is_active else Fault.NO_TUNNEL_YET.encode()
 
 
-def _report_rules(pinned: Pinned, request: RulesRequest) -> list[RulesReport]:
+def _report_rules(pinned: PinnedPolicy, request: RulesRequest) -> list[RulesReport]:
     if not pinned.owners or request.name != pinned.node_name:
         return []
-    return [RulesReport(digest_rules(pinned.allow), is_wide_open(pinned.allow), pinned.owners)]
+    return [RulesReport(digest_rules(pinned.allow, pinned.guests), is_wide_open(pinned.allow), pinned.owners)]
 
 
-def _list_open_ports(pinned: Pinned, peer: Peer, destination: Address | None) -> tuple[tuple[int, int], ...] | None:
+def _list_open_ports(
+    pinned: PinnedPolicy, peer: Peer, destination: Address | None
+) -> tuple[tuple[int, int], ...] | None:
     """Return the ranges of ports that the access rules open to `peer`, or None if it may send anything."""
-    patterns = list_access_patterns(pinned, peer)
-    own = [rule for rule in pinned.allow if rule.pattern in patterns and is_open_to(rule, destination)]
+    rules = leave_out_guests(pinned.allow, pinned.guests)
+    own = [rule for rule in rules if matches_name(rule.names, peer.name) and is_open_to(rule, destination)]
     if not pinned.allow or any(not rule.ports for rule in own):
         return None
     return tuple(ports for rule in own for ports in rule.ports)

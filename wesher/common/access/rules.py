@@ -53,7 +53,9 @@ def digest_rules(rules: tuple[AccessRule, ...], guests: tuple[GuestAddress, ...]
             ports = subtract_ports(_list_ports(same), _list_ports(broader))
             lines += [f"{name} {destination or '*'} {first}-{last}\n" for first, last in ports]
     lines += [f"{guest}\n" for guest in list_admitted(rules, guests)]
-    return blake2b(("".join(sorted(lines)) + ("" if rules else "unfiltered")).encode(), digest_size=DIGEST_SIZE).digest()
+    return blake2b(
+        ("".join(sorted(lines)) + ("" if rules else "unfiltered")).encode(), digest_size=DIGEST_SIZE
+    ).digest()
 
 
 def _list_ports(rules: Iterable[AccessRule]) -> Ports:

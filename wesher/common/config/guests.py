@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
+from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
 
@@ -55,3 +56,14 @@ def list_admitted(rules: Sequence[AccessRule], guests: Iterable[GuestAddress]) -
     names = {name for rule in rules for name in rule.names} if rules else {"*"}
     patterns = [name for name in names if name.endswith("*")]
     return [one for one in guests if one.name in names or (patterns and matches_name(patterns, one.name))]
+
+
+def leave_out_guests(rules: Iterable[AccessRule], guests: Iterable[GuestAddress]) -> tuple[AccessRule, ...]:
+    """Return the rules as they apply to nodes, which gain nothing by taking a guest's name. A rule that only names
+    guests keeps its place, and names nobody."""
+    names = {one.name for one in guests}
+    return tuple(rule._replace(pattern="+".join(one for one in rule.names if one not in names)) for rule in rules)
+
+
+def select_guest_nets(subnets: Iterable[Network], guests: Sequence[GuestAddress]) -> list[Network]:
+    return [subnet for subnet in subnets if any(one.address in subnet for one in guests)]

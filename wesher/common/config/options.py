@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import MAX_NAME, NOT_HOSTS, Address, Network, is_foreign_unicast
 from privhelper.options import AcceptedSubnet, AccessRule
-from wesher.common.config.guests import parse_guests
+from wesher.common.config.guests import GuestAddress, leave_out_guests, parse_guests
 from wesher.common.config.timing import PROFILES
 from wesher.common.metadata.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.common.wire.endpoint import Endpoint
@@ -46,6 +46,7 @@ MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each
 MAX_GATEWAYS: Final = 8  # names per subnet
 MAX_ACCESS_RULES: Final = 16
 MAX_ACCESS_NAMES: Final = 400  # in all of a node's groups; the helper tries each for every peer
+_MAX_NAMES_WITH_GUESTS: Final = 4000  # the helper never sees those of guests
 _MAX_ACCESS_CHARS: Final = 1 << 16  # Linux passes at most twice that in one variable
 MAX_PORT_RANGES: Final = 8  # per rule; with these limits, all rules fit into one netlink datagram
 
@@ -482,10 +483,21 @@ def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
         rules = _combine_rules(rules)
     if len(rules) > MAX_ACCESS_RULES:
         raise ValueError(f"{len(rules)} different rules are too many; list at most {MAX_ACCESS_RULES}")
-    count = sum(map(len, {tuple(rule.names) for rule in rules}))
-    if count > MAX_ACCESS_NAMES or len(text) > _MAX_ACCESS_CHARS:
-        raise ValueError(f"the rules are too long; use at most {MAX_ACCESS_NAMES} names, and patterns such as web*")
+    if _count_names(rules) > _MAX_NAMES_WITH_GUESTS or len(text) > _MAX_ACCESS_CHARS:
+        raise ValueError("the rules are too long; use fewer names, and patterns such as web*")
     return rules
+
+
+def check_node_names(rules: Iterable[AccessRule], guests: Iterable[GuestAddress]) -> None:
+    """Raise ValueError if the rules have too many names other than those of the `guests`."""
+    if _count_names(leave_out_guests(rules, guests)) > MAX_ACCESS_NAMES:
+        raise ValueError(
+            f"the rules are too long; name at most {MAX_ACCESS_NAMES} nodes, and use patterns such as web*"
+        )
+
+
+def _count_names(rules: Iterable[AccessRule]) -> int:
+    return sum(map(len, {tuple(rule.names) for rule in rules if rule.pattern}))
 
 
 def _combine_rules(rules: Iterable[AccessRule]) -> tuple[AccessRule, ...]:

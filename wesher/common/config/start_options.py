@@ -19,6 +19,7 @@ from wesher.common.config.options import (
     Contact,
     MetricsEndpoint,
     Route,
+    check_node_names,
     check_subnets,
 )
 
@@ -27,6 +28,7 @@ HELPER_ONLY_OPTIONS: Final = (
     "address-range",
     "hosts-file",
     "allow",
+    "guests",
     KEY_DIR_OPTION.name,
     WIREGUARD_OPTION.name,
 )
@@ -164,6 +166,8 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
     if options.address is not None and any(options.address in one.network for one in accepted):
         raise ValueError(f"--address {options.address} is inside a subnet of --accept-routes; choose another")
     _check_names_are_authenticated(options, [name for one in accepted for name in one.gateways])
+    _check_guests(options)
+    check_node_names(options.allow, options.guests)
     return Pinned(
         node_name=node_name,
         overlay_net=net,
@@ -204,6 +208,25 @@ def _check_names_are_authenticated(options: StartOptions, gateways: Sequence[str
             "a gateway in --accept-routes is also in --unsigned, so any node could take its place; remove it from one "
             "of them"
         )
+
+
+def _check_guests(options: StartOptions) -> None:
+    """Raise ValueError if any node other than the one that serves a guest could send from its address."""
+    if options.guests and not (options.owner and options.overlay_net.version == 4):
+        raise ValueError("--guests requires --owner and an IPv4 overlay net; see docs/guides/phones.md")
+    for guest in options.guests:
+        if guest.address in options.overlay_net:
+            raise ValueError(f"--guests: {guest} is in the overlay net; guests need a network of their own")
+        accepted = next((one for one in options.accept_routes if guest.address in one.network), None)
+        if (accepted is not None) == any(guest.address in one.network for one in options.routes):
+            raise ValueError(
+                f"--guests: {guest} must be in a subnet of either --accept-routes or --routes; list its network in one"
+            )
+        if accepted is not None and (not accepted.gateways or any("*" in name for name in accepted.gateways)):
+            raise ValueError(
+                f"--guests: other nodes could pose as {guest.name}; give --accept-routes the full name of the node "
+                f"that serves it, as in {accepted.network}=hub1"
+            )
 
 
 def _check_address_range(options: StartOptions) -> None:

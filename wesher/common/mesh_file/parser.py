@@ -25,7 +25,15 @@ from wesher.common.access.rules import Rules
 from wesher.common.config.changes import SETTABLE, add_items, check_settings, check_value, find_setting, is_list
 from wesher.common.config.guests import GuestAddress, list_admitted
 from wesher.common.config.mistakes import NAME_PATTERN
-from wesher.common.config.options import NO_RULES, NOBODY, describe_value, parse_access_rule, parse_routes, parse_subnet
+from wesher.common.config.options import (
+    NO_RULES,
+    NOBODY,
+    check_node_names,
+    describe_value,
+    parse_access_rule,
+    parse_routes,
+    parse_subnet,
+)
 from wesher.common.mesh_file.guests import SERVING_KEYS, Locate
 from wesher.common.mesh_file.inventory import (
     HEAD_KEYS,
@@ -202,8 +210,8 @@ def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFil
     file = MeshFile(inventory, [_read_section(title, table, inventory, locate) for title, table in tables.items()])
     for section in (one for one in file.sections if "allow" in one.values):
         with locate(section.title, "allow"):
-            for pattern in section.patterns:
-                file.select_rules(pattern)  # together with those of other sections, they may be too many
+            for pattern in section.patterns:  # together with those of other sections, the rules may be too many
+                check_node_names(file.select_rules(pattern), inventory.guest_addresses)
     for via, (net, _) in inventory.guest_nets.items():
         with locate(via, "guest-net"):
             _check_guest_net(file, net)

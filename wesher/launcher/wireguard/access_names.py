@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from hashlib import sha256
 
+from privhelper.addressing import Address
 from privhelper.options import Pinned
 
 
@@ -25,3 +27,8 @@ def name_set(pinned: Pinned, pattern: str) -> str:
         return f"ipv{pinned.overlay_net.version}_names_group_{sha256(pattern.encode()).hexdigest()}"
     escaped = re.sub(r"[^a-z0-9]", lambda found: f"_{ord(found[0]):02x}", pattern.lower())
     return f"ipv{pinned.overlay_net.version}_{escaped}"
+
+
+def name_guest_set(addresses: Iterable[Address]) -> str:
+    """A set of guests is named after its content, so it never changes, and is replaced together with its rules."""
+    return f"guests_{sha256(b''.join(sorted(one.packed for one in addresses))).hexdigest()}"

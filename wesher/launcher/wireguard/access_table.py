@@ -3,7 +3,10 @@
     a packet from a tunnel that is                                        is
     a reply, in a flow that this side is known to have started            accepted
     an ICMP error about the sender's own flow, or one with a subnet       accepted
-    ping, gossip, relayed WireGuard or a tunnel test, for this host       accepted
+    a ping for this host                                                  accepted
+    from a guest that a rule names, for its ports and destination if any  accepted
+    anything else from the network of such a guest                        dropped
+    gossip, relayed WireGuard or a tunnel test, for this host             accepted
     from a node that a rule names, for its ports and destination if any   accepted
     anything else, including packets for containers and subnets           dropped
 
@@ -11,10 +14,15 @@ Linux accepts a packet for any of its addresses on any interface, so a neighbour
 
     any other packet that is                                              is
     for this host, with the source address of a peer                      dropped
+    from the network of another node's guests                             dropped
     for the overlay address, from this host, its guests or containers     accepted (trusted_links.py)
     for the overlay address, as a reply                                   accepted
     for the overlay address otherwise                                     dropped
     anything else                                                         left to the host's own firewall
+
+The guests of --guests have sets of their own, which are filled here and which the helper knows nothing of. WireGuard
+vouches for their addresses, because it takes an accepted subnet's packets only from its gateway. This node's own guests
+don't come through a tunnel, so gateway/rules.py filters them instead.
 
 The table belongs to one netlink socket, so `nft flush ruleset` leaves it alone. It must also outlive the helper, as the
 tunnels do. For that, systemd keeps the socket in its file descriptor store, and from Linux 6.9 on, the kernel keeps the
@@ -29,24 +37,27 @@ import errno
 import os
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from ipaddress import ip_network
 from typing import Final
 
 from privhelper.access import commit
-from privhelper.addressing import MAX_ATTEMPT, Network
+from privhelper.addressing import MAX_ATTEMPT, Address, Network
 from privhelper.netlink import Change, Netlink, connect
-from privhelper.options import Pinned
+from privhelper.options import AccessRule, Pinned
 from privhelper.rtnetlink import read_addresses, read_links
-from privhelper.rules import own_address
+from privhelper.rules import covers, own_address
 from privhelper.service_manager import ServiceManager
-from wesher.common.config.options import DISCARD_PORT
+from wesher.common.access.rules import Ports
+from wesher.common.config.guests import GuestAddress, leave_out_guests, list_admitted, select_guest_nets
+from wesher.common.config.options import DISCARD_PORT, join_ports
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.launcher import nftables as nft
 from wesher.launcher.nftables import Comparison, Direction, Hook, RouteKey, State, TableFlag
 from wesher.launcher.spawn import LaunchError
-from wesher.launcher.wireguard.access_names import name_set, name_table
+from wesher.launcher.wireguard.access_names import name_guest_set, name_set, name_table
 from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, TRUSTED_PREFIXES, is_lookalike
 
 STORED_FD_NAME: Final = "access"
@@ -61,7 +72,7 @@ _MAYBE_INBOUND: Final = (1 << 127).to_bytes(16, sys.byteorder)
 tunnel. Unlike the mark, it is a bit that other firewalls don't overwrite or route by."""
 
 _SEND_BUFFER_BYTES: Final = 1 << 20
-"""All rules go in one message, and the largest table needs a little more than the default. The kernel grants at most
+"""All rules go in one message, and the largest table needs more than the default. The kernel grants at most
 twice net.core.wmem_max."""
 
 _TWINS_TIMEOUT_MS: Final = 10_000
@@ -73,7 +84,12 @@ _ECHO_REQUEST: Final = {4: 8, 6: 128}
 
 
 def open_access_table(
-    pinned: Pinned, cluster_port: int, stored: socket.socket | None, *, has_successor: bool
+    pinned: Pinned,
+    cluster_port: int,
+    stored: socket.socket | None,
+    *,
+    has_successor: bool,
+    guests: Sequence[GuestAddress] = (),
 ) -> socket.socket | None:
     """Write the table, and return the socket that owns it, which is `stored` if the service manager has kept the
     previous helper's. Without --allow, remove what an earlier run has left, and return None. Raises LaunchError."""
@@ -92,7 +108,9 @@ def open_access_table(
         if has_store and stored is None:
             manager.send(f"FDSTORE=1\nFDNAME={STORED_FD_NAME}\nFDPOLL=0", [owner.fileno()])
         owner.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
-        commit(Netlink(owner), _list_changes(pinned, cluster_port, flags))
+        if guests:
+            commit(Netlink(owner), _add_guest_sets(pinned, guests, flags))
+        commit(Netlink(owner), _list_changes(pinned, cluster_port, guests, flags))
     except OSError as error:
         raise _make_nftables_error(error) from None
     return owner
@@ -129,23 +147,48 @@ def _make_nftables_error(error: OSError) -> LaunchError:
     )
 
 
-def _list_changes(pinned: Pinned, cluster_port: int, flags: TableFlag) -> Iterator[Change]:
+def _select_guests(pinned: Pinned, guests: Sequence[GuestAddress]) -> dict[AccessRule, list[Address]]:
+    """Return the rules that name guests of other nodes, with their addresses."""
+    remote = [one for one in guests if covers(pinned.accepted_subnets, one.address)]
+    return {rule: [one.address for one in named] for rule in pinned.allow if (named := list_admitted([rule], remote))}
+
+
+def _add_guest_sets(pinned: Pinned, guests: Sequence[GuestAddress], flags: TableFlag) -> Iterator[Change]:
+    """These take up to 256 kB, so they get a message of their own. They have no effect until a rule refers to them."""
+    table = name_table(pinned.interface)
+    wanted = {name_guest_set(addresses): addresses for addresses in _select_guests(pinned, guests).values()}
+    yield nft.add_table(table, flags)
+    for set_id, name in enumerate(sorted(wanted.keys() - nft.read_set_names(table))):
+        yield nft.add_address_set(table, name, pinned.overlay_net, set_id)
+        yield nft.fill_set(table, name, wanted[name])
+
+
+def _list_changes(
+    pinned: Pinned, cluster_port: int, guests: Sequence[GuestAddress], flags: TableFlag
+) -> Iterator[Change]:
     """Yield the changes that create the table, or replace the rules of an existing one. A pattern that stays keeps the
-    addresses in its set, so that a restart loses none of their packets."""
+    addresses in its set, so that a restart loses none of their packets. Guests' names are no part of a pattern."""
     table, overlay = name_table(pinned.interface), pinned.overlay_net
+    guest_nets, admitted = select_guest_nets(pinned.accepted_subnets, guests), _select_guests(pinned, guests)
+    pinned = replace(pinned, allow=leave_out_guests(pinned.allow, guests))
+    port_lists = dict.fromkeys(rule.ports for rule in pinned.allow if rule.ports)
     chains = (
-        ("from_tunnels", Hook.PREROUTING, _PRIORITY, _list_incoming_rules(pinned, cluster_port)),
+        ("from_tunnels", Hook.PREROUTING, _PRIORITY, _list_incoming_rules(pinned, cluster_port, admitted, guest_nets)),
         ("to_tunnels", Hook.POSTROUTING, _PRIORITY, [_label_backward_connections(pinned)]),
-        ("forged_sources", Hook.PREROUTING, _EARLY_PRIORITY, [_drop_forged_sources(pinned)]),
+        ("forged_sources", Hook.PREROUTING, _EARLY_PRIORITY, _drop_forged_sources(pinned, guest_nets)),
         ("from_outside", Hook.PREROUTING, _PRIORITY, _list_outside_rules(pinned)),
         (_OWN_ADDRESS_CHAIN, None, 0, _list_own_address_rules(pinned)),
+        *((_name_port_chain(ports), None, 0, _list_port_rules(ports)) for ports in port_lists),
     )
     yield nft.add_table(table, flags)
     for chain, hook, priority, _ in chains:
         yield nft.add_chain(table, chain, hook, priority)
         yield nft.flush_chain(table, chain)
+    for chain in nft.read_chain_names(table).difference(name for name, *_ in chains):
+        yield nft.delete_chain(table, chain)
 
-    wanted = {_name_twins(pinned), *(name_set(pinned, rule.pattern) for rule in pinned.allow)}
+    guest_sets = map(name_guest_set, admitted.values())
+    wanted = {_name_twins(pinned), *guest_sets, *(name_set(pinned, rule.pattern) for rule in pinned.allow)}
     present = nft.read_set_names(table)
     for name in present - wanted:
         yield nft.delete_set(table, name)
@@ -178,13 +221,20 @@ def _label_backward_connections(pinned: Pinned) -> bytes:
     return leaves + lacks_syn + from_server + nft.set_label(_MAYBE_INBOUND)
 
 
-def _list_incoming_rules(pinned: Pinned, cluster_port: int) -> list[bytes]:
-    accepted = (_match_reply(), *_list_errors(pinned), *_list_requests(pinned, cluster_port))
+def _list_incoming_rules(
+    pinned: Pinned, cluster_port: int, guests: Mapping[AccessRule, Sequence[Address]], guest_nets: Sequence[Network]
+) -> list[bytes]:
+    overlay, local = pinned.overlay_net, nft.match_local_route(RouteKey.DESTINATION)
+    is_ping = local + nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, _ECHO_REQUEST[overlay.version])
     return [
         nft.match_input(pinned.interface, Comparison.NOT_EQUAL) + nft.accept(),
         # A compromised agent can swap addresses with a peer, which could then send the replies to its own flows.
         nft.match_state(State.NEW) + nft.set_label(_MAYBE_INBOUND),
-        *(conditions + nft.accept() for conditions in accepted),
+        *(conditions + nft.accept() for conditions in (_match_reply(), *_list_errors(pinned), is_ping)),
+        *(_admit(overlay, name_guest_set(addresses), rule) for rule, addresses in guests.items()),
+        *(_match_source(net) + nft.count_and_drop() for net in guest_nets),
+        *(conditions + nft.accept() for conditions in _list_requests(pinned, cluster_port)),
+        *(_admit(overlay, name_set(pinned, rule.pattern), rule) for rule in pinned.allow),
         nft.count_and_drop(),
     ]
 
@@ -214,9 +264,8 @@ def _list_errors(pinned: Pinned) -> Iterator[bytes]:
 
 
 def _list_requests(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
-    """Yield the conditions under which a node may start a flow."""
-    overlay, local = pinned.overlay_net, nft.match_local_route(RouteKey.DESTINATION)
-    yield local + nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, _ECHO_REQUEST[overlay.version])
+    """Yield the conditions under which any node may start a flow."""
+    local = nft.match_local_route(RouteKey.DESTINATION)
     yield local + nft.match_ports(socket.IPPROTO_TCP, cluster_port, cluster_port)
     yield local + nft.match_ports(socket.IPPROTO_UDP, cluster_port, cluster_port)
     yield local + nft.match_ports(socket.IPPROTO_UDP, pinned.wireguard_port, pinned.wireguard_port)
@@ -224,25 +273,36 @@ def _list_requests(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
     is_empty = nft.match_field(nft.UDP_LENGTH, _UDP_HEADER_BYTES)
     yield local + nft.match_ports(socket.IPPROTO_UDP, DISCARD_PORT, DISCARD_PORT) + is_empty
 
-    for rule in pinned.allow:
-        named = nft.match_family(overlay) + nft.load_source(overlay) + nft.look_up(name_set(pinned, rule.pattern))
-        if rule.destination is not None:
-            named += nft.load_destination(overlay) + nft.compare_network(rule.destination)
-        if not rule.ports:
-            yield named
-        for first, last in rule.ports:
-            yield named + nft.match_ports(socket.IPPROTO_TCP, first, last)
-            yield named + nft.match_ports(socket.IPPROTO_UDP, first, last)
+
+def _admit(overlay: Network, set_name: str, rule: AccessRule) -> bytes:
+    """Nodes and guests share a chain with the rule's ports, which keeps the largest table within one message."""
+    named = nft.match_family(overlay) + nft.load_source(overlay) + nft.look_up(set_name)
+    if rule.destination is not None:
+        named += nft.load_destination(overlay) + nft.compare_network(rule.destination)
+    return named + (nft.jump(_name_port_chain(rule.ports)) if rule.ports else nft.accept())
 
 
-def _drop_forged_sources(pinned: Pinned) -> bytes:
-    """Return a reverse path filter for the peers' addresses. The route decides, because the overlay net may overlap a
-    local network."""
-    overlay, tunnel = pinned.overlay_net, pinned.interface
-    is_outside = nft.match_input(tunnel, Comparison.NOT_EQUAL)
-    is_in_overlay = nft.match_family(overlay) + nft.load_source(overlay) + nft.compare_network(overlay)
-    is_from_peer = is_in_overlay + nft.match_route_through(RouteKey.SOURCE, tunnel)
-    return is_outside + is_from_peer + nft.match_local_route(RouteKey.DESTINATION) + nft.count_and_drop()
+def _name_port_chain(ports: Ports) -> str:
+    return f"ports_{join_ports(ports).replace('+', '_')}"
+
+
+def _list_port_rules(ports: Ports) -> list[bytes]:
+    protocols = socket.IPPROTO_TCP, socket.IPPROTO_UDP
+    return [nft.match_ports(protocol, first, last) + nft.accept() for first, last in ports for protocol in protocols]
+
+
+def _match_source(net: Network) -> bytes:
+    return nft.match_family(net) + nft.load_source(net) + nft.compare_network(net)
+
+
+def _drop_forged_sources(pinned: Pinned, guest_nets: Sequence[Network]) -> list[bytes]:
+    """Return reverse path filters for the addresses of peers and guests. The route decides, because their networks may
+    overlap a local one."""
+    is_outside = nft.match_input(pinned.interface, Comparison.NOT_EQUAL)
+    is_tunnelled = nft.match_route_through(RouteKey.SOURCE, pinned.interface)
+    as_peer = _match_source(pinned.overlay_net) + is_tunnelled + nft.match_local_route(RouteKey.DESTINATION)
+    as_guests = (_match_source(net) + is_tunnelled for net in guest_nets)
+    return [is_outside + conditions + nft.count_and_drop() for conditions in (as_peer, *as_guests)]
 
 
 def _list_outside_rules(pinned: Pinned) -> list[bytes]:

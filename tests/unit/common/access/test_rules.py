@@ -9,6 +9,7 @@ import pytest
 
 from privhelper.rules import matches_name
 from wesher.common.access.rules import digest_rules
+from wesher.common.config.guests import parse_guests
 from wesher.common.config.options import is_open_to, parse_access_rules
 
 NAMES = ("web", "web*", "*", "db1+WEB")
@@ -30,3 +31,14 @@ def test_rules_have_the_same_digest_exactly_if_they_allow_the_same() -> None:
     digests, behaviours = map(set, zip(*found, strict=True))
     assert len(digests) == len(behaviours) == len(found) > 300
     assert digest_rules(()) not in digests
+
+
+@pytest.mark.parametrize("text", ["", "anna-*:22", "anna-mac+anna-pad:22"])
+def test_the_digest_covers_exactly_the_guests_that_are_admitted(text: str) -> None:
+    def digest(*guests: str) -> bytes:
+        return digest_rules(parse_access_rules(text) if text else (), parse_guests(",".join(guests)))
+
+    mac, pad = "anna-mac=172.27.80.2", "anna-pad=172.27.80.3"
+    assert len({digest(), digest(mac), digest(pad), digest("anna-mac=172.27.80.3"), digest(mac, pad)}) == 5
+    assert digest(mac, pad) == digest(pad, mac)
+    assert (digest("bob=172.27.80.4") == digest()) == bool(text)

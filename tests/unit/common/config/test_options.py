@@ -319,8 +319,8 @@ def test_access_rules_are_printed_as_they_are_written(text: str) -> None:
 def test_many_names_with_the_same_ports_become_one_rule() -> None:
     rules = parse_access_rules(",".join(f"person{number}:{22 + number % 2}" for number in range(250)))
     assert [(len(rule.names), rule.ports) for rule in rules] == [(125, ((22, 22),)), (125, ((23, 23),))]
-    with pytest.raises(ValueError, match="at most 400 names"):
-        parse_access_rules("+".join(f"person{number}" for number in range(401)))
+    with pytest.raises(ValueError, match="too long"):
+        parse_access_rules("+".join(f"person{number}" for number in range(4001)))
 
 
 @pytest.mark.parametrize("text", ["a+:22", "a+443", "a:", "a:[]:22", "a:192.168.7.1/24", "a:1.2.3:22", "a:fd00::1"])

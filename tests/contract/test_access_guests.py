@@ -1,0 +1,107 @@
+"""Another node's guests in the table of --allow, in the real kernel."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+from ipaddress import IPv4Network
+
+import pytest
+
+from privhelper.options import AcceptedSubnet
+from tests.contract.test_access_table import GOSSIP_PORT, Bench, bench, carries
+from wesher.common.config.guests import MAX_GUESTS, GuestAddress, parse_guests
+from wesher.common.config.options import MAX_ACCEPTED_ROUTES, MAX_ACCESS_RULES, MAX_PORT_RANGES
+from wesher.launcher.wireguard import access_table
+
+__all__ = ["bench"]
+
+pytestmark = [pytest.mark.root, pytest.mark.parametrize("bench", ["10.9.0.0/24"], indirect=True)]
+
+NET, ANNA, BOB = IPv4Network("172.27.0.0/24"), "172.27.0.2", "172.27.0.3"
+USUAL_WMEM_MAX_BYTES = 212992
+
+
+def admit(bench: Bench, guests: str = f"anna={ANNA}") -> None:
+    bench.pinned = replace(bench.pinned, accept_routes=(AcceptedSubnet(NET, ("other1",)),))
+    bench.guests = parse_guests(guests)
+    bench.others.inside.ip(*(f"address replace {one} dev cable" for one in (ANNA, BOB)))
+    bench.host.inside.ip(f"route replace {NET} dev wg9")
+
+
+def test_a_guest_reaches_its_own_ports_and_not_those_that_are_open_to_every_node(bench: Bench) -> None:
+    admit(bench)
+    bench.start_with("anna+bob+web1:22,a*:80,web1:443", "web1", "other1")
+    for source, allowed in {ANNA: {22, 80}, BOB: set(), "other1": {GOSSIP_PORT, 51820}}.items():
+        assert {port for port in (22, 80, 443, GOSSIP_PORT, 51820) if bench.arrives(source, port)} == allowed, source
+
+
+def test_guests_come_and_go_without_a_change_to_the_sets_of_nodes(bench: Bench) -> None:
+    bench.start_with("web1:22", "web1")
+    before = bench.nft("nft --stateless list ruleset")
+    admit(bench, f"anna={ANNA},bob={BOB}")
+    bench.start("anna+web1+bob:22,anna:80")
+    assert all(bench.arrives(source, 22) for source in ("web1", ANNA, BOB))
+    bench.guests, bench.pinned = (), replace(bench.pinned, accept_routes=())
+    bench.start("web1:22")
+    assert bench.nft("nft --stateless list ruleset") == before
+
+
+def test_a_guest_that_is_dropped_loses_its_open_connections_even_if_a_rule_still_matches(bench: Bench) -> None:
+    admit(bench, f"anna={ANNA},bob={BOB}")
+    bench.start("*:22")
+    client = bench.open(bench.others, socket.SOCK_STREAM, BOB)
+    server = bench.connect(client, bench.open(bench.host, socket.SOCK_STREAM, bench.locate("db1"), 22))
+    assert carries(client, server)
+    admit(bench)
+    bench.start("*:22")
+    assert (carries(client, server), bench.arrives(ANNA, 22)) == (False, True)
+
+
+def test_a_tunnel_does_not_admit_the_guests_that_this_node_serves(bench: Bench) -> None:
+    admit(bench)
+    bench.pinned = replace(bench.pinned, accept_routes=())
+    bench.start("anna")
+    assert not bench.arrives(ANNA, 22)
+
+
+@pytest.mark.parametrize("interface", ["eth1", "docker0"])
+def test_nobody_outside_the_tunnels_can_use_the_address_of_a_guest(bench: Bench, interface: str) -> None:
+    bench.attach_stranger(interface)
+    admit(bench)
+    bench.host.run("sysctl", "-q", "net.ipv4.conf.all.rp_filter=0", f"net.ipv4.conf.{interface}.rp_filter=0")
+    bench.add_address(bench.container, ANNA, "lo")
+    targets = ("172.17.0.1", bench.locate("db1"))
+    assert all(bench.arrives_from_outside(target, ANNA) for target in targets)
+    bench.start("anna")
+    assert not any(bench.arrives_from_outside(target, ANNA) for target in targets)
+
+
+def test_a_saved_ruleset_with_guests_loads_and_brings_none_of_them_back(bench: Bench) -> None:
+    admit(bench, f"anna={ANNA},bob={BOB}")
+    bench.start("anna+bob:22+80-89")
+    bench.nft("(echo flush ruleset; nft list ruleset) >/run/saved")
+    admit(bench)
+    bench.start("anna:22")
+    bench.nft("nft -f /run/saved")
+    assert [bench.arrives(source, 22) for source in (ANNA, BOB)] == [True, False]
+
+
+def test_the_largest_table_with_guests_replaces_another(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No two rules can share their ports or their guests, and each has nearly all of the guests."""
+    monkeypatch.setattr(access_table, "_SEND_BUFFER_BYTES", USUAL_WMEM_MAX_BYTES)
+    admit(bench)
+    nets = [IPv4Network(f"172.27.{number}.0/24") for number in range(MAX_ACCEPTED_ROUTES)]
+    bench.pinned = replace(bench.pinned, accept_routes=tuple(map(AcceptedSubnet, nets)))
+    for first in (10000, 20000):
+        bench.guests = tuple(
+            GuestAddress(f"{'x' if n < MAX_ACCESS_RULES else 'g'}{n}", nets[n % len(nets)][2 + n // len(nets)])
+            for n in range(MAX_GUESTS - (first == 10000))
+        )
+        rules = []
+        for number in range(MAX_ACCESS_RULES):
+            starts = (first + 100 * number + 10 * one for one in range(MAX_PORT_RANGES))
+            ports = "+".join(f"{start}-{start + 5}" for start in starts)
+            rules.append(f"g*+x{number}+node{first + number}:{bench.locate('db1')}:{ports}")
+        bench.start(",".join(rules))
+        assert [bench.arrives(ANNA, first + offset) for offset in (75, 76, 100)] == [True, False, False]
