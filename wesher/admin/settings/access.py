@@ -8,15 +8,37 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
-from privhelper.rules import matches_name
+from privhelper.rules import covers, matches_name
 from wesher.admin.control.command_answers import ListedMember
 from wesher.admin.settings.clients import Client
+from wesher.common.config.guests import GuestAddress, leave_out_guests, list_admitted, select_guest_nets
 from wesher.common.config.options import NOBODY, is_open_to
 from wesher.common.host.addresses import find_source_address, is_of_this_host
+from wesher.common.service.instance import Settings
 from wesher.gateway.guests import Guest, select_rules
 from wesher.gateway.rules import NAMES_PORT
+
+
+def list_guest_nets(settings: Settings) -> list[Network]:
+    """Return the subnets, accepted or advertised, that hold the guests of the setting."""
+    subnets = [one.network for name in ("routes", "accept-routes") for one in settings.parse_if_valid(name) or ()]
+    return select_guest_nets(subnets, settings.parse_if_valid("guests") or ())
+
+
+def leave_out_former_guests(
+    clients: Iterable[Client], old: Settings, new: Settings, overlay_addr: Address | None
+) -> list[Client]:
+    """Cutting off a guest is the point of dropping it, and its sockets may linger through later changes, even until
+    its network is accepted again. But a host that a new network would hide hasn't connected to `overlay_addr`."""
+    before, after = ({one.address for one in settings.parse_if_valid("guests") or ()} for settings in (old, new))
+    old_nets, new_nets, kept = list_guest_nets(old), list_guest_nets(new), before & after
+
+    def is_guest(client: Client) -> bool:
+        return covers(old_nets, client.address) or (client.local == overlay_addr and covers(new_nets, client.address))
+
+    return [one for one in clients if one.address in kept or not is_guest(one)]
 
 
 def find_unmatched_rules(rules: Iterable[AccessRule], members: Sequence[ListedMember]) -> list[AccessRule]:
@@ -36,16 +58,24 @@ def describe_closed_ports(
 
 
 def describe_forbidden(
-    rules: Sequence[AccessRule], members: Sequence[ListedMember], clients: Iterable[Client]
+    rules: Sequence[AccessRule],
+    members: Sequence[ListedMember],
+    clients: Iterable[Client],
+    guests: Sequence[GuestAddress] = (),
 ) -> list[str]:
     """Describe each of the `clients` that `rules` would cut off. The rules must apply to all of them."""
     by_address = {member.overlay_addr: member for member in members if member.state not in ("left", "revoked")}
-    found = []
+    for_nodes, found = leave_out_guests(rules, guests), []
     for client in clients:
         member = by_address.get(client.address)
-        if member is None:  # a host in a subnet or on the LAN, which no rule can name
+        if guest := next((one for one in guests if one.address == client.address), None):
+            if not any(
+                list_admitted([rule], [guest]) and is_open_to(rule, client.local, client.port) for rule in rules
+            ):
+                found.append(f"the guest {guest.name} to port {client.port}")
+        elif member is None:  # a host in a subnet or on the LAN, which no rule can name
             found.append(f"{client.address} to port {client.port}")
-        elif not any(is_named(rule, member) and is_open_to(rule, client.local, client.port) for rule in rules):
+        elif not any(is_named(rule, member) and is_open_to(rule, client.local, client.port) for rule in for_nodes):
             found.append(f"{member.name} to port {client.port}")
     return [*dict.fromkeys(found)]
 

@@ -7,9 +7,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+from privhelper.addressing import Address
 from wesher.admin.approvals.identity import refuse_unsigned_change
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
+from wesher.admin.settings.access import leave_out_former_guests, list_guest_nets
 from wesher.admin.settings.clients import Client, list_clients
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.identity import Baseline, IdentityTrial, check_is_free, prepare_record
@@ -57,7 +59,7 @@ def apply_plan(
     if force:
         _force(unit, file, plan.text, other_units)
     else:
-        is_tested = _try(unit, file, plan.text, other_units, plan.settings, plan.options, note)
+        is_tested = _try(unit, file, plan, other_units, note)
     # A service carries on without its metrics, for example.
     logged = ((name, line) for name in list_units(unit) for line in read_messages(name, "warning", began))
     return Outcome(
@@ -82,27 +84,31 @@ def _force(unit: str, file: SettingsFile, text: str, other_units: Sequence[str])
 
 
 def _try(
-    unit: str,
-    file: SettingsFile,
-    text: str,
-    other_units: Sequence[str],
-    old: Settings,
-    new: StartOptions,
-    note: Callable[[str], None],
+    unit: str, file: SettingsFile, plan: SettingsPlan, other_units: Sequence[str], note: Callable[[str], None]
 ) -> bool:
     """Return whether there were other nodes to test the new settings with."""
+    text, old, new = plan.text, plan.settings, plan.options
     daemon = get_daemon(old)
     update_setup(interface=daemon.interface, service=unit)
     clients = [client for client in list_clients() if str(client.port) != old.get_text("cluster-port")]
+    if guest_nets := [*list_guest_nets(old), *list_guest_nets(plan.new_settings)]:
+        clients = leave_out_former_guests(clients, old, plan.new_settings, _find_overlay_addr(daemon))
     changed_mtu = 0 if str(new.mtu) == old.get_text("mtu") else new.mtu
     if (identity_trial := _plan_identity_change(unit, file, daemon, clients, old, new)) is not None:
         if identity_trial.before.inside:
             note("this node's overlay address may change; if your login through the mesh then hangs, open a new one")
         identity_trial.run(text, other_units, changed_mtu)
         return identity_trial.before.observation.has_tunnel
-    before = observe_baseline(daemon, clients)
-    Trial(unit, file, daemon, clients, before, find_witnesses(daemon)).run(text, other_units, changed_mtu)
+    before = observe_baseline(daemon, clients, guest_nets)
+    Trial(unit, file, daemon, clients, before, find_witnesses(daemon), guest_nets).run(text, other_units, changed_mtu)
     return before.has_tunnel
+
+
+def _find_overlay_addr(daemon: Daemon) -> Address | None:
+    try:
+        return daemon.get(NodeStatus).node.overlay_addr
+    except UserError:
+        return None
 
 
 def _plan_identity_change(

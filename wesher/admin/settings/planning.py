@@ -21,6 +21,7 @@ from wesher.admin.settings.access import (
     describe_forbidden,
     describe_forbidden_guests,
     find_unmatched_rules,
+    leave_out_former_guests,
 )
 from wesher.admin.settings.clients import Client, is_outsider, list_clients, list_listening_ports, list_tracked_clients
 from wesher.admin.settings.dependents import find_port_conflict, find_relay_conflict
@@ -37,6 +38,7 @@ from wesher.common.config.changes import (
     list_marked,
     mark,
 )
+from wesher.common.config.guests import list_admitted
 from wesher.common.config.options import GUESTS_FILE, NOBODY, NODE_NAME_OPTION, describe_value
 from wesher.common.config.start_options import StartOptions
 from wesher.common.host.addresses import find_source_address
@@ -75,6 +77,10 @@ class SettingsPlan(NamedTuple):
     def changed(self) -> list[str]:
         """The variables that get another value."""
         return [one.option.env_var for one in self.changes if one.old != one.new]
+
+    @property
+    def new_settings(self) -> Settings:
+        return Settings({**self.settings.variables, **{one.option.env_var: one.new for one in self.changes}})
 
     @property
     def turns_filtering_off(self) -> bool:
@@ -125,7 +131,7 @@ def review(
     if ALLOW in plan.changed and plan.options.allow:
         yield from map(str, find_untrusted_bridges(plan.options.overlay_net.version).values())
         if plan.is_running:
-            yield from _review_access_rules(plan.options.allow, plan.settings, cut_off, force=force)
+            yield from _review_access_rules(plan, cut_off, force=force)
 
 
 def review_first_rules(plan: SettingsPlan) -> Iterator[str]:
@@ -178,11 +184,12 @@ def _read_state(settings: Settings) -> SavedState:
         return EMPTY_STATE
 
 
-def _review_access_rules(
-    rules: Sequence[AccessRule], old: Settings, cut_off: Collection[str], *, force: bool
-) -> Iterator[str]:
-    guests = read_guests(read_text(GUESTS_FILE))
-    for guest in guests:
+def _review_access_rules(plan: SettingsPlan, cut_off: Collection[str], *, force: bool) -> Iterator[str]:
+    rules, admitted, old = plan.options.allow, plan.options.guests, plan.settings
+    admitted_names: dict[Address, str] = {one.address: one.name for one in admitted}
+    served = read_guests(read_text(GUESTS_FILE))
+    guests = [one for one in served if not one.is_from_file or one.address in admitted_names]
+    for guest in (one for one in guests if not one.is_from_file):
         if not select_rules(guest, rules):
             yield f"no rule names the guest {guest.name}, so it reaches no port on this node or in its subnets"
     daemon = get_daemon(old)
@@ -195,23 +202,27 @@ def _review_access_rules(
             f"cannot tell which connections these rules would cut off: {error}", "; to set them anyway, add --force"
         ) from None
     for rule in find_unmatched_rules(rules, members):
-        if not any(select_rules(guest, [rule]) for guest in guests):
+        if not list_admitted([rule], admitted) and not any(select_rules(guest, [rule]) for guest in served):
             yield f"the rule {describe_value((rule,))} matches no node yet; `sudo wesher members` lists their names"
     yield from _list_closed_ports(rules, old, overlay_addr)
     clients = [client for client in (*list_clients(), *list_tracked_clients()) if client.address != overlay_addr]
+    clients = leave_out_former_guests(clients, old, plan.new_settings, overlay_addr)
     through_tunnels = [
         client
         for client in clients
         if str(client.port) != old.get_text("cluster-port") and find_source_address(client.address) == overlay_addr
     ]
-    around_tunnels = [client for client in clients if client.local == overlay_addr and is_outsider(client)]
+    # Only the first rules change anything for these. Later, such a socket is a leftover, as of a former guest.
+    unfiltered = () if daemon.settings.find("allow") else clients
+    around_tunnels = [client for client in unfiltered if client.local == overlay_addr and is_outsider(client)]
     names = {one.overlay_addr: one.name.raw for one in members} | {one.address: one.name for one in guests}
+    names.update(admitted_names.items())
 
     def describe(ignored: Collection[str]) -> str:
         def select(found: Sequence[Client]) -> list[Client]:
             return [one for one in found if names.get(one.address, str(one.address)) not in ignored]
 
-        of_nodes = describe_forbidden(rules, members, select([*through_tunnels, *around_tunnels]))
+        of_nodes = describe_forbidden(rules, members, select([*through_tunnels, *around_tunnels]), admitted)
         return ", ".join([*of_nodes, *describe_forbidden_guests(rules, guests, select(clients), overlay_addr)])
 
     if not force and (protected := describe(cut_off)):

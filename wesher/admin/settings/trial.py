@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from privhelper.addressing import Network
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.settings.clients import Client
 from wesher.admin.settings.file import SettingsFile
@@ -45,11 +46,11 @@ BASELINE_WAIT_S: Final = 10.0
 _RETRY_INTERVAL_S: Final = 0.5
 
 
-def observe_baseline(daemon: Daemon, clients: Sequence[Client]) -> Observation:
+def observe_baseline(daemon: Daemon, clients: Sequence[Client], guest_nets: Sequence[Network] = ()) -> Observation:
     """Return what works with the present settings."""
     deadline = time.monotonic() + BASELINE_WAIT_S
     while True:
-        now = observe(daemon, clients)
+        now = observe(daemon, clients, None, 0, guest_nets)
         if (now.gossip_addr is not None and not now.stranded) or time.monotonic() > deadline:
             return now
         time.sleep(_RETRY_INTERVAL_S)
@@ -66,6 +67,7 @@ class Trial:
     clients: Sequence[Client]
     before: Observation
     witnesses: Collection[Name]
+    guest_nets: Sequence[Network] = ()
 
     def run(self, text: str, other_units: Sequence[str] = (), mtu: int = 0) -> None:
         """Make `text` the settings, or go back and raise CommandError. `other_units` must start too, and tunnels
@@ -88,7 +90,7 @@ class Trial:
         """Return "" once two observations in a row show no regression, or else the last one when time is up."""
         began, wait_s, has_passed = time.monotonic(), WAIT_S, False
         while True:
-            now = observe(self.daemon, self.clients, self.before, mtu)
+            now = observe(self.daemon, self.clients, self.before, mtu, self.guest_nets)
             fault = find_regression(self.before, now)
             if not fault and (fault := find_lost_tunnels(self.daemon, self.witnesses)):
                 wait_s = max(wait_s, REROUTING_WAIT_S)

@@ -12,7 +12,7 @@ from itertools import chain
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.command_answers import TunnelEnds
 from wesher.admin.control.daemon import Daemon
@@ -89,9 +89,16 @@ def list_new_faults(before: Observation, after: Observation) -> list[Fault]:
     return [fault for fault in after.problems if fault not in before.problems and fault not in _TOLERATED_FAULTS]
 
 
-def observe(daemon: Daemon, clients: Sequence[Client], before: Observation | None = None, mtu: int = 0) -> Observation:
+def observe(
+    daemon: Daemon,
+    clients: Sequence[Client],
+    before: Observation | None = None,
+    mtu: int = 0,
+    guest_nets: Sequence[Network] = (),
+) -> Observation:
     """Test the node, which takes some seconds if a tunnel is silent. With `mtu`, a tunnel only counts as working if it
-    carries packets of that size. If the node has moved since `before`, it only counts if its peer has followed."""
+    carries packets of that size. If the node has moved since `before`, it only counts if its peer has followed.
+    Problems of the `guest_nets` are left out, because guests must come and go even while their node is away."""
     routes = {client: source for client in clients if (source := find_route(client)) is not None}
     try:
         status = daemon.get(NodeStatus)
@@ -111,19 +118,21 @@ def observe(daemon: Daemon, clients: Sequence[Client], before: Observation | Non
         carriers={client: peers[0].name for client, peers in carriers.items() if peers},
         has_tunnel=bool(working),
         has_gossip=any(peer.state == "alive" and peer.rtt_ms is not None for peer in working.values()),
-        problems=_list_problems(status),
+        problems=_list_problems(status, {*map(str, guest_nets)}),
         gossip_addr=status.node.gossip_addr,
     )
 
 
-def _list_problems(status: NodeStatus) -> dict[Fault, str]:
+def _list_problems(status: NodeStatus, ignored_subnets: Collection[str]) -> dict[Fault, str]:
     """Include the nodes that get no tunnel, and the subnets without a gateway, which the
     agent only reports after a while."""
-    problems = {problem.fault: problem.cause for problem in status.problems}
+    problems = {
+        one.fault: one.cause for one in status.problems if str(one.values.get("address")) not in ignored_subnets
+    }
     for one in status.refused:
         if one.peer_reason:
             problems.setdefault(one.peer_reason.fault, f"no tunnel to {one.name}: {one.peer_reason}")
-    for accepted in status.subnets:
+    for accepted in (one for one in status.subnets if str(one.subnet) not in ignored_subnets):
         if accepted.gateway is None and not any(accepted.subnet.overlaps(own.subnet) for own in status.routes):
             absence = accepted.explain_absence()
             problems.setdefault(absence.fault, absence.cause)
