@@ -22,6 +22,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Final
 
+from privhelper.addressing import Address
 from wesher.admin.control.answers import ListedRoute, ListedSubnet, NodeStatus
 from wesher.admin.control.command_answers import ListedMember, MemberList, StatusAfterTraversal
 from wesher.admin.control.daemon import Daemon
@@ -48,7 +49,7 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     or any other host, with or without a port. Raises CommandError."""
     examiner, members = TunnelExaminer(daemon, status), daemon.get(MemberList).members
     by_name = {member.name.raw: member for member in members}
-    host, port = (target, 0) if target in by_name else _split_port(target)
+    host, port = (target, 0) if target in by_name else split_port(target)
     member, steps = by_name.get(host), {}
     if member is None and (address := resolve(host)) is not None:
         endpoint = Endpoint(ip_address(address), port)
@@ -78,7 +79,7 @@ def examine_pair(examiner: TunnelExaminer, near: Name, far: Name) -> dict[str, S
     return examiner.examine_tunnel(near, far)
 
 
-def _split_port(target: str) -> tuple[str, int]:
+def split_port(target: str) -> tuple[str, int]:
     """Split HOST[:PORT]. A missing port is 0."""
     try:
         (contact,) = parse_join(target)
@@ -126,7 +127,7 @@ def _examine_tcp_port(member: Name, service: Endpoint, interface: str) -> Step:
     return good(f"{service} accepts connections")
 
 
-def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
+def examine_own_route(status: NodeStatus, route: ListedRoute) -> dict[str, Step]:
     steps = {"subnet": good(f"this node is a gateway for {route.subnet}")}
     for problem in status.problems:
         if problem.fault.name.startswith("GATEWAY_") and problem.values["address"] == str(route.subnet):
@@ -135,9 +136,13 @@ def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint
         steps["health check"] = broken(Fault.NETWORK_SILENT(address=route.subnet, asked_address=route.health_check))
     elif route.health_check is not None:
         steps["health check"] = good(f"{route.health_check} passes the health check")
+    return steps
+
+
+def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
     silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
     answer = _probe_host(target)
-    return steps | {"connection": answer or _judge_silence(target, silence)}
+    return examine_own_route(status, route) | {"connection": answer or _judge_silence(target, silence)}
 
 
 def _examine_accepted_subnet(
@@ -147,6 +152,22 @@ def _examine_accepted_subnet(
     accepted: ListedSubnet,
     target: Endpoint,
 ) -> dict[str, Step]:
+    steps, gateway = examine_gateway(examiner, status, members, accepted), accepted.gateway
+    if gateway is None:
+        return steps
+    answer = _probe_host(target)
+    steps["route"] = examine_route(status, target.ip, has_answered=answer is not None)
+    if answer is not None:
+        return steps | {"connection": answer}
+    if forbidden := examiner.find_forbidding_rule(gateway, target.port, target.ip):
+        return steps | {"connection": broken(forbidden)}
+    return steps | {"connection": _judge_silence(target, Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))}
+
+
+def examine_gateway(
+    examiner: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], accepted: ListedSubnet
+) -> dict[str, Step]:
+    """Return the steps that all hosts in an accepted subnet have in common."""
     steps, gateway = {"subnet": good(f"this node accepts {accepted.subnet}")}, accepted.gateway
     if gateway is None:
         problems = (one for one in status.problems if one.values.get("address") == str(accepted.subnet))
@@ -164,19 +185,16 @@ def _examine_accepted_subnet(
         steps["health check"] = unknown(f"{gateway} has failed, so it reports nothing")
     elif accepted.unhealthy:
         steps["health check"] = broken(Fault.NETWORK_SILENT_THERE(address=accepted.subnet, name=gateway))
-    answer, source = _probe_host(target), find_source_address(target.ip)
-    if source == status.node.overlay_addr:
-        steps["route"] = good(f"{target.ip} is routed through {status.node.interface}")
-    elif answer is not None:
-        steps["route"] = good(f"this host reaches {target.ip} from {source}, without a tunnel")
-    else:
-        path = f"packets leave from {source}" if source else "there is no route"
-        steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, path=path))
-    if answer is not None:
-        return steps | {"connection": answer}
-    if forbidden := examiner.find_forbidding_rule(gateway, target.port, target.ip):
-        return steps | {"connection": broken(forbidden)}
-    return steps | {"connection": _judge_silence(target, Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))}
+    return steps
+
+
+def examine_route(status: NodeStatus, address: Address, *, has_answered: bool = False) -> Step:
+    if (source := find_source_address(address)) == status.node.overlay_addr:
+        return good(f"{address} is routed through {status.node.interface}")
+    if has_answered:
+        return good(f"this host reaches {address} from {source}, without a tunnel")
+    path = f"packets leave from {source}" if source else "there is no route"
+    return broken(Fault.OTHER_ROUTE(address=address, interface=status.node.interface, path=path))
 
 
 def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:

@@ -311,7 +311,7 @@ def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
 
 
 def check_access_rules(start: PlannedStart) -> CheckOutput:
-    """Check that the kernel can keep the rules of --allow, and that each of them names a node that this one knows."""
+    """Check that the kernel can keep the rules of --allow, and that each of them names a known node or guest."""
     for fault in find_saved_access_rules(start.pinned.interface):
         yield warning(str(fault))
     if not start.pinned.allow:
@@ -321,9 +321,10 @@ def check_access_rules(start: PlannedStart) -> CheckOutput:
     for fault in (*find_untrusted_bridges(start.pinned.overlay_net.version).values(), *find_small_table()):
         yield warning(str(fault))
     names = dict.fromkeys([start.pinned.node_name, *start.known_names])
+    guests = [one.name for one in start.options.guests]
     for rule in (one for one in start.pinned.allow if one != NOBODY):
         text = describe_value((rule,))
-        if named := [escape_name(name) for name in names if matches_name(rule.names, name)]:
+        if named := [escape_name(name) for name in (*names, *guests) if matches_name(rule.names, name)]:
             yield ok(f"{text} applies to {abbreviate_list(named)}")
         elif len(names) > 1:
             yield warning(f"{text} matches no known node")

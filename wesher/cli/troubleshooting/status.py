@@ -23,6 +23,7 @@ from wesher.admin.diagnosis.paths import summarize_path
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import render, show_text
 from wesher.cli.troubleshooting.tables import DEGRADED_URGENCY, URGENCY, format_ranked_table
+from wesher.common.config.guests import list_admitted, parse_guests
 from wesher.common.config.options import GUESTS_FILE, parse_access_rules
 from wesher.common.host.reader import delegate
 from wesher.common.output.messages import ProblemFound, UserError, warn
@@ -113,8 +114,8 @@ def _describe_guests() -> dict[str, list[dict[str, Any]]]:
     return {}
 
 
-def is_guest(name: str) -> bool:
-    return any(guest["name"] == name for guest in _describe_guests().get("guests", ()))
+def list_served_guests() -> list[dict[str, Any]]:
+    return [*_describe_guests().get("guests", ())]
 
 
 def _render_status(status: NodeStatus | PublicStatus, daemon: Daemon) -> str:
@@ -123,7 +124,13 @@ def _render_status(status: NodeStatus | PublicStatus, daemon: Daemon) -> str:
     if not isinstance(status, NodeStatus):
         return render(status, partial(format_status, access_rules=rules or ""))
     approval = _describe_approval(status, daemon)
-    return render(status, partial(_format_status_with_guests, access_rules=rules or "", approval=approval))
+    guests = list_admitted(
+        parse_access_rules(rules) if rules else (), parse_guests(daemon.settings.find("guests") or "")
+    )
+    admitted = abbreviate_list([one.name for one in guests])
+    return render(
+        status, partial(_format_status_with_guests, access_rules=rules or "", admitted=admitted, approval=approval)
+    )
 
 
 def _describe_approval(status: NodeStatus, daemon: Daemon) -> str:
@@ -164,9 +171,9 @@ def _format_waiting(status: NodeStatus, max_width: int | None) -> Iterator[Line]
 
 
 def _format_status_with_guests(
-    status: NodeStatus, max_width: int | None, *, access_rules: str, approval: str
+    status: NodeStatus, max_width: int | None, *, access_rules: str, admitted: str, approval: str
 ) -> Iterator[Line]:
-    yield from format_status(status, max_width, access_rules=access_rules)
+    yield from format_status(status, max_width, access_rules=access_rules, admitted=admitted)
     if approval:
         yield from wrap(f"another owner can approve this node too, with: wesher-owner {approval}", max_width)
     yield from _format_waiting(status, max_width)
@@ -332,10 +339,11 @@ def _watch_status(daemon: Daemon) -> None:
 
 
 def format_status(
-    status: NodeStatus | PublicStatus, max_width: int | None = None, *, access_rules: str = ""
+    status: NodeStatus | PublicStatus, max_width: int | None = None, *, access_rules: str = "", admitted: str = ""
 ) -> Iterator[Line]:
     """Yield the lines of `wesher status`: this node, the mesh, problems, refused nodes, subnets and peers. `max_width`
-    is the terminal's width, or None if there is no terminal. `access_rules` is the value of --allow."""
+    is the terminal's width, or None if there is no terminal. `access_rules` is the value of --allow, and
+    `admitted` names the guests to which it opens a port."""
     node, mesh = status.node, status.mesh
     gossip = [f" gossip {status.node.gossip_addr}"] if isinstance(status, NodeStatus) else []
     yield from fold(
@@ -351,6 +359,8 @@ def format_status(
     yield f"mesh of {total}: {mesh.alive} alive, {mesh.suspect} suspect, {mesh.failed} failed, {mesh.left} left"
     if access_rules:
         yield from fold(re.split("(?<=,)", f"access rules: {access_rules}"), max_width, separator="")
+    if admitted:
+        yield from wrap(f"admitted guests: {admitted}", max_width)
     for problem in _list_problems(status):
         yield from _format_problem(f"problem: {problem}", max_width)
     for text in _describe_refusals(status, max_names=None if max_width is None else 8):

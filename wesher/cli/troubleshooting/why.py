@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import suppress
+from ipaddress import IPv4Address, ip_address
 
 import click
 
@@ -11,17 +13,20 @@ from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.admin.diagnosis.examiner import TunnelExaminer, find_hosts_name
+from wesher.admin.diagnosis.guests import examine_guest
 from wesher.admin.diagnosis.paths import describe_path
 from wesher.admin.diagnosis.proof import Proof, prove_tunnels
 from wesher.admin.diagnosis.steps import Step, StepState, find_cause, format_steps
-from wesher.admin.diagnosis.targets import examine_pair, examine_target, try_direct_path
+from wesher.admin.diagnosis.targets import examine_pair, examine_target, split_port, try_direct_path
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import render, show, show_text
-from wesher.cli.troubleshooting.status import is_guest
+from wesher.cli.troubleshooting.status import list_served_guests
+from wesher.common.config.guests import GuestAddress, parse_guests, select_guest_nets
 from wesher.common.dns.files import find_own_line
 from wesher.common.host.addresses import find_source_address
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.output.screen import progress
+from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name, abbreviate_list
 
 
@@ -33,13 +38,12 @@ from wesher.common.wording.text import Name, abbreviate_list
 def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     """Checks each step from gossip to the tunnel, from both ends, and prints the fix for the first one that is broken.
     With OTHER, checks the tunnel between those two nodes instead. NODE can also be the address of a host in a subnet,
-    or of one that is not in the mesh. With NODE:PORT or NODE PORT, also connects to that TCP port.
+    or of one that is not in the mesh. With NODE:PORT or NODE PORT, also connects to that TCP port. For a guest
+    of the mesh file, checks its path to this node, and whether the access rules open PORT to it.
 
     Takes a few seconds, and needs root or the agent's group. The exit status is 4 if a step is broken.
     """
     status = daemon.get(NodeStatus)
-    if is_guest(node) and all(peer.name != Name(node) for peer in status.peers):
-        raise CommandError(f"{Name(node)} is a guest, not a node; for its last handshake, run: sudo wesher guest list")
     if other and other.isdecimal() and Name(other) not in (status.node.name, *(one.name for one in status.peers)):
         node, other = f"[{node}]:{other}" if node.count(":") > 1 else f"{node}:{other}", None  # as for nc or telnet
     with progress("testing each step"):
@@ -55,7 +59,9 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
             end = f"What to do: {remedy}"
         elif any(step.state is StepState.UNKNOWN for step in steps.values()):
             end = "No broken step was found, but those marked ? could not be tested."
-        notes = [] if cause is None or other is not None else _describe_held_name(daemon, status, far)
+        notes = [] if cause is None or other or "guest" in steps else _describe_held_name(daemon, status, far)
+        if cause is not None and cause.fault is Fault.NO_SUCH_MACHINE and status.node.approved:
+            notes.append("If it is a guest, this node neither serves nor admits it; see: wesher-owner access")
         show_text(render(steps, format_steps))
         show("\n".join(["", end, *notes]))
     if cause is not None:
@@ -64,12 +70,49 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
 
 def _examine(daemon: Daemon, status: NodeStatus, node: str, other: str | None) -> tuple[Name, Name, dict[str, Step]]:
     """Return the two ends, and the steps between them."""
+    served = _read_handshakes(status)
+    guests = [*served, *parse_guests(daemon.settings.get_text("guests"))]
+    for target in filter(None, (node, other)):
+        if guest := _find_guest(status, guests, target):
+            if other is not None:
+                raise CommandError(
+                    f"{guest.name} is a guest; on the node that it should reach, run: sudo wesher why {guest.name}"
+                )
+            return Name(guest.name), status.node.name, examine_guest(daemon, status, guest, split_port(node)[1], served)
     if other is None:
         return status.node.name, *examine_target(daemon, try_direct_path(daemon, status, Name(node)), node)
     near, far = Name(node), Name(other)
     if any(name.raw.count(":") == 1 and name not in (peer.name for peer in status.peers) for name in (near, far)):
         raise CommandError("a port can only be tested from this node; run `sudo wesher why NODE:PORT` on the other")
     return near, far, examine_pair(TunnelExaminer(daemon, status), near, far)
+
+
+def _read_handshakes(status: NodeStatus) -> dict[GuestAddress, float | None]:
+    """Return the ages in seconds, for this node's guests in a network that it advertises."""
+    return {
+        GuestAddress(one["name"], address): one["last_handshake_s"]
+        for one in list_served_guests()
+        if isinstance(address := ip_address(one["address"]), IPv4Address)
+        and any(address in route.subnet for route in status.routes)
+    }
+
+
+def _find_guest(status: NodeStatus, guests: list[GuestAddress], target: str) -> GuestAddress | None:
+    """A node of the same name comes first. Raises CommandError for a guest that can't be examined here."""
+    host = target.partition(":")[0]
+    if any(peer.name == Name(host) for peer in status.peers):
+        return None
+    if guest := next((one for one in guests if host.lower() in (one.name, str(one.address))), None):
+        return guest
+    if any(host in (one["name"], one["address"]) for one in list_served_guests()):
+        raise CommandError(f"{Name(host)} is a guest, not a node; for its last handshake, run: sudo wesher guest list")
+    for net in select_guest_nets([one.subnet for one in status.subnets], guests):
+        with suppress(ValueError):
+            if ip_address(host) in net:
+                raise CommandError(
+                    f"{net} is for guests, and this node admits none at {host}; see: wesher-owner access"
+                )
+    return None
 
 
 def _describe_held_name(daemon: Daemon, status: NodeStatus, node: Name) -> list[str]:

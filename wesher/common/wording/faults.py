@@ -451,6 +451,9 @@ class Fault(Enum):
     NOT_ALLOWED = ("the access rules of {name} do not allow {other_name} to reach {target}",
         "add a rule on {name}: `sudo wesher set allow+={rule}`; if its rules come from a mesh file or a container's "
         "environment, add it there instead")
+    GUEST_SILENT = ("{name} has had no recent handshake with this node",
+        "turn on the tunnel in its WireGuard app; if it is on, check that the endpoint there leads to this host, and "
+        "that its UDP port is open")
     BRIDGE_NOT_TRUSTED = (
         "the access rules close this node's overlay address to the bridge {bridge}, whose name they do not recognize",
         "if its containers need that address, give the bridge a name that starts with `docker`, or each time it is "
