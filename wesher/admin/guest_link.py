@@ -14,7 +14,7 @@ import fcntl
 import os
 import socket
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from ipaddress import ip_address, ip_interface, ip_network
@@ -22,17 +22,28 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
 from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import InvitationData
 from wesher.admin.control.daemon import Daemon
 from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes
-from wesher.common.host.files import prepare_file, read_text
-from wesher.common.host.programs import find_own_command, run_program
+from wesher.common.host.files import prepare_file, read_text, sync_directory
+from wesher.common.host.programs import find_own_command, find_program, run_program
 from wesher.common.output.messages import CommandError, UserError
+from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import has_systemd
 from wesher.common.wire.endpoint import is_private
 from wesher.gateway import state, upkeep
 from wesher.gateway.exits import is_catch_all
-from wesher.gateway.guests import GUESTS_INTERFACE, GuestsLink, make_file, read_guests, read_link
+from wesher.gateway.guests import (
+    GUESTS_INTERFACE,
+    GuestsLink,
+    has_peers,
+    make_file,
+    read_claim,
+    read_guests,
+    read_link,
+    remove_all_peers,
+)
 from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.names import service as names
 from wesher.gateway.rules import NAMES_PORT
@@ -42,6 +53,10 @@ SERVICE: Final = f"wg-quick@{GUESTS_INTERFACE}"
 _DROP_IN_DIR: Final = f"/etc/systemd/system/{SERVICE}.service.d"
 _DROP_IN: Final = f"{_DROP_IN_DIR}/wesher.conf"
 _UAPI_SOCKET: Final = f"/run/wireguard/{GUESTS_INTERFACE}.sock"
+_LOCK_FILE: Final = "/run/wesher.guests.lock"
+
+_PACKAGES: Final = {"wg": "wireguard-tools", "wg-quick": "wireguard-tools", "nft": "nftables", "ip": "iproute2"}
+_INSTALLERS: Final = ("apt install", "dnf install", "zypper install", "pacman -S", "apk add")
 
 _USERSPACE_VARIABLE: Final = "WG_QUICK_USERSPACE_IMPLEMENTATION"
 """Names the program that wg-quick runs, as root, if the kernel has no WireGuard; see cli/internal/guests.py."""
@@ -71,9 +86,9 @@ def lock_file() -> Iterator[str]:
     if os.geteuid() != 0:
         raise CommandError("only root can manage guests; use sudo")
     try:
-        lock = os.open(os.path.dirname(GUESTS_FILE), os.O_RDONLY | os.O_DIRECTORY)
-    except FileNotFoundError:
-        raise _make_missing_error("wg-quick") from None
+        lock = os.open(_LOCK_FILE, os.O_WRONLY | os.O_CREAT, 0o600)
+    except OSError as error:
+        raise CommandError(f"{_LOCK_FILE} cannot be written: {error.strerror}; fix that and try again") from None
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield read_text(GUESTS_FILE)
@@ -84,50 +99,152 @@ def lock_file() -> Iterator[str]:
 def replace_file_and_apply(before: str, after: str) -> None:
     """Write the file's new text, and update the link, the service and the firewall to match. If that fails, roll
     everything back. Raises UserError."""
-    _write_or_delete_file(after)
+    save_file(after)
     try:
         _update_firewall()
         _update_link()
     except UserError:
-        _write_or_delete_file(before)
+        save_file(before)
         with suppress(UserError):
             _update_firewall()
         raise
 
 
-def await_name_server(address: Address, before: str, after: str) -> None:
-    """Wait until the name server answers. If it doesn't, go back to the file's text `before`, and raise UserError."""
+def enforce(before: str, after: str) -> Sequence[str]:
+    """Like `replace_file_and_apply`, for a mesh file: nothing is rolled back, and the warnings are returned.
+
+    Only the peers that differ are touched, because `wg syncconf` makes wireguard-go reopen its socket and lose packets.
+    """
+    link, wanted = read_link(after), _list_peers(after)
+    disconnect({key for key, addresses in _read_live_peers().items() if wanted.get(key) != addresses})
+    if is_up() and (not before or read_link(before) != link):
+        save_file(before or after)  # wg-quick can't stop a link without a file
+        _stop_link()
+    save_file(after)
+    outcome = upkeep.apply(read_forwarding(None, None, []))
+    if not is_up():
+        _update_link()
+        outcome = upkeep.apply(read_forwarding(None, None, []))
+    upkeep.warn_and_start_services(upkeep.Outcome())
+    if missing := wanted.items() - _read_live_peers().items():
+        _run(
+            "wg", "set", GUESTS_INTERFACE, *(word for key, ips in missing for word in ("peer", key, "allowed-ips", ips))
+        )
+    if any(guest.names for guest in read_guests(after)) and not _await_names(link.address.ip):
+        raise CommandError(f"the guests' name server is not responding; see: {_describe_names_log()}")
+    return outcome.warnings
+
+
+def is_in_force(text: str) -> bool:
+    """Return whether the link and the firewall have exactly the file's guests. Raises CommandError or ValueError."""
+    plan = state.read_plan()
+    return _read_live_peers() == _list_peers(text) and (plan.guests if plan else []) == read_guests(text)
+
+
+def disconnect(keys: Collection[str]) -> None:
+    """Remove these peers from the running link, which ends their sessions. Raises CommandError if any is left."""
+    if found := _read_live_peers().keys() & keys:
+        _run("wg", "set", GUESTS_INTERFACE, *(word for key in found for word in ("peer", key, "remove")))
+        if _read_live_peers().keys() & keys:
+            raise CommandError(f"a removed guest is still connected; run: sudo wg-quick down {GUESTS_INTERFACE}")
+
+
+def follow_removal() -> None:
+    """Update the firewall after guests have left the file. Only a mesh file keeps a link without any."""
+    text = read_text(GUESTS_FILE)
+    if has_peers(text) or read_claim(text):
+        _update_firewall()
+    else:
+        tear_down()
+
+
+def _list_peers(text: str) -> dict[str, str]:
+    return {guest.public_key: str(ip_network(guest.address)) for guest in read_guests(text)}
+
+
+def _read_live_peers() -> dict[str, str]:
+    """Return the allowed IPs by public key."""
+    lines = _run("wg", "show", GUESTS_INTERFACE, "allowed-ips").splitlines() if is_up() else []
+    return dict(line.partition("\t")[::2] for line in lines)
+
+
+def dismiss_guests_of(interface: str) -> bool:
+    """Make the link dormant if the file of this mesh has claimed it, and return whether it has. Raises UserError."""
+    with lock_file() as text:
+        claim = read_claim(text)
+        if claim is None or Instance.of_unit(claim.unit).read_settings().get_text("interface") != interface:
+            return False
+        _stop_link()
+        save_file(remove_all_peers(text))
+        _update_firewall()
+    return True
+
+
+def is_dormant(text: str) -> bool:
+    """Return whether the file merely keeps the link's key, so that no device needs a new one if the node comes back."""
+    return read_claim(text) is not None and not has_peers(text) and not is_up()
+
+
+def require_unclaimed(text: str) -> None:
+    """Raise CommandError if a mesh file is using the link."""
+    if (claim := read_claim(text)) and not is_dormant(text):
+        raise CommandError(
+            f"this host's guests belong to the mesh file of {claim.unit}.service; add this one there, with "
+            "`wesher-owner guest add`, or choose another node"
+        )
+
+
+def _await_names(address: Address) -> bool:
     deadline = time.monotonic() + _NAMES_START_S
     while time.monotonic() < deadline:
         if names.is_answering(address, _NAMES_TIMEOUT_S):
-            return
+            return True
         time.sleep(0.2)
+    return False
+
+
+def _describe_names_log() -> str:
+    return f"sudo journalctl -u {names.SERVICE}" if has_systemd() else f"sudo ss -lntup sport = {NAMES_PORT}"
+
+
+def await_name_server(address: Address, before: str, after: str) -> None:
+    """Wait until the name server answers. If it doesn't, go back to the file's text `before`, and raise UserError."""
+    if _await_names(address):
+        return
     if before:
         replace_file_and_apply(after, before)
     else:
         tear_down()
-    see = f"sudo journalctl -u {names.SERVICE}" if has_systemd() else f"sudo ss -lntup sport = {NAMES_PORT}"
-    raise CommandError(f"the guests' name server is not responding, so nothing was changed; see: {see}")
+    raise CommandError(
+        f"the guests' name server is not responding, so nothing was changed; see: {_describe_names_log()}"
+    )
 
 
 def tear_down() -> None:
     """Stop the link, disable its service, remove its file, and update the firewall. Raises UserError."""
+    _stop_link()
+    save_file("")
+    _update_firewall()
+
+
+def _stop_link() -> None:
     if has_systemd():
         _disable_service("--now")
     if is_up():  # somebody has started it without the service
         _run("wg-quick", "down", GUESTS_INTERFACE)
-    _write_or_delete_file("")
-    _update_firewall()
 
 
-def _write_or_delete_file(text: str) -> None:
+def save_file(text: str) -> None:
+    """Write the file durably, or delete it if the text is empty. Raises CommandError."""
     try:
+        os.makedirs(os.path.dirname(GUESTS_FILE), mode=0o700, exist_ok=True)
         if text:
             with prepare_file(GUESTS_FILE, text, mode=0o600) as commit:
                 commit()
         else:
             with suppress(FileNotFoundError):
                 os.unlink(GUESTS_FILE)
+        sync_directory(os.path.dirname(GUESTS_FILE))
     except OSError as error:
         raise CommandError(f"{GUESTS_FILE} cannot be written: {error.strerror}; fix that and try again") from None
 
@@ -148,7 +265,7 @@ def _update_link() -> None:
         except CommandError:
             _disable_service()
             raise CommandError(
-                f"{SERVICE}.service failed to start, so nothing was changed; see: sudo journalctl -u {SERVICE}"
+                f"{SERVICE}.service failed to start, so no guest can connect; see: sudo journalctl -u {SERVICE}"
             ) from None
     else:
         _run("wg-quick", "up", GUESTS_INTERFACE)
@@ -205,6 +322,8 @@ def is_up() -> bool:
 
 
 def describe_link_down() -> str:
+    if has_systemd() and not os.path.exists(_DROP_IN) and read_claim(read_text(GUESTS_FILE)):
+        return "the guests have no access, because their interface is not set up; run: wesher-owner apply"
     start = f"systemctl start {SERVICE}" if has_systemd() else describe_manual_start()
     return f"the guests have no access, because their interface is down; run: sudo {start}"
 
@@ -213,8 +332,11 @@ def find_problems(text: str) -> Iterator[str]:
     """Yield what keeps the guests in the file's `text` from working, each with its fix."""
     try:
         if not is_up():
-            yield describe_link_down()
+            if not is_dormant(text):
+                yield describe_link_down()
             return
+        if read_claim(text) and not is_in_force(text):
+            yield "a change to this node's guests is incomplete; on the owner's computer, run: wesher-owner apply"
         if _is_served_by_root():
             start = f"systemctl restart {SERVICE}" if has_systemd() else describe_manual_start()
             yield f"the guests' wireguard-go runs as root; run: sudo wg-quick down {GUESTS_INTERFACE} && sudo {start}"
@@ -256,13 +378,20 @@ def find_public_host(daemon: Daemon) -> str:
     return f"[{address}]" if address.version == 6 else str(address)
 
 
-def list_outer_addresses(daemon: Daemon, host: str) -> tuple[Network, ...]:
+def list_outer_addresses(daemon: Daemon, host: str, former: Collection[Network] = ()) -> tuple[Network, ...]:
     """Return the public IPv4 addresses of this node and of the endpoint `host`. They may be those of a router, which
-    shows its settings to whoever asks from the inside. A lying agent could only leave its own address out."""
-    found = {daemon.get(NodeStatus).node.gossip_addr.ip}
-    with suppress(OSError, UnicodeError):
+    shows its settings to whoever asks from the inside. A lying agent could only leave its own address out.
+    The `former` ones stay if the agent or the resolver doesn't answer."""
+    found, kept = set[Address](), set[Network]()
+    try:
+        found.add(daemon.get(NodeStatus).node.gossip_addr.ip)
+    except DaemonNotRunning:
+        kept.update(former)
+    try:
         found |= {ip_address(info[4][0]) for info in socket.getaddrinfo(host, None, socket.AF_INET)}
-    return tuple(ip_network(one) for one in sorted(found, key=int) if one.version == 4 and not is_private(one))
+    except (OSError, UnicodeError):
+        kept.update(former)
+    return tuple(sorted(kept | {ip_network(one) for one in found if one.version == 4 and not is_private(one)}, key=str))
 
 
 def list_mesh_networks(daemon: Daemon) -> tuple[Network, ...]:
@@ -277,11 +406,7 @@ def list_mesh_networks(daemon: Daemon) -> tuple[Network, ...]:
 
 def choose_net(wanted: Network | None, version: int, networks: Sequence[Network]) -> Network:
     """Return a network for the guests that overlaps no local route and none of `networks`. Raises CommandError."""
-    taken = list(networks)
-    for word in _run("ip", f"-{version}", "route", "show", "table", "all").split():
-        with suppress(ValueError):
-            if not is_catch_all(destination := ip_network(word)):
-                taken.append(destination)
+    taken = [*networks, *list_routed_networks(version)]
     possible = map(ip_network, _DEFAULT_NETS[version]) if wanted is None else (wanted,)
     for net in possible:
         if not any(net.overlaps(other) for other in taken):
@@ -289,6 +414,15 @@ def choose_net(wanted: Network | None, version: int, networks: Sequence[Network]
     raise CommandError(
         f"this host or the mesh already uses {wanted or _DEFAULT_NETS[version][0]}; choose another network with --net"
     )
+
+
+def list_routed_networks(version: int) -> list[Network]:
+    """Return the networks and addresses in this host's routes, other than the guests'. Raises CommandError."""
+    routes, found = map(str.split, _run("ip", f"-{version}", "route", "show", "table", "all").splitlines()), []
+    for word in (word for route in routes if GUESTS_INTERFACE not in route for word in route):
+        with suppress(ValueError):
+            found.append(ip_network(word))
+    return [network for network in found if not is_catch_all(network)]
 
 
 def make_initial_text(net: Network, port: int) -> str:
@@ -318,9 +452,18 @@ def derive_public_key(private_key: str) -> str:
     return _run("wg", "pubkey", given=private_key)
 
 
-def _make_missing_error(program: str) -> CommandError:
-    project = "iproute2" if program == "ip" else "wireguard-tools"
-    return CommandError(f"{program} is not installed, but guests need it; install {project}")
+def require_programs() -> None:
+    """Raise one CommandError for all that is missing."""
+    if missing := [program for program in _PACKAGES if not find_program(program)]:
+        raise _make_missing_error(*missing)
+
+
+def _make_missing_error(*programs: str) -> CommandError:
+    packages = " ".join(dict.fromkeys(_PACKAGES.get(program, program) for program in programs))
+    fix = next((f"run: sudo {one}" for one in _INSTALLERS if find_program(one.split()[0])), "install")
+    if "dnf" in fix:
+        packages = packages.replace("iproute2", "iproute")
+    return CommandError(f"{programs[0]} is not installed, but guests need it; {fix} {packages}")
 
 
 def _run(*command: str, given: str = "") -> str:

@@ -9,17 +9,18 @@ what only wesher needs:
     # Names = wgoverlay
     # Exit = yes
     # Except = 203.0.113.7/32
+    # Origin = mesh file
     PublicKey = …
     AllowedIPs = 172.31.87.2/32
 
 The guests' private keys are never stored. The administrator may edit the file by hand, so adding or removing a guest
-leaves the rest of the text untouched.
+leaves the rest of the text untouched. Once a mesh file has claimed the link, though, `wesher-owner` rewrites the peers.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface, ip_network
 from itertools import islice
 from typing import Final, NamedTuple
@@ -37,8 +38,11 @@ _MAX_CANDIDATES: Final = 4096
 
 _SECTION_START: Final = re.compile(r"^(?=[ \t]*\[)", re.MULTILINE)
 _SETTING: Final = re.compile(
-    r"^[ \t]*(?:#[ \t]*(?=name|reach|exit|except))?(\w+)[ \t]*=[ \t]*([^#\n]*)", re.MULTILINE | re.IGNORECASE
+    r"^[ \t]*(?:#[ \t]*(?=name|reach|exit|except|origin))?(\w+)[ \t]*=[ \t]*([^#\n]*)", re.MULTILINE | re.IGNORECASE
 )
+
+_FROM_FILE: Final = "mesh file"
+_CLAIM: Final = re.compile(r"^# Managed by the mesh file of (wesher(?:@[^/\s]+)?), for port (\d+)\s*?\n", re.MULTILINE)
 
 
 class Guest(NamedTuple):
@@ -46,6 +50,7 @@ class Guest(NamedTuple):
 
     `names` is the interface of the mesh whose names it may look up, if any. With `has_exit`, it also reaches the
     Internet, except for `excepted`, where the addresses are that a cloud or a router translates to this host.
+    A guest that `is_from_file` keeps its own address in the mesh, whereas one added by hand uses this node's.
     """
 
     name: str
@@ -55,6 +60,14 @@ class Guest(NamedTuple):
     names: str = ""
     has_exit: bool = False
     excepted: tuple[Network, ...] = ()
+    is_from_file: bool = False
+
+
+class Claim(NamedTuple):
+    """The service whose mesh file manages the link, and the port of its guest-endpoint."""
+
+    unit: str
+    port: int
 
 
 class GuestsLink(NamedTuple):
@@ -68,7 +81,7 @@ class GuestsLink(NamedTuple):
 def make_file(link: GuestsLink, hook: str = "") -> str:
     """Return the text of a new file. wg-quick runs the command `hook`, if any, before and after it creates the link."""
     text = (
-        "# The phones and laptops added by `wesher guest add`. wg-quick@wesher-guests.service uses this file.\n"
+        "# The phones and laptops that this node serves. wg-quick@wesher-guests.service uses this file.\n"
         f"[Interface]\nPrivateKey = {link.private_key}\nAddress = {link.address}\nListenPort = {link.port}\n"
         f"MTU = {GUEST_MTU_BYTES}\n"
     )
@@ -88,6 +101,19 @@ def read_link(text: str) -> GuestsLink:
         raise ValueError(f"{GUESTS_FILE}: [Interface] has no {error}; add it") from None
     except ValueError as error:
         raise ValueError(f"{GUESTS_FILE}: {error}; correct this line") from None
+
+
+def read_claim(text: str) -> Claim | None:
+    found = _CLAIM.search(text)
+    return Claim(found[1], int(found[2])) if found else None
+
+
+def claim_link(text: str, claim: Claim, net: Network, port: int) -> str:
+    """Return the text with this claim, network and port, and without peers."""
+    text = remove_all_peers(_CLAIM.sub("", text))
+    for name, value in (("Address", f"{net[1]}/{net.prefixlen}"), ("ListenPort", port)):
+        text = re.sub(rf"(?im)^[ \t]*{name}[ \t]*=.*", f"{name} = {value}", text)
+    return f"# Managed by the mesh file of {claim.unit}, for port {claim.port}\n{text.rstrip()}\n"
 
 
 def read_port(text: str) -> int:
@@ -112,6 +138,7 @@ def add_guest(text: str, guest: Guest) -> str:
         "# Names": guest.names,
         "# Exit": "yes" if guest.has_exit else "",
         "# Except": _format_networks(guest.excepted),
+        "# Origin": _FROM_FILE if guest.is_from_file else "",
         "PublicKey": guest.public_key,
         "AllowedIPs": ip_network(guest.address),
     }
@@ -121,6 +148,28 @@ def add_guest(text: str, guest: Guest) -> str:
 def remove_guest(text: str, name: str) -> str:
     """Return the text of the file without the guest of this name."""
     return "".join(section for section, guest in _split_sections(text) if guest is None or guest.name != name)
+
+
+def find_keys(text: str, addresses: Iterable[Address]) -> set[str]:
+    """Return the keys of the mesh file's guests at these addresses. One that was added by hand can only have such an
+    address by chance, and gains nothing by it."""
+    wanted, sections = {str(ip_network(one)) for one in addresses}, map(_read_settings, _SECTION_START.split(text))
+    found = (one for one in sections if one.get("origin") == _FROM_FILE and one.get("allowedips") in wanted)
+    return {one["publickey"] for one in found if "publickey" in one}
+
+
+def remove_peers(text: str, keys: Collection[str]) -> str:
+    """Return the text without the peers that have these keys, even if it is damaged."""
+    sections = _SECTION_START.split(text)
+    return "".join(one for one in sections if not _is_peer(one) or _read_settings(one).get("publickey") not in keys)
+
+
+def remove_all_peers(text: str) -> str:
+    return "".join(section for section in _SECTION_START.split(text) if not _is_peer(section))
+
+
+def has_peers(text: str) -> bool:
+    return any(map(_is_peer, _SECTION_START.split(text)))
 
 
 def choose_address(
@@ -155,8 +204,11 @@ def _parse_networks(text: str) -> tuple[Network, ...]:
 def _split_sections(text: str) -> Iterator[tuple[str, Guest | None]]:
     """Yield the text of each section, and its guest if it describes one."""
     for section in _SECTION_START.split(text):
-        is_peer = section.lstrip().lower().startswith("[peer]")
-        yield section, _read_guest(_read_settings(section)) if is_peer else None
+        yield section, _read_guest(_read_settings(section)) if _is_peer(section) else None
+
+
+def _is_peer(section: str) -> bool:
+    return section.lstrip().lower().startswith("[peer]")
 
 
 def _read_settings(section: str) -> dict[str, str]:
@@ -173,6 +225,7 @@ def _read_guest(settings: dict[str, str]) -> Guest | None:
         address = ip_interface(addresses.split(",")[0].strip()).ip
         reach, excepted = (_parse_networks(settings.get(setting, "")) for setting in ("reach", "except"))
         has_exit = settings.get("exit") == "yes" and address.version == 4
-        return Guest(name, key, address, reach, settings.get("names", ""), has_exit, excepted)
+        is_from_file = settings.get("origin") == _FROM_FILE
+        return Guest(name, key, address, reach, settings.get("names", ""), has_exit, excepted, is_from_file)
     except ValueError as error:
         raise ValueError(f"{GUESTS_FILE}, guest {name}: {error}; correct this line") from None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from ipaddress import ip_network
 from typing import Final
 
@@ -68,19 +68,24 @@ def _find_link_fault(interface: str, subnet: Network, exits: Collection[Exit]) -
 def list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
     """Yield the connections that other firewalls have to let through."""
     names = {subnet: frozenset(one.interface for one in found) for subnet, found in exits.items() if found}
+    names = {subnet: found for subnet, found in names.items() if found != {GUESTS_INTERFACE}}  # only gets replies
     for interface, net, subnets, _ in plan.overlays:
         yield from (Flow(interface, net, subnet, names[subnet]) for subnet in subnets if subnet in names)
-    tunnels = frozenset(overlay.interface for overlay in plan.overlays)
+    yield from dict.fromkeys(_list_guest_flows(plan, names))
+
+
+def _list_guest_flows(plan: Forwarding, names: Mapping[Network, frozenset[str]]) -> Iterator[Flow]:
+    """The mesh file's guests count as one source, so that a fix also holds for the next guest."""
+    tunnels = frozenset(overlay.interface for overlay in plan.guest_overlays)
     uplinks = read_uplinks(4) if any(guest.has_exit for guest in plan.guests) else set()
     for guest in plan.guests:
+        source = plan.guests_net if guest.is_from_file and plan.guests_net else ip_network(guest.address)
         for target in guest.reach:
             is_mesh = any(target.overlaps(overlay.net) for overlay in plan.overlays)
             behind = [found for subnet, found in names.items() if subnet.overlaps(target)]
             leaves_by = frozenset[str]().union(*behind, tunnels if is_mesh or not behind else ())
-            yield Flow(GUESTS_INTERFACE, ip_network(guest.address), target, leaves_by)
+            yield Flow(GUESTS_INTERFACE, source, target, leaves_by)
         if guest.has_exit and uplinks:
-            yield Flow(GUESTS_INTERFACE, ip_network(guest.address), _INTERNET, frozenset(uplinks))
+            yield Flow(GUESTS_INTERFACE, source, _INTERNET, frozenset(uplinks))
         if guest.names and plan.guests_address:
-            yield Flow(
-                GUESTS_INTERFACE, ip_network(guest.address), ip_network(plan.guests_address), frozenset(), "input"
-            )
+            yield Flow(GUESTS_INTERFACE, source, ip_network(plan.guests_address), frozenset(), "input")

@@ -7,11 +7,14 @@
                and marks the guests' traffic, which the kernel refuses otherwise (gateway/interlock.py).
     access_N   Applies the access rules of a mesh to the guests, by their names. `arriving` sends it all their packets
                but DNS queries and those for the exit or for a tunnel, whose far end has rules of its own.
+    queries    Limits the rate of each guest's DNS queries.
     naming     Redirects the guests' DNS queries to their name server.
     returning  Completes the translation of this node's public address that `arriving` has begun, see `_list_web_rules`.
     crossing   Drops what other hosts send, unless this host forwarded their packets before wesher, and drops whatever
                would leave for a subnet through the wrong interface. Also clamps the MSS.
+    keeping    Exempts the mesh file's guests from all masquerading into a tunnel, including that of other programs.
     leaving    Masquerades, so that replies come back through this node.
+    vouching   Has the last word on those guests, whom other nodes admit by their addresses; see `_list_vouching_rules`.
 
 `arriving` runs before the DNAT that publishes container ports, and so needs no exception for them. It assumes nothing
 about what a node or guest sends, because their users can modify their software.
@@ -20,7 +23,7 @@ about what a node or guest sends, because their users can modify their software.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from typing import Final, NamedTuple
 
@@ -87,20 +90,30 @@ class Overlay(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Forwarding:
     """The meshes and guests for which this host forwards packets. `guests_port` is the UDP port of the guests' link,
-    and `guests_address` this host's address on it, which is only known if a guest has names."""
+    and `guests_address` this host's address on it, which is only known if a guest has names. `guests_mesh` is the
+    interface of the mesh whose file has claimed that link, if any."""
 
     overlays: Sequence[Overlay] = ()
     guests: Sequence[Guest] = ()
     guests_port: int = 0
     guests_address: Address | None = None
+    guests_net: Network | None = None
+    guests_mesh: str = ""
+
+    @property
+    def guest_overlays(self) -> list[Overlay]:
+        """The meshes that the guests belong to. Without a mesh file, they belong to the host, and so to all."""
+        return [one for one in self.overlays if self.guests_mesh in ("", one.interface)]
 
     def select(self, version: int) -> Forwarding:
         """Return only the subnets and guests of this IP version."""
-        return Forwarding(
-            [one._replace(subnets=[net for net in one.subnets if net.version == version]) for one in self.overlays],
-            [guest for guest in self.guests if guest.address.version == version],
-            self.guests_port,
-            self.guests_address,
+        return replace(
+            self,
+            overlays=[
+                one._replace(subnets=[net for net in one.subnets if net.version == version]) for one in self.overlays
+            ],
+            guests=[guest for guest in self.guests if guest.address.version == version],
+            guests_net=self.guests_net if self.guests_net and self.guests_net.version == version else None,
         )
 
     def is_empty(self) -> bool:
@@ -141,10 +154,18 @@ def build_table(
     if translated:  # after the rules of Docker, Podman, Kubernetes and firewalld
         returning = (f"ct original ip daddr {outer} ip daddr {own} dnat to {own}" for outer, own in translated.items())
         chains["returning"] = ("nat hook prerouting priority dstnat + 50", returning)
+    if routed := [guest for guest in wanted.guests if guest.is_from_file]:
+        # Only the first translation counts, even if it changes nothing. A mere `accept` would leave it to the next.
+        keeping = f"{_match_guests(routed)} oifname {_format_tunnels(wanted.overlays)} snat to ip saddr"
+        chains["keeping"] = ("nat hook postrouting priority srcnat - 10", iter([keeping]))
+    if wanted.guests_mesh and wanted.guests_net:
+        chains["vouching"] = ("filter hook postrouting priority srcnat + 100", _list_vouching_rules(wanted, routed))
+    called = {name: _list_access_rules(family, wanted.guests, one) for name, one in _name_access_chains(wanted).items()}
+    if queries:
+        called["queries"] = (f"{family} saddr {guest.address} {_QUERY_LIMIT} drop" for guest in wanted.guests)
     lines = [f"table {family} {TABLE} {{"]
-    for name, access_rules in _name_access_chains(wanted).items():
-        admitting = _list_access_rules(family, wanted.guests, access_rules)
-        lines += [f"  chain {name} {{", *(f"    {rule}" for rule in admitting), "  }"]
+    for name, rules in called.items():
+        lines += [f"  chain {name} {{", *(f"    {rule}" for rule in rules), "  }"]
     for name, (hook, rules) in chains.items():
         lines += [f"  chain {name} {{", f"    type {hook}", *(f"    {rule}" for rule in rules), "  }"]
     return build_table_removal(version) + "\n".join([*lines, "}", ""])
@@ -187,8 +208,17 @@ def _list_arriving_rules(
             yield f"iifname {name} fib daddr type unicast fib daddr oifname {name} drop"
     if queries := _match_queries(family, forwarding):
         yield f"{queries} accept"
+    if forwarding.guests_net:  # it is among the subnets only for the replies, and this host has an address in it
+        senders = '!= "lo"' if forwarding.guests_mesh else _format_tunnels(forwarding.overlays)
+        yield f"iifname {senders} {family} daddr {forwarding.guests_net} drop"
+    yield from _list_guest_rules(family, forwarding, own_addresses, translated)
+
+
+def _list_guest_rules(
+    family: str, forwarding: Forwarding, own_addresses: Collection[Address], translated: Mapping[Address, Address]
+) -> Iterator[str]:
     has_exit = any(guest.has_exit for guest in forwarding.guests)
-    tunnels = _format_set([_quote(one.interface) for one in forwarding.overlays])
+    tunnels = _format_tunnels(forwarding.guest_overlays)
     if has_exit:
         yield _make_exit_rule(forwarding)
     for chain in _name_access_chains(forwarding):
@@ -198,8 +228,12 @@ def _list_arriving_rules(
     yield _make_reach_rule(family, {guest.address: guest.reach for guest in forwarding.guests})
     if forwarding.guests:
         nets = [one.net for one in forwarding.overlays]
-        served = [subnet for one in forwarding.overlays for subnet in one.subnets]
-        named = {one.address: [*served, *(net for net in one.reach if net not in nets)] for one in forwarding.guests}
+        served = [subnet for one in forwarding.guest_overlays for subnet in one.subnets]
+        # The mesh file's guests reach another gateway's subnet only through that gateway, which has the rules for it.
+        named = {
+            one.address: [*served, *(net for net in one.reach if net not in nets and not one.is_from_file)]
+            for one in forwarding.guests
+        }
         yield _make_reach_rule(family, named, f"fib daddr type != local fib daddr oifname != {tunnels} ")
         inside = [net for net in nets if get_family(net.version) == family]
         if own := sorted((one for one in own_addresses if any(one in net for net in inside)), key=int):
@@ -207,26 +241,24 @@ def _list_arriving_rules(
 
 
 def _name_access_chains(forwarding: Forwarding) -> dict[str, Sequence[AccessRule]]:
-    """A guest belongs to the host and not to one of its meshes, so it has to pass the rules of each."""
-    ruled = [one.access_rules for one in forwarding.overlays if one.access_rules and forwarding.guests]
+    """A guest has to pass the rules of each mesh that it belongs to."""
+    ruled = [one.access_rules for one in forwarding.guest_overlays if one.access_rules and forwarding.guests]
     return {f"access_{number}": rules for number, rules in enumerate(ruled)}
 
 
 def _list_access_rules(family: str, guests: Sequence[Guest], access_rules: Sequence[AccessRule]) -> Iterator[str]:
     """Yield a chain that drops what a node with the guest's name couldn't send. The guest's reach still applies."""
     yield f"fib daddr type local {'icmp' if family == 'ip' else 'icmpv6'} type echo-request return"
-    for guest in guests:
-        for rule in select_rules(guest, access_rules):
-            ends = f"{family} saddr {guest.address}"
+    for rule in access_rules:
+        if named := [guest.address for guest in guests if select_rules(guest, [rule])]:
+            ends = f"{family} saddr {_format_set(named)}"
             if rule.destination is not None:
                 if get_family(rule.destination.version) != family:
                     continue
                 ends += f" {family} daddr {rule.destination}"
-            if not rule.ports:
-                yield f"{ends} return"
-            for first, last in rule.ports:
-                ports = first if first == last else f"{first}-{last}"
-                yield f"{ends} meta l4proto {{ tcp, udp }} th dport {ports} return"
+            if ports := [first if first == last else f"{first}-{last}" for first, last in rule.ports]:
+                ends += f" meta l4proto {{ tcp, udp }} th dport {_format_set(ports)}"
+            yield f"{ends} return"
     yield "drop"
 
 
@@ -236,9 +268,7 @@ def _list_query_limits(family: str, forwarding: Forwarding) -> Iterator[str]:
         link = _quote(GUESTS_INTERFACE)
         to_server = f"{family} daddr {forwarding.guests_address} meta l4proto {{ tcp, udp }} th dport"
         yield f'iifname != {{ "lo", {link} }} {to_server} {NAMES_PORT} drop'
-        for guest in forwarding.guests:
-            queries = f"iifname {link} {family} saddr {guest.address} {to_server} {{ 53, {NAMES_PORT} }}"
-            yield f"{queries} {_QUERY_LIMIT} drop"
+        yield f"iifname {link} {to_server} {{ 53, {NAMES_PORT} }} jump queries"
 
 
 def _match_queries(family: str, forwarding: Forwarding) -> str:
@@ -323,6 +353,26 @@ def _list_leaving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
                 yield f"iifname {_quote(interface)} {condition}{target} masquerade{ports}"
         if forwarding.guests:
             yield f"iifname {_quote(GUESTS_INTERFACE)} {condition}masquerade{ports}"
+
+
+def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Iterator[str]:
+    """Yield the rules by which the mesh file's `guests` get only replies, and enter only their own mesh and only under
+    their own addresses, which nobody else can use. They see this host's own packets too, after all translations."""
+    link, tunnels = _quote(GUESTS_INTERFACE), _format_tunnels(forwarding.overlays)
+    if guests:
+        addresses = _format_set([guest.address for guest in guests])
+        # A guest that the file has adopted may still have connections under this node's address.
+        for end in ("iifname", "oifname"):
+            yield f"{end} {tunnels} ct status snat ct original ip saddr {addresses} drop"
+        yield f"{_match_guests(guests)} oifname {_quote(forwarding.guests_mesh)} accept"
+        yield f"oifname != {link} ip daddr {addresses} drop"  # while the link is down, they would leave unencrypted
+    yield f"oifname {tunnels} ip saddr {forwarding.guests_net} drop"
+    yield f"oifname {link} ct direction reply accept"
+    yield f"oifname {link} drop"
+
+
+def _format_tunnels(overlays: Sequence[Overlay]) -> str:
+    return _format_set([_quote(one.interface) for one in overlays])
 
 
 def _merge(networks: Sequence[Network]) -> Iterator[Network]:

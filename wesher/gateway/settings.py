@@ -11,6 +11,7 @@ from __future__ import annotations
 import glob
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from privhelper.addressing import Network
@@ -20,7 +21,7 @@ from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance, Settings
 from wesher.common.service.running_helper import find_helper
 from wesher.common.service.systemd import has_systemd, show_unit
-from wesher.gateway.guests import read_guests, read_link, read_port
+from wesher.gateway.guests import read_claim, read_guests, read_link, read_port
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.state import read_plan
 
@@ -39,7 +40,15 @@ def read_forwarding(
         text = _read_file(GUESTS_FILE)
         guests = read_guests(text)
         address = read_link(text).address.ip if any(guest.names for guest in guests) else None
-        return adopt_running_rules(Forwarding([*overlays.values()], guests, read_port(text), address))
+        net, mesh = None, ""
+        if claim := read_claim(text):
+            own = _read_overlay(Instance.of_unit(claim.unit), mistakes)
+            overlays.setdefault(own.interface, own._replace(subnets=()))  # its service may be disabled
+            net, mesh = read_link(text).address.network, own.interface
+        else:
+            with suppress(ValueError):
+                net = read_link(text).address.network
+        return adopt_running_rules(Forwarding([*overlays.values()], guests, read_port(text), address, net, mesh))
     except ValueError as error:
         raise UserError(str(error)) from None
 

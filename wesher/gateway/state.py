@@ -62,9 +62,8 @@ def remove(path: str) -> None:
 
 
 def write_plan(plan: Forwarding) -> None:
-    write(
-        PLAN_FILE, json.dumps([plan.overlays, plan.guests, plan.guests_port, plan.guests_address], default=str), 0o640
-    )
+    fields = [plan.overlays, plan.guests, plan.guests_port, plan.guests_address, plan.guests_net, plan.guests_mesh]
+    write(PLAN_FILE, json.dumps(fields, default=str), 0o640)
 
 
 def read_plan_stamp() -> tuple[int, int] | None:
@@ -79,18 +78,20 @@ def read_plan_stamp() -> tuple[int, int] | None:
 def read_plan() -> Forwarding | None:
     if (text := read(PLAN_FILE)) is None:
         return None
-    overlays, guests, port, address = json.loads(text)
+    overlays, guests, port, address, net, mesh = json.loads(text)
     return Forwarding(
         [_decode_overlay(*fields) for fields in overlays],
-        [
-            Guest(
-                name, key, ip_address(own), (*map(ip_network, reach),), names, has_exit, (*map(ip_network, excepted),)
-            )
-            for name, key, own, reach, names, has_exit, excepted in guests
-        ],
+        [_decode_guest(Guest(*fields)) for fields in guests],
         port,
         address and ip_address(address),
+        net and ip_network(net),
+        mesh,
     )
+
+
+def _decode_guest(raw: Guest) -> Guest:
+    reach, excepted = (tuple(map(ip_network, texts)) for texts in (raw.reach, raw.excepted))
+    return raw._replace(address=ip_address(raw.address), reach=reach, excepted=excepted)
 
 
 def _decode_overlay(interface: str, net: str, subnets: list[str], access_rules: list[Any]) -> Overlay:

@@ -110,7 +110,7 @@ def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, 
     elif closed:
         closed |= read_uplinks(version)
     interfaces = {subnet: {one.interface for one in found} for subnet, found in exits.items()}
-    own = read_other_addresses([one.interface for one in forwarding.overlays]) if forwarding.guests else ()
+    own = read_other_addresses([one.interface for one in forwarding.guest_overlays]) if forwarding.guests else ()
     translated = find_translated(forwarding.select(version).guests)
     tables.load(version, build_table(version, forwarding, closed, interfaces, own, translated))
     _write_closed(version, closed)

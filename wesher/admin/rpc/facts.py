@@ -12,22 +12,21 @@ from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import ListedMember, MemberList, StatementSet
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
+from wesher.admin.rpc.guests import GuestFacts, gather_guest_facts
 from wesher.admin.rpc.signers import is_signed_by, read_token_key
 from wesher.admin.settings.container import read_container_settings
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import find_own_name, find_service, get_daemon, is_member, read_settings
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.changes import BY_VARIABLE, list_marked
-from wesher.common.config.options import GUESTS_FILE, parse_overlay_net, parse_owners
+from wesher.common.config.options import parse_overlay_net, parse_owners
 from wesher.common.host.addresses import find_default_route_sources
-from wesher.common.host.files import read_text
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Applicant, Facts, GetFacts, Guest, Member, Running
+from wesher.common.rpc.protocol import Applicant, Facts, GetFacts, Member, Running
 from wesher.common.service.instance import Instance, Settings
 from wesher.common.service.running_helper import find_helper
 from wesher.common.wording.text import Name
-from wesher.gateway.guests import read_guests
 from wesher.version import VERSION
 
 _LOCAL_NETMASKS: Final = {4: (16, 24), 6: (64,)}
@@ -49,7 +48,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
     settings, is_container = read_own_settings(unit), is_in_container()
     name, has_joined, daemon = find_own_name(settings), is_container or is_member(settings), get_daemon(settings)
     marked = [] if is_container else list_marked(SettingsFile.of_service(unit).read())
-    guests = [] if is_container else read_guests(read_text(GUESTS_FILE))
+    served = GuestFacts() if is_container else gather_guest_facts(unit)
     running = ingress = None
     with suppress(ValueError):  # a node with invalid settings must remain repairable
         ingress = read_configured_ingress(settings, request.net)
@@ -63,7 +62,10 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         settings=tuple((variable, value) for variable, value in settings.variables.items() if variable in BY_VARIABLE),
         from_file=tuple(marked),
         networks=tuple(net for source in find_default_route_sources() for net in _guess_local_networks(source)),
-        guests=tuple(Guest(name=Name(one.name), reach=one.reach) for one in guests),
+        guests=served.guests,
+        guest_interface=served.interface,
+        retired=served.retired,
+        guests_problem=served.problem,
         ingress=ingress,
         running=running,
     )

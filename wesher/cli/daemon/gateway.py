@@ -77,8 +77,10 @@ def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Ite
     elif forwarding.is_empty():
         yield "nothing is forwarded for other nodes or guests"
     for interface, _, subnets, _ in forwarding.overlays:
-        if subnets:
-            yield f"nodes on {interface} may reach {', '.join(map(str, subnets))}"
+        for_guests = [subnet for subnet in subnets if subnet == forwarding.guests_net]
+        if others := [subnet for subnet in subnets if subnet not in for_guests]:
+            yield f"nodes on {interface} may reach {', '.join(map(str, others))}"
+        yield from (f"nodes on {interface} may reply to the guests in {subnet}" for subnet in for_guests)
     for guest in forwarding.guests:
         yield f"guest {guest.name} may reach {describe_reach(guest) or 'nothing'}"
     if outcome.is_still_needed:

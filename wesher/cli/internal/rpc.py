@@ -15,6 +15,7 @@ import click
 from wesher.admin.control.statements import send_statements
 from wesher.admin.rpc import identity
 from wesher.admin.rpc.facts import gather_facts, read_own_settings
+from wesher.admin.rpc.guests import retire_guests, serve_guests
 from wesher.admin.settings.applying import apply_plan
 from wesher.admin.settings.container import require_settings
 from wesher.admin.settings.file import SettingsFile
@@ -79,6 +80,10 @@ def _ask_members(unit: str, request: protocol.AskMembers) -> RulesReports:
 def _deliver(unit: str, request: Deliver) -> Done:
     send_statements(get_daemon(read_own_settings(unit)), request.statements)
     return Done()
+
+
+def _serve_guests(unit: str, request: protocol.ServeGuests) -> Done:
+    return serve_guests(unit, read_own_settings(unit), request)
 
 
 def _plan(unit: str, request: GetPlan) -> protocol.Plan:
@@ -162,6 +167,8 @@ _HANDLERS: Final[Mapping[type, _Handler]] = {
     GetPlan: _Handler(_plan, needs_root=True),
     Apply: _Handler(_apply, needs_root=True),
     Enrol: _Handler(_enrol, needs_root=True),
+    protocol.RetireGuests: _Handler(retire_guests),
+    protocol.ServeGuests: _Handler(_serve_guests, needs_root=True),
     protocol.CheckRename: _Handler(identity.check_rename),
     protocol.PrepareIdentity: _Handler(identity.prepare, needs_root=True),
     protocol.ChangeIdentity: _Handler(identity.begin, needs_root=True),

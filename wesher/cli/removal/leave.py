@@ -47,9 +47,23 @@ def leave(daemon: Daemon) -> None:
     was_blocked = unblock_as_root(daemon.interface)
     next_boot.forget_addresses()
     delete_table_after_agent(daemon.interface, daemon.settings.recall("confined-uid") or "")
+    about_guests = _dismiss_guests(daemon.interface)
     if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
         raise failure
     for line in (done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):
         show(adapt_commands(line))
-    if read_guests_file():
-        show(adapt_commands("this host still serves its guests; see: sudo wesher guest list"))
+    if about_guests:
+        show(adapt_commands(about_guests))
+
+
+def _dismiss_guests(interface: str) -> str:
+    """Cut off the mesh file's guests, whom its owner could no longer revoke here. Return what to tell the user."""
+    if not (text := read_guests_file()):
+        return ""
+    from wesher.admin import guest_link  # noqa: PLC0415 - most nodes have no guests
+
+    if guest_link.is_dormant(text):
+        return ""
+    if guest_link.dismiss_guests_of(interface):
+        return "its guests no longer have access; if this node joins again, `wesher-owner apply` lets them back in"
+    return "this host still serves its guests; see: sudo wesher guest list"

@@ -1,7 +1,8 @@
 """`wesher guest` connects phones and laptops that run the official WireGuard app.
 
 To the mesh, a guest's traffic comes from the node that serves it. Neither the daemon nor the other nodes know about
-guests, so these commands only ask the daemon for its addresses.
+guests, so these commands only ask the daemon for its addresses. The guests of a mesh file are different; see
+admin/rpc/guests.py.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.cli.terminal import say, show, show_table
 from wesher.common.config.guests import DOMAIN
-from wesher.common.config.options import describe_value, parse_port, parse_subnet
+from wesher.common.config.options import describe_value, parse_overlay_net, parse_port, parse_subnet
 from wesher.common.host.files import is_output_exposed
 from wesher.common.output import messages
 from wesher.common.output.guest_app import AppSettings, draw_qr_code_for_terminal
@@ -38,6 +39,7 @@ from wesher.gateway.guests import (
     add_guest,
     choose_address,
     describe_reach,
+    read_claim,
     read_guests,
     read_link,
     remove_guest,
@@ -140,8 +142,13 @@ def guest_add(
 
     On a terminal, it is also shown as a QR code. It contains the guest's private key, which is stored nowhere else. For
     a laptop, redirect it to a file: `sudo wesher guest add laptop > laptop.conf`.
+
+    In an IPv4 mesh with an owner, use `wesher-owner guest add` instead.
     """
+    _refuse_if_owned(name, daemon)
     with guest_link.lock_file() as before:
+        guest_link.require_unclaimed(before)
+        guest_link.require_programs()
         guests = _parse_file(read_guests, before)
         if any(one.name == name for one in guests):
             raise CommandError(
@@ -151,7 +158,7 @@ def guest_add(
         networks = guest_link.list_mesh_networks(daemon)
         unrouted = _find_unrouted(reach, networks)
         reach = reach or networks
-        text = before
+        text = "" if guest_link.is_dormant(before) else before
         if not text:
             first_net = guest_link.choose_net(net, reach[0].version, networks)
             _require_free_udp_port(port or _DEFAULT_PORT)
@@ -179,7 +186,7 @@ def guest_add(
         after = add_guest(text, new)
         guest_link.replace_file_and_apply(before, after)
         if new.names:
-            guest_link.await_name_server(link.address.ip, before, after)
+            guest_link.await_name_server(link.address.ip, before if guests else "", after)
     click.echo(f"{settings}{picture}")
     hints = (*_list_next_steps(new, link, port, has_picture=bool(picture)), *_describe_rights(new, networks))
     say("\n".join(hints))
@@ -189,6 +196,16 @@ def guest_add(
         messages.warn(
             f"only this host's default route leads to {network}; if it is behind another node, accept that subnet "
             "route here (docs/guides/subnets.md)"
+        )
+
+
+def _refuse_if_owned(name: str, daemon: Daemon) -> None:
+    settings = daemon.settings
+    if settings.get_text("owner") and parse_overlay_net(settings.get_text("overlay-net")).version == 4:
+        node = Name(settings.recall("node-name") or "NODE")
+        raise CommandError(
+            "this mesh has an owner, so its guests belong in the mesh file; on the owner's computer, run: "
+            f"wesher-owner guest add {name.lower().replace('@', '-')} --via {node.argument}"
         )
 
 
@@ -312,17 +329,27 @@ def tabulate_guests(guests: Sequence[Guest]) -> list[tuple[str, ...]]:
 def guest_remove(name: str) -> None:
     """Remove a guest, cutting off its access at once.
 
-    Removing the last one also removes the guests' interface.
+    Removing the last one also removes the guests' interface. A guest from the mesh file comes back with the next
+    `wesher-owner apply`, unless you remove it there too.
     """
     with guest_link.lock_file() as text:
-        names = [one.name for one in _parse_file(read_guests, text)]
-        if name not in names:
+        guests = _parse_file(read_guests, text)
+        if not (named := [one for one in guests if one.name == name]):
             raise CommandError(f"there is no guest {escape_name(name)}; see: sudo wesher guest list")
-        if names == [name]:
+        if read_claim(text):
+            guest_link.disconnect([one.public_key for one in named])
+            guest_link.save_file(remove_guest(text, name))
+            guest_link.follow_removal()
+        elif named == guests:
             guest_link.tear_down()
         else:
             guest_link.replace_file_and_apply(text, remove_guest(text, name))
     show(f"{name} no longer has access")
+    if any(one.is_from_file for one in named):
+        messages.warn(
+            f"{name} is in the mesh file, so the next `wesher-owner apply` lets it back in; to prevent that, run on "
+            f"the owner's computer: wesher-owner revoke {name}"
+        )
 
 
 @guest.command("serve-names", hidden=True)

@@ -190,7 +190,7 @@ def _format_status_with_guests(
 @delegate
 def _tabulate_guests() -> tuple[list[tuple[str, ...]], str]:
     """Return the guests' table with its headings, and what is wrong with their link. Either may be empty."""
-    if not (text := read_guests_file()):
+    if "[peer]" not in (text := read_guests_file()).lower():
         return [], ""
     from wesher.admin import guest_link  # noqa: PLC0415
     from wesher.cli.setup.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests

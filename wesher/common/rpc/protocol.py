@@ -140,9 +140,9 @@ class GuestInterface:
     """The WireGuard interface to which a node's guests connect. The node has the first address of `net`."""
 
     net: Subnet
-    port: int
+    port: int  # that of the last ServeGuests, if any
     public_key: Key
-    is_up: bool
+    is_up: bool  # also False after an interrupted ServeGuests
     is_from_file: bool
 
 
@@ -190,6 +190,7 @@ class Facts:
     guests: tuple[Guest, ...] = ()
     guest_interface: GuestInterface | None = None
     retired: Retired = _NONE_RETIRED
+    guests_problem: Text = ""  # why the last three fields may be incomplete, with the fix
     ingress: Ingress | None = None
     running: Running | None
 

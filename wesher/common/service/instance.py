@@ -85,6 +85,10 @@ class Instance:
         return f"{SETTINGS_FILE}{self._suffix}"
 
     @property
+    def retired_guests_file(self) -> str:
+        return f"{self.settings_file}.retired-guests"
+
+    @property
     def lock_file(self) -> str:
         return f"/run/wesher{self._suffix}.lock"
 

@@ -202,7 +202,8 @@ class Fault(Enum):
     GATEWAY_NO_ROUTE = (
         "{address} is not being forwarded because this host has no specific route to it (a default route does not "
         "count)",
-        "bring up the subnet's interface or, if the subnet is behind a router, add a route through that router")
+        "bring up the subnet's interface or, if the subnet is behind a router, add a route through that router; "
+        "for the guest-net of a mesh file, run `wesher-owner apply`")
     GATEWAY_NO_CARRIER = "{address} is not being forwarded because its interface has no carrier", "check the cable"
     GATEWAY_SYSCTL_OFF = (
         "{address} is not being forwarded because forwarding is disabled on its interface or on the tunnel interface",

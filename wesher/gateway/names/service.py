@@ -14,6 +14,7 @@ import os
 import socket
 import sys
 from collections.abc import Mapping
+from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Final, NamedTuple
 
@@ -56,8 +57,11 @@ def write_clients(plan: Forwarding) -> None:
 
 
 def read_clients() -> Clients | None:
-    if (text := state.read(_CLIENTS_FILE)) is None:
-        return None
+    return None if (text := state.read(_CLIENTS_FILE)) is None else _parse_clients(text)
+
+
+@lru_cache(maxsize=1)  # the server reads the file for each query, and it may list hundreds of guests
+def _parse_clients(text: str) -> Clients:
     server, *lines = text.splitlines()
     rows = map(str.split, lines)
     guests = {ip_address(guest): Client(interface, (*map(ip_network, reach),)) for guest, interface, *reach in rows}
