@@ -16,8 +16,8 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.admin.retired_guests import add_retired, read_retired
 from wesher.admin.settings.planning import get_daemon
-from wesher.common.access.guests import MAX_GUESTS
 from wesher.common.admission.encoding import encode_key, parse_public_key
+from wesher.common.config.guests import MAX_GUESTS
 from wesher.common.config.options import GUESTS_FILE, Contact, parse_port
 from wesher.common.host.files import read_text
 from wesher.common.host.release import is_in_container
