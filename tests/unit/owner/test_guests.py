@@ -46,7 +46,8 @@ class Team:
 
     def add(self, *names: str) -> Run:
         for name in names:
-            assert (done := self.try_add(name)).status == 0, done.screen
+            done = self.try_add(name)
+            assert done.status == 0, done.screen
         return done
 
     @property
@@ -276,8 +277,9 @@ def test_a_member_without_a_login_is_named_until_it_knows_the_guests(team: Team,
     member = team.desk.add_member("ci1", rules)
     if not rules:
         team.change("[ci1]", '[ci1]\nallow = ""')
-    for done in (lambda: team.try_add("anna-mac"), lambda: team.desk.run("remove anna-mac")):
-        assert done().status == (plan := team.desk.run("plan")).status == 6
+    for change in (lambda: team.try_add("anna-mac"), lambda: team.desk.run("remove anna-mac")):
+        done, plan = change(), team.desk.run("plan")
+        assert done.status == plan.status == 6
         plan.paste_fix(member)
         team.desk.succeed("plan")
 

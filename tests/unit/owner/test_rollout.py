@@ -268,7 +268,7 @@ def test_plan_and_access_say_that_a_gateways_rule_opens_its_subnets(desk: Desk) 
     gw1.settings |= {"WESHER_ROUTES": "192.168.7.0/24=192.168.7.1", "WESHER_ALLOW": "none"}
     mon1.guests = [Guest(name=Name("phone"), reach=(ip_network("192.168.7.5"),))]
     desk.append('allow = ["mon1:9100"]')
-    assert re.search(r"opens port 9100 .*192\.168\.7\.0/24", desk.succeed("apply").screen)
+    assert re.search(r"opens port 9100 .*192\.168\.7\.0/24", desk.succeed("apply gw1").screen)
     assert re.search(r"192\.168\.7\.0/24 +9100 .*phone", desk.succeed("access gw1").out)
 
 

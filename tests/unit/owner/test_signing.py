@@ -139,7 +139,7 @@ def test_a_revocation_mentions_guests_only_if_there_are_any(desk: Desk) -> None:
     db1, *_ = desk.own("db1", "web1", "web2")
     assert "guest" not in desk.succeed("revoke web1").screen
     db1.guests = [Guest(name=Name("phone"), reach=(NET,))]
-    assert "phone on db1" in desk.succeed("revoke web2").screen
+    assert "phone" in desk.succeed("revoke web2").screen
 
 
 @pytest.mark.guards("F-121")

@@ -77,12 +77,12 @@ def init(project: Project, words: Sequence[str], net: Network | None, choices: C
 
         def write_mesh(editor: Editor) -> None:
             is_new = not editor.text
-            write_logins(typed)(editor)
             if inventory.net is None:
                 editor.set_head("overlay-net", str(net))
             editor.set_owners(owners)
             if is_new:
                 editor.append(_EXAMPLE)
+            write_logins(typed)(editor)
 
         project.edit(write_mesh)
         file = project.read_trusted()
