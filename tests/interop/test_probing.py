@@ -175,8 +175,12 @@ def test_streams_keep_two_nodes_alive_if_no_datagram_passes(cluster: LocalCluste
 
 @pytest.mark.parametrize("asked", BOTH)
 def test_late_nacks_make_the_health_score_worse(cluster: LocalCluster, asked: str) -> None:
-    """With memberlist's WAN timings, a nack of a relay also needs longer than the probe."""
-    late = {"probe_interval": 0.5, "probe_timeout": 0.3}
+    """With memberlist's WAN timings, a nack of a relay also needs longer than the probe.
+
+    If a probe happens to use only one relay, the next one makes up for it within a millisecond, so no poll sees the
+    score. The silent member therefore stays a suspect, and is probed in every round.
+    """
+    late = {"probe_interval": 0.5, "probe_timeout": 0.3, "suspicion_mult": 200}
     peer = cluster.start_peer(asked, "peer", **late)
     relays = [cluster.start_peer(kind, f"relay of {kind}", **late) for kind in BOTH]
     for relay in relays:
