@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 from typing import Any, Final
@@ -23,7 +24,7 @@ ADDRESS: Final = "192.168.77.100"
 AGENT, HELPER, SOCKET = "wesher.service", "wesher-privhelper.service", "wesher-privhelper.socket"
 
 START_LIMIT_S: Final = bound(12)
-"""The units allow 90 s for a start, which is too little for an emulated machine that is busy."""
+"""The units allow as little as 30 s for a start, which is too little for an emulated machine that is busy."""
 
 
 def run(*command: str, check: bool = True) -> str:
@@ -55,7 +56,7 @@ def install() -> None:
     for unit in sorted([*SHIPPED.glob("*.service"), *SHIPPED.glob("*.socket")]):
         text = unit.read_text().replace("/usr/bin/wesher", f"{BIN}/wesher")
         text = text.replace("/usr/lib/wesher/", "/run/")
-        text = text.replace("TimeoutStartSec=90\n", "")
+        text = re.sub(r"(?m)^TimeoutStartSec=.*\n", "", text)
         text = text.replace("[Service]\n", f"[Service]\nTimeoutStartSec={START_LIMIT_S:g}\n")
         (UNITS / unit.name).write_text(text)
     run("systemd-sysusers", str(SHIPPED / "sysusers.conf"))
