@@ -179,6 +179,14 @@ def test_drop_ins_never_remove_the_table_unnoticed(machine: Machine) -> None:
     assert not can_send(machine)
 
 
+@on_each_debian
+def test_a_unit_that_keeps_missing_its_deadline_does_not_keep_the_node_out(machine: Machine) -> None:
+    """systemd retries it for ever, and the agent is ordered after it."""
+    add_drop_in(machine, "wesher-egress.service", "ExecStartPre=sleep infinity\nTimeoutStartSec=3")
+    start_pair(machine)
+    assert expect_cause(Fault.EGRESS_UNIT_FAILED, unit="wesher-egress").is_in(check(machine))
+
+
 @pytest.mark.guards("F-184", "F-185")
 def test_an_agent_that_clings_to_its_helper_cannot_keep_new_settings_or_a_clean_agent_out(machine: Machine) -> None:
     machine.run_ok("sh", "-ec", APPEND_TO_AGENT, stdin=CLINGS)
