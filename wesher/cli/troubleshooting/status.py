@@ -266,7 +266,7 @@ def check_health(daemon: Daemon) -> HealthReport:
     """Return the findings of `status --check`. This tests the tunnels, which may take seconds."""
     from wesher.admin.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
     from wesher.admin.diagnosis.host.conntrack import find_full_table  # noqa: PLC0415
-    from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress  # noqa: PLC0415
+    from wesher.admin.diagnosis.host.ingress_rules import find_unforwarded_guests, read_configured_ingress  # noqa: PLC0415
     from wesher.admin.diagnosis.host.stale_mounts import find_stale_mounts, list_stale_containers  # noqa: PLC0415
     from wesher.admin.diagnosis.host.swarm import find_swarm_conflict, is_in_swarm  # noqa: PLC0415
     from wesher.common.access.ingress import Severity  # noqa: PLC0415
@@ -275,6 +275,7 @@ def check_health(daemon: Daemon) -> HealthReport:
     find_host_problems = delegate(_find_host_problems, daemon.interface)
     list_containers = delegate(list_stale_containers, daemon.interface)
     has_swarm = delegate(is_in_swarm)
+    find_unforwarded = delegate(find_unforwarded_guests, daemon.settings)
     read_ingress = delegate(read_configured_ingress, daemon.settings)
     answer = _complete_status(daemon.get(NodeStatus), daemon)
     examiner = TunnelExaminer(daemon, answer)
@@ -287,7 +288,7 @@ def check_health(daemon: Daemon) -> HealthReport:
     judged = [*ingress.judge(rules, has_owner=answer.node.approved is not None, is_gateway=bool(answer.routes))]
     dropped = [text for severity, text in judged if severity is Severity.PROBLEM]
     findings += dropped
-    warnings = [text for severity, text in judged if severity is Severity.WARNING]
+    warnings = [text for severity, text in judged if severity is Severity.WARNING] + find_unforwarded()
     if unreached := examiner.find_firewall_behind_nat():
         warnings.append(str(unreached))
     elif answer.node.hidden:

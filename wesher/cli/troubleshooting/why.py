@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import IPv4Address, ip_address
 
@@ -14,6 +15,7 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.admin.diagnosis.examiner import TunnelExaminer, find_hosts_name
 from wesher.admin.diagnosis.guests import examine_guest
+from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
 from wesher.admin.diagnosis.paths import describe_path
 from wesher.admin.diagnosis.proof import Proof, prove_tunnels
 from wesher.admin.diagnosis.steps import Step, StepState, find_cause, format_steps
@@ -21,9 +23,11 @@ from wesher.admin.diagnosis.targets import examine_pair, examine_target, split_p
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import render, show, show_text
 from wesher.cli.troubleshooting.status import list_served_guests
+from wesher.common.access.ingress import Ingress
 from wesher.common.config.guests import GuestAddress, parse_guests, select_guest_nets
 from wesher.common.dns.files import find_own_line
 from wesher.common.host.addresses import find_source_address
+from wesher.common.host.reader import delegate
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.output.screen import progress
 from wesher.common.wording.faults import Fault
@@ -43,11 +47,12 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
 
     Takes a few seconds, and needs root or the agent's group. The exit status is 4 if a step is broken.
     """
+    read_ingress = delegate(read_configured_ingress, daemon.settings)
     status = daemon.get(NodeStatus)
     if other and other.isdecimal() and Name(other) not in (status.node.name, *(one.name for one in status.peers)):
         node, other = f"[{node}]:{other}" if node.count(":") > 1 else f"{node}:{other}", None  # as for nc or telnet
     with progress("testing each step"):
-        near, far, steps = _examine(daemon, status, node, other)
+        near, far, steps = _examine(daemon, status, node, other, read_ingress)
     cause = find_cause(steps)
     remedy = None if cause is None else cause.remedy
     if as_json:
@@ -68,7 +73,9 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
         sys.exit(ProblemFound.exit_status)
 
 
-def _examine(daemon: Daemon, status: NodeStatus, node: str, other: str | None) -> tuple[Name, Name, dict[str, Step]]:
+def _examine(
+    daemon: Daemon, status: NodeStatus, node: str, other: str | None, read_ingress: Callable[[], Ingress]
+) -> tuple[Name, Name, dict[str, Step]]:
     """Return the two ends, and the steps between them."""
     served = _read_handshakes(status)
     guests = [*served, *parse_guests(daemon.settings.get_text("guests"))]
@@ -78,7 +85,8 @@ def _examine(daemon: Daemon, status: NodeStatus, node: str, other: str | None) -
                 raise CommandError(
                     f"{guest.name} is a guest; on the node that it should reach, run: sudo wesher why {guest.name}"
                 )
-            return Name(guest.name), status.node.name, examine_guest(daemon, status, guest, split_port(node)[1], served)
+            steps = examine_guest(daemon, status, guest, split_port(node)[1], served, read_ingress())
+            return Name(guest.name), status.node.name, steps
     if other is None:
         return status.node.name, *examine_target(daemon, try_direct_path(daemon, status, Name(node)), node)
     near, far = Name(node), Name(other)

@@ -7,6 +7,7 @@ healthy although no service can be reached.
     anything, if no access rule opens this host     intended
     every port but wesher's own                     a problem; on a gateway, which has other traffic, a warning
     a port that an access rule names                a warning
+    a port of the guests, but not for nodes         a warning
     most ports, if there are no access rules        worth a note when the node joins
 
 host/ingress_rules.py reads the rules. wesher-owner gets the result from a node and may show it before a question, so it
@@ -21,7 +22,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 from wesher.common.access.rules import ALL_PORTS, Ports, Rules, intersect_ports, is_wide_open, subtract_ports
 from wesher.common.config.options import NOBODY, join_ports, parse_interface
 from wesher.common.parsing.fields import Subnet, make_pattern_validator
-from wesher.common.wording.faults import Fault
+from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import abbreviate_list
 
 Manager = Literal["ufw", "ufw-prepend", "firewalld", "firewalld-source", "iptables", "nft"]
@@ -33,7 +34,7 @@ _DHCP_CLIENT_PORTS: Final = ((68, 68), (546, 546))  # which ufw always opens
 _UNSAVED: Final = "  # until a reload, unless you save your rules"
 _RELOAD: Final = " && sudo firewall-cmd --reload"
 _RICH_RULE: Final = (
-    "sudo firewall-cmd --permanent --zone={zone} --add-rich-rule='rule family=ipv{net.version} source address={net} "
+    "sudo firewall-cmd --permanent --zone={zone} --add-rich-rule='rule family=ipv{net.version} source address={source} "
     "destination address={net}"
 )
 _RICH_PORT_RULE: Final = _RICH_RULE + " port port={port} protocol=tcp accept'" + _RELOAD
@@ -54,8 +55,8 @@ _WORDINGS: Final = {
     # ufw skips a rule that it has further down, or with another action, and `from` makes this a different one.
     "ufw-prepend": _Wording(
         "ufw",
-        "sudo ufw prepend allow in on {interface} from {net}",
-        "sudo ufw prepend allow in on {interface} from {net} to any port {port} proto tcp",
+        "sudo ufw prepend allow in on {interface} from {source}",
+        "sudo ufw prepend allow in on {interface} from {source} to any port {port} proto tcp",
     ),
     "firewalld": _Wording(
         "firewalld",
@@ -88,6 +89,7 @@ class Firewall:
     zone: Word | None = None  # the one to which firewalld sends the tunnels' traffic
     tcp: Ports
     udp: Ports
+    source: Subnet | None = None  # a network of guests, if this isn't about the nodes
 
     @property
     def name(self) -> str:
@@ -113,6 +115,7 @@ class Ingress:
     net: Subnet
     own_ports: Ports
     firewalls: tuple[Firewall, ...] = ()
+    against_guests: tuple[Firewall, ...] = ()  # with only those TCP ports that they should reach, and that nodes can
     is_readable: bool = True
     drops_replies: bool = False  # whether an output chain keeps this host from answering at all
 
@@ -128,6 +131,7 @@ class Ingress:
             return
         if not self.is_readable:
             yield Severity.WARNING, str(Fault.INGRESS_UNKNOWN())
+        yield from ((Severity.WARNING, str(one)) for one in self.find_closed_to_guests(rules if is_in_force else ()))
         named = [ports for rule in own_rules for ports in rule.ports]
         for firewall in self.firewalls:
             values = {
@@ -146,6 +150,11 @@ class Ingress:
             elif _is_majority(firewall.tcp) and not (rules and all(one.ports for one in own_rules)):
                 ports = f"TCP {_describe(open_tcp)}" if open_tcp else "some UDP ports"
                 yield Severity.NOTE, str(Fault.INGRESS_LIMITED(ports=ports, **values))
+
+    def find_closed_to_guests(self, rules: Rules) -> Iterator[Diagnosis]:
+        for one in self.against_guests:
+            ports, fix = _describe(one.tcp), self.explain_opening(one, rules)
+            yield Fault.GUEST_INGRESS_CLOSED(firewall=one.name, ports=ports, address=one.source, open_ingress=fix)
 
     def find_closed_gossip(self, cluster_port: int) -> Iterator[str]:
         """Yield the warnings for a node behind NAT, whatever its access rules are."""
@@ -170,7 +179,8 @@ class Ingress:
 
     def _fill_in(self, fix: str, firewall: Firewall, port: int | None) -> str:
         place = {"family": firewall.family, "table": firewall.table, "chain": firewall.chain, "zone": firewall.zone}
-        return fix.format(interface=self.interface, net=self.net, port=port or "PORT", **place)
+        source = firewall.source or self.net
+        return fix.format(interface=self.interface, net=self.net, source=source, port=port or "PORT", **place)
 
 
 def _is_majority(ports: Ports) -> bool:

@@ -454,7 +454,7 @@ class Fault(Enum):
         "environment, add it there instead")
     GUEST_SILENT = ("{name} has had no recent handshake with this node",
         "turn on the tunnel in its WireGuard app; if it is on, check that the endpoint there leads to this host, and "
-        "that its UDP port is open")
+        "that its UDP port is open; `sudo wesher status --check` examines this host's own firewall")
     BRIDGE_NOT_TRUSTED = (
         "the access rules close this node's overlay address to the bridge {bridge}, whose name they do not recognize",
         "if its containers need that address, give the bridge a name that starts with `docker`, or each time it is "
@@ -466,6 +466,9 @@ class Fault(Enum):
     # another firewall, between the tunnels and this host's programs
     INGRESS_CLOSED = ("this host's firewall ({firewall}) drops all connections from other nodes to its services",
         "{unless}{open_ingress}")
+    GUEST_INGRESS_CLOSED = (
+        "this host's firewall ({firewall}) opens {ports} to other nodes, but not to the guests in {address}",
+        "{open_ingress}")
     ALLOWED_PORT_CLOSED = (
         "the access rules open {ports}, which this host's firewall ({firewall}) closes to other nodes",
         "{open_ingress}")
