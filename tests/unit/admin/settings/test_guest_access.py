@@ -9,6 +9,7 @@ import pytest
 from wesher.admin.settings import access
 from wesher.admin.settings.clients import Client
 from wesher.common.config.options import parse_access_rules
+from wesher.common.service.instance import Settings
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import NAMES_PORT
 
@@ -23,3 +24,9 @@ def test_only_connections_to_this_host_and_its_subnets_need_a_rule(monkeypatch: 
     clients = [Client(LAPTOP.address, *target) for target in targets]
     forbidden = access.describe_forbidden_guests(parse_access_rules("lap*:80,phone"), [LAPTOP], clients, OWN)
     assert [line.split()[-1] for line in forbidden] == ["22", "445"]
+
+
+def test_a_login_from_a_real_network_still_counts_if_the_guests_are_about_to_get_its_addresses() -> None:
+    new = Settings({"WESHER_GUESTS": "anna=172.31.87.2", "WESHER_ACCEPT_ROUTES": "172.31.87.0/24=hub1"})
+    leftover, login = (Client(LAPTOP.address, local, 22) for local in (OWN, NAS))
+    assert access.leave_out_former_guests([leftover, login], Settings({}), new, OWN) == [login]

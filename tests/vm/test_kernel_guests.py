@@ -1,0 +1,24 @@
+"""The mesh file's guests on the kernel's WireGuard, and their table on a kernel that is older than the host's."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.contract import test_access_guests
+from tests.contract.test_access_table import Bench, bench
+from tests.e2e import labs, test_admitted_guests
+
+__all__ = ["bench"]
+
+pytestmark = [pytest.mark.vm, pytest.mark.nightly]
+
+make_lab = labs.make_lab
+
+test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail = (
+    test_admitted_guests.test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail
+)
+
+
+@pytest.mark.parametrize("bench", ["10.9.0.0/24"], indirect=True)
+def test_the_largest_table_with_guests_replaces_another(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    test_access_guests.test_the_largest_table_with_guests_replaces_another(bench, monkeypatch)
