@@ -80,7 +80,7 @@ def examine_pair(examiner: TunnelExaminer, near: Name, far: Name) -> dict[str, S
 
 
 def split_port(target: str) -> tuple[str, int]:
-    """Split HOST[:PORT]. A missing port is 0."""
+    """Split HOST[:PORT]. A missing port is 0. Raises CommandError."""
     try:
         (contact,) = parse_join(target)
     except ValueError:

@@ -28,7 +28,7 @@ class Receiver:
         self.dialled: list[int] = []
         self.may_connect = asyncio.Event()
         peer_sync = SimpleNamespace(active_peers=parts.get("peers", {}), refused=parts.get("refused", ()))
-        session = SimpleNamespace(address=ip_address("10.0.0.1"), pinned=SimpleNamespace(allow=()))
+        session = SimpleNamespace(address=ip_address("10.0.0.1"), pinned=SimpleNamespace(allow=(), guests=()))
         local_node = SimpleNamespace(members_unable_to_read=parts.get("unable", ()), session=session)
         self.reporter = TunnelReporter(
             self.node,
