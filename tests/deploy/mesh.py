@@ -4,21 +4,35 @@ from __future__ import annotations
 
 import json
 import re
+from ipaddress import ip_address, ip_network
 from typing import Any
 
 from tests.deploy.machine import Machine
 from tests.lab import until
+from wesher.common.rpc.protocol import Guest, ServeGuests, encode
+from wesher.common.wording.text import Name
 
 HELPER, AGENT = "wesher-privhelper.service", "wesher.service"
 PAIR = (HELPER, AGENT)
 
-EVERY_FEATURE = """
+_PHONE = Guest(
+    name=Name("phone"),
+    reach=(ip_network("10.70.0.0/16"),),
+    address=ip_address("172.31.87.2"),
+    public_key=bytes(range(32)),
+    has_exit=True,
+)
+_REQUEST = ServeGuests(net=ip_network("172.31.87.0/24"), host="192.168.77.1", port=51821, guests=(_PHONE,))
+SERVE_PHONE = f"echo '{encode(_REQUEST).decode()}' | wesher rpc | grep ' Done '"
+"""Gives a node a guest with an exit, as wesher-owner would."""
+
+EVERY_FEATURE = f"""
 wesher set "owner=$0" 'allow=web*:5432' overlay-net=10.70.0.0/16 metrics=overlay:9586 \
   routes=192.168.77.0/24 accept-routes=192.168.9.0/24
 systemd-sysusers --inline 'u wesher-lab' 'u wesher-priv-lab'
 wesher set --unit wesher@lab cluster-port=7947 wireguard-port=51822 overlay-net=10.71.0.0/16 hosts-suffix=lab
 systemctl enable --now wesher wesher@lab wesher-443
-wesher guest add phone --exit --endpoint 192.168.77.1
+{SERVE_PHONE}
 """
 """A script that takes the owner's key as $0."""
 

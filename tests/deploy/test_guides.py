@@ -13,7 +13,7 @@ import pytest
 
 from tests.deploy.lan import Port
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.mesh import status
+from tests.deploy.mesh import SERVE_PHONE, status
 from tests.deploy.quick_start import SUDO, pings, run
 from tests.deploy.releases import LATER
 from tests.e2e.guests import connect, look_up
@@ -113,7 +113,7 @@ def test_access_rules_are_set_extended_and_removed(machines: dict[str, Machine])
         type_as_owner(approval)
     await_mesh(machines)
 
-    run(db1, pages.PHONES.find("sudo wesher guest add phone"))
+    db1.run_ok("sh", "-ec", SERVE_PHONE)
     first_rules = db1.run("sh", "-ec", pages.ACCESS_RULES.find("sudo wesher set allow='"))
     assert first_rules.status == 0, first_rules.err
     assert "no rule names the guest phone" in first_rules.err

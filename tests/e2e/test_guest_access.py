@@ -9,7 +9,7 @@ import pytest
 
 from tests.e2e.diagnosis import findings
 from tests.e2e.guests import connect, look_up
-from tests.e2e.mesh import await_mesh, start
+from tests.e2e.mesh import await_mesh, start, status
 from tests.e2e.owned_mesh import OWNED, approve, start_approved
 from tests.e2e.test_access_rules import needs_lasting_tables
 from tests.e2e.test_guests import overlay_address
@@ -36,15 +36,20 @@ def test_a_guest_reaches_only_the_ports_that_its_node_allows_to_its_name(make_la
     nas.inside.ip(f"address add {NAS}/24 dev lan")
     server.inside.ip("address add 192.168.7.1/24 dev lan", "link set dev lan up")
     server.run("sh", "-c", f"echo WESHER_ROUTES={OFFICE} >>/etc/default/wesher")
+    add = ("guest", "add", "--endpoint", server.address)
+    daemon = start(server)
+    until(lambda: status(server), 10, "the node is up, without an owner yet")
+    server.wesher(*add, "phone", "--reach", NAS)
+    added = server.wesher(*add, "laptop", "--names")
+    daemon.signal(signal.SIGTERM)
+    daemon.wait(20)
     daemon = start_approved(server, "--allow", "Lap*:22+8000-8099,phone:5432,nas")
     start(other, *OWNED, "--join", server.address)
     approve(server, other)
     await_mesh([server, other])
-    add = ("guest", "add", "--endpoint", server.address)
-    assert "allow+=tablet:" in server.wesher(*add, "tablet").stderr
-    assert "Other nodes" not in server.wesher(*add, "phone", "--reach", NAS).stderr
-    added = server.wesher(*add, "laptop", "--names")
-    assert ("lap*:22+8000-8099" in added.stderr, "--reach" in added.stderr) == (True, True)
+    refused = server.wesher(*add, "tablet", check=False)
+    assert (refused.returncode, f"wesher-owner guest add tablet --via {server.name}" in refused.stderr) == (1, True)
+    server.wesher("gateway")
     connect(laptop, added.stdout)
 
     until(lambda: laptop.ping(overlay_address(server)), 5, "the laptop reaches its node")
@@ -59,3 +64,16 @@ def test_a_guest_reaches_only_the_ports_that_its_node_allows_to_its_name(make_la
     server.start("gateway", "--watch")
     until(lambda: "access rules" not in str(findings(server)), 20, "the watcher has adopted the new rules")
     assert find_open_ports(laptop, server) == set()
+
+
+def test_an_ipv6_mesh_with_an_owner_takes_guests_by_hand_and_explains_their_rights(
+    make_lab: Callable[[int], Lab],
+) -> None:
+    (server,) = make_lab(1).nodes
+    start(server, *OWNED, "--overlay-net", "fd00::/8", "--allow", "Lap*:22+8000-8099")
+    until(lambda: status(server), 10, "the node is up")
+    add = ("guest", "add", "--endpoint", server.address)
+    assert "allow+=tablet:" in server.wesher(*add, "tablet").stderr
+    assert "Other nodes" not in server.wesher(*add, "phone", "--reach", "2001:db8::50").stderr
+    added = server.wesher(*add, "laptop")
+    assert ("lap*:22+8000-8099" in added.stderr, "--reach" in added.stderr) == (True, True)

@@ -33,8 +33,8 @@ def stream_datagrams(
     for this machine, which is only for tests in the VM."""
     tally, is_over = Tally(), threading.Event()
     with ExitStack() as stack:
-        sender = stack.enter_context(_open_socket(source_pid))
-        receivers = {port: stack.enter_context(_open_socket(target_pid)) for port in ports}
+        sender = stack.enter_context(open_socket(source_pid))
+        receivers = {port: stack.enter_context(open_socket(target_pid)) for port in ports}
         for port, receiver in receivers.items():
             receiver.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 8 << 20)
             receiver.bind(("", port))
@@ -65,8 +65,17 @@ def stream_datagrams(
     print(f"{tally.sent} datagrams to each of the ports {ports}; arrived: {dict(tally.arrived)}")
 
 
-def _open_socket(pid: int) -> socket.socket:
-    if pid == 0:
-        return socket.socket(type=socket.SOCK_DGRAM)
-    with open(f"/proc/{pid}/ns/net", "rb") as network, inside_network(network.fileno()):
-        return socket.socket(type=socket.SOCK_DGRAM)
+def open_socket(pid: int, posing_as: str = "", kind: int = socket.SOCK_DGRAM) -> socket.socket:
+    """Return a socket in the network namespace of a process. It can send from an address that the host doesn't have."""
+    with ExitStack() as stack:
+        if pid:
+            stack.enter_context(inside_network(stack.enter_context(open(f"/proc/{pid}/ns/net", "rb")).fileno()))
+        opened = socket.socket(type=kind)
+    if posing_as:
+        pose(opened, posing_as)
+    return opened
+
+
+def pose(sender: socket.socket, address: str) -> None:
+    sender.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+    sender.bind((address, 0))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e import labs, test_gateway, test_gateways, test_guest_exit, test_guests
+from tests.e2e import labs, test_gateway, test_gateways, test_guest_exit, test_guests, test_served_guests
 from tests.e2e.split import BOTH, HELPERS, PREPARE, Split, only, start_agent, start_helper, without
 from tests.lab import Lab, Node
 
@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
 make_lab, lab = labs.make_lab, labs.lab
 guests, scene = test_guests.guests, test_guest_exit.scene
+served = test_served_guests.served
 
 test_another_gateway_is_used_within_seconds_and_nothing_leaves_in_clear = (
     test_gateways.test_another_gateway_is_used_within_seconds_and_nothing_leaves_in_clear
@@ -21,6 +22,12 @@ test_a_laptop_reaches_members_and_networks_with_the_printed_text_alone = (
 )
 test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules = (
     test_guest_exit.test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules
+)
+test_a_guest_has_its_own_address_which_nobody_else_can_use_or_connect_to = (
+    test_served_guests.test_a_guest_has_its_own_address_which_nobody_else_can_use_or_connect_to
+)
+test_200_guests_come_and_go_without_costing_another_a_packet = (
+    test_served_guests.test_200_guests_come_and_go_without_costing_another_a_packet
 )
 
 
