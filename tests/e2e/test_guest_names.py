@@ -143,6 +143,7 @@ def test_only_guests_with_names_get_an_answer_from_a_server_without_privileges(n
         asker.write("/etc/resolv.conf", f"nameserver {SERVER}\n".encode(), 0o644)
         assert look_up(asker, WEBSITE) is None
         rules(asker, TO_REAL_PORT)
+        asker.run("sh", "-c", "echo 1 >/proc/sys/net/ipv4/tcp_syn_retries")  # the resolver has no limit of its own
         assert look_up(asker, WEBSITE) is look_up(asker, server.name, over_tcp=True) is None
         until(lambda: look_up(phone, WEBSITE), 5, "the phone has names")
         check_flood(server, asker, 653, phone)
