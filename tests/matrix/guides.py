@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from tests.e2e.guests import install_resolvconf
+from tests.e2e.guests import connect, install_resolvconf
 from tests.lab import pages
 from tests.matrix.computer import Computer
+from tests.matrix.logins import open_logins
 from tests.matrix.sites import Cafe, CloudRegion, CloudWithDns, DataCenter, Home, HomeWithServer, Office
+from tests.matrix.traffic import Flow
 from tests.matrix.world import Layout, World
 
 
@@ -70,6 +73,27 @@ def follow_phone_page(world: World) -> None:
     phone.run("sh", "-ec", "cd /tmp\n" + pages.PHONES.find("sudo wg-quick up").removeprefix("sudo "))
     world.expect_guest("phone", phone, server)
     world.expect_exit("phone", server)
+
+
+def follow_team_page(world: World) -> None:
+    """The owner works on hub1. The web server's port is one that answers probes, and the nodes may probe each other."""
+    hub = world.first
+    follow_owner_page(world)
+    open_logins(world, hub)
+    logins = "".join(f'\n[{name}]\nssh = "{name}"\n' for name in world.computers if name != hub.name)
+    rules = re.findall(r"(?s)```toml\n(.*?)```", pages.PHONES.read())[0].replace(":443", ":8042")
+    hub.run("cat >>~/local/mesh.toml", piped=logins + rules.replace('"anna:22"', '"hub1:7+22", "web1:7", "db1:7"'))
+    run_as_owner(hub, "wesher-owner trust")
+    apply, add_phone = pages.PHONES.find("wesher-owner apply").splitlines()
+    run_as_owner(hub, apply)
+    phone = run_as_owner(hub, f"{add_phone} --endpoint {world.get_contact(hub.name)}")
+    run_as_owner(hub, pages.PHONES.find("wesher-owner guest add bob-mac"))
+    for name, settings in (("bob-phone", phone), ("bob-mac", hub.run("cat ~/bob-mac.conf"))):
+        connect(device := world.add_device(), settings)
+        allowed = Flow(name, "web1", world.overlay_addresses["web1"], (hub.name,), 8042)
+        world.expect_limited_guest(device, re.findall(r"Address = ([\d.]+)", settings)[0], allowed)
+    world.traffic.forbidden.append(Flow(hub.name, "web1", world.overlay_addresses["web1"], port=8042))
+    world.expect_exit("bob-mac", hub)
 
 
 def follow_owner_page(world: World) -> None:
@@ -191,6 +215,7 @@ GUIDES: Final = {
             "apply-lockout": ["db1", "web1"],
         },
     ),
+    "team": Guide(follow_team_page, {("hub1", "db1"): CloudRegion, ("web1",): Office}),
     "phone": Guide(follow_phone_page, {("server",): CloudRegion, ("desktop",): Home}, {"late-opt": ["server"]}),
 }
 """The guides that take longest come first."""

@@ -35,16 +35,19 @@ _PACKET_INFO: Final = struct.Struct("I4s4s")  # the interface, the local address
 
 @dataclass(frozen=True)
 class Flow:
-    """Probes from `source` to `target`, which has `address`. If one end is not a node, they need a node of `via`."""
+    """Probes from `source` to `target`, which has `address`. If one end is not a node, they need a node of `via`.
+    `forged` is a source address that isn't the sender's."""
 
     source: str
     target: str
     address: str
     via: tuple[str, ...] = ()
     port: int = ECHO_PORTS[0]
+    forged: str = ""
 
     def __str__(self) -> str:
-        return f"{self.source}>{self.target}" + (f":{self.port}" if self.port != ECHO_PORTS[0] else "")
+        source = f"{self.source} as {self.forged}" if self.forged else self.source
+        return f"{source}>{self.target}" + (f":{self.port}" if self.port != ECHO_PORTS[0] else "")
 
 
 @dataclass
@@ -59,6 +62,12 @@ class _Station:
 def _open_socket(network: int) -> socket.socket:
     with inside_network(network):
         return socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+
+
+def _forge(flow: Flow) -> list[tuple[int, int, bytes]]:
+    if not flow.forged:
+        return []
+    return [(socket.IPPROTO_IP, _IP_PKTINFO, _PACKET_INFO.pack(0, socket.inet_aton(flow.forged), bytes(4)))]
 
 
 class Traffic:
@@ -166,13 +175,14 @@ class Traffic:
             if len(station.senders) > OUTAGE_ROUNDS:
                 self._close_socket(station.senders.popleft())
             sender = _open_socket(station.network)
+            sender.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)  # allows any source address
             station.senders.append(sender)
             self.watch(sender, partial(self._receive_answer, sender))
             forbidden = enumerate(self.forbidden, -len(self.forbidden))
             for index, flow in (*enumerate((*self.flows, *self.escapes)), *forbidden):
                 if flow.source == name and name != self._muted:
                     with suppress(OSError):  # no route, or a blocked address
-                        sender.sendto(_PROBE.pack(index, self._round), (flow.address, flow.port))
+                        sender.sendmsg([_PROBE.pack(index, self._round)], _forge(flow), 0, (flow.address, flow.port))
 
     def _echo(self, echo: socket.socket) -> None:
         """Answer a probe from the address that it was sent to, by whichever interface the routes choose."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from itertools import permutations
+from itertools import permutations, product
 from typing import Final, TypeVar
 
 from tests.deploy.machine import MachineFactory
@@ -156,6 +156,26 @@ class World:
         self.traffic.attach(name, device.inside.pid)
         for target, address in self.overlay_addresses.items():
             self.traffic.flows.append(Flow(name, target, address, (server.name,)))
+
+    def expect_limited_guest(self, device: Node, address: str, allowed: Flow) -> None:
+        """From now on, the guest at `address` must know all names, but have only this flow. Apart from the node that
+        serves it, no node or earlier guest may reach it or use its address."""
+        name, traffic = allowed.source, self.traffic
+        others = [*self.computers, *self.guests]
+        forgers = [one for one in others if one not in (*allowed.via, allowed.target)]
+        own = (
+            Flow(name, *target, allowed.via, port)
+            for target, port in product(self.overlay_addresses.items(), ECHO_PORTS)
+        )
+        self.guests[name] = device
+        traffic.attach(name, device.inside.pid)
+        traffic.flows.append(allowed)
+        traffic.forbidden += [
+            *(flow for flow in own if flow != allowed),
+            *(replace(allowed, source=one, forged=address) for one in forgers),
+            *(Flow(one, name, address) for one in others if one not in allowed.via),
+        ]
+        self.capture.protect(allowed.target, self.computers[allowed.target].port, address)
 
     def expect_exit(self, guest: str, server: Computer) -> None:
         """From now on, the guest must reach a website through `server`, and its probes for what lies behind the exit
