@@ -129,7 +129,13 @@ MakeSite = Callable[[Sequence[str], Sequence[str]], Site]
 
 @pytest.fixture
 def make_site(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[MakeSite]:
-    """Return a function that starts the laptop, some servers that have wesher, and some that don't."""
+    with open_sites(factory, releases, layers) as make:
+        yield make
+
+
+@contextmanager
+def open_sites(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[MakeSite]:
+    """Yield a function that starts the laptop, some servers that have wesher, and some that don't."""
     with Lab(1) as lan, ExitStack() as stack:
 
         def start(name: str, number: int, files: Layers) -> Machine:

@@ -72,10 +72,6 @@ def open_socket(pid: int, posing_as: str = "", kind: int = socket.SOCK_DGRAM) ->
             stack.enter_context(inside_network(stack.enter_context(open(f"/proc/{pid}/ns/net", "rb")).fileno()))
         opened = socket.socket(type=kind)
     if posing_as:
-        pose(opened, posing_as)
+        opened.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+        opened.bind((posing_as, 0))
     return opened
-
-
-def pose(sender: socket.socket, address: str) -> None:
-    sender.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
-    sender.bind((address, 0))
