@@ -10,7 +10,7 @@ import pytest
 from tests.unit.firewalls import make_ingress
 from tests.unit.owner.desk import Desk
 from wesher.common.rpc.protocol import Health
-from wesher.common.wording.faults import Fault
+from wesher.common.wording.text import Name
 
 
 @pytest.mark.parametrize(
@@ -78,8 +78,8 @@ def test_a_fix_does_not_rely_on_rules_that_are_only_planned(desk: Desk) -> None:
 def test_status_blames_the_node_whose_firewall_is_closed(desk: Desk) -> None:
     reports = (
         Health(problems=("closed",), is_firewalled=True),
-        Health(problems=("no answer from db1: it is silent; start it", str(Fault.NO_PUBLIC_MEMBER()))),
-        Health(problems=("db1 is silent", "db10 is silent; ask db1")),
+        Health(problems=("silent", "no public node"), subjects=((Name("db1"),), (Name("db1"), Name("web2")))),
+        Health(problems=("db1 is silent", "db10 is silent; ask db1"), subjects=((Name("db1"),), (Name("db10"),))),
     )
     for host, health in zip(desk.own("db1", "web1", "web2"), reports, strict=True):
         host.lie = lambda answer, health=health: health if isinstance(answer, Health) else answer

@@ -25,13 +25,7 @@ from wesher.common.parsing.fields import (
     Word,
 )
 from wesher.common.wording.faults import Diagnosis, Fault
-
-PathReason = Literal[
-    "over_tcp",  # for the tunnel itself, or the one to its relay
-    "reachable", "punched",  # for a direct path; the others are those of mesh/traversal/attempts.py
-    "blocked", "narrow", "idle", "trying", "failed", "lost", "disabled", "declined", "peer_over_tcp", "no_address",
-    "unanswered",
-]  # fmt: skip
+from wesher.common.wording.paths import PathReason
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

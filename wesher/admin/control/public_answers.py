@@ -3,8 +3,9 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from wesher.admin.control.answers import ListedRoute, ListedSubnet, MeshCounts, NamedMember, PathReason, RefusedMember
+from wesher.admin.control.answers import ListedRoute, ListedSubnet, MeshCounts, NamedMember, RefusedMember
 from wesher.common.parsing.fields import Address, MemberName, Port, Problem, Subnet, Version, Word
+from wesher.common.wording.paths import PathReason
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

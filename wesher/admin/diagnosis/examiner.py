@@ -28,6 +28,7 @@ from wesher.admin.diagnosis.health import (
     find_broken_tunnels,
     find_faults,
     list_expected_tunnels,
+    list_unreached,
 )
 from wesher.admin.diagnosis.host.firewall import explain_opening_ports, find_closed_firewall
 from wesher.admin.diagnosis.paths import describe_path
@@ -77,6 +78,8 @@ class TunnelExaminer:
         self._status = complete_remedies(status or daemon.get(NodeStatus), daemon)
         self._proofs: Mapping[Name, Proof] = {}  # from `explain_status`, so that no tunnel is tested twice
         self.own_name = self._status.node.name
+        self.subjects: dict[str, tuple[Name, ...]] = {}  # the peers that each line of `explain_status` is about
+        self.unreached: tuple[Name, ...] | None = None  # None until that has tested the tunnels
 
     def explain_status(self) -> list[str]:
         """Test the tunnels, and return the lines of `status --check`: one per fault in the status and per broken
@@ -92,6 +95,7 @@ class TunnelExaminer:
             if not all(proof.works for proof in proofs.values()):
                 self._refresh_status()  # a peer may have failed in the meantime
                 found += find_broken_tunnels(self._status, proofs, self._read_ports()[1], self._explain_opening_ports())
+            self.unreached = list_unreached(self._status, proofs)
         except CommandError as error:
             errors = [str(error)]
         faults = [*find_faults(self._status), *found]
@@ -101,13 +105,15 @@ class TunnelExaminer:
                 zip(names, pool.map(self._examine_tunnel_or_skip, names), strict=True)
             )
         explained = [(fault, steps.get(fault.examined, {})) for fault in faults]
-        lines = [
-            fault.explain(find_cause(chain))
+        self.subjects = {
+            fault.explain(find_cause(chain)): fault.peers
             for fault, chain in explained
             if not _is_superseded_by_tests(fault.fault.fault, chain, has_broken_tunnels=bool(found))
-        ]
+        }
         carried = [peer for peer in list_carried(self._status) if self._proofs.get(peer.name, Proof()).works]
-        return [*errors, *lines, *map(str, filter(None, [self._find_udp_fault(carried)]))]
+        if udp_fault := self._find_udp_fault(carried):
+            self.subjects[str(udp_fault)] = tuple(peer.name for peer in carried)
+        return [*errors, *self.subjects]
 
     def find_closed_ports(self) -> Diagnosis | None:
         """Return the fault if other nodes take this one for public, but its own firewall keeps them out."""

@@ -72,11 +72,17 @@ _REFUSALS: Final = (Fault.OTHER_KEY, Fault.NOT_ACCEPTED, Fault.ADDRESS_LOST)
 
 
 class StatusFault(NamedTuple):
-    """A line of `status --check`. `subject` is its prefix, and examining the node `examined` may reveal the cause."""
+    """A line of `status --check`. `subject` is its prefix, and examining the node `examined` may reveal the cause.
+    `about` are the peers that it concerns, where that isn't just the examined one."""
 
     fault: Diagnosis
     subject: str = ""
     examined: Name | None = None
+    about: Sequence[Name] | None = None
+
+    @property
+    def peers(self) -> tuple[Name, ...]:
+        return tuple(filter(None, [self.examined]) if self.about is None else self.about)
 
     def explain(self, cause: Diagnosis | None = None) -> str:
         """Return the line, with the `cause` that examining the tunnel has found, if any."""
@@ -105,15 +111,17 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
             continue  # the failure itself is listed below
         if _follows_from_loss(problem, lost):
             names, since = abbreviate_list(sorted(peer.name for peer in lost)), _format_since(lost[0])
-            yield StatusFault(Fault.PUBLIC_FAILED(names=names, since=since, cure="start it"), examined=lost[0].name)
+            fault = Fault.PUBLIC_FAILED(names=names, since=since, cure="start it")
+            yield StatusFault(fault, examined=lost[0].name, about=[peer.name for peer in lost])
             continue
         examined = alive if problem.fault in (Fault.NOT_REACHED, Fault.TUNNELS_SILENT) else None
         if problem.fault is Fault.NO_ANSWER and isinstance(contacts := problem.values["names"], NameList):
             examined = Name(contacts.names[0])
-        yield StatusFault(problem, examined=examined)
+        yield StatusFault(problem, examined=examined, about=_list_involved(problem, status))
     has_others = status.mesh.size > 1  # a lone node gets no answers, so its score never recovers
     if has_others and status.mesh.health_score >= MIN_DEGRADED_HEALTH_SCORE:
-        yield StatusFault(Fault.FEW_ANSWERS(number=status.mesh.health_score))
+        silent_names = [peer.name for peer in status.peers if peer.state in ("suspect", "failed")]
+        yield StatusFault(Fault.FEW_ANSWERS(number=status.mesh.health_score), about=silent_names)
     renamed: set[Name] = set()
     for sharing in _group_by_gossip_address(status):
         live = [member for member in sharing if isinstance(member, OwnNode) or member.state != "failed"]
@@ -121,7 +129,8 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
         if len(live) == 1 and len(former) == len(sharing) - 1:
             renamed |= {peer.name for peer in former}
             for peer in former:
-                yield StatusFault(Fault.RENAMED(name=peer.name, since=_format_since(peer), other=live[0].name))
+                fault = Fault.RENAMED(name=peer.name, since=_format_since(peer), other=live[0].name)
+                yield StatusFault(fault, about=[peer.name])
         elif live and len({member.name for member in sharing}) > 1:
             names = abbreviate_list([member.name for member in sharing])
             yield StatusFault(Fault.SHARED_ADDRESS(names=names, endpoint=sharing[0].gossip_addr))
@@ -137,15 +146,28 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
             names = abbreviate_list(sorted(peer.name for peer in group))
             kind = Fault.HIDDEN_FAILED_TOGETHER if all(peer.is_hidden for peer in group) else Fault.FAILED_TOGETHER
             fault = kind(names=names, since=since, cure="check the network between them and this host")
-        yield StatusFault(fault, examined=group[0].name)
+        yield StatusFault(fault, examined=group[0].name, about=[peer.name for peer in group])
     for peer in status.peers:
         if (silent := _find_gossip_fault(peer)) is not None:
             yield StatusFault(silent, examined=peer.name)
     for refusal in status.refused:
         if refusal.peer_reason:
-            yield StatusFault(refusal.peer_reason, f"no tunnel to {refusal.name}: ")
+            yield StatusFault(refusal.peer_reason, f"no tunnel to {refusal.name}: ", about=[refusal.name])
         else:
             yield StatusFault(refusal.hosts_reason, f"no hosts line for {refusal.name}: ")
+
+
+def _list_involved(problem: Diagnosis, status: NodeStatus) -> list[Name]:
+    """Return the peers that one of the agent's problems is about. It may know a contact only by its address."""
+    if problem.fault in (Fault.NO_PUBLIC_MEMBER, Fault.TUNNELS_SILENT):
+        return [peer.name for peer in status.peers if not peer.is_hidden]
+    values = (value for field, value in problem.values.items() if field in ("name", "names"))
+    words = {word for value in values for word in (value.names if isinstance(value, NameList) else [str(value)])}
+    return [
+        one.name
+        for one in status.peers
+        if str(one.name) in words or (one.gossip_addr and str(one.gossip_addr.ip) in words)
+    ]
 
 
 def _list_lost_public_nodes(status: NodeStatus) -> list[ListedPeer]:
@@ -184,7 +206,7 @@ def _without_former_name(status: NodeStatus) -> NodeStatus:
 def list_expected_tunnels(status: NodeStatus) -> dict[Name, ListedPeer]:
     """Return the peers whose tunnels should work. That includes suspected ones, because a broken tunnel causes repeated
     suspicion, and those behind NAT without an endpoint, since they must supply it themselves."""
-    unreached = _list_names_without_relay(status) | {one.name for one in status.refused if one.peer_reason}
+    unreached = _list_names_without_tunnel(status)
     return {
         peer.name: peer
         for peer in status.peers
@@ -218,7 +240,7 @@ def find_broken_tunnels(
     hidden_fault = Fault.HIDDEN_SOME_SILENT if is_port_open else Fault.HIDDEN_ALL_SILENT
     for name, proof in proofs.items():
         if name in tunnels and proof.refusal:
-            yield StatusFault(proof.refusal, f"{name} reports: no tunnel to {status.node.name}: ")
+            yield StatusFault(proof.refusal, f"{name} reports: no tunnel to {status.node.name}: ", about=[name])
         elif name in tunnels and not proof.works:
             if status.node.hidden:  # its network, the peer's port and a relay all look the same until they are examined
                 fault = Fault.RELAYED_SILENT if tunnels[name].is_hidden else Fault.TUNNEL_DOWN
@@ -228,7 +250,18 @@ def find_broken_tunnels(
                     name
                 )
     for fault, names in found.items():
-        yield StatusFault(fault(names=abbreviate_list(names), name=status.node.name, port=port, open_ports=open_ports))
+        shared = fault(names=abbreviate_list(names), name=status.node.name, port=port, open_ports=open_ports)
+        yield StatusFault(shared, about=names)
+
+
+def list_unreached(status: NodeStatus, proofs: Mapping[Name, Proof]) -> tuple[Name, ...]:
+    """Return the peers whose tunnels have failed their test, or can't work and so got none."""
+    names = {name for name, proof in proofs.items() if not proof.works} | _list_names_without_tunnel(status)
+    return tuple(sorted(names))
+
+
+def _list_names_without_tunnel(status: NodeStatus) -> set[Name]:
+    return _list_names_without_relay(status) | {one.name for one in status.refused if one.peer_reason}
 
 
 def classify_broken_tunnel(proof: Proof) -> Fault:

@@ -7,7 +7,7 @@ from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import Address, Network
-from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import ListedMember, MemberList, StatementSet
 from wesher.admin.control.daemon import Daemon
@@ -23,7 +23,7 @@ from wesher.common.config.options import parse_overlay_net, parse_owners
 from wesher.common.host.addresses import find_default_route_sources
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Applicant, Facts, GetFacts, Member, Running
+from wesher.common.rpc.protocol import Applicant, Facts, GetFacts, Member, Route, Running
 from wesher.common.service.instance import Instance, Settings
 from wesher.common.service.running_helper import find_helper
 from wesher.common.wording.text import Name
@@ -78,6 +78,7 @@ def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:
     owners = parse_owners(text) if (text := helper.get_text("owner")) else ()
     net = parse_overlay_net(helper.get_text("overlay-net"))
     members = daemon.get(MemberList).members if request.with_members else ()
+    peers = {one.name: one for one in status.peers}
     public_key, gossip_key = (helper.find(one) for one in ("public-key", "gossip-key"))
     waiting = (Applicant(name=one.name, public_key=one.public_key, gossip_key=one.gossip_key) for one in status.waiting)
     return Running(
@@ -91,13 +92,16 @@ def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:
         address=status.node.overlay_addr,
         is_hidden=status.node.hidden,
         is_approved=bool(status.node.approved),
-        members=tuple(_describe_member(one, owners, net) for one in members if one.name.raw != name),
+        members=tuple(
+            _describe_member(one, peers.get(one.name), owners, net) for one in members if one.name.raw != name
+        ),
+        routes=tuple(Route(subnet=one.subnet, is_healthy=one.failing_for_s is None) for one in status.routes),
         applicants=tuple(waiting),
         statements=daemon.get(StatementSet).statements if owners and request.with_statements else (),
     )
 
 
-def _describe_member(member: ListedMember, owners: tuple[bytes, ...], net: Network) -> Member:
+def _describe_member(member: ListedMember, peer: ListedPeer | None, owners: tuple[bytes, ...], net: Network) -> Member:
     return Member(
         name=member.name,
         state=member.state,
@@ -108,6 +112,10 @@ def _describe_member(member: ListedMember, owners: tuple[bytes, ...], net: Netwo
         token_key=read_token_key(member) or None,
         signer=next((owner for owner in owners if is_signed_by(owner, net, member)), None),
         subnets=member.subnets,
+        is_hidden=member.is_hidden,
+        path=peer.path if peer else None,
+        path_reason=peer.path_reason if peer else None,
+        relay=peer.relay if peer else None,
     )
 
 

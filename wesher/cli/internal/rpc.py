@@ -69,8 +69,14 @@ def rpc(unit: str) -> None:
 
 
 def _check_health(unit: str, _request: GetHealth) -> Health:
-    problems, warnings, is_firewalled = check_health(get_daemon(read_own_settings(unit)))
-    return Health(problems=tuple(problems), warnings=tuple(warnings), is_firewalled=is_firewalled)
+    problems, warnings, is_firewalled, subjects, broken = check_health(get_daemon(read_own_settings(unit)))
+    return Health(
+        problems=tuple(problems),
+        warnings=tuple(warnings),
+        is_firewalled=is_firewalled,
+        subjects=subjects,
+        broken=broken,
+    )
 
 
 def _ask_members(unit: str, request: protocol.AskMembers) -> RulesReports:

@@ -255,11 +255,13 @@ def _find_host_problems(interface: str) -> list[str]:
 
 
 class HealthReport(NamedTuple):
-    """`is_firewalled` means that this host's own firewall keeps other nodes out."""
+    """The fields of `Health` in common/rpc/protocol.py, which is too slow to import for every status."""
 
     problems: list[str]
     warnings: list[str]
     is_firewalled: bool
+    subjects: tuple[tuple[Name, ...], ...]
+    broken: tuple[Name, ...] | None
 
 
 def check_health(daemon: Daemon) -> HealthReport:
@@ -303,11 +305,12 @@ def check_health(daemon: Daemon) -> HealthReport:
     if has_swarm():
         findings += map(str, find_swarm_conflict(answer.node.gossip_addr.port))
     findings += map(str, find_stale_mounts(answer, list_containers()))
-    return HealthReport(findings, warnings, is_firewalled=bool(closed or dropped or unreached))
+    subjects = tuple(examiner.subjects.get(line, ()) for line in findings)
+    return HealthReport(findings, warnings, bool(closed or dropped or unreached), subjects, examiner.unreached)
 
 
 def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
-    findings, warnings, _ = check_health(daemon)
+    findings, warnings, *_ = check_health(daemon)
     if as_json:
         click.echo(json.dumps({"degraded": findings, "warnings": warnings}))
     else:

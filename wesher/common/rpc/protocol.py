@@ -12,7 +12,7 @@ import json
 import re
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 from privhelper.addressing import Network
 from wesher.common.access.ingress import Ingress
@@ -31,6 +31,7 @@ from wesher.common.parsing.fields import (
     read_base64,
 )
 from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wording.paths import PATH_REASONS, PathReason
 from wesher.common.wording.text import replace_unprintable
 
 MAX_BYTES: Final = 1 << 23
@@ -55,6 +56,7 @@ def _check_guests(text: str) -> str:
 GuestsText = Annotated[str, _check_guests]
 Key = Annotated[bytes, parse_public_key]
 Text = Annotated[str, replace_unprintable]
+KnownReason = Annotated[PathReason | None, {one: one for one in PATH_REASONS}.get]  # a later version may have more
 RulesText = Annotated[str, _check_rules]
 Variable = Annotated[str, make_pattern_validator("WESHER_[A-Z_]{1,32}")]
 Values = tuple[tuple[Variable, Text], ...]
@@ -97,6 +99,10 @@ class Member:
     token_key: Key | None = None
     signer: Key | None = None
     subnets: tuple[Subnet, ...] = ()
+    is_hidden: bool = False
+    path: Literal["direct", "relayed"] | None = None  # where the tunnel points; only `Health` says whether it works
+    path_reason: KnownReason | None = None
+    relay: MemberName | None = None
 
     @property
     def is_go(self) -> bool:
@@ -158,6 +164,14 @@ _NONE_RETIRED: Final = Retired()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Route:
+    """A subnet that the node advertises."""
+
+    subnet: Subnet
+    is_healthy: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Running:
     """A running node. The fields up to `gossip_key` come from its helper, and the others from its agent."""
 
@@ -172,6 +186,7 @@ class Running:
     is_hidden: bool
     is_approved: bool
     members: tuple[Member, ...]
+    routes: tuple[Route, ...] = ()
     applicants: tuple[Applicant, ...] = ()
     statements: tuple[Statement, ...] = ()
 
@@ -208,6 +223,8 @@ class Health:
     problems: tuple[Text, ...]
     warnings: tuple[Text, ...] = ()
     is_firewalled: bool = False
+    subjects: tuple[tuple[MemberName, ...], ...] = ()  # for each problem, the other nodes that it is about
+    broken: tuple[MemberName, ...] | None = None  # the live peers without a working tunnel; None if none was tested
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

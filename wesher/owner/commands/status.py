@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
@@ -15,8 +14,7 @@ from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import ProblemFound
 from wesher.common.rpc.protocol import Facts, GetHealth, Health, Member, Running
-from wesher.common.wording.faults import Fault
-from wesher.common.wording.text import SHOWN_NAME, Colour, Span, abbreviate_list
+from wesher.common.wording.text import Colour, Span, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
 from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
@@ -57,13 +55,42 @@ class NodeReport:
         return self.name, state, self.address or "", self.version or "", peers, rules, file
 
 
-def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_json: bool) -> None:
-    """Show the state of each node. Raises ProblemFound if one is unhealthy or differs from the file."""
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """What the nodes have said. `reports` are about those with a login, and `others` about the `members` without."""
+
+    file: MeshFile
+    facts: Mapping[str, Facts]
+    health: Mapping[str, Health]
+    members: MemberCheck
+    reports: Sequence[NodeReport]
+    others: Sequence[NodeReport]
+
+    def find_down(self) -> set[str]:
+        """Return the nodes that have stopped, and those that we couldn't ask and that the others have lost."""
+        nodes = census.list_running(self.facts)
+        lost = {one.name.raw for one in census.list_others(nodes.values(), self.facts) if one.state != "alive"}
+        return lost | (self.facts.keys() - nodes.keys())
+
+    def find_subjects(self, name: str) -> dict[str, set[str]]:
+        """Return the other nodes that each of a node's problems is about. An older node doesn't say."""
+        health = self.health.get(name, Health(problems=()))
+        pairs = zip(health.problems[: terminal.MAX_REMARKS], health.subjects, strict=False)
+        return {text: {one.raw for one in names} for text, names in pairs if names}
+
+
+def take_survey(
+    project: Project,
+    words: Sequence[str] = (),
+    waived: Sequence[str] = (),
+    restrict: Callable[[Inventory, dict[str, Facts]], dict[str, Facts]] = lambda _, facts: facts,
+) -> Survey:
+    """Log in to the nodes, and have them test their tunnels. `restrict` may drop facts before anything acts on them."""
     file = project.read_trusted()
     selection, inventory = Selection.parse(file.inventory, words, waived), file.inventory
     with project.open_session() as session:
         session.log_in(selection.logins)
-        facts = session.survey(with_statements=True)
+        facts = restrict(inventory, session.survey(with_statements=True))
         nodes = census.list_running(facts)
         members = check_members(session, file, nodes, selection)
         health = session.each(
@@ -82,11 +109,18 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
             for name in selection.chosen
         ]
         session.require(selection.logins, "the status is incomplete")  # those that were only needed to ask a member
-    firewalled = {name for name, one in health.items() if one.is_firewalled}
-    public = {name for name, node in nodes.items() if not node.is_hidden}
-    reports = [_attribute_to_firewalls(one, firewalled, public) for one in reports]
     unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
     others = [_report_member(one, is_unlisted=one.member.name in unlisted) for one in members.findings]
+    return Survey(file, facts, health, members, reports, others)
+
+
+def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_json: bool) -> None:
+    """Show the state of each node. Raises ProblemFound if one is unhealthy or differs from the file."""
+    survey = take_survey(project, words, waived)
+    inventory, facts, members, others = survey.file.inventory, survey.facts, survey.members, survey.others
+    nodes, down = census.list_running(facts), survey.find_down()
+    firewalled = {name for name, one in survey.health.items() if one.is_firewalled}
+    reports = [_attribute(one, survey.find_subjects(one.name), firewalled, down) for one in survey.reports]
     waiting = sorted({str(one.name) for node in nodes.values() for one in node.applicants})
     guests = overview.list_guest_reports(file, facts, selection.patterns)
     if as_json:
@@ -104,13 +138,22 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
         terminal.show(terminal.Table(headings, [one.row for one in reports]), *_describe_members(members))
         terminal.show(*[""] * bool(guests), terminal.Table(overview.HEADINGS, [one.row for one in guests]))
         terminal.show(*_describe_waiting(waiting))
-        for report in sorted((*reports, *others), key=lambda one: one.name not in firewalled):
-            terminal.quote(report.name, (*report.problems, *(f"warning: {text}" for text in report.warnings)))
+        _quote_problems(survey, sorted((*reports, *others), key=lambda one: one.name not in firewalled), down)
         for text in (one for name, node in nodes.items() for one in find_deviations(inventory, name, node).values()):
             terminal.warn(text)
     has_drift = any(one.drift for one in reports) or any(one.is_failure for one in members.findings)
     if has_drift or any(one.problems for one in (*reports, *others)):
         raise ProblemFound
+
+
+def _quote_problems(survey: Survey, reports: Sequence[NodeReport], down: Set[str]) -> None:
+    """Every node complains about one that is down, each in slightly different words, so only the first is quoted."""
+    told: set[str] = set()
+    for report in reports:
+        subjects = survey.find_subjects(report.name)
+        news = [text for text in report.problems if not (text in subjects and subjects[text] <= told)]
+        terminal.quote(report.name, (*news, *(f"warning: {text}" for text in report.warnings)))
+        told.update(name for text in news for name in down & subjects.get(text, set()))
 
 
 def _describe_members(members: MemberCheck) -> list[terminal.Shown]:
@@ -175,17 +218,16 @@ def _report_node(file: MeshFile, facts: Facts, owners: Collection[bytes], health
     )
 
 
-def _attribute_to_firewalls(report: NodeReport, firewalled: Set[str], public: Set[str]) -> NodeReport:
-    """A node whose firewall has closed still reaches the others, so it is they who see the symptoms. If that is all
-    that this one reports, point to the cause instead."""
-
-    def find_involved(problem: str) -> Set[str]:
-        if problem.startswith((Fault.NO_PUBLIC_MEMBER.cause, Fault.TUNNELS_SILENT.cause)):
-            return public
-        return {*re.findall(SHOWN_NAME, problem.partition(";")[0].replace(": ", " "))}
-
-    named = [firewalled & find_involved(one) for one in report.problems]
-    if report.state != "problem" or report.name in firewalled or not all(named):
+def _attribute(
+    report: NodeReport, subjects: Mapping[str, Set[str]], firewalled: Set[str], down: Set[str]
+) -> NodeReport:
+    """A node whose firewall has closed still reaches the others, so it is they who see the symptoms, as they do when it
+    is down. If that is all that this one reports, point to the cause instead."""
+    if report.state != "problem" or report.name in firewalled or not subjects.keys() >= {*report.problems}:
+        return report
+    if all(names <= down for names in subjects.values()):
+        return replace(report, state="affected")
+    if not all(named := [firewalled & names for names in subjects.values()]):
         return report
     culprits = abbreviate_list(sorted({name for names in named for name in names}))
     return replace(

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from wesher.admin.control.answers import PathReason
 from wesher.agent.mesh.traversal.attempts import (
     DRAIN_S,
     HEAD_START_S,
@@ -25,6 +24,7 @@ from wesher.agent.mesh.traversal.attempts import (
     Schedule,
 )
 from wesher.agent.mesh.traversal.datagrams import Offer
+from wesher.common.wording.paths import PathReason
 
 LOWER = Offer(ipv4=(ip_address("44.0.1.1"), 51820))
 HIGHER = Offer(ipv4=(ip_address("44.0.2.1"), 40000))
