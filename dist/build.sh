@@ -187,7 +187,7 @@ add_runtime() {
   done
   for file in "$inputs/$1"/*.whl; do /usr/bin/python3 -I -m zipfile --extract "$file" "$tree/lib/packages"; done
   cp -r "$debian"/usr/lib/python3/dist-packages/*prctl* "$tree/lib/packages"
-  (cd "$checkout" && find wesher privhelper -name '*.py' -exec cp --parents -t "$tree/lib/packages" {} +)
+  (cd "$checkout" && find wesher privhelper -regex '.*\.\(py\|html\|css\)' -exec cp --parents -t "$tree/lib/packages" {} +)
   sed -i "s/^VERSION = .*/VERSION = \"$release\"/" "$tree/lib/packages/wesher/version.py"
   printf '%s\n' "../lib/$python" "../lib/$python/lib-dynload" ../lib/packages >"$tree/bin/python._pth" # all of sys.path
 }

@@ -20,6 +20,7 @@ from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 HERE: Final = Path(__file__).resolve().parent
 ROOT: Final = HERE.parents[1]
 PROJECT: Final = tomllib.loads((HERE / "pyproject.toml").read_text())["project"]
+TEMPLATES: Final = (ROOT / "wesher/owner/report/page.html", ROOT / "wesher/owner/report/page.css")
 
 
 def list_files() -> set[Path]:
@@ -63,7 +64,7 @@ def build_wheel(wheel_directory: str, config_settings: object = None, metadata_d
     """Return the name of the file. The same sources give the same bytes."""
     (version,) = re.findall(r'(?m)^VERSION = "(.*)"', (ROOT / "wesher/version.py").read_text())
     stem = f"wesher_owner-{version}"
-    files = {path.relative_to(ROOT).as_posix(): path.read_bytes() for path in sorted(list_files())}
+    files = {path.relative_to(ROOT).as_posix(): path.read_bytes() for path in sorted({*list_files(), *TEMPLATES})}
     files |= {f"{stem}.dist-info/{name}": text.encode() for name, text in _describe(version).items()}
     record = [f"{name},sha256={_hash(content)},{len(content)}\n" for name, content in files.items()]
     files[f"{stem}.dist-info/RECORD"] = "".join([*record, f"{stem}.dist-info/RECORD,,\n"]).encode()

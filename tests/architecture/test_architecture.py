@@ -47,6 +47,7 @@ HOMES = {  # a library, and the only modules that may import it
     "asyncio": {"wesher.agent"},
     "segno": {"wesher.common.output.guest_app"},
     "pwd": {"wesher.common.host.users"},
+    "jinja2": {"wesher.owner.report.page"},
     "rich": {"wesher.owner.terminal"},
     "tomlkit": {"wesher.owner.local.editor"},
     "subprocess": {"wesher.common.host.programs", "wesher.owner.process"},
@@ -307,6 +308,7 @@ def test_each_imported_library_is_a_declared_dependency() -> None:
     """Otherwise it would be there only because another package needs it."""
     declared = {
         *"click cryptography dns h11 jeepney landlockpy msgpack nacl prctl pyroute2 pyseccomp".split(),
+        "jinja2",
         "rich",
         "segno",
         "tomlkit",

@@ -87,6 +87,7 @@ def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noq
     assert re.search(r"5432 +web\* +web1\n", site.follow(pages.MANAGE.find("wesher-owner access")).screen)
     assert site.follow(pages.MANAGE.find("wesher-owner status")).screen.count(" matches\n") == 2
     site.follow(pages.MANAGE.find("wesher-owner run"))
+    site.follow(pages.MANAGE.find("wesher-owner report") + "grep -q 5432 mesh.html")
 
     with never_answering(web1, status(db1)["node"]["overlay_addr"]):
         site.follow("cp mesh.toml good.toml; sed -i '/^allow/d; /^must-allow/d' mesh.toml")

@@ -6,6 +6,7 @@ It runs as an ordinary user, on their own computer, and no other program imports
     guests/        what the file and the nodes say about guests, and how the two differ
     local/         this computer: the owner's key, the mesh file, and what the user has reviewed of it
     remote/        the hosts: logging in, becoming root, and asking many at once (common/rpc has the messages)
+    report/        the HTML page about the mesh
     signing/       what an owner may sign, and the record of it
     terminal.py    everything that the user sees or types
 

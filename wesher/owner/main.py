@@ -29,11 +29,12 @@ from wesher.owner.commands.releases import is_release_file
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.project import Project
 from wesher.owner.remote.session import STOP_SIGNALS
+from wesher.owner.report import page
 from wesher.owner.signing.record import OWNER_KEY_IN_HOME
 from wesher.version import VERSION
 
 _HEADINGS: Final = {
-    "Look at the mesh": ("status", "plan", "access"),
+    "Look at the mesh": ("status", "plan", "access", "report"),
     "Change it": ("apply", "rename", "address", "upgrade", "run"),
     "Add and remove devices": ("init", "add", "guest", "approve", "invite", "remove", "revoke"),
     "Work as a team": ("trust", "owners"),
@@ -242,6 +243,17 @@ def access(project: Project, nodes: Sequence[str], source: str, as_json: bool) -
     To ask about one port, write NODE:PORT, as in db1:5432.
     """
     auditing.access(project, nodes, source, as_json=as_json)
+
+
+@cli.command()
+@click.pass_obj
+def report(project: Project) -> None:
+    """Print an HTML page with problems, paths and who can reach what.
+
+    Save it, as in `wesher-owner report >~/mesh.html`, and open it in a browser. The page needs no network and has no
+    script, but it would guide an attacker, so don't publish it. Exits with status 0 even if it shows problems.
+    """
+    page.report(project)
 
 
 @cli.command()

@@ -1,0 +1,129 @@
+"""An invented company's mesh. To look at its report: python -m tests.unit.owner.report.company NODES >mesh.html"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from ipaddress import ip_network
+from itertools import cycle
+from typing import Final
+
+from wesher.common.admission.encoding import encode_key
+from wesher.common.mesh_file.inventory import OwnerEntry
+from wesher.common.mesh_file.parser import ALLOW, GUESTS, MeshFile, list_subnets, parse_mesh_file
+from wesher.common.rpc.protocol import Facts, Guest, Health, Member, Route, Running
+from wesher.common.wording.text import Name
+from wesher.owner.commands.members import Finding, MemberCheck, Verdict
+from wesher.owner.commands.status import NodeReport, Survey
+from wesher.owner.report.page import render
+
+NET: Final = ip_network("10.70.0.0/16")
+OFFICE: Final = ip_network("192.168.7.0/24")
+OWNER: Final = OwnerEntry(bytes(32))
+
+_FIRST: Final = "hub1 db1 web1 office1 anna hub2 db2 web2 web3 git1 mon1 office2 backup1".split()
+_STEMS: Final = "web worker- laptop- worker- web ci worker- laptop- db".split()
+_HIDDEN: Final = ("office", "anna", "backup", "ci", "laptop")
+_FILE: Final = f"""
+overlay-net = "{NET}"
+owners = ["{OWNER.line}"]
+"@admins".members = ["anna*"]
+"@staff".members = ["laptop-*", "phone-*"]
+"*".allow = ["@admins:22", "mon1:9100"]
+"db*".allow = ["web*+worker-*:5432", "backup1:873"]
+"web*".allow = ["@staff+@admins+hub*:443", "ci*:22"]
+"git*".allow = ["*:22+443"]
+"office*".allow = ["@staff:192.168.7.20:445+631"]
+"office*".routes = ["{OFFICE}"]
+hub1.guest-net = "172.27.80.0/22"
+hub1.guest-endpoint = "vpn.example.com"
+"""
+
+
+def list_names(size: int) -> list[str]:
+    return [*_FIRST[:size], *(f"{stem}{n}" for n, stem in zip(range(len(_FIRST), size), cycle(_STEMS), strict=False))]
+
+
+def write_file(names: list[str], without_login: tuple[str, ...] = ()) -> str:
+    lines = [f'{name}.ssh = "{name}"' for name in names if not name.startswith(without_login)]
+    for n, name in enumerate(("anna-mac", *(f"phone-{n + 1}" for n in range(len(names) // 5))), start=2):
+        key = encode_key(bytes([n] * 32))
+        lines.append(f'{name} = {{guest-of = "hub1", public-key = "{key}", address = "172.27.80.{n}"}}')
+    return _FILE + "\n".join(lines)
+
+
+def describe_node(file: MeshFile, name: str, names: list[str]) -> Facts:
+    """Return the facts of a node on which the file is in force."""
+    settings = file.select(name)
+    running = Running(
+        net=NET,
+        owners=(OWNER.key,),
+        unsigned="",
+        allow=settings[ALLOW],
+        guests=settings.get(GUESTS, ""),
+        public_key=OWNER.key,
+        gossip_key=OWNER.key,
+        address=NET[names.index(name) + 1],
+        is_hidden=name.startswith(_HIDDEN),
+        is_approved=True,
+        members=tuple(_describe_member(name, one, n) for n, one in enumerate(names, start=1) if one != name),
+        routes=tuple(
+            Route(subnet=one, is_healthy=name != "office2") for one in list_subnets(settings.get("WESHER_ROUTES", ""))
+        ),
+    )
+    guests = tuple(
+        Guest(
+            name=Name(own),
+            reach=(NET, OFFICE),
+            address=one.address,
+            public_key=one.public_key,
+            is_from_file=True,
+            last_handshake_s=n % 2 * 9000,
+        )
+        for n, (own, one) in enumerate(file.inventory.list_guests_of(name).items())
+    )
+    return Facts(
+        version="1.0.0-1",
+        name=Name(name),
+        is_member=True,
+        settings=(*settings.items(),),
+        guests=guests,
+        running=running,
+    )
+
+
+def _describe_member(viewer: str, name: str, number: int) -> Member:
+    is_relayed = viewer.startswith(_HIDDEN) and name.startswith(_HIDDEN)
+    return Member(
+        name=Name(name),
+        state="failed" if name == "web3" else "alive",
+        address=NET[number],
+        version="1.0.0-1",
+        signer=OWNER.key,
+        is_hidden=name.startswith(_HIDDEN),
+        path="relayed" if is_relayed else "direct",
+        path_reason="failed" if {viewer, name} == {"anna", "office1"} else "idle" if is_relayed else "reachable",
+        relay=Name("hub1") if is_relayed else None,
+    )
+
+
+def make_survey(size: int) -> Survey:
+    """From 13 nodes on, one is down, and a tunnel and a subnet are broken."""
+    names = list_names(size)
+    file = parse_mesh_file(write_file(names, ("worker-",)).encode())
+    facts = {name: describe_node(file, name, names) for name in file.inventory.nodes if name != "web3"}
+    health = dict.fromkeys(facts, Health(problems=(), broken=()))
+    if "backup1" in facts:
+        other = (Name("backup1"),)
+        health["db2"] = Health(problems=("no response through the tunnel",), subjects=(other,), broken=other)
+        health["office2"] = replace(health["office2"], problems=(f"{OFFICE}: no response from {OFFICE[1]}",))
+    reports = [
+        NodeReport(one, "", problems=health[one].problems if one in health else ()) for one in file.inventory.nodes
+    ]
+    checks = [Finding(Member(name=Name(one), state="alive"), Verdict.MATCHING) for one in names if "worker" in one]
+    others = [NodeReport(one.label, "alive") for one in checks]
+    return Survey(file, facts, health, MemberCheck(file, checks), reports, others)
+
+
+if __name__ == "__main__":
+    sys.stdout.writelines(render(make_survey(int(sys.argv[1]))))

@@ -1,0 +1,116 @@
+"""What needs attention. Each cause is one finding, however many nodes complain about it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from wesher.common.wording.text import abbreviate_list, replace_unprintable, shorten
+from wesher.owner import terminal
+from wesher.owner.commands.effects import WIDE_OPEN
+from wesher.owner.commands.members import Silence
+from wesher.owner.commands.status import NodeReport, find_deviations
+from wesher.owner.report.devices import Device, Level, Mesh, PathKind, group_by, show_name
+
+_MAX_NOTE_CHARS: Final = 1000
+_MAX_QUOTES: Final = 2  # of one node among the findings; its details have the others
+
+
+class Finding(NamedTuple):
+    """If it `is_quoted`, the text is the choice of these nodes."""
+
+    level: Level
+    text: str
+    nodes: Sequence[Device]
+    is_quoted: bool = False
+
+
+def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
+    """Return the findings, with the worst first, and give each node its level and notes."""
+    survey = mesh.survey
+    found = [*_find_broken_tunnels(mesh)]
+    down = {one.name for one in mesh.nodes.values() if one.is_down}
+    for report in survey.reports:
+        found += _judge_login(mesh, report, down)
+    for check, report in zip(survey.members.findings, survey.others, strict=True):
+        node = mesh.nodes[check.member.name.raw]
+        if node.is_down and check.member.is_expected:
+            found.append(Finding(Level.DOWN, _LOST, [node]))
+        elif check.silence is Silence.NO_ANSWER:
+            found.append(Finding(Level.WARNING, "online, but does not say which rules it has", [node]))
+        found += [Finding(Level.WARNING, text, [node]) for text in report.problems if not node.is_down]
+        found += _judge_settings(node, report)
+    text = "lists more members, guests or subnets than this page takes from one node; see: wesher-owner status"
+    found += [Finding(Level.WARNING, text, [mesh.nodes[name]]) for name in sorted(cut_short)]
+    for finding in reversed(found):
+        _mark(finding)
+    if waiting := sorted({show_name(one.name.raw) for node in mesh.running.values() for one in node.applicants}):
+        found.append(Finding(Level.NOTE, f"waiting for approval: {abbreviate_list(waiting)}", []))
+    groups = group_by(found, lambda one: one._replace(nodes=()))
+    merged = (key._replace(nodes=[node for one in own for node in one.nodes]) for key, own in groups.items())
+    return sorted(merged, key=lambda one: -one.level)
+
+
+_LOST: Final = "down: no other node sees it alive"
+
+
+def _mark(finding: Finding) -> None:
+    for node in finding.nodes:
+        if not finding.is_quoted:
+            node.notes.insert(0, finding.text)
+        if finding.level > max(node.level, Level.NOTE):
+            node.level, node.state = finding.level, "down" if finding.level is Level.DOWN else "needs attention"
+
+
+def _list_broken(node: Device) -> list[Device]:
+    return [other for other, path in node.paths.items() if path.kind is PathKind.BROKEN]
+
+
+def _find_broken_tunnels(mesh: Mesh) -> Iterator[Finding]:
+    """The node with the most broken tunnels is their likeliest cause, unless the mesh has lost its public nodes."""
+    if all(one.is_hidden for one in mesh.up) and any(one.is_hidden is False for one in mesh.nodes.values()):
+        return
+    told: set[Device] = set()
+    for node in sorted(mesh.up, key=lambda one: -len(_list_broken(one))):
+        match [one for one in _list_broken(node) if one not in told]:
+            case [other]:
+                yield Finding(Level.WARNING, f"the tunnel between {node} and {other} is broken", [node, other])
+            case [_, *_] as others:
+                yield Finding(Level.WARNING, f"broken tunnels to {abbreviate_list(others)}", [node])
+        told.add(node)
+
+
+def _judge_login(mesh: Mesh, report: NodeReport, down: set[str]) -> Iterator[Finding]:
+    node, subjects = mesh.nodes[report.name], mesh.survey.find_subjects(report.name)
+    if node.name not in mesh.survey.health:
+        if node.is_down and node.name in mesh.survey.facts:
+            yield Finding(Level.DOWN, "down: wesher is not running", [node])
+            return
+        node.notes += [f"The login said: {_clean(text)}" for text in report.problems[: terminal.MAX_REMARKS]]
+        silent = Finding(Level.WARNING, "no answer over ssh, so its health is unknown", [node])
+        yield Finding(Level.DOWN, _LOST, [node]) if node.is_down else silent
+        return
+    explained, quotes = down | {one.name for one in _list_broken(node)}, []
+    for text in dict.fromkeys((*report.problems, *report.warnings)):
+        node.notes.append(f"It reports: {_clean(text)}")
+        if text not in subjects or not subjects[text] <= explained:
+            quotes.append(Finding(Level.WARNING, _clean(text), [node], is_quoted=True))
+    yield from quotes[:_MAX_QUOTES]
+    deviations = find_deviations(mesh.inventory, node.name, mesh.running[node.name])
+    yield from (Finding(Level.WARNING, text, [node]) for text in deviations.values())
+    yield from _judge_settings(node, report, deviations)
+    if (unsigned := mesh.running[node.name].unsigned) not in ("", "all"):
+        names = abbreviate_list([*map(show_name, unsigned.split(","))])
+        yield Finding(Level.NOTE, f"anyone with the cluster key can connect as {names}", [node])
+
+
+def _judge_settings(node: Device, report: NodeReport, explained: Collection[str] = ()) -> Iterator[Finding]:
+    if drift := [one for one in report.drift or () if one not in explained]:
+        text = f"differs from the mesh file in {abbreviate_list(drift)}; see: wesher-owner plan"
+        yield Finding(Level.WARNING, text, [node])
+    if report.wide_open:
+        yield Finding(Level.WARNING if "allow" in drift else Level.NOTE, f"wide open: {WIDE_OPEN}", [node])
+
+
+def _clean(text: str) -> str:
+    return replace_unprintable(shorten(text, _MAX_NOTE_CHARS))

@@ -1,0 +1,66 @@
+"""Survey the mesh, and write the page."""
+
+from __future__ import annotations
+
+import sys
+from base64 import b64encode
+from collections.abc import Collection, Iterator
+from datetime import UTC, datetime
+from hashlib import sha256
+from pathlib import Path
+
+from wesher.common.access.rules import ALL_TRAFFIC
+from wesher.common.output.messages import CommandError
+from wesher.common.wording.text import shorten
+from wesher.owner.commands.status import Survey, take_survey
+from wesher.owner.local.project import Project
+from wesher.owner.report.devices import Device, Level, Mesh, PathKind, group_by
+from wesher.owner.report.findings import judge
+from wesher.owner.report.layout import draw_map
+from wesher.owner.report.limits import Limits
+from wesher.owner.report.matrix import Matrix
+from wesher.version import VERSION
+
+
+def report(project: Project) -> None:
+    if sys.stdout.isatty():
+        raise CommandError("the report is an HTML page; to save it, run: wesher-owner report >~/mesh.html")
+    limits = Limits()
+    survey = take_survey(project, restrict=limits.restrict)
+    sys.stdout.writelines(render(survey, limits.exceeded))
+    sys.stdout.flush()
+
+
+def render(survey: Survey, cut_short: Collection[str] = ()) -> Iterator[str]:
+    """Yield the page in pieces. It is all ASCII, so it doesn't depend on the locale."""
+    import jinja2  # noqa: PLC0415 - would slow down every other command
+
+    mesh = Mesh(survey)
+    findings = judge(mesh, cut_short)
+    templates = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(Path(__file__).parent),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    templates.filters |= {"shorten": shorten, "by_path": _group_by_path}
+    drawn = draw_map(mesh)
+    style = templates.get_template("page.css").render(cards=drawn.cards)
+    return templates.get_template("page.html").generate(
+        mesh=mesh,
+        findings=findings,
+        map=drawn,
+        matrix=Matrix(mesh),
+        style=style,
+        style_hash=b64encode(sha256(style.encode()).digest()).decode(),
+        time=f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC",
+        Level=Level,
+        PathKind=PathKind,
+        ALL_TRAFFIC=ALL_TRAFFIC,
+        VERSION=VERSION,
+    )
+
+
+def _group_by_path(node: Device) -> object:
+    return sorted(group_by(node.paths, node.paths.__getitem__).items(), reverse=True)
