@@ -122,7 +122,7 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
     firewalled = {name for name, one in survey.health.items() if one.is_firewalled}
     reports = [_attribute(one, survey.find_subjects(one.name), firewalled, down) for one in survey.reports]
     waiting = sorted({str(one.name) for node in nodes.values() for one in node.applicants})
-    guests = overview.list_guest_reports(file, facts, selection.patterns)
+    guests = overview.list_guest_reports(survey.file, facts, Selection.parse(inventory, words).patterns)
     if as_json:
         listed = [*map(asdict, (*reports, *others))]
         terminal.show_json(

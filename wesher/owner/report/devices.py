@@ -19,7 +19,7 @@ from wesher.common.wording.text import escape_name, format_duration, shorten
 from wesher.owner.commands import census
 from wesher.owner.commands.status import Survey
 
-_MAX_NAME_CHARS: Final = 64
+MAX_NAME_CHARS: Final = 64
 _SESSION_LIFETIME_S: Final = 180  # WireGuard's Reject-After-Time
 
 _T = TypeVar("_T")
@@ -86,7 +86,7 @@ class Label(NamedTuple):
 
 
 def show_name(name: str) -> str:
-    return shorten(escape_name(name), _MAX_NAME_CHARS)
+    return shorten(escape_name(name), MAX_NAME_CHARS)
 
 
 def group_by(items: Iterable[_T], key: Callable[[_T], _K]) -> dict[_K, list[_T]]:

@@ -10,10 +10,13 @@ from wesher.owner import terminal
 from wesher.owner.commands.effects import WIDE_OPEN
 from wesher.owner.commands.members import Silence
 from wesher.owner.commands.status import NodeReport, find_deviations
-from wesher.owner.report.devices import Device, Level, Mesh, PathKind, group_by, show_name
+from wesher.owner.guests.overview import list_guest_reports
+from wesher.owner.report.devices import MAX_NAME_CHARS, Device, Level, Mesh, PathKind, group_by, show_name
 
 _MAX_NOTE_CHARS: Final = 1000
 _MAX_QUOTES: Final = 2  # of one node among the findings; its details have the others
+
+_LOST: Final = "down: no other node sees it alive"
 
 
 class Finding(NamedTuple):
@@ -40,6 +43,7 @@ def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
             found.append(Finding(Level.WARNING, "online, but does not say which rules it has", [node]))
         found += [Finding(Level.WARNING, text, [node]) for text in report.problems if not node.is_down]
         found += _judge_settings(node, report)
+    found += _find_stray_guests(mesh)
     text = "lists more members, guests or subnets than this page takes from one node; see: wesher-owner status"
     found += [Finding(Level.WARNING, text, [mesh.nodes[name]]) for name in sorted(cut_short)]
     for finding in reversed(found):
@@ -51,15 +55,20 @@ def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
     return sorted(merged, key=lambda one: -one.level)
 
 
-_LOST: Final = "down: no other node sees it alive"
-
-
 def _mark(finding: Finding) -> None:
     for node in finding.nodes:
         if not finding.is_quoted:
             node.notes.insert(0, finding.text)
         if finding.level > max(node.level, Level.NOTE):
             node.level, node.state = finding.level, "down" if finding.level is Level.DOWN else "needs attention"
+
+
+def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
+    reports = list_guest_reports(mesh.survey.file, mesh.survey.facts, ["*"])
+    for (via, verdict), own in group_by(reports, lambda one: (one.via, one.file)).items():
+        if verdict not in ("matches", "unknown"):
+            names = abbreviate_list([shorten(one.name, MAX_NAME_CHARS) for one in own])
+            yield Finding(Level.NOTE, f"its guest{'s' * (len(own) > 1)} {names}: {verdict}", [mesh.nodes[via]])
 
 
 def _list_broken(node: Device) -> list[Device]:
