@@ -202,10 +202,10 @@ def describe_commands(group: click.Group = cli, before: str = "") -> Iterator[Co
         if isinstance(command, click.Group):
             yield from describe_commands(command, f"{before}{word} ")
         else:
-            yield _describe_command(f"{before}{word}", command)
+            yield describe_command(f"{before}{word}", command)
 
 
-def _describe_command(name: str, command: click.Command) -> CommandHelp:
+def describe_command(name: str, command: click.Command) -> CommandHelp:
     context = click.Context(command)
     daemons = {f"--{option.name}" for option in DAEMON_OPTIONS}
     takes_all = {flag for parameter in command.params for flag in parameter.opts} > daemons
@@ -213,7 +213,7 @@ def _describe_command(name: str, command: click.Command) -> CommandHelp:
     arguments = [piece for parameter in command.params for piece in parameter.get_usage_pieces(context)]
     options = [
         (
-            option.opts[0],
+            max(option.opts, key=len),
             "" if option.is_flag else option.make_metavar(context),
             f"{option.help} Default: {option.default}." if option.show_default and option.default else option.help,
         )

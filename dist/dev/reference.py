@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from dist.dev.manpages import describe_commands
+from dist.dev.manpages import CommandHelp, describe_command, describe_commands
 from tests.golden.interfaces import sample_metrics
 from wesher.common.config.options import (
     DAEMON_OPTIONS,
@@ -22,6 +22,7 @@ from wesher.common.config.options import (
     Option,
     OptionGroup,
 )
+from wesher.owner.main import cli as owner_cli
 
 DIRECTORY: Final = Path(__file__).parents[2] / "docs" / "reference"
 
@@ -33,7 +34,14 @@ COMMANDS: Final = """\
 Without a command, or as `wesher agent`, wesher starts the daemon, which has [its own options](options.md). Most other \
 commands talk to that daemon. If a host runs several, choose one with `--interface DEV`, and add `--runtime-dir DIR` \
 if its control socket is in an unusual place. For scripts, see [JSON output and exit statuses](json.md), and for \
-`wesher-owner`, its `--help` and [the owner's guide](../guides/owner.md).
+`wesher-owner`, [its own page](owner-commands.md).
+"""
+
+OWNER_COMMANDS: Final = """\
+# The commands of wesher-owner
+
+The guides show how to [make a mesh](../guides/owner.md), [run it from git](../guides/manage.md) and \
+[add Macs and phones](../guides/phones.md). For scripts, see [JSON output and exit statuses](json.md).
 """
 
 OPTIONS: Final = """\
@@ -99,11 +107,11 @@ def _format_syntax(*words: str | None) -> str:
     return f"`{' '.join(filter(None, words))}`"
 
 
-def _list_commands() -> Iterator[str]:
-    for command in describe_commands():
-        yield from (f"## wesher {command.name}", "")
+def _list_commands(commands: Iterable[CommandHelp]) -> Iterator[str]:
+    for command in commands:
+        yield from (f"## {command.name}", "")
         if command.arguments:
-            yield from (_format_syntax("wesher", command.name, *command.arguments), "")
+            yield from (_format_syntax(command.name, *command.arguments), "")
         for paragraph in command.paragraphs:
             yield from (_escape(paragraph), "")
         if command.options:
@@ -146,8 +154,10 @@ def _list_metrics() -> Iterator[str]:
 
 def make_pages() -> dict[str, str]:
     """Return the pages by file name."""
+    owners = describe_command("wesher-owner", owner_cli), *describe_commands(owner_cli, "wesher-owner ")
     parts = {
-        "commands.md": (COMMANDS, *_list_commands()),
+        "commands.md": (COMMANDS, *_list_commands(describe_commands(before="wesher "))),
+        "owner-commands.md": (OWNER_COMMANDS, *_list_commands(owners)),
         "options.md": (OPTIONS, *_list_options()),
         "metrics.md": (METRICS, *_list_metrics()),
     }
