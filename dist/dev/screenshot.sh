@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# sudo dist/dev/screenshot.sh: regenerate docs/screenshot.svg, the README's picture, from a real mesh in namespaces.
+# sudo dist/dev/screenshot.sh: regenerate the README's pictures, docs/report.png and docs/screenshot.svg, from real meshes.
 set -euo pipefail
 if ((EUID != 0)); then
   echo "screenshot.sh: this script creates network namespaces and must be run as root: sudo dist/dev/screenshot.sh" >&2
   exit 1
 fi
+WESHER_REPORT_PICTURE=docs/report.png "$(dirname "${BASH_SOURCE[0]}")/../test.sh" tests/deploy/test_readme_for_a_team.py
 # shellcheck source=dist/dev/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 packages+=(nftables)

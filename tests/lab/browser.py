@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
 from base64 import b64decode
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, Final
+
+from tests.lab.ci import needs
 
 _OPTIONS: Final = (
     "--headless",
@@ -66,6 +69,7 @@ class Browser:
 
 @contextmanager
 def open_browser() -> Iterator[Browser]:
+    needs(shutil.which("chromedriver") is not None, "chromium-driver")
     with subprocess.Popen(["chromedriver", "--port=0"], stdout=subprocess.PIPE, text=True) as driver:
         try:
             ports = (port for line in driver.stdout or () for port in re.findall(r"successfully on port (\d+)", line))

@@ -141,12 +141,12 @@ def test_a_plan_says_in_words_what_it_opens(desk: Desk) -> None:
     assert "@ops:22" in desk.run("plan").out
 
 
-def test_the_readme_shows_a_real_plan(desk: Desk) -> None:
+def test_the_guide_shows_a_real_plan(desk: Desk) -> None:
     desk.own("db1", "web1", "web2")
     desk.append('["@admins"]\nmembers = ["anna", "bob"]\n["*"]\nallow = ["@admins:22"]')
     desk.succeed("apply")
     desk.append('["db*"]\nallow = ["web*:5432"]')
-    assert f"$ wesher-owner plan\n{desk.run('plan').out}" in pages.README.list_blocks("text")
+    assert f"$ wesher-owner plan\n{desk.run('plan').out}" in pages.MANAGE.list_blocks("text")
 
 
 def test_a_misspelled_section_gets_a_warning(desk: Desk) -> None:
