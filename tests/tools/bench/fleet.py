@@ -1,8 +1,9 @@
-"""Time `wesher-owner status` and `plan` over many simulated hosts, which stand behind a script in place of ssh."""
+"""Time `wesher-owner status`, `report` and `plan` over many simulated hosts, behind a script in place of ssh."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -19,6 +20,7 @@ from wesher.common.wording.text import Name
 
 MAX_TIME_S: Final = 60
 MAX_MEMORY_MB: Final = 200
+MAX_REPORT_RATIO: Final = 1.2  # to `status`, in both time and memory
 
 NET: Final = ip_network("10.70.0.0/16")
 OWNER: Final = OwnerEntry(bytes(32))
@@ -44,17 +46,26 @@ def measure_fleet(program: Program, *, size: int, silent: int) -> Iterator[Resul
         command = [Path(program.path).with_name("wesher-owner"), "--file=mesh.toml", "--key=owner"]
         environment = os.environ | {"PATH": f"{directory}:{os.environ['PATH']}"}
         subprocess.run([*command, "trust", "--yes"], cwd=directory, capture_output=True, check=True)
-        for verb, status in (("status", 4), ("plan", 1)):
+        costs = {}
+        for verb, status in (("status", 4), ("report", 0), ("plan", 1)):
             with open(Path(directory, "output"), "w+") as output:
                 began = time.monotonic()
                 child = subprocess.Popen([*command, verb], cwd=directory, env=environment, stdout=output)
                 _, code, usage = os.wait4(child.pid, 0)
                 child.returncode, elapsed_s = os.waitstatus_to_exitcode(code), time.monotonic() - began
                 output.seek(0)
-                shown = {*output.read().replace(",", " ").split()}
+                shown = {*re.findall(r"\w+", output.read())}
             assert (child.returncode, shown >= {*names[: size - silent]}) == (status, True)
             yield Result(f"wesher-owner {verb}, s", elapsed_s, size, limit=MAX_TIME_S)
             yield Result(f"wesher-owner {verb}, MB", usage.ru_maxrss / 1000, size, limit=MAX_MEMORY_MB)
+            costs[verb] = {"time": elapsed_s, "memory": usage.ru_maxrss}
+        for what, cost in costs["report"].items():
+            yield Result(
+                f"wesher-owner report to status, {what} ratio",
+                cost / costs["status"][what],
+                size,
+                limit=MAX_REPORT_RATIO,
+            )
 
 
 def _write_hosts(directory: Path, names: list[str], answering: list[str]) -> None:
@@ -63,7 +74,7 @@ def _write_hosts(directory: Path, names: list[str], answering: list[str]) -> Non
     head = f'overlay-net = "{NET}"\nowners = ["{OWNER.line}"]\n["*"]\nallow = ["node1*:22"]\n'
     (directory / "mesh.toml").write_text(head + "".join(f'[{name}]\nssh = "{name}"\n' for name in names))
     members = [
-        Member(name=Name(name), state="alive", address=NET[number], version="1.0.0-1", signer=OWNER.key)
+        Member(name=Name(name), state="alive", address=NET[number], version="1.0.0-1", signer=OWNER.key, path="direct")
         for number, name in enumerate(names, start=1)
     ]
     for own in members[: len(answering)]:
@@ -71,7 +82,7 @@ def _write_hosts(directory: Path, names: list[str], answering: list[str]) -> Non
             net=NET,
             owners=(OWNER.key,),
             unsigned="",
-            allow="",
+            allow=f"node1*:22,node{int(own.address) % 10}*:443",
             public_key=OWNER.key,
             gossip_key=OWNER.key,
             address=own.address,
@@ -81,7 +92,7 @@ def _write_hosts(directory: Path, names: list[str], answering: list[str]) -> Non
         )
         answers = {
             "GetFacts": Facts(version="1.0.0-1", name=own.name, is_member=True, settings=(), running=running),
-            "GetHealth": Health(problems=()),
+            "GetHealth": Health(problems=(), broken=()),
             "GetPlan": Plan(present=(("WESHER_ALLOW", ""),), digest="0" * 64),
         }
         for kind, answer in answers.items():
