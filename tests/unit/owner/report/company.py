@@ -11,7 +11,7 @@ from typing import Final
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.common.mesh_file.parser import ALLOW, GUESTS, MeshFile, list_subnets, parse_mesh_file
-from wesher.common.rpc.protocol import Facts, Guest, Health, Member, Route, Running
+from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, Health, Member, Route, Running
 from wesher.common.wording.text import Name
 from wesher.owner.commands.members import Finding, MemberCheck, Verdict
 from wesher.owner.commands.status import NodeReport, Survey
@@ -35,6 +35,7 @@ owners = ["{OWNER.line}"]
 "git*".allow = ["*:22+443"]
 "office*".allow = ["@staff:192.168.7.20:445+631"]
 "office*".routes = ["{OFFICE}"]
+hub1.accept-routes = ["{OFFICE}"]
 hub1.guest-net = "172.27.80.0/22"
 hub1.guest-endpoint = "vpn.example.com"
 """
@@ -82,12 +83,17 @@ def describe_node(file: MeshFile, name: str, names: list[str]) -> Facts:
         )
         for n, (own, one) in enumerate(file.inventory.list_guests_of(name).items())
     )
+    served = file.inventory.guest_nets.get(name)
+    interface = served and GuestInterface(
+        net=served.net, port=served.endpoint.port, public_key=OWNER.key, is_up=True, is_from_file=True
+    )
     return Facts(
         version="1.0.0-1",
         name=Name(name),
         is_member=True,
         settings=(*settings.items(),),
         guests=guests,
+        guest_interface=interface,
         running=running,
     )
 

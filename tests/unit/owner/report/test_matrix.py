@@ -1,0 +1,83 @@
+"""Folding the matrix never changes what it says."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import ip_network
+from itertools import product
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from privhelper.options import AccessRule
+from tests.unit.owner.report.company import NET, OFFICE, make_survey
+from wesher.common.access.policy import allows_all, parse_rules
+from wesher.owner.commands.members import Silence, Verdict
+from wesher.owner.report.devices import Mesh
+from wesher.owner.report.matrix import Matrix
+
+SURVEY = make_survey(5)
+ADDRESSES = [one.address for one in SURVEY.facts["hub1"].guests]
+
+rules = st.builds(
+    "{}{}{}".format,
+    st.sampled_from(["*", "anna", "anna*", "WEB1+db*", "hub1", "phone-*"]),
+    st.sampled_from(["", "", ":192.168.7.0/25", ":192.168.7.128/25", ":192.168.7.20", ":192.168.0.0/16"]),
+    st.sampled_from(["", ":22", ":22+443", ":400-500", ":1-65535"]),
+)
+settings = st.tuples(
+    st.just(["none"]) | st.lists(rules, max_size=4), st.lists(st.sampled_from(["anna-mac", "phone-1"]), unique=True)
+)
+reaches = st.sampled_from([(NET, OFFICE), (NET,), (ip_network(NET[2]), ip_network(OFFICE[200]))])
+
+
+@pytest.mark.full
+@given(st.tuples(*[settings] * 5), st.tuples(reaches, reaches), st.booleans())
+def test_every_cell_agrees_with_the_policy_code(drawn: tuple, reach: tuple, is_from_file: bool) -> None:
+    """A node may know an address by another guest's name, as it does if it has missed a change."""
+    facts, known = {}, {}
+    for (name, own), (allow, names) in zip(SURVEY.facts.items(), drawn, strict=True):
+        known[name] = dict(zip(ADDRESSES, names, strict=False))
+        admitted = ",".join(f"{guest}={address}" for address, guest in known[name].items())
+        guests = [replace(one, reach=reach[n], is_from_file=is_from_file) for n, one in enumerate(own.guests)]
+        facts[name] = replace(own, guests=guests, running=replace(own.running, allow=",".join(allow), guests=admitted))
+    matrix = Matrix(mesh := Mesh(replace(SURVEY, facts=facts)))
+
+    targets = [(node, node.address, row) for node, row in matrix.row_of.items()]
+    for address in (OFFICE[1], OFFICE[20], OFFICE[129], OFFICE[200]):
+        rows = [one for one in matrix.rows if one.subnet and address in one.subnet]
+        targets.append((mesh.nodes["office1"], address, max(rows, key=lambda one: one.subnet.prefixlen)))
+    assert len(targets) == 9
+    for (node, address, row), source, port in product(targets, mesh.devices, (0, 22, 23, 443, 500)):
+        in_force, name = parse_rules(facts[node.name].running.allow), source.name
+        if source.served and source.server is not node and in_force:
+            name = known[node.name].get(source.address) if is_from_file else "hub1"
+        is_routed = not source.served or any(address in one for one in source.served.reach)
+        wanted = AccessRule("", ((port, port),), ip_network(address))
+        is_shown = any(low <= port <= high for low, high in matrix.get_ports(row, matrix.column_of[source]))
+        assert is_shown == bool(name and is_routed and allows_all(in_force, name, wanted))
+
+
+def test_the_guests_network_is_no_destination() -> None:
+    assert all(one.subnet.subnet_of(OFFICE) for one in Matrix(Mesh(SURVEY)).rows if one.subnet)
+
+
+def test_the_rights_of_guests_are_unknown_if_their_node_does_not_answer() -> None:
+    facts = {name: one for name, one in SURVEY.facts.items() if name != "hub1"}
+    matrix = Matrix(mesh := Mesh(replace(SURVEY, facts=facts, health={})))
+    assert {matrix.get_ports(row, matrix.column_of[one]) for row in matrix.rows for one in mesh.guests} == {None}
+
+
+def test_the_files_rules_are_only_shown_for_the_members_that_confirm_them() -> None:
+    survey = make_survey(30)
+    differing, silent, wide, *matching = survey.members.findings
+    findings = [
+        replace(differing, verdict=Verdict.DIFFERING, drift=["allow"]),
+        replace(silent, verdict=Verdict.UNKNOWN, silence=Silence.OFFLINE),
+        replace(wide, verdict=Verdict.WIDE_OPEN, drift=["allow"]),
+        *matching,
+    ]
+    matrix = Matrix(mesh := Mesh(replace(survey, members=replace(survey.members, findings=findings))))
+    assert [one.name for one in matrix.unread] == ["web3", differing.label, silent.label]
+    assert [all(matrix.row_of[mesh.nodes[one.label]].cells) for one in (wide, matching[0])] == [True, False]

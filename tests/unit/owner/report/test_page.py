@@ -1,0 +1,171 @@
+"""What the page says about nodes that are broken, silent, old or hostile."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from dataclasses import replace
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Any
+from xml.etree.ElementTree import Element, fromstring
+from zipfile import ZipFile
+
+import pytest
+
+from dist.owner.backend import build_wheel
+from tests.unit.owner.desk import Desk
+from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
+from tests.unit.owner.report import company
+from wesher.common.rpc.protocol import Applicant, Facts, Guest, Health, Member, Refusal, Route
+from wesher.common.wording.text import Name
+from wesher.owner.report.page import render
+
+EVIL = "\"'></title><script>{{ 7 * 7 }}</script><img src=//evil>\u202e\udcff"
+
+
+def parse(page: str) -> Element:
+    """Apart from its head and its entities, the page is XML. Every link must lead to a place on it."""
+    assert page.isascii()
+    body = fromstring(re.sub(r"&(?!lt|gt|amp)\w+;", "", page[page.index("<body>") : page.rindex("</html>")]))
+    ids = [f"#{one.get('id')}" for one in body.iterfind(".//*[@id]")]
+    assert len(ids) == len({*ids})
+    assert {one.get("href") for one in body.iterfind(".//*[@href]")} <= {*ids, "#closed"}
+    return body
+
+
+def read(page: Element, path: str) -> list[str]:
+    return [" ".join("".join(one.itertext()).split()) for one in page.iterfind(f".//{path}")]
+
+
+def list_blamed(page: Element) -> list[str]:
+    return read(page, "div[@class='finding']/span[@class='names']")
+
+
+def count_paths(page: Element) -> list[str]:
+    return [one.partition(",")[0] for one in read(page, "section[@id='paths']/header/span/span")]
+
+
+def have_say(host: FakeHost, *, failed: str = "", about: str = "", broken: str | None = "", **running: Any) -> None:
+    """The host has one problem for each name in `about`."""
+
+    def lie(answer: object) -> object:
+        if isinstance(answer, Health):
+            return Health(
+                problems=tuple(f"{host.name} misses {one}" for one in about.split()),
+                subjects=tuple((Name(one),) for one in about.split()),
+                broken=None if broken is None else tuple(map(Name, broken.split())),
+            )
+        if isinstance(answer, Facts):
+            members = [
+                replace(one, state="failed") if one.name.raw == failed else replace(one, path="direct")
+                for one in answer.running.members
+            ]
+            return replace(answer, running=replace(answer.running, members=(*members,), **running))
+        return answer
+
+    host.lie = lie
+
+
+@pytest.fixture
+def hosts(desk: Desk) -> list[FakeHost]:
+    found = desk.own("db1", "web1", "web2")
+    desk.append('["*"]\nallow = ["web1:22"]')
+    desk.succeed("apply")
+    for host in found:
+        have_say(host)
+    return found
+
+
+def test_a_tunnel_is_broken_if_either_end_says_so(desk: Desk, hosts: list[FakeHost]) -> None:
+    have_say(hosts[0], about="web2", broken="web2")
+    page = parse(desk.succeed("report").out)
+    assert (list_blamed(page), count_paths(page)) == (["db1 web2"], ["2 direct", "1 broken"])
+
+
+def test_a_tunnel_that_neither_end_has_tested_is_unknown(desk: Desk, hosts: list[FakeHost]) -> None:
+    for host in hosts[1:]:
+        have_say(host, broken=None)
+    assert count_paths(parse(desk.succeed("report").out)) == ["2 direct", "1 unknown"]
+
+
+def test_a_dead_node_is_mentioned_once(desk: Desk, hosts: list[FakeHost]) -> None:
+    hosts[0].faults[""] = lambda: TIMED_OUT
+    for host in hosts[1:]:
+        have_say(host, failed="db1", about="db1", broken="db1")
+    page = parse(desk.succeed("report").out)
+    assert (list_blamed(page), count_paths(page)) == (["db1"], ["1 direct"])
+    assert read(page, "td[@class='unknown']/../th") == ["db1"]
+    assert desk.run("status").screen.count("misses db1") == 1
+    assert [one["state"] for one in json.loads(desk.run("status --json").out)["nodes"][1:]] == ["affected"] * 2
+
+    have_say(hosts[1], failed="db1", about="db1 web2")
+    assert list_blamed(parse(desk.succeed("report").out)) == ["db1", "web1"]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_failed_login_alone_does_not_mean_that_a_node_is_down(desk: Desk, hosts: list[FakeHost], count: int) -> None:
+    for host in hosts[:count]:
+        host.faults[""] = lambda: TIMED_OUT
+    page = parse(desk.succeed("report").out)
+    assert (
+        list_blamed(page) == read(page, "td[@class='unknown']/../th") == [" ".join(one.name for one in hosts[:count])]
+    )
+    assert page.find(".//use[@href='#DOWN']") is None
+
+
+def test_a_guest_that_was_added_by_hand_needs_attention(desk: Desk, hosts: list[FakeHost]) -> None:
+    hosts[1].guests = [Guest(name=Name("stray"), reach=(NET,))]
+    page = parse(desk.succeed("report").out)
+    assert ({*list_blamed(page)}, "stray" in read(page, "section[@id='findings']")[0]) == ({"web1"}, True)
+
+
+def test_whatever_a_node_says_stays_text(desk: Desk, hosts: list[FakeHost]) -> None:
+    name = Name(EVIL)
+    hosts[0].guests = [Guest(name=name, reach=(NET,)), Guest(name=Name("web1"), reach=())]
+    hosts[0].others = [Member(name=one, state="alive", token=name, relay=name) for one in (name, Name(""), Name("db1"))]
+    waiting = Applicant(name=name, public_key=bytes(32), gossip_key=bytes(32))
+    have_say(hosts[0], about=EVIL, broken=f"{EVIL} db1", unsigned=EVIL, applicants=(waiting,))
+    hosts[1].lie = lambda _: Refusal(text=EVIL)
+    page = parse(desk.succeed("report").out)
+    assert "<script>{{ 7 * 7 }}" in "".join(page.itertext())
+    assert not {"script", "img"} & {one.tag for one in page.iter()}
+    assert not [value for one in page.iter() for value in one.attrib.values() if "script" in value]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("bits", [6, 16], ids=["rules that just fit", "rules that do not"])
+def test_one_node_can_neither_blow_up_the_page_nor_crowd_out_the_others(
+    desk: Desk, hosts: list[FakeHost], bits: int
+) -> None:
+    names, nets = [Name(f"x{n}-{'<' * 200}") for n in range(2000)], [ip_network((11 << 24) + n) for n in range(2000)]
+    hosts[0].others = [Member(name=one, state="failed", subnets=(*nets[:8],)) for one in names]
+    hosts[0].guests = [Guest(name=one, reach=(NET, *nets[:8], nets[n // 100])) for n, one in enumerate(names)]
+    codes = range(48) if bits == 6 else [1 << one | 1 << other for one in range(16) for other in range(one)]
+    groups = ("+".join(f"x{n}-*" for n, code in enumerate(codes) if code >> bit & 1) for bit in range(bits))
+    allow = ",".join(f"{who}:{'+'.join(str(99 * n + 2 * k + 1) for k in range(8))}" for n, who in enumerate(groups))
+    routes = tuple(Route(subnet=one, is_healthy=False) for one in nets)
+    have_say(hosts[0], about=" ".join(one.raw for one in names), allow=allow, routes=routes)
+
+    page = parse(text := desk.succeed("report").out)
+    assert len(text) < 3_000_000
+    assert len(list_blamed(page)) < 10
+    assert "web1 web2" in read(page, "td/span[.='22']/../../th")
+    assert bool(read(page, "aside[@id='omitted']")) == (bits == 16)
+
+
+@pytest.mark.full
+def test_a_large_mesh_folds_into_a_few_cards_and_rows() -> None:
+    page = parse("".join(render(company.make_survey(200))))
+    assert list_blamed(page) == ["web3", "db2 backup1", "office2"]
+    assert [len(read(page, path)) for path in ("g[@class='card']", "tbody/tr", "thead/tr/th")] == [14, 7, 11]
+
+
+@pytest.mark.full
+def test_the_wheel_can_write_a_report(tmp_path: Path) -> None:
+    with ZipFile(tmp_path / build_wheel(str(tmp_path))) as wheel:
+        wheel.extractall(tmp_path)
+    command = sys.executable, company.__file__, "5"
+    parse(subprocess.check_output(command, env={"PYTHONPATH": str(tmp_path)}, text=True))
