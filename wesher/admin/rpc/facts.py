@@ -112,7 +112,7 @@ def _describe_member(member: ListedMember, peer: ListedPeer | None, owners: tupl
         token_key=read_token_key(member) or None,
         signer=next((owner for owner in owners if is_signed_by(owner, net, member)), None),
         subnets=member.subnets,
-        is_hidden=member.is_hidden,
+        is_hidden=member.is_hidden if member.gossip_addr else None,
         path=peer.path if peer else None,
         path_reason=peer.path_reason if peer else None,
         relay=peer.relay if peer else None,

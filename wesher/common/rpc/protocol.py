@@ -99,7 +99,7 @@ class Member:
     token_key: Key | None = None
     signer: Key | None = None
     subnets: tuple[Subnet, ...] = ()
-    is_hidden: bool = False
+    is_hidden: bool | None = None
     path: Literal["direct", "relayed"] | None = None  # where the tunnel points; only `Health` says whether it works
     path_reason: KnownReason | None = None
     relay: MemberName | None = None

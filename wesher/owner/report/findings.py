@@ -32,12 +32,13 @@ def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
     """Return the findings, with the worst first, and give each node its level and notes."""
     survey = mesh.survey
     found = [*_find_broken_tunnels(mesh)]
-    down = {one.name for one in mesh.nodes.values() if one.is_down}
+    left = {one.member.name.raw for one in survey.members.findings if not one.member.is_expected}
+    down = {one.name for one in mesh.nodes.values() if one.is_down} - left
     for report in survey.reports:
         found += _judge_login(mesh, report, down)
     for check, report in zip(survey.members.findings, survey.others, strict=True):
         node = mesh.nodes[check.member.name.raw]
-        if node.is_down and check.member.is_expected:
+        if node.name in down:
             found.append(Finding(Level.DOWN, _LOST, [node]))
         elif check.silence is Silence.NO_ANSWER:
             found.append(Finding(Level.WARNING, "online, but does not say which rules it has", [node]))

@@ -93,8 +93,18 @@ def test_this_hosts_network_is_blamed_for_lost_udp_if_another_member_gets_throug
 def test_a_live_member_is_reported_exactly_if_its_tunnel_is_down(examine: Examine, is_hidden, other, state):
     answer = status(peer(**other, state=state, since_s=1.0), peer(name="web", gossip_addr="192.0.2.3:7946"))
     answer = make_hidden(answer) if is_hidden else answer
-    assert "desk" in "".join(examine(answer, Proof()).explain_status())
-    assert examine(answer, Proof(1.0)).explain_status() == []
+    broken = examine(answer, Proof())
+    assert "desk" in "".join(broken.explain_status())
+    assert {*broken.unreached} == {*sum(broken.subjects.values(), ())} == {Name("desk"), Name("web")}
+    working = examine(answer, Proof(1.0))
+    assert (working.unreached, working.explain_status(), working.unreached) == (None, [], ())
+
+
+@pytest.mark.parametrize("problem", ["CONTACT_MISSING 192.0.2.3", "CONTACT_MISSING web", "NO_PUBLIC_MEMBER"])
+def test_whatever_follows_from_a_dead_node_is_about_that_node(examine: Examine, problem: str) -> None:
+    answer = status(peer(name="web", state="failed", gossip_addr="192.0.2.3:7946"), problems=(problem,))
+    examiner = examine(make_hidden(answer), Proof())
+    assert {examiner.subjects[line] for line in examiner.explain_status()} == {(Name("web"),)}
 
 
 def test_the_check_waits_for_a_dead_tunnel_only_once(examine: Examine, monkeypatch: pytest.MonkeyPatch) -> None:

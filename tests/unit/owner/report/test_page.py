@@ -105,6 +105,13 @@ def test_a_dead_node_is_mentioned_once(desk: Desk, hosts: list[FakeHost]) -> Non
     assert list_blamed(parse(desk.succeed("report").out)) == ["db1", "web1"]
 
 
+def test_a_member_that_has_left_is_no_finding_unless_a_node_depends_on_it(desk: Desk, hosts: list[FakeHost]) -> None:
+    hosts[0].others = [Member(name=Name("office"), state="left")]
+    assert list_blamed(parse(desk.succeed("report").out)) == []
+    have_say(hosts[0], about="office")
+    assert list_blamed(parse(desk.succeed("report").out)) == ["db1"]
+
+
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_failed_login_alone_does_not_mean_that_a_node_is_down(desk: Desk, hosts: list[FakeHost], count: int) -> None:
     for host in hosts[:count]:
