@@ -25,6 +25,9 @@ MAX_REPORT_RATIO: Final = 1.2  # to `status`, in both time and memory
 NET: Final = ip_network("10.70.0.0/16")
 OWNER: Final = OwnerEntry(bytes(32))
 
+TIME: Final = ("time", "--quiet", "--format=%M", "--output=peak")
+"""A direct child would inherit the peak memory of this process, which may be the larger one."""
+
 SSH: Final = """#!/bin/sh
 cd "${0%/*}"
 case $* in -G*) exit ;; esac
@@ -48,17 +51,16 @@ def measure_fleet(program: Program, *, size: int, silent: int) -> Iterator[Resul
         subprocess.run([*command, "trust", "--yes"], cwd=directory, capture_output=True, check=True)
         costs = {}
         for verb, status in (("status", 4), ("report", 0), ("plan", 1)):
-            with open(Path(directory, "output"), "w+") as output:
-                began = time.monotonic()
-                child = subprocess.Popen([*command, verb], cwd=directory, env=environment, stdout=output)
-                _, code, usage = os.wait4(child.pid, 0)
-                child.returncode, elapsed_s = os.waitstatus_to_exitcode(code), time.monotonic() - began
-                output.seek(0)
-                shown = {*re.findall(r"\w+", output.read())}
+            began = time.monotonic()
+            child = subprocess.run(
+                [*TIME, *command, verb], cwd=directory, env=environment, stdout=subprocess.PIPE, check=False
+            )
+            elapsed_s, peak_kb = time.monotonic() - began, int(Path(directory, "peak").read_text())
+            shown = {*re.findall(r"\w+", child.stdout.decode())}
             assert (child.returncode, shown >= {*names[: size - silent]}) == (status, True)
             yield Result(f"wesher-owner {verb}, s", elapsed_s, size, limit=MAX_TIME_S)
-            yield Result(f"wesher-owner {verb}, MB", usage.ru_maxrss / 1000, size, limit=MAX_MEMORY_MB)
-            costs[verb] = {"time": elapsed_s, "memory": usage.ru_maxrss}
+            yield Result(f"wesher-owner {verb}, MB", peak_kb / 1000, size, limit=MAX_MEMORY_MB)
+            costs[verb] = {"time": elapsed_s, "memory": peak_kb}
         for what, cost in costs["report"].items():
             yield Result(
                 f"wesher-owner report to status, {what} ratio",
