@@ -82,7 +82,7 @@ def test_a_colleague_reaches_only_the_web_server_until_he_leaves(site: Site, tmp
             Path(path).write_bytes(browser.photograph("#access"))
         assert browser.read(".finding") == []
         browser.click(".tag a")
-        assert re.search(r"(?s)^bob-.*\nconnected\n.*\n443\nweb1\nno access\n.*db1", *browser.read("aside"))
+        assert re.search(r"(?s)^bob-.*\nconnected\n.*\n443\nweb1\nno access\n.*db1", browser.read("aside")[0])
 
     follow(site, pages.README.find("wesher-owner remove"))
     assert not any(connects(device, "web1", 443) for device in (phone, mac))
