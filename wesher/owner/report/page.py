@@ -23,6 +23,7 @@ from wesher.version import VERSION
 
 
 def report(project: Project) -> None:
+    """Raises CommandError, but not for a problem that the page can show."""
     if sys.stdout.isatty():
         raise CommandError("the report is an HTML page; to save it, run: wesher-owner report >~/mesh.html")
     limits = Limits()
