@@ -12,6 +12,7 @@ from typing import Any, Final
 import pytest
 from nacl.public import PrivateKey
 
+from tests.e2e.diagnosis import findings
 from tests.e2e.guests import FILE, LINK, connect, look_up
 from tests.e2e.mesh import await_mesh, start
 from tests.e2e.test_guests import overlay_address
@@ -255,6 +256,16 @@ def test_a_guest_is_cut_off_despite_damaged_files_and_full_disks(hub: Node) -> N
         hub.write(path, content)
     assert "No space" in ask(hub, RetireGuests(addresses=(NET[3],))).text
     assert count_peers(hub) == 0
+
+
+def test_a_damaged_list_of_removed_guests_is_reported_until_it_is_replaced(served: Scene) -> None:
+    for node in (served.hub, served.database):
+        tell(node, RETIRE_ANNA)
+    served.hub.write(RETIRED, served.hub.read(RETIRED) + bytes(8))
+    assert RETIRED in str(findings(served.hub))
+    served.hub.write(RETIRED, served.database.read(RETIRED))
+    assert RETIRED not in str(findings(served.hub))
+    tell(served.hub, replace(SERVE, guests=(BOB,)))
 
 
 def test_only_serving_guests_needs_wireguard_tools(hub: Node) -> None:

@@ -329,3 +329,12 @@ def test_the_example_in_a_new_file_works_once_it_is_uncommented(desk: Desk) -> N
     file = parse_mesh_file(re.sub(r"(?m)^# (?=\[|\w+ = )", "", desk.file.read_text()).encode())
     assert file.inventory.groups
     assert len(file.select_rules("db1")) == 2
+
+
+def test_a_damaged_list_of_revoked_guests_keeps_new_ones_out_but_lets_others_go(team: Team) -> None:
+    team.add("bob-mac")
+    team.db1.lie = lambda answer: replace(answer, guests_problem="damaged") if isinstance(answer, Facts) else answer
+    assert "damaged" in team.assert_refused(f"guest add bob-phone --output {team.outside / 'phone'}").screen
+    assert team.desk.run("plan").status == 4
+    team.desk.succeed("revoke bob-mac")
+    assert team.served == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 import time
@@ -240,8 +241,9 @@ def _find_host_problems(interface: str) -> list[str]:
     from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415
     from wesher.launcher.name_removals import find_repeated_removals  # noqa: PLC0415
 
-    update_setup(service=find_helper_service(interface))
-    findings = [*map(str, find_read_only_disk(interface))]
+    service = find_helper_service(interface)
+    update_setup(service=service)
+    findings = [*map(str, find_read_only_disk(interface)), *_find_damaged_retirements(service)]
     if text := read_guests_file():
         from wesher.admin.diagnosis.host.firewall import find_closed_guest_port  # noqa: PLC0415
         from wesher.admin.guest_link import find_problems  # noqa: PLC0415
@@ -252,6 +254,18 @@ def _find_host_problems(interface: str) -> list[str]:
             findings += map(adapt_commands, find_closed_guest_port(read_link(text).port))
     checks = find_saved_access_rules, find_blocking_failure, find_lost_egress_table, find_repeated_removals
     return [*findings, *(str(fault) for check in checks for fault in check(interface))]
+
+
+def _find_damaged_retirements(service: str) -> list[str]:
+    from wesher.common.service.instance import Instance  # noqa: PLC0415 - would slow down every other status
+
+    instance = Instance(service.partition("@")[2])
+    if not os.access(instance.retired_guests_file, os.R_OK):
+        return []
+    from wesher.admin.retired_guests import read_retired  # noqa: PLC0415 - most meshes have no guests
+
+    _, problem = read_retired(instance)
+    return [problem] if problem else []
 
 
 class HealthReport(NamedTuple):

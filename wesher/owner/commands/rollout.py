@@ -115,6 +115,9 @@ class Rollout:
             is_saved = name not in self.plans or name in self.applied
             if ServingPlan.of(self.file, self.facts[name]).unlisted:
                 texts.append(f"{name} has guests that are not in the file")
+            if problem := self.facts[name].guests_problem:
+                terminal.quote(name, [problem])
+                texts.append(f"the guests of {name} could not be checked")
             if is_saved and {"allow", "guests"}.intersection(list_setting_drift(self.file, self.facts[name])):
                 texts.append(f"{name} has saved its access rules, but still runs with others; restart wesher there")
             for text in texts:

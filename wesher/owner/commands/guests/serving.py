@@ -48,6 +48,7 @@ class Serving:
             terminal.say(explanation, terminal.Verbatim([*lines, ""]))
             if plan.wanted.net is not None:
                 raise CommandError(f"{plan.node} cannot serve guests from the file while it has others")
+        _require_memory(facts, plans.values())
         self.changes = [change for plan in plans.values() for change in plan.list_changes()]
         self.plans = {one.node: plans[one.node] for one in self.changes}
 
@@ -102,6 +103,16 @@ class Serving:
         self.session.require(requests, "stopped")
 
 
+def _require_memory(facts: Mapping[str, Facts], plans: Collection[ServingPlan]) -> None:
+    """Raise CommandError if a guest would be admitted while a node can't tell whether it was revoked."""
+    served = {one.public_key for plan in plans for one in plan.facts.guests}
+    if any(one.public_key not in served for plan in plans for one in plan.wanted.guests):
+        for node, own in facts.items():
+            if own.guests_problem:
+                terminal.quote(node, [own.guests_problem])
+                raise CommandError(f"{node} cannot tell which guests it serves or has revoked, so none is admitted")
+
+
 def _make_interim(plan: ServingPlan) -> ServeGuests | None:
     """Return what the node must serve while the settings change, unless it does already. A device whose address goes
     to another key waits, or it would meanwhile have that one's new rights."""
@@ -124,6 +135,8 @@ def retire(session: Session, inventory: Inventory, requests: Mapping[str, Retire
     """
     reached = [name for name in requests if name in session.hosts]
     done = session.each("revoking guests", lambda host: host.ask(requests[host.name], Done, CHANGE_TIMEOUT_S), reached)
+    for name, answer in done.items():
+        terminal.quote(name, answer.warnings)
     in_use = {value for one in inventory.guests.values() for value in (one.public_key, one.address)}
     nets = {name: inventory.guest_nets[name].net for name in requests if name in inventory.guest_nets}
     keys = (key for request in requests.values() for key in request.keys[:MAX_GUESTS])
