@@ -338,3 +338,12 @@ def test_a_damaged_list_of_revoked_guests_keeps_new_ones_out_but_lets_others_go(
     assert team.desk.run("plan").status == 4
     team.desk.succeed("revoke bob-mac")
     assert team.served == []
+
+
+def test_a_rebuilt_serving_node_learns_of_earlier_revocations(team: Team) -> None:
+    team.add("bob-mac")
+    team.desk.succeed("remove bob-mac")
+    retired = team.hub1.retired
+    team.hub1.guest_interface, team.hub1.retired = None, replace(retired, keys=(), addresses=())
+    team.desk.succeed("apply")
+    assert team.hub1.retired == retired

@@ -14,7 +14,7 @@ from wesher.common.config.guests import MAX_GUESTS
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Done, Facts, RetireGuests, ServeGuests
+from wesher.common.rpc.protocol import Done, Facts, Retired, RetireGuests, ServeGuests
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.guests.changes import GuestChange, ServingPlan
@@ -34,6 +34,7 @@ class Serving:
     file: MeshFile
     plans: Mapping[str, ServingPlan] = field(default_factory=dict)  # of the nodes that would change
     changes: Sequence[GuestChange] = ()
+    remembered: Sequence[Retired] = ()  # by each node
 
     def plan(self, facts: Mapping[str, Facts], chosen: Collection[str]) -> None:
         """Compare the `chosen` nodes with the file. Raises CommandError if it can't be applied."""
@@ -49,6 +50,7 @@ class Serving:
             if plan.wanted.net is not None:
                 raise CommandError(f"{plan.node} cannot serve guests from the file while it has others")
         _require_memory(facts, plans.values())
+        self.remembered = [own.retired for own in facts.values()]
         self.changes = [change for plan in plans.values() for change in plan.list_changes()]
         self.plans = {one.node: plans[one.node] for one in self.changes}
 
@@ -82,9 +84,19 @@ class Serving:
             {name: one for name, one in retirements.items() if one.keys or one.addresses},
         )
         self.session.require(self.plans, "a guest may still have its tunnel")
+        self._remind([name for name, plan in self.plans.items() if plan.facts.guest_interface is None])
         self._serve(
             "preparing for guests", {name: one for name, plan in self.plans.items() if (one := _make_interim(plan))}
         )
+
+    def _remind(self, nodes: Collection[str]) -> None:
+        """Tell new or rebuilt serving nodes of earlier revocations, which then hold even if no other node is asked."""
+        keys = {key for one in self.remembered for key in one.keys[-MAX_GUESTS:]}
+        addresses = {address for one in self.remembered for address in one.addresses[-MAX_GUESTS:]}
+        if nodes and (keys or addresses):
+            request = RetireGuests(keys=tuple(keys), addresses=tuple(addresses))
+            self.session.each("recording revocations", lambda host: host.ask(request, Done, CHANGE_TIMEOUT_S), nodes)
+            self.session.require(nodes, "stopped")
 
     def finish(self) -> None:
         self._serve("updating its guests", {name: plan.wanted for name, plan in self.plans.items()})
