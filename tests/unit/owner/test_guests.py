@@ -347,3 +347,9 @@ def test_a_rebuilt_serving_node_learns_of_earlier_revocations(team: Team) -> Non
     team.hub1.guest_interface, team.hub1.retired = None, replace(retired, keys=(), addresses=())
     team.desk.succeed("apply")
     assert team.hub1.retired == retired
+
+
+def test_a_member_of_a_group_is_not_taken_for_a_typo_for_that_group(team: Team) -> None:
+    team.desk.append('["@carl"]\nmembers = ["carl-*"]\n["hub*"]\nallow = ["@carl:80"]\n')
+    screen = team.desk.run("plan").screen
+    assert ("carl-*" in screen, "@carl?" in screen) == (True, False)
