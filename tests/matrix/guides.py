@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+import tomlkit
+
 from tests.e2e.guests import connect, install_resolvconf
 from tests.lab import pages
 from tests.matrix.computer import Computer
@@ -80,9 +82,11 @@ def follow_team_page(world: World) -> None:
     hub = world.first
     follow_owner_page(world)
     open_logins(world, hub)
-    logins = "".join(f'\n[{name}]\nssh = "{name}"\n' for name in world.computers if name != hub.name)
+    file = tomlkit.parse(hub.run("cat ~/local/mesh.toml"))
+    file.update({name: {"ssh": name} for name in world.computers if name != hub.name})
     rules = re.findall(r"(?s)```toml\n(.*?)```", pages.PHONES.read())[0].replace(":443", ":8042")
-    hub.run("cat >>~/local/mesh.toml", piped=logins + rules.replace('"anna:22"', '"hub1:7+22", "web1:7", "db1:7"'))
+    rules = rules.replace('"anna:22"', '"hub1:7+22", "web1:7", "db1:7"')
+    hub.run("cat >~/local/mesh.toml", piped=f"{file.as_string()}\n{rules}")
     run_as_owner(hub, "wesher-owner trust")
     apply, add_phone = pages.PHONES.find("wesher-owner apply").splitlines()
     run_as_owner(hub, apply)
