@@ -167,7 +167,7 @@ def _revoke(project: Project, session: Session, inventory: Inventory, targets: T
             _find_keys(signing, word)  # a typo must change nothing
     elif not guests:
         raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
-    _warn_of_unlisted(facts, inventory, targets)
+    _warn_of_omissions(facts, inventory, targets)
     unconfirmed = revoke_guests(project, session, inventory, guests, yes=yes) if guests else []
     nodes = _revoke_keys(session, signing, words, yes=yes) if signing and words else []
     if words:
@@ -175,7 +175,9 @@ def _revoke(project: Project, session: Session, inventory: Inventory, targets: T
     return Revoked(words, nodes, [one for one in unconfirmed if one.via in inventory.nodes and one.via not in nodes])
 
 
-def _warn_of_unlisted(facts: Mapping[str, Facts], inventory: Inventory, targets: Targets) -> None:
+def _warn_of_omissions(facts: Mapping[str, Facts], inventory: Inventory, targets: Targets) -> None:
+    if targets.guests and (silent := [name for name in inventory.guest_nets if name not in (*facts, *targets.words)]):
+        terminal.warn(f"cannot ask {abbreviate_list(silent)} for guests that your file lacks")
     others = census.list_others(census.list_running(facts).values(), {*inventory.nodes, *targets.words})
     if kept := [one.name for one in others if matches(targets.guests, one.name.raw)]:
         terminal.warn(
