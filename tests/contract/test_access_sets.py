@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 
 import pytest
 
 from tests.contract.test_access_table import RULES, Bench, bench
+from tests.lab.until import bound
 
 __all__ = ["bench"]
 
 pytestmark = pytest.mark.root
+
+FLOOD = """
+import os, socket, sys
+os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+sender = socket.socket(type=socket.SOCK_DGRAM)
+sender.bind((sys.argv[1], 0))
+sender.sendto(b"ready", (sys.argv[2], 51820))
+while True:
+    sender.sendto(b"x", (sys.argv[2], 5432))
+"""
 
 
 def test_withdrawing_takes_only_the_rights_that_are_not_kept(bench: Bench) -> None:
@@ -48,3 +61,22 @@ def test_withdrawing_an_address_that_has_no_rights_affects_no_packet(bench: Benc
             allowed.sendto(b"allowed", to)
             assert receiver.recv(16) == b"allowed"
         withdrawing.result()
+
+
+@pytest.mark.parametrize("bench", ["10.9.0.0/24"], indirect=True)
+def test_no_packet_of_a_flood_slips_in_while_its_address_is_being_withdrawn(bench: Bench) -> None:
+    """A lookup has to overlap the commit, so the two run on different CPUs."""
+    sets, stranger = bench.start_with("web*,admin*,backup1", "web1"), bench.locate("other1")
+    with (
+        bench.open(bench.host, socket.SOCK_DGRAM, port=5432) as closed,
+        bench.open(bench.host, socket.SOCK_DGRAM, port=51820) as opened,
+    ):
+        bench.others.start_program(sys.executable, "-c", FLOOD, stranger, bench.locate("db1"))
+        opened.settimeout(bound(10))
+        opened.recv(1)
+        bench.stack.callback(os.sched_setaffinity, 0, cpus := os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {min(cpus)})
+        for _ in range(20_000):
+            sets.withdraw(ip_address(stranger))
+        with pytest.raises(TimeoutError):
+            closed.recv(1)

@@ -276,7 +276,9 @@ def _list_requests(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
 
 def _admit(overlay: Network, set_name: str, rule: AccessRule) -> bytes:
     """Nodes and guests share a chain with the rule's ports, which keeps the largest table within one message."""
-    named = nft.match_family(overlay) + nft.load_source(overlay) + nft.look_up(set_name)
+    # The helper withdraws an address by adding and deleting it in one transaction. A lookup that overlaps the commit
+    # can find it even if it never was in the set, but the next lookup begins after the commit, and doesn't.
+    named = nft.match_family(overlay) + 2 * (nft.load_source(overlay) + nft.look_up(set_name))
     if rule.destination is not None:
         named += nft.load_destination(overlay) + nft.compare_network(rule.destination)
     return named + (nft.jump(_name_port_chain(rule.ports)) if rule.ports else nft.accept())
