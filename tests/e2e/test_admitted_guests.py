@@ -110,7 +110,7 @@ class Scene:
         self.addresses = {node.name: status(node)["node"]["overlay_addr"] for node in nodes} | {"nas": NAS}
         guests = (
             protocol.Guest(name=Name(name), reach=(OWNER.net, OFFICE), address=one.address, public_key=one.public_key)
-            for name, one in write_file(GUESTS).inventory.guests.items()
+            for name, one in write_file(GUESTS[:2]).inventory.guests.items()  # the others never connect
         )
         call(self.hub, protocol.ServeGuests(net=NET, host=self.hub.address, port=51821, guests=tuple(guests)))
         self.db.wesher("gateway")
