@@ -17,7 +17,7 @@ from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost, make_key
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.parser import parse_mesh_file
-from wesher.common.rpc.protocol import Facts, Guest, GuestInterface
+from wesher.common.rpc.protocol import Done, Facts, Guest, GuestInterface
 from wesher.common.wording.text import Name
 
 RULES = """
@@ -353,3 +353,16 @@ def test_a_member_of_a_group_is_not_taken_for_a_typo_for_that_group(team: Team) 
     team.desk.append('["@carl"]\nmembers = ["carl-*"]\n["hub*"]\nallow = ["@carl:80"]\n')
     screen = team.desk.run("plan").screen
     assert ("carl-*" in screen, "@carl?" in screen) == (True, False)
+
+
+def test_a_warning_that_only_held_halfway_through_is_not_shown(team: Team) -> None:
+    """While a guest-net changes, the node briefly advertises the previous one without having a route to it."""
+
+    def warn(answer: object) -> object:
+        if isinstance(answer, Done) and ("hub1", "Apply") not in team.desk.network.log:
+            return Done(warnings=("transient",))
+        return Done(warnings=("lasting",)) if isinstance(answer, Done) and team.served else answer
+
+    team.hub1.lie = warn
+    screen = team.add("bob-mac").screen
+    assert ("transient" in screen, "lasting" in screen) == (False, True)

@@ -99,7 +99,10 @@ class Serving:
             self.session.require(nodes, "stopped")
 
     def finish(self) -> None:
-        self._serve("updating its guests", {name: plan.wanted for name, plan in self.plans.items()})
+        """Only these warnings are shown, because those of `begin` may be about settings that have changed since."""
+        done = self._serve("updating its guests", {name: plan.wanted for name, plan in self.plans.items()})
+        for name, answer in done.items():
+            terminal.quote(name, answer.warnings)
 
     def require_done(self, facts: Mapping[str, Facts]) -> None:
         """Raise CommandError unless the nodes, asked afresh, serve what they were told to."""
@@ -108,11 +111,10 @@ class Serving:
             if any(ServingPlan.of(self.file, facts[name]).list_changes()):
                 raise CommandError(f"the guests of {name} still differ from the file; see: wesher-owner plan")
 
-    def _serve(self, activity: str, requests: Mapping[str, ServeGuests]) -> None:
+    def _serve(self, activity: str, requests: Mapping[str, ServeGuests]) -> Mapping[str, Done]:
         done = self.session.each(activity, lambda host: host.ask(requests[host.name], Done, CHANGE_TIMEOUT_S), requests)
-        for name, answer in done.items():
-            terminal.quote(name, answer.warnings)
         self.session.require(requests, "stopped")
+        return done
 
 
 def _require_memory(facts: Mapping[str, Facts], plans: Collection[ServingPlan]) -> None:
