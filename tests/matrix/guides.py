@@ -90,7 +90,8 @@ def follow_team_page(world: World) -> None:
     run_as_owner(hub, "wesher-owner trust")
     apply, add_phone = pages.PHONES.find("wesher-owner apply").splitlines()
     run_as_owner(hub, apply)
-    phone = run_as_owner(hub, f"{add_phone} --endpoint {world.get_contact(hub.name)}")
+    screen = hub.run_on_terminal(f"cd ~/local; {add_phone} --endpoint {world.get_contact(hub.name)} --yes", typed="")
+    (phone,) = re.findall(r"(?s)\[Interface\].*PersistentKeepalive = \d+\n", screen.replace("\r", ""))
     run_as_owner(hub, pages.PHONES.find("wesher-owner guest add bob-mac"))
     for name, settings in (("bob-phone", phone), ("bob-mac", hub.run("cat ~/bob-mac.conf"))):
         connect(device := world.add_device(), settings)
