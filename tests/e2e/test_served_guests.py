@@ -205,7 +205,9 @@ def test_the_interface_follows_the_requests_and_keeps_its_key(hub: Node) -> None
     assert "wesher-owner guest add" in hub.wesher("guest", "add", "phone", check=False).stderr
 
     tell(hub, SERVE)
-    hub.wesher("leave", check=False)
+    hub.write("/etc/default/wesher", f"WESHER_ROUTES={NET}\n".encode())
+    assert str(NET) not in hub.wesher("leave", check=False).stderr
+    hub.write("/etc/default/wesher", b"")
     facts = ask(hub, GetFacts())
     assert (facts.guest_interface, facts.guests) == (replace(first, is_up=False), ())
     tell(hub, SERVE)

@@ -176,7 +176,7 @@ def dismiss_guests_of(interface: str) -> bool:
             return False
         _stop_link()
         save_file(remove_all_peers(text))
-        _update_firewall()
+        upkeep.apply(read_forwarding(None, None, []))  # its warning that the guests' network has no route is no news
     return True
 
 
