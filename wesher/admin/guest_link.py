@@ -114,6 +114,7 @@ def enforce(before: str, after: str) -> Sequence[str]:
     """Like `replace_file_and_apply`, for a mesh file: nothing is rolled back, and the warnings are returned.
 
     Only the peers that differ are touched, because `wg syncconf` makes wireguard-go reopen its socket and lose packets.
+    Raises UserError.
     """
     link, wanted = read_link(after), _list_peers(after)
     disconnect({key for key, addresses in _read_live_peers().items() if wanted.get(key) != addresses})
