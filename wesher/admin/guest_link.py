@@ -25,6 +25,7 @@ from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import InvitationData
 from wesher.admin.control.daemon import Daemon
+from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes
 from wesher.common.host.files import prepare_file, read_text, sync_directory
 from wesher.common.host.programs import find_own_command, find_program, run_program
@@ -34,16 +35,7 @@ from wesher.common.service.systemd import has_systemd
 from wesher.common.wire.endpoint import is_private
 from wesher.gateway import state, upkeep
 from wesher.gateway.exits import is_catch_all
-from wesher.gateway.guests import (
-    GUESTS_INTERFACE,
-    GuestsLink,
-    has_peers,
-    make_file,
-    read_claim,
-    read_guests,
-    read_link,
-    remove_all_peers,
-)
+from wesher.gateway.guests import GuestsLink, has_peers, make_file, read_claim, read_guests, read_link, remove_all_peers
 from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.names import service as names
 from wesher.gateway.rules import NAMES_PORT

@@ -31,8 +31,6 @@ from privhelper.rules import matches_name
 from wesher.common.config.guests import GUEST_MTU_BYTES
 from wesher.common.config.options import GUESTS_FILE
 
-GUESTS_INTERFACE: Final = "wesher-guests"
-
 _MAX_CANDIDATES: Final = 4096
 """How many free addresses a new guest's is drawn from. An IPv6 network has too many to list."""
 

@@ -7,11 +7,11 @@ from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import Network
+from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.wording.faults import Fault
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.exits import Exit, Exits, read_exits, read_uplinks
 from wesher.gateway.foreign_tables import ListingError
-from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.system import is_forwarding, is_kubernetes_node
 

@@ -25,7 +25,7 @@ from typing import Final
 from privhelper import rtnetlink
 from privhelper.addressing import Address
 from privhelper.netlink import CREATE, FAMILY, REPLACE, Netlink, attribute, attributes, connect, u32, unpack_int
-from wesher.gateway.guests import GUESTS_INTERFACE
+from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import FILTERED_MARK
 
 SYSCTLS: Final = {"src_valid_mark": 1, "rp_filter": 2}

@@ -29,7 +29,8 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
-from wesher.gateway.guests import GUESTS_INTERFACE, Guest, select_rules
+from wesher.common.config.guests import GUESTS_INTERFACE
+from wesher.gateway.guests import Guest, select_rules
 
 TABLE: Final = "wesher"
 

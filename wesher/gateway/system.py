@@ -19,13 +19,13 @@ from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import Address, Network
+from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.host.programs import run_program
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output import messages
 from wesher.common.output.messages import UserError
 from wesher.gateway import interlock, state
 from wesher.gateway.exits import Exits, find_translated, read_other_addresses, read_uplinks
-from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import TABLE, Forwarding, build_table, build_table_removal, get_family
 
 VERSIONS: Final = (4, 6)

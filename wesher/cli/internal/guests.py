@@ -10,12 +10,13 @@ import os
 
 import click
 
+from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import GUESTS_FILE, SANDBOX_AVAILABLE
 from wesher.common.host.files import read_text
 from wesher.common.host.users import choose_guests_user
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import Instance
-from wesher.gateway.guests import GUESTS_INTERFACE, read_link
+from wesher.gateway.guests import read_link
 from wesher.launcher.wireguard.wireguard_go import start_detached
 
 

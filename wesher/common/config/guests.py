@@ -14,6 +14,8 @@ from privhelper.rules import matches_name
 MAX_GUESTS: Final = 1000
 """With the longest names, the setting then takes 49 kB. Linux passes at most 128 kB in one variable."""
 
+GUESTS_INTERFACE: Final = "wesher-guests"
+
 DOMAIN: Final = "mesh"
 """Guests with names know each node as NAME.mesh."""
 

@@ -27,6 +27,7 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.netlink import Netlink, attributes, connect, unpack_int
+from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import DISCARD_PORT
 
 DEFAULT_ROUTE_TARGETS: Final = (IPv4Address("192.0.2.1"), IPv6Address("2001:db8::1"))
@@ -143,7 +144,7 @@ class InterfaceKind(Enum):
     NETWORK = auto()  # other hosts
     POINT_TO_POINT = auto()  # a single other end, without ARP: for example a VPN or a modem
     GUESTS = auto()  # only this host's containers and virtual machines, unless it has the default route
-    UNUSABLE = auto()  # loopback, or down
+    UNUSABLE = auto()  # loopback, down, or the tunnels to this node's guests
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,7 +253,7 @@ class InterfaceReader:
             "=H", fcntl.ioctl(sock, SIOCGIFFLAGS, _IFREQ.pack(os.fsencode(name), b"", b"")), 16
         )
         is_guest = self._guests.get(name)
-        if flags & _LOOPBACK or not flags & _UP:
+        if flags & _LOOPBACK or not flags & _UP or name == GUESTS_INTERFACE:
             return InterfaceKind.UNUSABLE
         if flags & (_POINT_TO_POINT | _NO_ARP) and not is_guest:
             return InterfaceKind.POINT_TO_POINT

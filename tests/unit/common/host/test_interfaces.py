@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import socket
+import subprocess
+import sys
 from contextlib import closing
 from ipaddress import IPv4Address
 
 import pytest
 
+from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.host.addresses import (
     InterfaceAddress,
     InterfaceKind,
@@ -44,3 +47,13 @@ def test_the_addresses_of_this_host_are_read():
         assert loopback in interfaces.read()
     with closing(InterfaceReader({}, name)) as interfaces:
         assert loopback not in interfaces.read()
+
+
+@pytest.mark.root
+def test_no_node_is_reached_on_the_guests_interface():
+    """At boot, it may be up before any other, and would pass for a VPN. The other nodes route it through the mesh."""
+    setup = f"ip tuntap add {GUESTS_INTERFACE} mode tun; ip a add 10.63.0.1/22 dev {GUESTS_INTERFACE}"
+    script = "from wesher.common.host.addresses import *; print(*{a.kind.name for a in InterfaceReader({}, '').read()})"
+    command = ["unshare", "--net", "sh", "-ec", f'{setup}; ip link set {GUESTS_INTERFACE} up; exec "$0" -c "$1"']
+    found = subprocess.run([*command, sys.executable, script], capture_output=True, text=True, check=True)
+    assert found.stdout.split() == [InterfaceKind.UNUSABLE.name]

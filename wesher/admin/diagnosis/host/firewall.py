@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from ipaddress import ip_network
 from typing import Final
 
+from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.host.programs import find_program, run_program
 from wesher.common.host.reader import delegate, delegate_with_record
 from wesher.common.host.release import is_in_container
@@ -23,7 +24,6 @@ from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.gateway.exits import read_uplinks
 from wesher.gateway.foreign_rules import Packet, is_dropped
 from wesher.gateway.foreign_tables import IPTABLES_TABLES, ListingError, read_base_chains
-from wesher.gateway.guests import GUESTS_INTERFACE
 
 _FIREWALLD: Final = "/sys/fs/cgroup/system.slice/firewalld.service"
 _UFW: Final = "/etc/ufw/ufw.conf"

@@ -15,7 +15,7 @@ from privhelper.sandbox import NET_ADMIN
 from wesher.common.access.ingress import Firewall, Ingress, Manager, Severity
 from wesher.common.access.policy import parse_rules, restrict_to_subnet
 from wesher.common.access.rules import ALL_PORTS, Ports, Rules, intersect_ports, subtract_ports
-from wesher.common.config.guests import GuestAddress, list_admitted, parse_guests, select_guest_nets
+from wesher.common.config.guests import GUESTS_INTERFACE, GuestAddress, list_admitted, parse_guests, select_guest_nets
 from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes, parse_overlay_net
 from wesher.common.config.start_options import StartOptions
 from wesher.common.host.files import read_text
@@ -26,7 +26,7 @@ from wesher.gateway.blockers import Flow, find_blockers
 from wesher.gateway.exits import read_exits
 from wesher.gateway.foreign_rules import Packet, Rule, find_dropped_ports, find_translated_ports, is_matched
 from wesher.gateway.foreign_tables import BaseChain, ListingError, read_base_chains
-from wesher.gateway.guests import GUESTS_INTERFACE, read_port
+from wesher.gateway.guests import read_port
 from wesher.gateway.state import read_plan
 
 
