@@ -40,6 +40,8 @@ _HEADINGS: Final = {
     "Work as a team": ("trust", "owners"),
 }
 
+_FOR_GUESTS_TOO: Final = {"list": "status", "remove": "remove NAME", "revoke": "revoke NAME"}
+
 
 class _Group(click.Group):
     def resolve_command(
@@ -48,6 +50,8 @@ class _Group(click.Group):
         if args[0] not in self.commands and not args[0].startswith("-") and not ctx.resilient_parsing:
             similar = get_close_matches(args[0], self.commands, 1)
             fix = f"did you mean {similar[0]}?" if similar else f"see {ctx.command_path} --help"
+            if ctx.command is guest and args[0] in _FOR_GUESTS_TOO:
+                fix = f"use: wesher-owner {_FOR_GUESTS_TOO[args[0]]}"
             raise click.UsageError(f"there is no command {args[0]!r}; {fix}")
         return super().resolve_command(ctx, args)
 

@@ -366,3 +366,20 @@ def test_a_warning_that_only_held_halfway_through_is_not_shown(team: Team) -> No
     team.hub1.lie = warn
     screen = team.add("bob-mac").screen
     assert ("transient" in screen, "lasting" in screen) == (False, True)
+
+
+def test_removing_a_guest_closes_the_other_nodes_while_its_own_is_away(team: Team) -> None:
+    team.add("bob-mac")
+    team.hub1.faults[""] = lambda: TIMED_OUT
+    assert team.desk.run("remove @bob").status == 1
+    assert not team.web1.settings["WESHER_GUESTS"]
+    team.hub1.faults.clear()
+    assert "wesher-owner apply" in team.desk.succeed("remove @bob").out
+    assert team.served == []
+
+
+def test_a_group_reaches_nothing_once_it_is_removed(team: Team) -> None:
+    team.add("bob-mac")
+    assert "@bob" in team.assert_refused("remove bob").screen
+    team.desk.succeed("remove @bob")
+    assert team.list_reached("@bob") == set()

@@ -25,7 +25,7 @@ from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import render, show_text
 from wesher.cli.troubleshooting.tables import DEGRADED_URGENCY, URGENCY, format_ranked_table
 from wesher.common.config.guests import list_admitted, parse_guests
-from wesher.common.config.options import GUESTS_FILE, parse_access_rules
+from wesher.common.config.options import GUESTS_FILE, NO_RULES, parse_access_rules
 from wesher.common.host.reader import delegate
 from wesher.common.output.messages import ProblemFound, UserError, warn
 from wesher.common.output.screen import progress
@@ -376,7 +376,8 @@ def format_status(
     total = mesh.alive + mesh.suspect + mesh.failed + mesh.left
     yield f"mesh of {total}: {mesh.alive} alive, {mesh.suspect} suspect, {mesh.failed} failed, {mesh.left} left"
     if access_rules:
-        yield from fold(re.split("(?<=,)", f"access rules: {access_rules}"), max_width, separator="")
+        text = "no port is open" if access_rules == NO_RULES else access_rules
+        yield from fold(re.split("(?<=,)", f"access rules: {text}"), max_width, separator="")
     if admitted:
         yield from wrap(f"admitted guests: {admitted}", max_width)
     for problem in _list_problems(status):

@@ -73,7 +73,7 @@ class Sources(NamedTuple):
         patterns = expand_word(inventory, word or "*")
         guests = [one for one in list_served(facts) if matches(patterns, one.guest.name.raw)]
         known = [*census.list_names(census.list_running(facts).values(), inventory), *inventory.guests]
-        if not guests and not any(matches(patterns, name) for name in known):
+        if not guests and word not in inventory.groups and not any(matches(patterns, name) for name in known):
             raise CommandError(f"no node or guest matches {word}{suggest(word, (*known, *inventory.groups))}")
         return cls(word, patterns, guests)
 
@@ -110,8 +110,8 @@ def access(project: Project, words: Sequence[str], source: str, *, as_json: bool
                 is_complete = not session.failures.keys() & inventory.guest_nets.keys()
                 if port is not None and is_complete:
                     answers.append(_answer(target, port, permissions, facts, source))
-        if source and not found and not answers and not session.failures:
-            answers.append(f"None of the rules that could be read opens a port to {source}.")
+        if source and targets and not (found or answers or session.failures):
+            answers.append(f"No port of {abbreviate_list([one.label for one in targets])} is open to {source}.")
         if as_json:
             errors = {name: str(error) for name, error in session.failures.items()}
             rules = [one._asdict() for one in found]

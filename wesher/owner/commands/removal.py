@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.mesh_file.inventory import Inventory, matches, suggest
@@ -27,6 +27,8 @@ from wesher.owner.remote.session import Session, check_name, read_facts
 from wesher.owner.remote.ssh import Host, HostError, Unreachable
 from wesher.owner.signing.record import OwnerRecord
 
+_TIDY_UP_HINT: Final = "To take the revoked guests out of the nodes' settings, run: wesher-owner apply"
+
 
 class Targets(NamedTuple):
     """`words` are the names of nodes, keys and tokens, and `guests` are patterns. An unlisted name is in both."""
@@ -38,7 +40,8 @@ class Targets(NamedTuple):
 class Revoked(NamedTuple):
     words: Sequence[str]  # those of the targets that have turned out to be no guest's name
     nodes: Sequence[str]  # of the file, which have lost all their keys
-    unconfirmed: Sequence[ServedGuest]
+    has_guests: bool = False
+    unconfirmed: Sequence[ServedGuest] = ()
 
 
 def revoke(project: Project, words: Sequence[str], *, yes: bool) -> None:
@@ -64,8 +67,8 @@ def revoke(project: Project, words: Sequence[str], *, yes: bool) -> None:
                 f"{abbreviate_list(stranded)}. Switch their tunnels off, since {name} can read what they send to it."
             )
     require_cut_off(revoked.unconfirmed)
-    if any(matches(targets.guests, name) for name in inventory.guests):
-        terminal.show("To tidy up the other nodes' settings, run: wesher-owner apply")
+    if revoked.has_guests:
+        terminal.show(_TIDY_UP_HINT)
 
 
 def remove(project: Project, words: Sequence[str], *, yes: bool) -> None:
@@ -88,18 +91,26 @@ def remove(project: Project, words: Sequence[str], *, yes: bool) -> None:
         else:
             question = f"Remove {abbreviate_list([*map(Name, names)]) or 'nothing'} from the mesh?"
             terminal.confirm(question, is_given=yes, no="nothing was changed")
-            revoked = Revoked(names, names, ())
+            revoked = Revoked(names, names)
         for name in revoked.words:
             _retire_node(project, session, inventory, name)
-        require_cut_off(revoked.unconfirmed)
-        if guests := [name for name in inventory.guests if matches([*patterns, *stranded], name)]:
-            session.dismiss(revoked.words)
-            _tidy_up(project, session, file, guests, yes=yes)
+        session.dismiss(revoked.words)
+        try:
+            if guests := [name for name in inventory.guests if matches([*patterns, *stranded], name)]:
+                _tidy_up(project, session, file, guests, is_final=not revoked.unconfirmed, yes=yes)
+            elif revoked.has_guests:
+                terminal.show(_TIDY_UP_HINT)
+        finally:  # this error matters more
+            require_cut_off(revoked.unconfirmed)
 
 
 def _sort_out(inventory: Inventory, words: Sequence[str], groups: Mapping[str, Sequence[str]]) -> Targets:
     """`groups` have their members. Those need no `trust`, so a commit could slip a server in among them."""
     plain = [inventory.find_node(word) or word for word in words if word not in groups]
+    for word in (
+        one for one in plain if f"@{one}" in inventory.groups and one not in (*inventory.nodes, *inventory.guests)
+    ):
+        raise CommandError(f"the mesh file has no device called {word}; for the whole group, write @{word}")
     members = [member for own in groups.values() for member in own]
     grouped = [name for name in inventory.nodes if matches(members, name) and name not in plain]
     if servers := [name for name in grouped if (login := inventory.nodes[name]) and not login.is_personal]:
@@ -122,18 +133,22 @@ def _retire_node(project: Project, session: Session, inventory: Inventory, name:
     terminal.show(f"{Name(name)} is removed; {rest}")
 
 
-def _tidy_up(project: Project, session: Session, before: MeshFile, guests: Collection[str], *, yes: bool) -> None:
-    """Take revoked guests out of the groups, and out of the settings of the nodes that admitted them."""
-    with terminal.noting("The guests are cut off all the same. To finish tidying up, run: wesher-owner apply"):
-        project.edit(partial(Editor.drop_from_groups, names=guests))
-        for name in guests:
-            project.point_out_mentions(name)
+def _tidy_up(
+    project: Project, session: Session, before: MeshFile, guests: Collection[str], *, is_final: bool, yes: bool
+) -> None:
+    """Take revoked guests out of the settings of the nodes that admitted them. They stay in their groups until the
+    revocation `is_final`, so that the command can be repeated."""
+    with terminal.noting(_TIDY_UP_HINT):
+        if is_final:
+            project.edit(partial(Editor.drop_from_groups, names=guests))
+            for name in guests:
+                project.point_out_mentions(name)
         rollout = Rollout.of_edit(session, before, project.read_trusted())
         rollout.prepare()
         rollout.carry_out(rollout.confirm((), yes=yes))
         rollout.show_members(on_stderr=False)
         rollout.require_match()
-    terminal.show(f"Removed {abbreviate_list([*guests], 20)}.")
+    terminal.show(f"No node admits {abbreviate_list([*guests], 20)} any more. Delete any rules that are now unused.")
 
 
 def _forget(session: Session, inventory: Inventory, name: str) -> None:
@@ -172,7 +187,9 @@ def _revoke(project: Project, session: Session, inventory: Inventory, targets: T
     nodes = _revoke_keys(session, signing, words, yes=yes) if signing and words else []
     if words:
         terminal.show(*_remind_of_guests(facts, targets.guests))
-    return Revoked(words, nodes, [one for one in unconfirmed if one.via in inventory.nodes and one.via not in nodes])
+    return Revoked(
+        words, nodes, bool(guests), [one for one in unconfirmed if one.via in inventory.nodes and one.via not in nodes]
+    )
 
 
 def _warn_of_omissions(facts: Mapping[str, Facts], inventory: Inventory, targets: Targets) -> None:

@@ -151,8 +151,10 @@ def _check_output(project: Project, new: NewGuest) -> None:
     if not new.public_key and is_in_repository(new.output, project.path):
         raise CommandError(f"{new.output} would put a private key into the repository of {project.path}; {fix}")
     directory = os.path.dirname(os.path.abspath(new.output))
-    if os.path.lexists(new.output) or not (os.path.isdir(directory) and os.access(directory, os.W_OK)):
-        raise CommandError(f"{new.output} exists already, or cannot be created; choose another --output")
+    if os.path.lexists(new.output):
+        raise CommandError(f"{new.output} exists already; choose another --output")
+    if not os.path.isdir(directory) or not os.access(directory, os.W_OK):
+        raise CommandError(f"{directory} is not a directory that you can write to; choose another --output")
 
 
 def _check_is_no_member(name: str, facts: Mapping[str, Facts]) -> None:

@@ -37,7 +37,8 @@ def revoke_guests(
     names, nodes = {one.name.raw for _, one in guests}, dict.fromkeys(one.via for one in guests)
     staying = {name: one for name, one in inventory.guests.items() if name not in names}
     requests = {node: make_retirement([one for via, one in guests if via == node]) for node in nodes}
-    done = retire(session, replace(inventory, guests=staying), requests)
+    with terminal.noting("The guests may still have access. Run the same command again."):
+        done = retire(session, replace(inventory, guests=staying), requests)
     with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
         project.edit(partial(Editor.drop_guests, names=names))
     for node in done:
@@ -52,6 +53,6 @@ def require_cut_off(unconfirmed: Sequence[ServedGuest]) -> None:
         nodes = abbreviate_list([*dict.fromkeys(one.via for one in unconfirmed)])
         raise CommandError(
             f"{abbreviate_list([one.guest.name for one in unconfirmed])} may STILL have access, because {nodes} has "
-            "not confirmed the revocation; to close the other nodes now, and again when it is back, run: "
-            "wesher-owner apply"
+            "not confirmed the revocation; run this now to be sure of the other nodes, and once more when that one "
+            "answers: wesher-owner apply"
         )
