@@ -14,7 +14,7 @@ from wesher.owner import terminal
 from wesher.owner.commands.effects import Update, describe_changes
 from wesher.owner.guests.changes import list_reach
 from wesher.owner.local.project import Project
-from wesher.owner.local.trust import list_untrusted
+from wesher.owner.local.trust import list_regrouped, list_untrusted
 
 
 def compare(project: Project, old_path: str, *, as_json: bool) -> None:
@@ -50,6 +50,7 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
 
 def _compare_inventories(old: Inventory, new: Inventory) -> Iterator[tuple[str, str, str]]:
     yield from list_untrusted(old, new)
+    yield from list_regrouped(old, new)
     for name in {**old.addresses, **new.addresses}:
         if (before := old.addresses.get(name, "-")) != (after := new.addresses.get(name, "-")):
             yield f"address of {name}", str(before), str(after)

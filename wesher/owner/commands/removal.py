@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -23,6 +24,7 @@ from wesher.owner.commands.signing import Signing, check_is_owner, require_net
 from wesher.owner.guests.rights import ServedGuest, list_served
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, expand_word, list_logins
+from wesher.owner.local.trust import list_regrouped
 from wesher.owner.remote.session import Session, check_name, read_facts
 from wesher.owner.remote.ssh import Host, HostError, Unreachable
 from wesher.owner.signing.record import OwnerRecord
@@ -49,12 +51,11 @@ def revoke(project: Project, words: Sequence[str], *, yes: bool) -> None:
     inventory = project.trust_file.read()
     if not inventory.owners:
         inventory = project.read_trusted().inventory
-    groups = {
-        word: expand_word(project.read(check_assertions=False).inventory, word)
-        for word in words
-        if word.startswith("@")
-    }
-    targets = _sort_out(inventory, words, groups)
+    with suppress(CommandError, OSError):
+        inventory = replace(
+            inventory, groups={**inventory.groups, **project.read(check_assertions=False).inventory.groups}
+        )
+    targets = _sort_out(project, inventory, words)
     with project.open_session() as session:
         revoked = _revoke(project, session, inventory, targets, yes=yes)
     for name in revoked.nodes:
@@ -75,8 +76,7 @@ def remove(project: Project, words: Sequence[str], *, yes: bool) -> None:
     """The revocation comes first. It may cut off the login to a node, but unlike the rest, it must happen."""
     file = project.read_trusted()
     inventory = file.inventory
-    groups = {word: expand_word(inventory, word) for word in words if word.startswith("@")}
-    names, patterns = _sort_out(inventory, words, groups)
+    names, patterns = _sort_out(project, inventory, words)
     if stranded := [guest for name in names for guest in inventory.list_guests_of(name)]:
         terminal.say(
             f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first give each another guest-of and "
@@ -104,18 +104,17 @@ def remove(project: Project, words: Sequence[str], *, yes: bool) -> None:
             require_cut_off(revoked.unconfirmed)
 
 
-def _sort_out(inventory: Inventory, words: Sequence[str], groups: Mapping[str, Sequence[str]]) -> Targets:
-    """`groups` have their members. Those need no `trust`, so a commit could slip a server in among them."""
+def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> Targets:
+    groups = {word: expand_word(inventory, word) for word in words if word.startswith("@")}
+    if groups and (rows := [*list_regrouped(project.trust_file.read(), inventory, groups)]):
+        table = terminal.Table(("WHAT", "REVIEWED", "NOW"), rows)
+        warning = "these are not the devices that you have added, or reviewed with `wesher-owner trust`"
+        terminal.confirm(
+            "Lock out the present ones, and only those?", table, warnings=[warning], no="nothing was changed"
+        )
     plain = [inventory.find_node(word) or word for word in words if word not in groups]
-    for word in (
-        one for one in plain if f"@{one}" in inventory.groups and one not in (*inventory.nodes, *inventory.guests)
-    ):
-        raise CommandError(f"the mesh file has no device called {word}; for the whole group, write @{word}")
     members = [member for own in groups.values() for member in own]
     grouped = [name for name in inventory.nodes if matches(members, name) and name not in plain]
-    if servers := [name for name in grouped if (login := inventory.nodes[name]) and not login.is_personal]:
-        warning = f"{abbreviate_list([*groups])} includes nodes that you log in to: {', '.join(servers)}"
-        terminal.confirm("Lock them out too?", warnings=[warning], no="nothing was changed")
     guests = [word for word in plain if word not in inventory.nodes and not word.endswith("*")]
     return Targets([*(word for word in plain if word.lower() not in inventory.guests), *grouped], [*guests, *members])
 
@@ -298,6 +297,8 @@ def _find_keys(signing: Signing, word: str) -> Collection[str]:
                 f"{Name(word)} can only have been admitted by a token, which it could use to rejoin; to revoke the "
                 f"token and all its nodes, run: wesher-owner revoke {shlex.quote(token.prefix + '*')}"
             )
+    if f"@{word}" in signing.inventory.groups:
+        raise CommandError(f"no device is called {word}; for the whole group, write @{word}")
     names = [str(Name(name)) for _, name in signing.ledger.list_names()]
     raise CommandError(f"no approved key is known for {Name(word)}{suggest(word, (*names, *signing.inventory.guests))}")
 

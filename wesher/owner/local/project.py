@@ -26,7 +26,7 @@ from wesher.owner.local.editor import Edit, Editor, edit_text
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.repository import is_in_repository, is_linked_in_repository
 from wesher.owner.local.this_node import find_local_name
-from wesher.owner.local.trust import TrustFile, follow_edit, list_untrusted
+from wesher.owner.local.trust import TrustFile, follow_edit, list_regrouped, list_untrusted
 from wesher.owner.remote.session import Session, open_session, uninterrupted
 
 
@@ -73,7 +73,7 @@ class Project:
         """Have the user confirm what is new in the file."""
         trusted = self.trust_file.read()
         inventory = replace(self, may_create=bool(trusted.publisher)).read().inventory
-        if rows := [*list_untrusted(trusted, inventory)]:
+        if rows := [*list_untrusted(trusted, inventory), *list_regrouped(trusted, inventory)]:
             caution = "A login gets that node's sudo password and approval, and an owner can admit any machine."
             caution += " Whoever has a guest's key gets the rights of its name." * (inventory.guests != trusted.guests)
             terminal.confirm("Trust this?", terminal.Table(("WHAT", "TRUSTED", "NEW"), rows), caution, is_given=yes)

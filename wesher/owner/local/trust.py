@@ -4,13 +4,16 @@ Whoever can commit to the file could point a node's name at their own machine, a
 approval, make themselves an owner of new nodes, or admit a device of their own as a guest. So the file's logins,
 owners, guests, overlay net and publisher only count once they are in the trust file, which has an entry for each mesh
 file by its path.
+
+Groups change too often for that, and a plan shows what they open. But they also decide whom `revoke @bob` hits, so the
+entry has the members that the user has reviewed or added, and that command asks about any others (F-210).
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network, ip_network
 from typing import Any, TypeVar
@@ -19,7 +22,7 @@ from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config.options import Contact
 from wesher.common.host.files import read_text, write_file
 from wesher.common.mesh_file.guests import GuestEntry, GuestNet
-from wesher.common.mesh_file.inventory import Inventory, Login, OwnerEntry, make_ssh_fingerprint
+from wesher.common.mesh_file.inventory import Inventory, Login, OwnerEntry, make_ssh_fingerprint, matches
 from wesher.common.output.messages import CommandError
 
 _T = TypeVar("_T")
@@ -44,6 +47,7 @@ class TrustFile:
             "owners": [one.line for one in inventory.owners],
             "publisher": inventory.publisher,
             "logins": inventory.nodes,
+            "groups": inventory.groups,
             "guest-nets": {name: (str(net), endpoint) for name, (net, endpoint) in inventory.guest_nets.items()},
             "guests": {
                 name: (via, encode_key(key), str(address), *rest)
@@ -65,6 +69,7 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
         net=ip_network(entry["overlay-net"]) if entry["overlay-net"] else None,
         owners=[*map(OwnerEntry.parse, entry["owners"])],
         publisher=entry["publisher"],
+        groups=entry.get("groups", {}),
         nodes={name: one and Login(one[0], tuple(one[1]), *one[2:]) for name, one in entry["logins"].items()},
         guest_nets={
             name: GuestNet(IPv4Network(net), Contact(*endpoint))
@@ -91,6 +96,17 @@ def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[tuple[str, 
     yield from _compare("guest", trusted.guests, found.guests)
 
 
+def list_regrouped(old: Inventory, new: Inventory, groups: Iterable[str] = ()) -> Iterator[tuple[str, str, str]]:
+    """Like `list_untrusted`, for those of the `groups`, or of all, that now stand for other devices."""
+    for group in groups or {**old.groups, **new.groups}:
+        before, after = (
+            ", ".join(name for name in (*new.nodes, *new.guests) if matches(one.groups.get(group, ()), name))
+            for one in (old, new)
+        )
+        if before != after:
+            yield f"devices in {group}", before or "-", after or "-"
+
+
 def _compare(label: str, old: Mapping[str, object], new: Mapping[str, object]) -> Iterator[tuple[str, str, str]]:
     for name in (one for one in {**old, **new} if old.get(one, "-") != new.get(one, "-")):
         yield f"{label} {name}", str(old.get(name, "-") or "none"), str(new.get(name, "-") or "none")
@@ -104,8 +120,14 @@ def follow_edit(trusted: Inventory, before: Inventory, after: Inventory) -> Inve
     }
     gone = {*before.owner_keys} - {*after.owner_keys}
     added = [one for one in after.owners if one.key not in (*before.owner_keys, *trusted.owner_keys)]
+    devices = [name for name in (*after.nodes, *after.guests) if name not in before.nodes and name not in before.guests]
+    groups = {
+        group: [*trusted.groups.get(group, ()), *(name for name in devices if matches(members, name))]
+        for group, members in after.groups.items()
+    }
     return replace(
         trusted,
+        groups={**trusted.groups, **groups},
         net=trusted.net if after.net == before.net else after.net,
         owners=[*(one for one in trusted.owners if one.key not in gone), *added],
         nodes=_follow(trusted.nodes, before.nodes, after.nodes),
