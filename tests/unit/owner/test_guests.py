@@ -188,18 +188,45 @@ def test_removing_a_group_takes_all_its_devices_and_leaves_no_drift(team: Team) 
     team.desk.succeed("plan")
 
 
-def test_a_commit_cannot_have_a_server_revoked_along_with_a_group(team: Team) -> None:
-    team.add("bob-mac")
-    team.change('"bob"]', '"db1"]')
+@pytest.mark.guards("F-210")
+@pytest.mark.parametrize("members", ['"bob-mac"', '"bob-*", "anna-mac"', '"bob-*", "db1"'])
+def test_a_commit_cannot_quietly_change_whom_a_groups_revocation_hits(team: Team, members: str) -> None:
+    team.add("bob-mac", "bob-phone", "anna-mac")
+    (old := team.outside / "old.toml").write_text(team.desk.file.read_text())
+    same_rules = old.read_text().replace("@bob:443", "bob-mac+bob-phone+bob:443")
+    team.desk.file.write_text(same_rules.replace('"bob-mac", "bob-phone", "bob"', members))
     team.desk.has_terminal = False
+    assert team.desk.run(f"plan --against {old}").status == 4
     team.assert_refused("revoke --yes @bob")
+    team.assert_refused("remove --yes @bob")
+    assert "@bob" in team.desk.succeed("trust --yes").screen
+    team.desk.succeed("revoke --yes @bob")
+
+
+def test_a_revocation_that_the_serving_node_has_missed_shows_even_after_a_revert(team: Team) -> None:
+    team.add("bob-mac")
+    old = team.desk.file.read_text()
+    team.hub1.faults[""] = lambda: TIMED_OUT
+    team.desk.run("revoke bob-mac")
+    team.hub1.faults.clear()
+    team.commit(old)
+    team.assert_refused("plan hub1")
+    done = team.desk.run("status --json")
+    assert (done.status, json.loads(done.out)["guests"][0]["file"]) == (4, "revoked")
+
+
+def test_a_new_subnet_is_advertised_before_it_is_accepted(team: Team) -> None:
+    team.change("[db1]", '[db1]\nroutes = ["192.168.7.0/24"]')
+    team.change("[hub1]", '[hub1]\naccept-routes = ["192.168.7.0/24"]')
+    team.add("anna-mac")
+    assert team.desk.network.list_hosts_that_ran("Apply")[0] == "db1"
 
 
 def test_a_guest_is_revoked_despite_a_broken_file_and_without_an_owner_key(team: Team) -> None:
     team.add("bob-mac")
     team.desk.become("ci")
     team.desk.append("<<<<<<< HEAD")
-    team.desk.succeed("revoke bob-mac")
+    team.desk.succeed("revoke @bob")
     assert team.served == []
 
 

@@ -116,7 +116,7 @@ def test_status_names_who_waits_for_approval(desk: Desk) -> None:
 def test_a_token_says_whether_the_file_has_rules(desk: Desk, options: str) -> None:
     token = decode_token(desk.succeed(f"invite {options}").out)
     assert (token.needs_rules, bool(token.grant and token.grant.expires_at)) == (True, "expires" in options)
-    desk.file.write_text(desk.file.read_text().partition('["*"]')[0])
+    desk.file.write_text(desk.file.read_text().partition('\n["*"]')[0])
     assert not decode_token(desk.succeed(f"invite {options}").out).needs_rules
 
 

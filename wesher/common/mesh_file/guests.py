@@ -22,6 +22,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Network
+from privhelper.rules import HostsVerdict, judge_host_name
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config.guests import GUEST_NAME, MAX_GUESTS
 from wesher.common.config.options import Contact, parse_shared_contact, parse_subnet
@@ -70,7 +71,11 @@ class GuestEntry(NamedTuple):
 
 def check_guest_name(name: str) -> str:
     """Raises ValueError."""
-    if not GUEST_NAME.fullmatch(name) or name in ("none", "local"):
+    if (
+        not GUEST_NAME.fullmatch(name)
+        or name in ("none", "local")
+        or judge_host_name(name) is not HostsVerdict.ACCEPTED
+    ):
         raise ValueError(f"{name!r} is not a guest's name; use up to 32 lower-case letters, digits and dashes")
     return name
 

@@ -156,7 +156,7 @@ class MeshFile:
             for source in (
                 one for one in sources if not any(matches([one], name) for name in (*known, *self.inventory.guests))
             ):
-                yield f'{source} in an assertion of ["{title}"] matches no node yet{suggest(source, known)}'
+                yield f'{source} in an assertion of ["{title}"] matches no device yet{suggest(source, known)}'
 
     def list_idle_assertions(self, names: Collection[str]) -> Iterator[str]:
         """Yield an error for each assertion that can't fail, because its section or a name in it matches no node."""

@@ -121,7 +121,12 @@ def _list_guest_effects(update: Update, inventory: Inventory, also: str) -> Iter
         who = f"{', '.join(names)} ({'guest' if len(names) == 1 else 'guests'} of {via})"
         yield f"opens {describe_target(rule)} to {who}{'' if rule.destination else also}"
     if gone := sorted({one.name for one in known} - {one.name for one in update.new.guests}):
-        yield f"no longer admits {abbreviate_list(gone, 20)}"
+        listed = abbreviate_list(gone, 20)
+        yield (
+            f"no longer admits {listed}"
+            if update.new.rules
+            else f"has no rules, so it is up to the serving node to keep out {listed}"
+        )
 
 
 def _describe_source(pattern: str, rule: AccessRule, old: Rules, names: Collection[str], inventory: Inventory) -> str:

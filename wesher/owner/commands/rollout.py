@@ -20,6 +20,7 @@ from wesher.owner.commands.members import MemberCheck, check_members, list_token
 from wesher.owner.commands.status import find_deviations, list_setting_drift
 from wesher.owner.commands.tunnels import TunnelWatch, quote_losses
 from wesher.owner.guests.changes import ServingPlan
+from wesher.owner.guests.rights import drop_guest_nets
 from wesher.owner.local.project import Project, Selection, list_logins
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, Unreachable
@@ -179,11 +180,17 @@ class Rollout:
     def carry_out(self, opened: Collection[str]) -> None:
         """Raises CommandError."""
         self.serving.begin()
-        if self.settable:  # a guests' network is advertised before it is accepted
-            self._roll_out(sorted(self.settable, key=lambda name: name not in self.file.inventory.guest_nets), opened)
+        if self.settable:
+            self._roll_out(sorted(self.settable, key=self._rank), opened)
         self.serving.finish()
         self.facts |= self.session.survey(dict.fromkeys((*self.settable, *self.serving.plans)), with_statements=True)
         self.serving.require_done(self.facts)
+
+    def _rank(self, name: str) -> tuple[bool, bool]:
+        """Gateways go first, because a node rolls back if it accepts a subnet that nobody advertises."""
+        update, inventory = self.plans[name].update, self.file.inventory
+        is_new_gateway = drop_guest_nets({*update.new.subnets} - {*update.old.subnets}, inventory)
+        return not is_new_gateway, name not in inventory.guest_nets
 
     def require_match(self) -> None:
         """Raise CommandError unless the chosen nodes now match the file."""
@@ -266,7 +273,7 @@ def plan(
         project.open_session() as session,
         (rollout := Rollout(session, file, selection, cut_off)).reporting(as_json=as_json),
     ):
-        session.log_in(selection.logins)
+        session.log_in(list_logins(file.inventory) if file.inventory.guests else selection.logins)
         rollout.plan(selection.chosen)
         if not as_json:
             terminal.show(*rollout.describe())

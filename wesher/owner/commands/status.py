@@ -142,6 +142,7 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
         for text in (one for name, node in nodes.items() for one in find_deviations(inventory, name, node).values()):
             terminal.warn(text)
     has_drift = any(one.drift for one in reports) or any(one.is_failure for one in members.findings)
+    has_drift |= any(one.file == "revoked" for one in guests)
     if has_drift or any(one.problems for one in (*reports, *others)):
         raise ProblemFound
 

@@ -38,6 +38,9 @@ def list_guest_reports(file: MeshFile, facts: Mapping[str, Facts], patterns: Col
         if (name, entry.via) not in served:
             verdict = "not applied" if entry.via in facts else "unknown"
             reports.append(GuestReport(name, entry.via, str(entry.address), None, verdict))
+    retired = {key for own in facts.values() for key in own.retired.keys}
+    revoked = {name for name, entry in file.inventory.guests.items() if entry.public_key in retired}
+    reports = [one._replace(file="revoked") if one.name in revoked else one for one in reports]
     chosen = (one for one in reports if matches(patterns, one.name) or matches(patterns, one.via))
     return sorted(chosen, key=lambda one: one.name)
 

@@ -67,7 +67,7 @@ def _mark(finding: Finding) -> None:
 def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
     reports = list_guest_reports(mesh.survey.file, mesh.survey.facts, ["*"])
     for (via, verdict), own in group_by(reports, lambda one: (one.via, one.file)).items():
-        if verdict not in ("matches", "unknown"):
+        if verdict not in ("matches", "unknown") and via in mesh.nodes:
             names = abbreviate_list([shorten(one.name, MAX_NAME_CHARS) for one in own])
             yield Finding(Level.NOTE, f"its guest{'s' * (len(own) > 1)} {names}: {verdict}", [mesh.nodes[via]])
 

@@ -62,7 +62,7 @@ def test_a_guest_is_no_destination_for_an_assertion() -> None:
         ('guest-endpoint = "vpn.example.com"', "", 3),
         ("allow = []", 'guests = "eve=172.27.80.9"', 7),
         ("anna*:22", "*:22", 11),
-        *(("[anna-mac]", title, 12) for title in ('["anna*"]', '["@anna"]', "[Anna]", "[none]")),
+        *(("[anna-mac]", title, 12) for title in ('["anna*"]', '["@anna"]', "[Anna]", "[none]", '["10.70.0.1"]')),
         ("[db1]", "[ANNA-MAC]", 12),
         ("exit = true", 'ssh = "anna"', 12),
         ('guest-of = "hub1"', "", 12),

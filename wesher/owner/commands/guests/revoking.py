@@ -53,6 +53,6 @@ def require_cut_off(unconfirmed: Sequence[ServedGuest]) -> None:
         nodes = abbreviate_list([*dict.fromkeys(one.via for one in unconfirmed)])
         raise CommandError(
             f"{abbreviate_list([one.guest.name for one in unconfirmed])} may STILL have access, because {nodes} has "
-            "not confirmed the revocation; run this now to be sure of the other nodes, and once more when that one "
-            "answers: wesher-owner apply"
+            "not confirmed the revocation; run this now to close the nodes that have access rules, and again when "
+            "that one answers: wesher-owner apply"
         )
