@@ -13,7 +13,7 @@ import pytest
 
 from tests.deploy.lan import Port
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.mesh import SERVE_PHONE, status
+from tests.deploy.mesh import status
 from tests.deploy.quick_start import SUDO, pings, run
 from tests.deploy.releases import LATER
 from tests.e2e.guests import connect, look_up
@@ -108,12 +108,13 @@ def test_access_rules_are_set_extended_and_removed(machines: dict[str, Machine])
         why = pages.ACCESS_RULES.find("sudo wesher why").replace("5432", str(port))
         return "allow+=" in machine.run("sh", "-c", why).out
 
+    run(db1, pages.GET_STARTED.find("sudo systemctl enable"))
+    run(db1, pages.PHONES.find("sudo wesher guest add phone"))  # which only works before the mesh has an owner
     type_as_owner(pages.KEYS.find("wesher-owner init local"))
     for approval in join_all(machines):
         type_as_owner(approval)
     await_mesh(machines)
 
-    db1.run_ok("sh", "-ec", SERVE_PHONE)
     first_rules = db1.run("sh", "-ec", pages.ACCESS_RULES.find("sudo wesher set allow='"))
     assert first_rules.status == 0, first_rules.err
     assert "no rule names the guest phone" in first_rules.err
