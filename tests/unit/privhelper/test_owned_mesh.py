@@ -33,7 +33,7 @@ def test_the_greeting_has_the_gossip_key_and_no_other_secret() -> None:
     mesh = FakeMachine().start_helper(OWNED, lambda: 0.0, private_gossip_key=key)
     text = mesh.read(Topic.GREETING, 0)
     extras = json.loads(text).keys() - {field.name for field in fields(Pinned)}
-    assert extras == {"backend", "public_key", "has_hosts_file", "private_gossip_key", "destinations"}
+    assert extras == {"backend", "public_key", "has_hosts_file", "private_gossip_key", "destinations", "guests"}
     assert PinnedPolicy.from_json(text).private_gossip_key == key
     assert key.hex() not in repr(mesh)
     assert repr(key) not in repr(PinnedPolicy.from_json(text))
