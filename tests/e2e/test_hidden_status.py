@@ -62,7 +62,8 @@ def test_hidden_nodes_report_that_they_need_a_public_member_that_relays(lab: Lab
     start(web)
     await_mesh(lab.nodes)
     until(lambda: all(findings(node) == [] for node in lab.nodes), 20, "nothing is wrong")
-    assert peer(desk, laptop)["relay"] == web.name
+    # Those pings start an attempt at NAT traversal, during which WireGuard briefly has another endpoint.
+    until(lambda: peer(desk, laptop)["relay"] == web.name, 5, "the tunnel is relayed")
 
 
 @pytest.mark.cures("HIDDEN_SILENT", "HIDDEN_BLOCKED", "HIDDEN_ALL_SILENT")
