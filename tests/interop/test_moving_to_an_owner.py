@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, KEY_FILE, public_key, states, status
+from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, KEY_FILE, ask, public_key, states, status
 from tests.e2e.split import as_user, helper_socket, start_wireguard
 from tests.interop.go import GoPeers
 from tests.interop.mixed_cluster import MISSED_AGENT, give_tunnels, overlay
@@ -18,6 +18,7 @@ from tests.lab import Daemon, Lab, Node, until
 from tests.lab.lab import wesher_command
 from tests.lab.owners_computer import OWNER_KEY, approve_by_keys, settle_owner_on
 from tests.lab.pinging import Pinging
+from wesher.admin.control.command_answers import MemberList
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
 
@@ -57,6 +58,10 @@ def check(node: Node) -> str:
     return node.wesher("status", "--check", check=False).stdout
 
 
+def list_approved(node: Node) -> set[str]:
+    return {member["name"] for member in ask(node, MemberList)["members"] if member["approved"]}
+
+
 def test_a_mesh_with_a_go_node_gets_an_owner_and_loses_no_packet(
     make_lab: Callable[[int], Lab], peers: GoPeers
 ) -> None:
@@ -80,6 +85,9 @@ def test_a_mesh_with_a_go_node_gets_an_owner_and_loses_no_packet(
         restart(node, helpers[node.name])
     settle_owner_on(first)
     approve_by_keys(first, *ours)
+    # `wesher-owner init` waits for this too. A node that stops accepting unsigned nodes before gossip has brought it a
+    # peer's certificate must drop that peer until it has.
+    until(lambda: all(list_approved(node) == {*keys} for node in ours), 15, "all nodes have each other's certificates")
     for node in ours:
         node.write(SETTINGS, f"WESHER_OWNER={owner}\nWESHER_UNSIGNED={go.name}\n".encode())
         restart(node, helpers[node.name])
