@@ -224,8 +224,8 @@ def _check_guests(options: StartOptions) -> None:
             )
         if accepted is not None and (not accepted.gateways or any("*" in name for name in accepted.gateways)):
             raise ValueError(
-                f"--guests: other nodes could pose as {guest.name}; give --accept-routes the full name of the node "
-                f"that serves it, as in {accepted.network}=hub1"
+                f"--guests: other nodes could pose as {guest.name}; accept its network only from the node that "
+                f"serves it, as in --accept-routes {accepted.network}=hub1"
             )
 
 
