@@ -100,6 +100,20 @@ def test_a_guest_gets_the_rights_of_its_own_name_and_no_others(team: Team) -> No
     assert [(one["name"], one["file"]) for one in guests] == [("anna-mac", "matches"), ("bob-mac", "matches")]
 
 
+@pytest.mark.parametrize("rule", ["anna-mac:445", "anna-mac:192.168.7.50:445"])
+@pytest.mark.parametrize("is_routed", [True, False])
+def test_a_plan_opens_a_subnet_to_a_guest_only_if_its_node_routes_there(team: Team, rule: str, is_routed: bool) -> None:
+    team.add("anna-mac")
+    team.change('must-deny = ["bob*"]', 'routes = ["192.168.7.0/24"]')
+    if is_routed:
+        team.desk.append('["hub*"]\naccept-routes = ["192.168.7.0/24"]\n')
+    team.desk.succeed("apply")
+    team.change('"hub1:5432"', f'"hub1:5432", "{rule}"')
+    nodes = json.loads(team.desk.run("plan --json").out)["nodes"]
+    (effect,) = (text for node in nodes for text in node["effects"])
+    assert (effect.startswith("opens") and "192.168.7." in effect) == is_routed
+
+
 def test_the_private_key_is_only_in_the_output(team: Team) -> None:
     screen, path = team.add("bob-mac").screen, team.outside / "bob-mac"
     (key,) = re.findall("PrivateKey = (.*)", path.read_text())

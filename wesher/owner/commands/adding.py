@@ -168,9 +168,7 @@ class Adding:
                 raise CommandError(f"{name} has other owners. If it belongs to this mesh, run this on it first: {fix}")
         updates = {name: effects.Update.between({}, file.select(name)) for name in new}
         if any(one.changes for one in updates.values()):
-            shown = effects.describe_changes(
-                updates, file.inventory, census.list_names(signing.nodes.values(), file.inventory)
-            )
+            shown = effects.describe_changes(updates, file, census.list_names(signing.nodes.values(), file.inventory))
             question = f"Set up {abbreviate_list([*new])} with these settings?"
             terminal.confirm(question, *shown, is_given=self.choices.yes, no="nothing was changed")
         overlooked = [name for name in new if file.overlooks(name)]

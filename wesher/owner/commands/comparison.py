@@ -34,14 +34,14 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
         terminal.warn(doubt)
     if as_json:
         result = {
-            "nodes": [{"name": name, **one.to_json(inventory, names)} for name, one in updates.items()],
+            "nodes": [{"name": name, **one.to_json(new, names)} for name, one in updates.items()],
             "inventory": [{"what": what, "old": before, "new": after} for what, before, after in entries],
             "deleted_assertions": [{"nodes": nodes, "text": text} for nodes, text in assertions],
         }
         terminal.show_json(result)
     else:
         terminal.show(terminal.Table(("WHAT", "NOW", "NEW"), entries), *[""] * bool(entries and updates))
-        terminal.show(*describe_changes(updates, inventory, names), *[""] * bool(assertions and (entries or updates)))
+        terminal.show(*describe_changes(updates, new, names), *[""] * bool(assertions and (entries or updates)))
         terminal.show(terminal.Table(("NODES", "DELETED ASSERTION"), assertions))
     if entries or updates or assertions:
         raise ProblemFound

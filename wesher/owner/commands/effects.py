@@ -14,11 +14,12 @@ from wesher.common.config.changes import Change, list_changes
 from wesher.common.config.guests import GuestAddress
 from wesher.common.config.options import NOBODY, describe_value
 from wesher.common.mesh_file.inventory import Inventory, matches, suggest
-from wesher.common.mesh_file.parser import ALLOW, SHARED_PORTS
+from wesher.common.mesh_file.parser import ALLOW, SHARED_PORTS, MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.service.instance import Settings
 from wesher.common.wording.text import Colour, Span, abbreviate_list, shorten
 from wesher.owner import terminal
+from wesher.owner.guests.changes import list_reach
 from wesher.owner.guests.rights import drop_guest_nets
 
 WIDE_OPEN: Final = "every node can reach every port"
@@ -65,21 +66,21 @@ class Update(NamedTuple):
     def turns_filtering_off(self) -> bool:
         return policy.turns_filtering_off(self.old.rules, self.new.rules)
 
-    def to_json(self, inventory: Inventory, names: Collection[str]) -> dict[str, object]:
+    def to_json(self, file: MeshFile, names: Collection[str]) -> dict[str, object]:
         return {
             "changes": [{"setting": one.option.name, "old": one.old, "new": one.new} for one in self.changes],
-            "effects": [one.strip() for one in list_effects(self, inventory, names)],
+            "effects": [one.strip() for one in list_effects(self, file, names)],
             "turns_filtering_off": self.turns_filtering_off,
         }
 
 
-def list_effects(update: Update, inventory: Inventory, names: Collection[str]) -> Iterator[str]:
+def list_effects(update: Update, file: MeshFile, names: Collection[str]) -> Iterator[str]:
     """`names` are those of the nodes in the mesh."""
-    old, new = update.old.rules, update.new.rules
+    inventory, old, new = file.inventory, update.old.rules, update.new.rules
     names, subnets = [*names, *inventory.guests], drop_guest_nets(update.new.subnets, inventory)
     kept = [one for one in subnets if one in update.old.subnets]
     added = [one for one in subnets if one not in kept]
-    also = f", also in {', '.join(map(str, kept))}" if kept else ""
+    also = _mention_subnets(kept)
 
     def describe(rule: AccessRule, preposition: str, before: Rules = (NOBODY,)) -> str:
         sources = ", ".join(_describe_source(one, rule, before, names, inventory) for one in rule.names)
@@ -97,7 +98,7 @@ def list_effects(update: Update, inventory: Inventory, names: Collection[str]) -
                 yield f"opens {describe(gain._replace(pattern=nodes), 'to', old)}"
         for lost in list_gains(new, old):
             yield f"no longer allows {describe_target(lost)} from {describe_sources(lost, inventory)}"
-    yield from _list_guest_effects(update, inventory, also)
+    yield from _list_guest_effects(update, file, kept)
     for subnet in added:
         rules = policy.restrict_to_subnet(new, subnet)
         yield f"opens the subnet {subnet}:" if rules else f"advertises the subnet {subnet}, which no rule opens"
@@ -107,8 +108,13 @@ def list_effects(update: Update, inventory: Inventory, names: Collection[str]) -
             yield f"opens port {port} to every node, because no rule applies to wesher's own ports"
 
 
-def _list_guest_effects(update: Update, inventory: Inventory, also: str) -> Iterator[str]:
+def _mention_subnets(subnets: Sequence[Network]) -> str:
+    return f", also in {', '.join(map(str, subnets))}" if subnets else ""
+
+
+def _list_guest_effects(update: Update, file: MeshFile, subnets: Sequence[Network]) -> Iterator[str]:
     """A guest gains rights without any change to the rules if a pattern matches its name."""
+    inventory = file.inventory
     known, gaining = {*update.old.guests}, dict[tuple[AccessRule, str], list[str]]()
     for guest in (one for one in update.new.guests if one.name in inventory.guests):
         if guest in known and update.old.rules == update.new.rules:
@@ -119,7 +125,13 @@ def _list_guest_effects(update: Update, inventory: Inventory, also: str) -> Iter
             gaining.setdefault((gain._replace(pattern=""), inventory.guests[guest.name].via), []).append(guest.name)
     for (rule, via), names in gaining.items():
         who = f"{', '.join(names)} ({'guest' if len(names) == 1 else 'guests'} of {via})"
-        yield f"opens {describe_target(rule)} to {who}{'' if rule.destination else also}"
+        opening, reach = f"{describe_target(rule)} to {who}", list_reach(file, via)
+        if rule.destination is None:
+            yield f"opens {opening}{_mention_subnets([one for one in subnets if any(map(one.overlaps, reach))])}"
+        elif any(map(rule.destination.overlaps, reach)):
+            yield f"opens {opening}"
+        else:
+            yield f"would open {opening}, if {via} accepted that subnet"
     if gone := sorted({one.name for one in known} - {one.name for one in update.new.guests}):
         listed = abbreviate_list(gone, 20)
         yield (
@@ -153,19 +165,17 @@ def _describe_value(change: Change, text: str, inventory: Inventory) -> str:
     return ", ".join(describe_value((rule,)) for rule in rules)
 
 
-def describe_changes(
-    updates: Mapping[str, Update], inventory: Inventory, names: Collection[str]
-) -> list[terminal.Shown]:
+def describe_changes(updates: Mapping[str, Update], file: MeshFile, names: Collection[str]) -> list[terminal.Shown]:
     """Return a table of the settings, and one of their effects. Nodes share a row if they have the same."""
 
     def list_rows(own: Sequence[Change]) -> Iterator[tuple[str, str, str]]:
         for one in own:
-            old, new = (_describe_value(one, text, inventory) for text in (one.old, one.new))
+            old, new = (_describe_value(one, text, file.inventory) for text in (one.old, one.new))
             kept = "the same, but from the file" if one.new else "the same, but no longer from the file"
             yield one.option.name, shorten(old, _MAX_PRESENT_CHARS), new if one.old != one.new else kept
 
     rows = _group({name: list_rows(own.changes) for name, own in updates.items()})
-    effects = _group({name: [tuple(list_effects(own, inventory, names))] for name, own in updates.items()})
+    effects = _group({name: [tuple(list_effects(own, file, names))] for name, own in updates.items()})
     lines = [
         (nodes if number == 0 else "", Span(text, Colour.WRONG if text.startswith("TURNS") else None))
         for texts, nodes in effects.items()

@@ -148,7 +148,7 @@ class Rollout:
 
     def describe(self) -> list[terminal.Shown]:
         updates = {name: plan.update for name, plan in self.plans.items()}
-        settings = effects.describe_changes(updates, self.file.inventory, self.names)
+        settings = effects.describe_changes(updates, self.file, self.names)
         return [*settings, *[""] * bool(updates and self.serving.changes), *self.serving.describe(self.edited_guests)]
 
     def prepare(self) -> None:
@@ -257,7 +257,7 @@ class Rollout:
     def _to_json(self, name: str, plan: NodePlan) -> dict[str, object]:
         return {
             "name": name,
-            **plan.update.to_json(self.file.inventory, self.names),
+            **plan.update.to_json(self.file, self.names),
             "warnings": plan.answer.warnings,
             "applied": name in self.applied,
         }
