@@ -15,6 +15,7 @@ from random import Random
 
 import pytest
 
+from tests.lab import bound
 from tests.unit.common.wire.worst_inputs import PACKETS, STREAMS
 from wesher.agent.swim.config import SwimConfig
 from wesher.agent.swim.member import Identity
@@ -138,7 +139,7 @@ def run_attack(attack: Callable[[Victim, Attacker], Awaitable[None]]) -> None:
         attacker = Attacker(victim)
         await victim.gossip.start()
         try:
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(bound(60)):
                 await attack(victim, attacker)
         finally:
             victim.gossip.stop()
