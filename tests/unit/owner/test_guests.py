@@ -314,11 +314,12 @@ def test_a_guest_that_was_added_by_hand_is_drift_until_the_printed_section_adopt
 
 
 @pytest.mark.parametrize("rules", ["anna*:22", ""])
-def test_a_member_without_a_login_is_named_until_it_knows_the_guests(team: Team, rules: str) -> None:
+@pytest.mark.parametrize("removed", ["anna-mac", "hub1"])
+def test_a_member_without_a_login_is_named_until_it_knows_the_guests(team: Team, rules: str, removed: str) -> None:
     member = team.desk.add_member("ci1", rules)
     if not rules:
         team.change("[ci1]", '[ci1]\nallow = ""')
-    for change in (lambda: team.try_add("anna-mac"), lambda: team.desk.run("remove anna-mac")):
+    for change in (lambda: team.try_add("anna-mac"), lambda: team.desk.run(f"remove {removed}")):
         done, plan = change(), team.desk.run("plan")
         assert done.status == plan.status == 6
         plan.paste_fix(member)

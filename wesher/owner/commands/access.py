@@ -96,7 +96,7 @@ def access(project: Project, words: Sequence[str], source: str, *, as_json: bool
         facts = session.each("reading its state", _read_running_facts)
         nodes = census.list_running(facts)
         sources = Sources.find(source, inventory, facts)
-        members = check_members(session, file, nodes, selection)
+        members = check_members(session, file, facts, selection)
         targets = [_make_target(facts[name]) for name in selection.chosen if name in facts]
         targets += _list_member_targets(members, nodes)
         found, answers = list[Permission](), list[str]()

@@ -21,7 +21,7 @@ from wesher.common.config.options import describe_value
 from wesher.common.mesh_file.inventory import Inventory, OwnerEntry, matches, overlaps
 from wesher.common.mesh_file.parser import ALLOW, GUESTS, MeshFile
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import MAX_ASKED_MEMBERS, AskMembers, Member, Running
+from wesher.common.rpc.protocol import MAX_ASKED_MEMBERS, AskMembers, Facts, Member, Running
 from wesher.common.rpc.rules_reports import AskedMember, ReportedRules, RulesReports
 from wesher.common.wording.text import Colour, Name, Span, abbreviate_list
 from wesher.owner import terminal
@@ -89,11 +89,13 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class MemberCheck:
-    """`tokens` are patterns such as `web-*`, including those that have no node at the moment."""
+    """`tokens` are patterns such as `web-*`, including those that have no node at the moment. If the mesh
+    `has_had_guests`, a member may still admit some, even if the file no longer has any."""
 
     file: MeshFile
     findings: Sequence[Finding] = ()
     tokens: Sequence[str] = ()
+    has_had_guests: bool = False
 
     def _summarise(self, label: str, findings: Sequence[Finding]) -> Span:
         if not findings:
@@ -123,7 +125,7 @@ class MemberCheck:
         """Members share a fix if it is the same."""
         names: dict[tuple[str, ...], list[Name]] = {}
         for one in (one for one in self.findings if one.is_failure):
-            for fix in _list_fixes(self.file, one):
+            for fix in _list_fixes(self.file, one, with_guests=self.has_had_guests):
                 names.setdefault(fix, []).append(one.member.name)
         for (text, *commands), own in names.items():
             yield from ("", f"{abbreviate_list(own)}: {text}", *(f"    {command}" for command in commands))
@@ -156,10 +158,13 @@ def list_tokens(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
     return sorted({f"{Name(one.prefix)}*" for one in Statements(signed).tokens})
 
 
-def check_members(session: Session, file: MeshFile, nodes: Mapping[str, Running], selection: Selection) -> MemberCheck:
-    """Have the `nodes` ask the selected members that have no login. Raises CommandError if a word of the `selection`
-    matches nothing."""
-    inventory, logins = file.inventory, list_logins(file.inventory)
+def check_members(session: Session, file: MeshFile, facts: Mapping[str, Facts], selection: Selection) -> MemberCheck:
+    """Have the running nodes ask the selected members that have no login. Raises CommandError if a word of the
+    `selection` matches nothing."""
+    inventory, logins, nodes = file.inventory, list_logins(file.inventory), census.list_running(facts)
+    has_had_guests = bool(inventory.guest_nets) or any(
+        own.retired.keys or any(guest.is_from_file for guest in own.guests) for own in facts.values()
+    )
     known = {name: Member(name=Name(name), state="absent") for name in inventory.nodes if name not in logins}
     known |= {one.name.raw: one for one in census.list_others(nodes.values(), logins)}
     tokens = list_tokens(nodes.values(), inventory)
@@ -183,19 +188,20 @@ def check_members(session: Session, file: MeshFile, nodes: Mapping[str, Running]
             return Finding(member, Verdict.UNKNOWN, silence, is_waived=is_waived)
         others = [key for key in rules.owners if inventory.owners and key not in inventory.owner_keys]
         missing = [one for one in current if one.key not in rules.owners]
-        drift = _compare_rules(file, name, rules) + ["owner"] * bool(others or missing)
+        drift = _compare_rules(file, name, rules, with_guests=has_had_guests) + ["owner"] * bool(others or missing)
         verdict = Verdict.WIDE_OPEN if rules.is_wide_open else Verdict.DIFFERING if drift else Verdict.MATCHING
         return Finding(member, verdict, None, drift, others, missing, is_waived and not others)
 
-    return MemberCheck(file, [*map(judge, members)], [one for one in tokens if overlaps(selection.patterns, one)])
+    selected_tokens = [one for one in tokens if overlaps(selection.patterns, one)]
+    return MemberCheck(file, [*map(judge, members)], selected_tokens, has_had_guests)
 
 
-def _compare_rules(file: MeshFile, name: str, reported: ReportedRules) -> list[str]:
+def _compare_rules(file: MeshFile, name: str, reported: ReportedRules, *, with_guests: bool) -> list[str]:
     """One digest covers both the rules and the guests, so `allow` may stand for either."""
     rules, guests = tuple(file.select_rules(name)), tuple(file.select_guests(name))
     if reported.digest == digest_rules(rules, guests):
         return []
-    is_open_as_meant = bool(file.inventory.guest_nets) and reported.is_wide_open and not rules
+    is_open_as_meant = with_guests and reported.is_wide_open and not rules
     return ["guests" if is_open_as_meant or reported.digest == digest_rules(rules) else "allow"]
 
 
@@ -238,17 +244,17 @@ def _ask(
     return answers
 
 
-def _list_assignments(file: MeshFile, name: str) -> Iterator[tuple[str, str, str]]:
+def _list_assignments(file: MeshFile, name: str, *, with_guests: bool) -> Iterator[tuple[str, str, str]]:
     """Yield the setting, operator and value for all that the digest covers. The member may accept other routes too."""
     selected = file.select(name)
     yield "allow", "=", selected.get(ALLOW, "")
-    if file.inventory.guest_nets:
+    if with_guests:
         yield "guests", "=", selected.get(GUESTS, "")
     if GUESTS in selected and (routes := selected.get(SETTABLE["accept-routes"].env_var)):
         yield "accept-routes", "+=", routes
 
 
-def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[tuple[str, ...]]:
+def _list_fixes(file: MeshFile, finding: Finding, *, with_guests: bool) -> Iterator[tuple[str, ...]]:
     """Yield each as a sentence, followed by its commands."""
     rules, is_replaceable = file.select(finding.member.name.raw).get(ALLOW), bool(finding.member.token)
     if finding.silence:
@@ -264,8 +270,8 @@ def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[tuple[str, ...]]:
             if is_wide_open(parse_rules(rules or ""))
             else "to set the file's rules"
         )
-        aim = aim if "allow" in finding.drift else "to admit the file's guests"
-        assignments = [*_list_assignments(file, finding.member.name.raw)]
+        aim = aim if "allow" in finding.drift else "to admit exactly the file's guests"
+        assignments = [*_list_assignments(file, finding.member.name.raw, with_guests=with_guests)]
         words = (f"{name}{operator}{shlex.quote(value)}" for name, operator, value in assignments)
         yield f"{aim}, run this there:", f"sudo wesher set {' '.join(words)}"
         if is_replaceable:

@@ -88,7 +88,7 @@ class Rollout:
         for mistake in self.file.list_idle_assertions([*names, *tokens]) if not self.edited_guests else ():
             raise CommandError(mistake)
         # Before any change, because a node that has just restarted may take a member for offline.
-        self.members = check_members(self.session, self.file, self.nodes, self.selection)
+        self.members = check_members(self.session, self.file, self.facts, self.selection)
         plain = filter(NAME_PATTERN.fullmatch, names)  # no node may choose what the others have to parse
         non_relays = tuple(Name(name) for name in plain if not self.file.may_relay(name))
         plans = self.session.each("planning", lambda host: self._ask_for_plan(host, non_relays), chosen)

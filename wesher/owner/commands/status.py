@@ -92,7 +92,7 @@ def take_survey(
         session.log_in(selection.logins)
         facts = restrict(inventory, session.survey(with_statements=True))
         nodes = census.list_running(facts)
-        members = check_members(session, file, nodes, selection)
+        members = check_members(session, file, facts, selection)
         health = session.each(
             "checking its health",
             lambda host: host.ask(GetHealth(), Health, TEST_TIMEOUT_S),
