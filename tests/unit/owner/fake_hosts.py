@@ -276,8 +276,9 @@ class FakeHost:
             self.guests = [one for one in self.guests if one.public_key not in keys and one.address not in addresses]
             return
         self.guests, key = request.guests, self.guest_interface.public_key if self.guest_interface else make_key()
+        outer = (ip_address(request.host),) if request.host[:1].isdigit() else ()
         self.guest_interface = request.net and protocol.GuestInterface(
-            net=request.net, port=request.port, public_key=key, is_up=True, is_from_file=True
+            net=request.net, port=request.port, public_key=key, is_up=True, is_from_file=True, outer_addresses=outer
         )
 
     @property

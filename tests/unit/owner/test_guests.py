@@ -114,6 +114,14 @@ def test_a_plan_opens_a_subnet_to_a_guest_only_if_its_node_routes_there(team: Te
     assert (effect.startswith("opens") and "192.168.7." in effect) == is_routed
 
 
+def test_an_exit_is_closed_to_the_new_address_of_its_node(team: Team) -> None:
+    assert team.try_add("bob-mac", "--exit").status == 0
+    team.change("45.33.1.1", "45.33.1.2")
+    team.desk.succeed("apply")
+    assert team.hub1.guest_interface.outer_addresses == (ip_address("45.33.1.2"),)
+    team.desk.succeed("plan")
+
+
 def test_the_private_key_is_only_in_the_output(team: Team) -> None:
     screen, path = team.add("bob-mac").screen, team.outside / "bob-mac"
     (key,) = re.findall("PrivateKey = (.*)", path.read_text())

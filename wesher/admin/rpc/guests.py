@@ -94,6 +94,7 @@ def _describe_interface(text: str) -> GuestInterface:
         public_key=parse_public_key(guest_link.derive_public_key(link.private_key)),
         is_up=guest_link.is_up() and (claim is None or guest_link.is_in_force(text)),
         is_from_file=claim is not None,
+        outer_addresses=tuple(dict.fromkeys(net[0] for one in read_guests(text) for net in one.excepted)),
     )
 
 

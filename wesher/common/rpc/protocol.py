@@ -150,6 +150,7 @@ class GuestInterface:
     public_key: Key
     is_up: bool  # also False after an interrupted ServeGuests
     is_from_file: bool
+    outer_addresses: tuple[Address, ...] = ()  # the host's public ones, to which its exit doesn't lead
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,8 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
-from wesher.common.rpc.protocol import Facts, Guest, RetireGuests, ServeGuests
+from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, RetireGuests, ServeGuests
+from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name, abbreviate_list
 
 
@@ -128,6 +129,8 @@ class ServingPlan:
             yield GuestChange(self.node, "", text, needs_new_config=True)
         elif not (present.is_up and present.is_from_file):
             yield GuestChange(self.node, "", f"serves {place}" + (" from the file" if present.is_up else " again"))
+        elif any(one.has_exit for one in self.facts.guests) and _is_new_outer_address(wanted.host, present):
+            yield GuestChange(self.node, "", f"restricts its exit for its new address, {wanted.host}")
 
     def describe_adoption(self) -> Iterator[str]:
         """Yield an explanation of the `unlisted` guests, and then the lines that put them into the file."""
@@ -145,6 +148,14 @@ class ServingPlan:
                 entry = GuestEntry(node, guest.public_key, guest.address, guest.has_names, guest.has_exit)
                 name = re.sub(r"[^a-z0-9_.-]", "-", guest.name.raw.lower())[:32].lstrip(".-") or "guest"
                 yield from ("", *(f"    {line}" for line in tomlkit.dumps({name: entry.to_section()}).splitlines()))
+
+
+def _is_new_outer_address(host: str, interface: GuestInterface) -> bool:
+    try:
+        address = IPv4Address(host)
+    except ValueError:  # an exit carries no IPv6, and a DNS name may resolve differently on the node
+        return False
+    return not is_private(address) and address not in interface.outer_addresses
 
 
 def _compare(old: Guest | None, new: Guest) -> Iterator[tuple[str, bool]]:
