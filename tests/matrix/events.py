@@ -15,7 +15,7 @@ from tests.deploy.releases import LATER
 from tests.lab import pages, until
 from tests.matrix.checks import Checks
 from tests.matrix.computer import Computer
-from tests.matrix.guides import issue_token, run_as_owner
+from tests.matrix.guides import issue_token, redirect_guests, run_as_owner
 from tests.matrix.hotels import visit_network_with_only_443, visit_network_without_udp
 from tests.matrix.mesh_files import apply_lockout, apply_with_node_off, interrupt_apply
 from tests.matrix.renames import interrupt_rename, readdress, rename, rename_unseen, set_name
@@ -102,7 +102,8 @@ def reload_sysctls(world: World, computer: Computer, checks: Checks) -> float:
 
 def change_address(world: World, computer: Computer, checks: Checks) -> float:
     """Nobody can find the only public node at a new address, unless a DNS name follows it. In that case the mesh must
-    report the outage, and heal once the old address is back.
+    report the outage, and heal once the old address is back. Guests never find their node at a new address by
+    themselves, so their owner steps in.
 
     The machine sends no probes meanwhile, because WireGuard would learn the new address from them, without wesher.
     """
@@ -113,6 +114,12 @@ def change_address(world: World, computer: Computer, checks: Checks) -> float:
         if contacts.keys() == {computer.name} and DYNAMIC_NAME not in contacts.values():
             checks.check_outage(computer.name)
             site.move(computer, -1)
+        elif world.guests and computer is world.first:
+            redirect_guests(world)
+            checks.check_while_muted(computer.name)
+            # No member outside the cloud can tell it its new address, and the next row moves the other public node.
+            site.move(computer, -1)
+            redirect_guests(world)
         checks.check_while_muted(computer.name)
     return time.monotonic()
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import tomlkit
 
-from tests.e2e.guests import connect, install_resolvconf
+from tests.e2e.guests import FILE, connect, install_resolvconf
 from tests.lab import pages
 from tests.matrix.computer import Computer
 from tests.matrix.logins import open_logins
@@ -99,6 +99,21 @@ def follow_team_page(world: World) -> None:
         world.expect_limited_guest(device, re.findall(r"Address = ([\d.]+)", settings)[0], allowed)
     world.traffic.forbidden.append(Flow(hub.name, "web1", world.overlay_addresses["web1"], port=8042))
     world.expect_exit("bob-mac", hub)
+
+
+def redirect_guests(world: World) -> None:
+    """Do what the guide says once the serving node has a new address. Each device keeps its keys."""
+    hub = world.first
+    file = tomlkit.parse(hub.run("cat ~/local/mesh.toml"))
+    file[hub.name]["guest-endpoint"] = world.get_contact(hub.name)
+    hub.run("cat >~/local/mesh.toml", piped=file.as_string())
+    run_as_owner(hub, "wesher-owner trust")
+    run_as_owner(hub, "wesher-owner apply")
+    assert f"{world.get_contact(hub.name)}/32" in hub.run(f"sudo grep Except {FILE}")
+    for name, device in world.guests.items():
+        (line,) = re.findall(r"Endpoint = \S+", hub.run(f"cd ~/local; wesher-owner guest config {name}"))
+        device.run("sed", "-i", f"s/Endpoint = .*/{line}/", "/etc/wireguard/office.conf")
+        device.run("sh", "-ec", "wg-quick down office; wg-quick up office")
 
 
 def follow_owner_page(world: World) -> None:
