@@ -6,6 +6,7 @@ Then the simulated network wakes it for the next timer, or when data arrives.
 
     paused   The loop does not iterate, and data waits. After the pause, the kernel may report a timeout without a check
              of the sockets, because a stop interrupts epoll. Then timers run first
+    asleep   The same, but the monotonic clock stands still, as it does during a suspend
     slow     Each input and each iteration take some time. The clock of the process continues during an iteration
     killed   The loop never iterates again, and calls from its objects have no effect
 """
@@ -23,7 +24,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from ipaddress import ip_address
 from itertools import count
-from math import inf
+from math import inf, nextafter
 from random import Random
 from typing import Any, Final, Protocol
 
@@ -101,6 +102,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._tasks: list[asyncio.Task[Any]] = []
         self._is_running = False
         self._stopped_until = 0.0
+        self._slept_s = 0.0
         self._busy_until = 0.0
         self._alarm_at = inf
 
@@ -143,6 +145,15 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Pause the process until this time."""
         self._stopped_until = max(self._stopped_until, until)
         self._underlay.at(self._stopped_until, lambda: self.wake(blind=self.rng.random() < 0.5))
+
+    def suspend(self, seconds: float) -> None:
+        """Pause the process, and its monotonic clock."""
+        self.pause(self._underlay.now + seconds)
+        self._slept_s += seconds
+
+    def get_uptime(self) -> float:
+        """Return the time on the clock that counts suspends too, which is the network's."""
+        return self._underlay.now + self.lag
 
     def unhandled(self) -> list[dict[str, Any]]:
         """Return the unhandled errors since the last call."""
@@ -217,8 +228,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             heapq.heappop(self._timers)
         return self._timers[0][0] if self._timers else inf
 
+    def _next_alarm(self) -> float:
+        """Return when the next timer is due on the network's clock, rounded up."""
+        return nextafter(self._next_timer() + self._slept_s, inf) if self._slept_s else self._next_timer()
+
     def _set_alarm(self) -> None:
-        at = self._next_timer()
+        at = self._next_alarm()
         if at < self._alarm_at and not self.is_dead:
             self._alarm_at = at
             self._underlay.at(at, lambda: self._on_alarm(at))
@@ -227,7 +242,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         if self._alarm_at != at:
             return
         self._alarm_at = inf
-        if self._next_timer() <= self._underlay.now:
+        if self._next_alarm() <= self._underlay.now:
             self.wake()  # if the process is paused or busy, it wakes at the end of that
         else:
             self._set_alarm()
@@ -236,7 +251,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def time(self) -> float:
         """Return the monotonic time."""
-        return self._underlay.now + self.lag
+        return self._underlay.now + self.lag - self._slept_s
 
     def get_debug(self) -> bool:
         """Return False."""

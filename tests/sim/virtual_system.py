@@ -109,15 +109,16 @@ class _ToProcess(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         process = _process()
-        process.log_lines.append(LogLine(process.time(), record.levelno, record.getMessage()))
+        process.log_lines.append(LogLine(process.get_uptime(), record.levelno, record.getMessage()))
         if self._report is not None:
             level, text = record.levelname.lower(), record.getMessage()
-            self._report(f"{process.time() - START:9.3f}      {process.name}: {level}: {text}")
+            self._report(f"{process.get_uptime() - START:9.3f}      {process.name}: {level}: {text}")
 
 
 _PACKAGES: Final = ("wesher.agent.", "wesher.common.address.", "wesher.common.host.")
 _EVERYWHERE: Final = {
     "time": _Time,
+    "uptime": lambda: _process().get_uptime(),
     "secrets": _Secrets,
     "find_default_route_sources": lambda: _network().list_addresses(),
     "find_ipv6_sender": lambda: next((ip for ip in _network().list_addresses() if ip.version == 6), None),

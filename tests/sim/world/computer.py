@@ -56,6 +56,15 @@ class Computer(Machine):
         self.crash()
         self.host.power_off()
 
+    def suspend(self, seconds: float, *, has_kernel_wireguard: bool) -> None:
+        """Sleep for this long, from now on."""
+        assert self.life is not None
+        self.host.is_on = False
+        self._underlay.after(seconds, lambda: setattr(self.host, "is_on", True))
+        self._get_tunnels()[0].suspend(seconds, is_in_kernel=has_kernel_wireguard)
+        self.life.loop.suspend(seconds)
+        self.pause(seconds)
+
     def resolve(self, name: str) -> Address | None:
         """Return the address that /etc/hosts has for `name`."""
         return next((address for address, host_name in self.system.hosts.lines if host_name == name), None)

@@ -60,6 +60,11 @@ class Host:
         self.addresses = {version: self.site.nets[version][self.number] for version in self.site.versions}
         self.on_addresses_changed()
 
+    def unplug(self) -> None:
+        """Lose the addresses, and the routes with them."""
+        self.addresses = {}
+        self.on_addresses_changed()
+
     def power_off(self) -> None:
         self.is_on, self._flows = False, Conntrack(self.internet.clock)
 

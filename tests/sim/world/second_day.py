@@ -297,10 +297,19 @@ class World:
         self.cluster.run(self.rng.uniform(2, 30))
 
     def wait(self) -> None:
-        """Let a fault last for a moment, until it is noticed, until gossip has forgotten the node, or until its
-        tunnels are gone too."""
+        self.cluster.run(self._draw_duration())
+
+    def sleep(self, computer: Computer) -> None:
+        """Suspend a computer, and wait until it has woken."""
+        seconds = self._draw_duration()
+        computer.suspend(seconds, has_kernel_wireguard=self.rng.random() < 0.5)
+        self.cluster.run(seconds)
+
+    def _draw_duration(self) -> float:
+        """A fault lasts for a moment, until it is noticed, until gossip has forgotten the node, or until its tunnels
+        are gone too."""
         (span,) = self.rng.choices([(0.5, 5), (5, 40), (70, 120), (320, 380)], weights=[6, 10, 3, 1])
-        self.cluster.run(self.rng.uniform(*span))
+        return self.rng.uniform(*span)
 
     def cut(self, is_cut: Callable[[Host, Host, Packet], bool]) -> None:
         self.internet.is_cut = is_cut
@@ -418,15 +427,40 @@ def lose_all_power(world: World, _: Computer) -> None:
         computer.power_on()
 
 
-def move(world: World, computer: Computer) -> None:
-    """A laptop is carried to another network, asleep or switched off."""
+def _draw_home(world: World) -> Site:
     homes = [site for site in world.sites if site.kind is Kind.HOME]
     site = world.rng.choice(homes) if homes and world.rng.random() < 0.6 else world.add_site(Kind.HOME, (4,))
     if not site.hosts:
         site.blocks_udp = world.draw_udp_block()
         world.cluster.report(f"its router: {site}")
-    is_asleep = world.rng.random() < 0.7
-    if not is_asleep:
+    return site
+
+
+def suspend(world: World, computer: Computer) -> None:
+    """The computer sleeps. A network manager takes its addresses away meanwhile, but static ones stay."""
+    is_managed = world.rng.random() < 0.7
+    if is_managed:
+        computer.host.unplug()
+        world.cluster.run(world.rng.uniform(0, 1))
+    world.sleep(computer)
+    if is_managed:
+        world.cluster.run(world.rng.uniform(0, 5))
+        computer.host.configure()
+
+
+def roam(world: World, computer: Computer) -> None:
+    """A laptop loses its addresses, and gets others on the next network: at once, after a while, or after a suspend."""
+    site = _draw_home(world)
+    computer.host.unplug()
+    world.rng.choice([lambda: None, world.wait, partial(world.sleep, computer)])()
+    site.plug_in(computer.host, world.rng.randint(10, 14))
+    world.cluster.report(f"{computer.name} is at site {world.sites.index(site) + 1}: {describe(computer.host)}")
+
+
+def move(world: World, computer: Computer) -> None:
+    """A laptop is carried to another network, switched off or without noticing that it has left the first."""
+    site = _draw_home(world)
+    if world.rng.random() >= 0.7:
         world.stop(computer)
     world.cut(lambda sender, receiver, _: computer.host in (sender, receiver))
     world.wait()
@@ -511,6 +545,10 @@ def _set_clock_back(world: World, computer: Computer) -> None:
     computer.step_clock(-seconds)
 
 
+def _can_travel(world: World, computer: Computer) -> bool:
+    return world.knows_public_ipv4 and not is_public(computer)
+
+
 def _is_in_a_home(world: World, computer: Computer) -> bool:
     site = computer.host.site
     return site is not None and site.kind is Kind.HOME and site is not world.hub.host.site
@@ -522,7 +560,9 @@ EVENTS: Final[dict[Callable[[World, Computer], None], Callable[[World, Computer]
     stay_off: lambda *_: True,
     lose_agent: lambda *_: True,
     lose_all_power: lambda world, computer: computer is world.hub,
-    move: lambda world, computer: world.knows_public_ipv4 and not is_public(computer),
+    suspend: lambda *_: True,
+    roam: _can_travel,
+    move: _can_travel,
     get_new_address: lambda world, computer: world.has_dns_name or computer.host.site is not world.hub.host.site,
     be_partitioned: lambda *_: True,
     be_filtered: lambda world, computer: computer is not world.hub,

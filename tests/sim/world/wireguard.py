@@ -109,6 +109,15 @@ class WireGuard(FakeDevice):
         stamp = self._tunnels[key].latest_initiation if key in self._tunnels else 0
         return stamp * TIMESTAMP_RESOLUTION_S - EPOCH_2020
 
+    def suspend(self, seconds: float, *, is_in_kernel: bool) -> None:
+        """The kernel erases its sessions before a suspend. wireguard-go keeps them, and its clock stands still, so it
+        goes on using a session that the peer has long dropped."""
+        for tunnel in self._tunnels.values():
+            session = None if is_in_kernel else tunnel.current
+            tunnel.current = session and replace(session, born_at=session.born_at + seconds)
+            tunnel.previous = tunnel.unconfirmed = tunnel.initiated_index = None
+            tunnel.timers.clear()
+
     # --- sending
 
     def send(self, packet: Packet) -> None:
