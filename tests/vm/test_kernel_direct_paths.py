@@ -8,6 +8,7 @@ from tests.e2e import labs
 from tests.e2e.homes import FALLBACK_S, SWITCH_S, assert_pauses_below, build_homes, keep_pinging
 from tests.e2e.mesh import count_relayed, status
 from tests.e2e.relayed_tcp import check_connection_follows_its_path
+from tests.e2e.roaming import check_flapping_route_keeps_session, check_laptop_returns_elsewhere
 from tests.lab import Kind, Lab, Pinging
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
@@ -42,4 +43,11 @@ def test_packets_of_full_size_switch_to_a_direct_path_and_back(
 def test_a_connection_that_falls_back_to_the_relay_is_not_fragmented(lab: Lab) -> None:
     with build_homes(lab) as homes:
         check_connection_follows_its_path(homes)
+        assert status(homes.laptop)["node"]["backend"] == "kernel"
+
+
+def test_a_laptop_keeps_its_session_while_a_route_flaps_and_returns_after_a_move(lab: Lab) -> None:
+    with build_homes(lab) as homes:
+        check_flapping_route_keeps_session(homes)
+        check_laptop_returns_elsewhere(homes)
         assert status(homes.laptop)["node"]["backend"] == "kernel"

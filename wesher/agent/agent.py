@@ -21,6 +21,7 @@ from privhelper.protocol import Event as HelperEvent
 from privhelper.service_manager import ServiceManager
 from wesher.agent.address.addresses import Addresses
 from wesher.agent.address.advertised import AddressGone
+from wesher.agent.address.uplink import UplinkMonitor
 from wesher.agent.api.handlers import ControlApi
 from wesher.agent.core import Core
 from wesher.agent.discovery.discovery import MemberDiscovery
@@ -38,7 +39,7 @@ from wesher.agent.tunnels.session import HelperSession
 from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.agent.waiting import wait_for_event
 from wesher.common.config.agent import AgentConfig
-from wesher.common.host.addresses import InterfaceReader
+from wesher.common.host.addresses import InterfaceReader, is_of_this_host
 from wesher.common.host.clock import monotonic
 from wesher.common.state.file import StateFile
 from wesher.common.state.saved_state import SavedState
@@ -92,6 +93,7 @@ class Agent:
         self.original = OriginalSearch(core, helper, self._saved_own)
         self.addresses = Addresses(core, interfaces, self.tunnels.on_host_moved)
         self.discovery = MemberDiscovery.from_core(core, self.addresses.nat_detector.ask_before_join)
+        self.uplink = UplinkMonitor(core.node, core.gossip, self._reconnect)
         self.missed_leaves = MissedLeaves(core, self.tunnels.release)
         self.leave = LeaveCommand(core.node, core.gossip, helper, signals, has_owner=bool(session.pinned.owners))
         self.api = ControlApi(
@@ -156,6 +158,7 @@ class Agent:
                 self.core.local_node.keep_saving(),
                 self.core.keep_trimming_caches(),
                 self.discovery.run(),
+                self.uplink.run(),
                 self.missed_leaves.run(),
                 *self.addresses.tasks(),
                 self.subnets.probe.run(),
@@ -254,8 +257,10 @@ class Agent:
                     self._retry_discovery_on_reload()
                 case HelperEvent.CHANGED:
                     self.tunnels.peer_sync.on_helper_changed()
+                    self.uplink.on_host_changed()
                 case HelperEvent.REPAIRED:
                     self.tunnels.peer_sync.on_interface_repaired()
+                    self.uplink.on_host_changed()
 
     def _retry_discovery_on_reload(self) -> None:
         log.warning("reload: retrying all contacts and missing nodes now; changed options need a restart")
@@ -271,6 +276,17 @@ class Agent:
             part.on_event(event)
         if isinstance(event, PushPullFinished) and not event.failure:
             self.history.record_problem_changes()
+
+    def _reconnect(self, was_away: bool) -> None:
+        """Rejoin the mesh and test the tunnels, without waiting for any timeout. A public node that has lost its
+        address has to advertise another one instead (address/advertised.py)."""
+        node = self.core.node
+        if node.identity.is_hidden or is_of_this_host(node.identity.own_ip):
+            log.info("this host has woken up, or its network has changed; checking the tunnels")
+            node.rejoin(monotonic())
+            self.core.gossip.process_output()
+            self.discovery.retry_now()
+            self.tunnels.roaming.request_test(was_away=was_away)
 
     def list_problems(self) -> list[str]:
         """Return the encoded faults that `wesher status` lists as problems, in the order in which it shows them."""

@@ -48,6 +48,7 @@ class Host:
         self.addresses: dict[int, Address] = {}
         self.subnets: list[Network] = []
         self.is_on = True
+        self.has_default_route = True  # without it, packets still find a more specific one
         self.tunnel_mtu = 1420
         self.get_tunnels: Callable[[], tuple[WireGuard, FakeLink] | None] = lambda: None
         self.on_addresses_changed: Callable[[], None] = lambda: None
@@ -260,7 +261,7 @@ class Sockets(Ports):
         return self.host.find_source(to)
 
     def list_addresses(self) -> list[Address]:
-        return list(self.host.addresses.values())
+        return list(self.host.addresses.values()) if self.host.has_default_route else []
 
     def has_address(self, ip: Address) -> bool:
         return self.host.has_address(ip)

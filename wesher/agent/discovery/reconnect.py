@@ -56,7 +56,9 @@ class Reconnector:
         self._changed.set()
 
     def retry_now(self) -> None:
-        """Try all missing members now, and reset their backoff."""
+        """Try all missing members now, and reset their backoff. Running attempts start again, because the kernel may
+        be waiting for seconds to repeat a SYN that was lost while the network was down."""
+        self._cancel_attempts()
         self._schedule.retry_now(monotonic())
         self._changed.set()
 
@@ -79,8 +81,12 @@ class Reconnector:
                 await self._wait_until_due()
                 await asyncio.sleep(MIN_CHECK_INTERVAL_S)
         finally:
-            for task in self._attempts.values():
-                task.cancel()
+            self._cancel_attempts()
+
+    def _cancel_attempts(self) -> None:
+        for task in self._attempts.values():
+            task.cancel()
+        self._attempts.clear()
 
     def _find_targets(self) -> dict[Endpoint, float]:
         """Return the endpoints of the missing nodes, each with its longest delay between attempts in seconds.

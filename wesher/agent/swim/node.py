@@ -347,6 +347,26 @@ class Node:
             to = self._guess_correspondent(contact)
             self._on_stream_results(self._streams.start_push_pull(to, now, join=True, key=key), now)
 
+    def rejoin(self, now: float) -> None:
+        """Join a few public members again after an absence. The new incarnation refutes a death that this node hasn't
+        heard of."""
+        self._prober.forget_failures()
+        self.update_meta(self.me.meta)
+        contacts = self._members.sample(self.config.gossip_nodes, self._can_be_dialled)
+        self.join([member.endpoint for member in contacts], now)
+
+    def relocate(self, names: Iterable[str], now: float) -> None:
+        """Find out anew at which addresses these members answer, and with a few of them, whether UDP works at all."""
+        members = list(filter(None, map(self._members.get, names)))
+        for member in members:
+            self._address_book.drop(member.name)
+            self._prober.try_addresses(member.name)
+        public = [member for member in members if self._can_be_dialled(member)]
+        self.join([member.endpoint for member in public[: self.config.gossip_nodes]], now)  # see `probe_contact`
+
+    def _can_be_dialled(self, member: Member) -> bool:
+        return member.is_live and member.name != self.identity.name and not self._is_hidden(member)
+
     def list_waiting(self, now: float) -> list[WaitingNode]:
         """Return the strangers that have recently asked this node for an owner's approval."""
         return [] if self._door is None else self._door.waiting.list_nodes(now)
@@ -793,7 +813,7 @@ class Node:
 
         def is_suitable(member: Member) -> bool:
             if own.is_hidden:
-                return member.is_live and not self._is_hidden(member)
+                return self._can_be_dialled(member)
             is_other = member.state is NodeState.ALIVE and member.name != own.name
             return is_other and not self._schedule.is_left_alone(member, now)
 

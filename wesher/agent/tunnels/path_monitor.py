@@ -212,6 +212,15 @@ class PathMonitor:
             self._orders.append(partial(self._paths.reset, peer.public_key))
             self._request_sync()
 
+    def start_over(self, peers: Iterable[Peer]) -> None:
+        """Like `reset`, but choose the paths as if the tunnels were new."""
+        for peer in peers:
+            self._orders.append(partial(self._paths.start_over, peer.public_key))
+            self._request_sync()
+
+    def list_urgent_peers(self) -> list[Peer]:
+        return self._paths.list_urgent(self._peers.values(), is_hidden=self._node.identity.is_hidden)
+
     def forget_timestamp(self, public_key: bytes) -> None:
         self._orders.append(partial(self._paths.forget_timestamp, public_key))
         self._request_sync()
@@ -278,6 +287,12 @@ class PathMonitor:
         self.request_reading(within_s)
         await self._has_read.wait()
         return self._statuses
+
+    async def read_counters_now(self) -> None:
+        """Take a reading, however recent the last one is. Raises HelperGone."""
+        async with self.lock:
+            self._act_on_counters(await self._helper.read_status())
+        self._changed.set()
 
     def get_name(self, overlay_addr: Address | None) -> str | None:
         """Return the name of the peer that has this overlay address."""

@@ -33,6 +33,7 @@ from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.hole_punching import HolePuncher
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
+from wesher.agent.tunnels.roaming import Roaming
 from wesher.agent.tunnels.size_tests import SizeTester
 from wesher.agent.tunnels.unanswered import HandshakeRecovery
 from wesher.common.host.addresses import read_interface_index
@@ -48,6 +49,7 @@ class Tunnels:
     peer_sync    chooses the peers and their paths, and sends them to the helper
     puncher      replaces the relayed paths between hidden nodes with direct ones
     sizes        tests whether the paths carry full-sized packets
+    roaming      reopens the tunnels that a suspend or another network has broken
     recovery     gets handshakes accepted again after a clock has gone back
     conflicts    moves this node to another overlay address if a member has a better claim to it
     status       caches what WireGuard reports about the peers
@@ -76,6 +78,7 @@ class Tunnels:
         self.sizes = SizeTester(
             gossip, self.peer_sync.path_monitor, core.rng, mtu=session.pinned.mtu, port=node.identity.port
         )
+        self.roaming = Roaming(node, local_node, gossip, self.peer_sync.path_monitor)
         self.recovery = HandshakeRecovery(node, local_node, self.peer_sync.path_monitor)
         self.conflicts = AddressConflictResolver(
             helper, node, local_node, self.peer_sync, core.known_nodes, MoveBackoff(core.rng), subnets
@@ -105,6 +108,7 @@ class Tunnels:
             self.peer_sync.path_monitor.run(),
             self.puncher.run(),
             self.sizes.run(),
+            self.roaming.run(),
             self.recovery.run(),
             *([self._rendezvous.run()] if self._rendezvous else []),
             self.conflicts.run(),

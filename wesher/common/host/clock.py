@@ -1,4 +1,4 @@
-"""The two clocks: the monotonic one for deadlines, and the wall clock for times that other nodes or files see."""
+"""The clocks: the monotonic one for deadlines, and the wall clock for times that other nodes or files see."""
 
 from __future__ import annotations
 
@@ -11,6 +11,11 @@ EPOCH_2020: Final = 1_577_836_800
 
 def monotonic() -> float:
     return time.monotonic()
+
+
+def uptime() -> float:
+    """Return the seconds since the host booted. Unlike `monotonic`, this includes the time that it was suspended."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def seconds_since_2020() -> int:

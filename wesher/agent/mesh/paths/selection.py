@@ -21,6 +21,7 @@ from privhelper.rules import LOOPBACK
 from wesher.agent.mesh.paths.mtu import NarrowPaths
 from wesher.agent.mesh.paths.order import Path, Reach, RelayPeer, Relays
 from wesher.agent.mesh.paths.tunnel_rules import (
+    MAX_HURRIED_TUNNELS,
     Surroundings,
     Tunnel,
     create_tunnel,
@@ -32,8 +33,8 @@ from wesher.agent.mesh.paths.tunnel_rules import (
 from wesher.agent.mesh.paths.tunnel_silence import Silence, Verdict
 from wesher.common.host.peer_status import PeerStatus
 
-OPENING_DELAY_S: Final = 0.9
-"""A hidden node waits this long before it opens the tunnel to another one, which must know it by then."""
+OPENING_DELAY_S: Final = 0.2
+"""A hidden node waits this long before it opens the tunnel to another one, which usually knows it by then."""
 
 HIGHER_KEY_PATH_DELAY_S: Final = 2.0
 """How much later the end with the higher public key acts."""
@@ -109,6 +110,21 @@ class Paths:
         if (tunnel := self._tunnels.get(public_key)) is not None:
             tunnel.move(tunnel.path, is_reset=True)
             self._unsettled.add(public_key)
+
+    def start_over(self, public_key: bytes) -> None:
+        """Have `choose` open a tunnel anew as soon as there is a path for it, unless it works by then."""
+        if (tunnel := self._tunnels.get(public_key)) is not None:
+            tunnel.forget_network()
+            self._unsettled.add(public_key)
+
+    def list_urgent(self, peers: Collection[Peer], *, is_hidden: bool) -> list[Peer]:
+        """Return the peers for which `start_over` is worth considering: first the relays in use, and then those heard
+        from most recently. Go nodes are left out, and so are the tunnels that only the peer can open."""
+        reaches = ((peer, self.get_reach(peer.public_key)) for peer in peers)
+        found = [peer for peer, reach in reaches if not reach.is_go_node and (is_hidden or reach.advertised)]
+        in_use = {peer.endpoint for peer in peers if peer.relay_port}
+        found.sort(key=lambda peer: (peer.overlay_addr in in_use, self.get_quiet_since(peer.public_key)), reverse=True)
+        return found[:MAX_HURRIED_TUNNELS]
 
     def forget_timestamp(self, public_key: bytes) -> None:
         """Like `reset`, but even at the cost of an endpoint that WireGuard has learned (mesh/unanswered.py)."""
@@ -255,16 +271,16 @@ class Paths:
 
     def on_applied(self, now: float) -> set[bytes]:
         """Mark pending resets as done, and start the clock for the paths that the helper has just set. Return the
-        public keys of the peers that must be sent a packet at once, to repeat a handshake."""
+        public keys of the peers that must be sent a packet at once, to start a handshake."""
         tunnels, self._unapplied = {key: self._tunnels[key] for key in self._unapplied}, set()
-        repeating = {key for key, tunnel in tunnels.items() if tunnel.is_repeating_handshake}
+        urgent = {key for key, tunnel in tunnels.items() if tunnel.is_urgent}
         for key, tunnel in tunnels.items():
-            tunnel.is_reset = tunnel.is_repeating_handshake = False
+            tunnel.is_reset = tunnel.is_urgent = False
             tunnel.idle_status = None
             tunnel.silence.start(now)
             if not tunnel.has_timer:
                 self._timed.discard(key)
-        return repeating
+        return urgent
 
     def _update_wanted(
         self, changed: Mapping[bytes, _Wanted], gone: Iterable[bytes]
@@ -337,13 +353,13 @@ class Paths:
         return 0.0 if self._public_key < public_key else HIGHER_KEY_PATH_DELAY_S
 
     def _can_relay(self, key: bytes) -> bool:
-        """Return whether the peer is a relay that has no tunnel yet, or one on a direct path that isn't in doubt."""
+        """Return whether the peer is a relay whose tunnel is about to open, or is direct and not in doubt."""
         tunnel = self._tunnels.get(key)
         if self._wanted[key].relay is None:
             return False
-        return tunnel is None or (
-            tunnel.path.is_direct and tunnel.endpoint not in self._overlay and not tunnel.is_in_doubt
-        )
+        if tunnel is None or tunnel.is_stale:
+            return True
+        return tunnel.path.is_direct and tunnel.endpoint not in self._overlay and not tunnel.is_in_doubt
 
     def _find_wide_relays(self, key: bytes) -> Relays:
         """Return the relays that could widen a peer's tunnel. There are none while that tunnel carries others, which

@@ -42,6 +42,10 @@ FIRST_PACKET_SPREAD_PER_PEER_S: Final = 0.005
 """What each peer adds to the longest random delay of a first packet, which spreads a thousand handshakes over 5 s. A
 new tunnel gets that much longer for its handshake."""
 
+MAX_HURRIED_TUNNELS: Final = 100
+"""The most tunnels that are opened all at once, and whose handshakes are repeated early. More would only queue up at
+the helper and the relays."""
+
 FIRST_RETRY_DELAY_S: Final = 15.0
 MAX_RETRY_DELAY_S: Final = 900.0
 """A better path that has failed is tried again after a delay that doubles, because a failed attempt interrupts the
@@ -71,7 +75,8 @@ class Tunnel:
     """`endpoint` and `port` are what WireGuard uses, as far as is known. `failed` has the paths tried since the last
     packet arrived. `leaves_at` is when it gives up a path that can no longer be used. `session_relay` is the relay that
     a punched path can return to without a new session. `has_moved_in_test` means that a test was still unanswered when
-    the peer last changed the endpoint. `is_repeating_handshake` marks a reset that follows crossed handshakes.
+    the peer last changed the endpoint. `is_urgent` marks a handshake that must start at once.
+    `is_stale` means that the path and the session date from before a suspend or another network.
     `idle_status` is the last reading, if the same one again would change nothing."""
 
     path: Path
@@ -92,7 +97,8 @@ class Tunnel:
     leaves_at: float = inf
     is_reset: bool = False
     has_moved_in_test: bool = False
-    is_repeating_handshake: bool = False
+    is_urgent: bool = False
+    is_stale: bool = False
     idle_status: PeerStatus | None = None
 
     @property
@@ -126,7 +132,7 @@ class Tunnel:
 
     @property
     def needs_another_handshake(self) -> bool:
-        return self.silence.has_crossed_handshakes and self.can_be_reset
+        return self.silence.is_handshake_stuck and self.can_be_reset
 
     @property
     def check_at(self) -> float:
@@ -157,9 +163,16 @@ class Tunnel:
         """Forget the failed paths, and reset the retry backoff if this is the best path."""
         self.failed.clear()
         self.rests_until, self.left_path, self.has_needed_tcp = -inf, None, self.path.is_tcp
+        self.is_stale = False
         self.has_tried_tcp &= not self.path.is_direct
         if (self.reach.working is not None or self.path.is_tcp) and not self.has_better_path:
             self.retry_at, self.retry_delay_s = -inf, FIRST_RETRY_DELAY_S
+
+    def forget_network(self) -> None:
+        """Mark the tunnel as stale, and discard what has failed so far."""
+        self.is_stale, self.has_tried_tcp, self.left_path = True, False, None
+        self.retry_at, self.retry_delay_s, self.rests_until = -inf, FIRST_RETRY_DELAY_S, -inf
+        self.silence.stop()
 
     def needs_next_path(self, now: float) -> bool:
         return self.silence.verdict is Verdict.SILENT and self.reach.is_live and now >= self.rests_until
@@ -179,8 +192,13 @@ class Tunnel:
 
     def repeat_handshake(self) -> None:
         """Reset the session, without giving the path more time."""
-        self.is_reset = self.is_repeating_handshake = True
+        self.is_reset = self.is_urgent = True
         self.silence.on_reset()
+
+    def hurry(self) -> None:
+        """Start the first handshake without the usual pause, and repeat it soon if it goes unanswered."""
+        self.is_urgent = True
+        self.silence.allow_repeats()
 
     def postpone_retry(self, now: float) -> None:
         self.retry_at = now + self.retry_delay_s
@@ -205,6 +223,10 @@ def create_tunnel(reach: Reach, around: Surroundings, silence: Silence, *, is_op
     path = choose_first_path(reach, around.relays, is_hidden=around.is_hidden, is_opener=is_opener)
     tunnel = Tunnel(path, silence, reach, path.endpoint)
     tunnel.silence.restart(PATIENCE_S + floor(FIRST_PACKET_SPREAD_PER_PEER_S * len(around.overlay)))
+    # A public peer has nowhere to send a handshake of its own, and a hidden one leaves the relay to this end.
+    is_sole_opener = around.is_hidden and (path.relay_port or reach.advertised) and not reach.is_go_node
+    if is_sole_opener and len(around.overlay) <= MAX_HURRIED_TUNNELS:
+        tunnel.hurry()
     return tunnel
 
 
@@ -214,6 +236,7 @@ def is_settled(tunnel: Tunnel, around: Surroundings) -> bool:
     settled, because it also depends on what happens elsewhere."""
     return not (
         tunnel.is_reset
+        or tunnel.is_stale
         or tunnel.path.nat_port
         or tunnel.path.is_tcp
         or tunnel.leaves_at < inf
@@ -232,6 +255,11 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
     if has_news:
         tunnel.retry_at = now + delay_s if tunnel.path.relay_port else -inf
         tunnel.retry_delay_s, tunnel.rests_until = FIRST_RETRY_DELAY_S, -inf
+    if tunnel.is_stale and list_paths(reach, around.relays):
+        _start_over(tunnel, around)
+        tunnel.is_stale = False
+        tunnel.hurry()
+        return
     _adopt_foreign_path(tunnel, around)
     if tunnel.path.nat_port and tunnel.endpoint not in around.overlay:
         _keep_or_leave_punched_path(tunnel, around.relays, now, is_hidden=around.is_hidden)
@@ -350,7 +378,7 @@ def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]
 
 
 def _start_over(tunnel: Tunnel, around: Surroundings) -> None:
-    """Treat the tunnel as new, because gossip hears from the peer again."""
+    """Treat the tunnel as new, because it is stale, or gossip hears from the peer again."""
     tunnel.failed.clear()
     tunnel.silence.stop()
     path = choose_first_path(tunnel.reach, around.relays, is_hidden=around.is_hidden, is_opener=True)

@@ -39,6 +39,10 @@ CONFIRMATION_S: Final = 0.5
 SECOND_CONFIRMATION_S: Final = 1.2
 """The same at the end that acts second. By then it has received the new initiation, unless the peer can't send one."""
 
+REPEAT_DELAYS_S: Final = (0.2, 0.7, 1.4)
+"""The waits before an unanswered first handshake is repeated, from the reading that shows it. It may have overtaken the
+gossip that tells the peer about this node."""
+
 _KEEPALIVE_BYTES: Final = 32  # a keepalive gets no answer
 _INITIATIONS_BYTES: Final = (148, 2 * 148, 3 * 148)
 """Data is padded to 16 bytes, so it only adds up to one of these together with a response, which ends a handshake."""
@@ -71,6 +75,7 @@ class Silence:
         self._tested_at = -inf
         self._observed_at = -inf
         self._confirmation_due_at = inf
+        self._repeat_delays_s: tuple[float, ...] = ()
 
     @property
     def check_at(self) -> float:
@@ -80,7 +85,7 @@ class Silence:
         return min(self._deadline, test_at, reading_at)
 
     @property
-    def has_crossed_handshakes(self) -> bool:
+    def is_handshake_stuck(self) -> bool:
         """Whether the last reading showed that the first handshake is stuck, and only a reset will start another."""
         return self.is_awaiting_handshake and self._observed_at >= self._confirmation_due_at
 
@@ -101,7 +106,12 @@ class Silence:
     def restart(self, patience_s: float) -> None:
         """Expect a handshake within `patience_s` of `start`, on a tunnel that is new or has been reset."""
         self.verdict, self._patience_s, self._deadline = Verdict.UNKNOWN, patience_s, inf
+        self._repeat_delays_s = ()
         self.on_reset()
+
+    def allow_repeats(self) -> None:
+        """Until the next `restart`, count a handshake that gets no answer at all as stuck too."""
+        self._repeat_delays_s = REPEAT_DELAYS_S
 
     def on_reset(self) -> None:
         """Note that WireGuard's counters begin at zero again. The deadline stays, so a path that only lets the peer's
@@ -149,6 +159,9 @@ class Silence:
             lag = self._get_lag()
             wait_s = SECOND_CONFIRMATION_S + 2 * lag if self._delay_s else CONFIRMATION_S + lag
             self._confirmation_due_at = now + wait_s
+        elif sent_bytes and not rx_bytes and self._repeat_delays_s:
+            self._confirmation_due_at = now + self._repeat_delays_s[0] + self._get_lag()
+            self._repeat_delays_s = self._repeat_delays_s[1:]
         if rx_bytes and received_bytes and (has_shaken_hands or received_bytes not in _INITIATIONS_BYTES):
             self.verdict, self._deadline, self.quiet_since = Verdict.WORKS, inf, now
         elif now >= self._deadline:

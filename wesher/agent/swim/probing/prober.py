@@ -125,6 +125,12 @@ class Prober:
         self.working_keys.pop(name, None)
         self._address_book.drop(name)
 
+    def forget_failures(self) -> None:
+        """Discard the health score, the missed pings and the running probes, which date from another network."""
+        self.awareness.apply(-self.awareness.score)
+        self.missed_pings.clear()
+        self._probes = {seq_no: probe for seq_no, probe in self._probes.items() if not probe.purpose.is_regular}
+
     def probe_name_holder(self, member: Member, now: float) -> None:
         """Probe a departed member whose name another address has claimed (swim/name_takeovers.py). The packet carries
         the leave or death, so that a live member can refute it."""

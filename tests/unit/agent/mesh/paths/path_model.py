@@ -102,6 +102,7 @@ class Node:
         self.device: dict[str, PeerStatus] = {}
         self.chosen: dict[str, Path] = {}
         self.resets: list[Path] = []
+        self.repeats: list[Path] = []  # the resets that only repeat an unanswered first handshake
         self.choose()
 
     @property
@@ -109,15 +110,17 @@ class Node:
         return self.chosen.get("peer")
 
     def choose(self) -> None:
-        for peer in self.paths.choose(self.peers, self.reach, self.relays, self.now, is_hidden=self.is_hidden):
+        chosen = self.paths.choose(self.peers, self.reach, self.relays, self.now, is_hidden=self.is_hidden)
+        is_hurried = PEER.public_key in self.paths.on_applied(self.now) and not self.device.get("peer", UNUSED).rx_bytes
+        resets = self.repeats if is_hurried else self.resets
+        for peer in chosen:
             path = Path.of(peer)
             if peer.is_reset or peer.name not in self.device:
                 self.device[peer.name] = PeerStatus(peer.public_key, None, 0, 0, 0)
             if path.endpoint != LEARNED and (peer.is_reset or path != self.chosen.get(peer.name)):
                 self.roam(path.endpoint, peer.name, path.relay_port or path.nat_port or WIREGUARD_PORT)
-            self.resets += [path] * (peer.is_reset and peer.name == "peer")
+            resets += [path] * (peer.is_reset and peer.name == "peer")
             self.chosen[peer.name] = path
-        self.paths.on_applied(self.now)
 
     def _rank_relay(self, name: str) -> int:
         key = next(peer.public_key for peer in self.peers if peer.name == name)

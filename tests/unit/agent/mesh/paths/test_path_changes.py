@@ -88,10 +88,10 @@ def test_the_higher_key_keeps_waiting_for_the_peer_to_open_the_tunnel() -> None:
 def test_each_hidden_peer_is_opened_at_its_own_time() -> None:
     node = Node(HIDDEN, is_hidden=True)
     node.peers.append(Peer(b"\x81" * 32, LEARNED, ip_address("10.59.0.3"), "later"))
-    node.reach["later"], node.now = HIDDEN, 0.5
+    node.reach["later"], node.now = HIDDEN, 0.1
     node.choose()
-    openings = [OPENING_DELAY_S, 0.5 + OPENING_DELAY_S]
-    assert [node.paths.get_next_opening(now) for now in (0.5, *openings)] == [*openings, inf]
+    openings = [OPENING_DELAY_S, 0.1 + OPENING_DELAY_S]
+    assert [node.paths.get_next_opening(now) for now in (0.1, *openings)] == [*openings, inf]
     assert node.paths.list_unrelayed(node.peers) == node.peers
 
 

@@ -149,7 +149,7 @@ def test_a_peer_that_lags_gets_more_time_for_its_handshake(delay_s: float, cross
     silence.start(0.0)
     for now in (0.0, crossed_at - 0.1, crossed_at, silent_at - 0.1, silent_at):
         silence.observe(148, 240, 0, now)
-        assert silence.has_crossed_handshakes is (crossed_at <= now < silent_at)
+        assert silence.is_handshake_stuck is (crossed_at <= now < silent_at)
     assert silence.verdict is Verdict.SILENT
 
 
@@ -166,7 +166,7 @@ def test_a_slow_handshake_is_not_mistaken_for_a_crossed_one(delay_s: float, wait
     silence.start(0.0)
     for now in (0.0, wait_s - 0.01, wait_s):
         silence.observe(148, 148 + 92, 0, now)
-        assert silence.has_crossed_handshakes is (now == wait_s)
+        assert silence.is_handshake_stuck is (now == wait_s)
 
 
 def test_a_tunnel_that_has_never_had_a_reply_has_always_been_quiet() -> None:

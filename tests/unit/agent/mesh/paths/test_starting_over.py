@@ -1,0 +1,41 @@
+"""First handshakes that are repeated early, and tunnels that start over on another network."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.agent.mesh.paths.path_model import ANSWERING, PEER, PUBLIC, PUNCHED, R2, VIA_R1, Node, make_relayed_node
+from wesher.agent.mesh.paths import selection
+from wesher.agent.mesh.paths.order import Path
+from wesher.agent.mesh.paths.tunnel_silence import PATIENCE_S, REPEAT_DELAYS_S
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+@pytest.mark.parametrize("is_go_node", [False, True])
+def test_a_first_handshake_is_repeated_if_the_peer_cannot_send_its_own(is_hidden: bool, is_go_node: bool) -> None:
+    node = Node(ANSWERING._replace(is_go_node=is_go_node), is_hidden=is_hidden)
+    node.working.remove(PUBLIC)
+    while node.now < PATIENCE_S:
+        node.run(0.5, sent_bytes=0 if node.device["peer"].tx_bytes else 148)
+    assert node.repeats == [Path(PUBLIC)] * len(REPEAT_DELAYS_S) * (is_hidden and not is_go_node)
+    assert len(node.resets) == 1  # the path has been given no extra time
+
+
+@pytest.mark.parametrize(("works_meanwhile", "path"), [(False, VIA_R1), (True, PUNCHED)])
+def test_a_stale_tunnel_waits_for_a_relay_unless_it_recovers(works_meanwhile: bool, path: Path) -> None:
+    node = make_relayed_node()
+    node.punch()
+    relays, node.relays = node.relays, []
+    node.paths.start_over(PEER.public_key)
+    node.choose()
+    node.run(1, sent_bytes=100 * works_meanwhile)
+    node.relays = relays
+    node.choose()
+    assert node.path == path
+
+
+def test_the_relay_in_use_is_tested_however_many_peers_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(selection, "MAX_HURRIED_TUNNELS", 1)
+    node = make_relayed_node()
+    peers = node.paths.choose(node.peers, node.reach, node.relays, node.now, is_hidden=True)
+    assert node.paths.list_urgent(peers, is_hidden=True) == [R2]

@@ -1,0 +1,96 @@
+"""Getting the tunnels back as soon as this host has a network again (address/uplink.py).
+
+WireGuard roams by itself as long as both ends have the session and the path still exists. But the peer may have
+dropped this node meanwhile, and a local or punched path belongs to the last network. The usual timeouts take seconds to
+show that, so each tunnel is tested at once, and reopened unless it answers within a few round trips.
+
+Reopening them all would save that moment, but lose the packets in flight whenever a route flaps. And after the clock
+has gone back, a peer refuses new handshakes while the old session still works (mesh/unanswered.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import Final
+
+from privhelper.protocol import Peer
+from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.paths.tunnel_silence import BRIEF_PATIENCE_S
+from wesher.agent.mesh.traversal.datagrams import Probe, encode_traversal
+from wesher.agent.swim.node import Node
+from wesher.agent.transport import GossipTransport
+from wesher.agent.tunnels.first_packets import send_into_tunnel
+from wesher.agent.tunnels.path_monitor import PathMonitor
+from wesher.common.host.addresses import find_default_route_sources
+from wesher.common.host.clock import monotonic
+from wesher.common.wire.endpoint import Endpoint
+
+TEST_PACKET_INTERVAL_S: Final = 0.125
+
+MIN_PATIENCE_S: Final = 0.2
+"""How long a tunnel has to answer, on top of two round trips. That allows for one lost packet."""
+
+
+class Roaming:
+    """Tests the tunnels after each call of `request_test`."""
+
+    def __init__(self, node: Node, local_node: LocalNode, gossip: GossipTransport, path_monitor: PathMonitor) -> None:
+        self._node = node
+        self._local_node = local_node
+        self._gossip = gossip
+        self._monitor = path_monitor
+        self._requested = asyncio.Event()
+        self._was_away = False
+
+    def request_test(self, *, was_away: bool) -> None:
+        """Unless the host `was_away`, a tunnel that has worked so far probably still does, and gets more time."""
+        self._was_away |= was_away
+        self._requested.set()
+
+    async def run(self) -> None:
+        """Run until cancelled. Raises HelperGone."""
+        while True:
+            await self._requested.wait()
+            self._requested.clear()
+            await self._test_tunnels()
+
+    async def _test_tunnels(self) -> None:
+        await self._monitor.read_counters_now()  # what has arrived so far may have come over the last network
+        began_at, waiting = monotonic(), self._monitor.list_urgent_peers()
+        deadlines = {peer.name: began_at + self._choose_patience(peer) for peer in waiting}
+        while waiting:
+            for peer in waiting:
+                self._send_test_packets(peer)
+            await asyncio.sleep(TEST_PACKET_INTERVAL_S)
+            now = monotonic()
+            await self._monitor.read_counters_now()
+            if self._requested.is_set() or not find_default_route_sources():
+                return  # the network has changed again, so silence proves nothing
+            silent = [peer for peer in waiting if not self._has_answered(peer, since=began_at)]
+            self._reopen([peer for peer in silent if now >= deadlines[peer.name]])
+            waiting = [peer for peer in silent if now < deadlines[peer.name]]
+        self._was_away = False
+
+    def _choose_patience(self, peer: Peer) -> float:
+        is_trusted = not self._was_away and self._monitor.is_working(peer.public_key)
+        return (BRIEF_PATIENCE_S if is_trusted else MIN_PATIENCE_S) + 2 * self._estimate_round_trip(peer)
+
+    def _estimate_round_trip(self, peer: Peer) -> float:
+        """Hidden nodes rarely ping each other. Without a measurement, allow for a relay at the greatest distance."""
+        measured = self._node.round_trips
+        return measured[peer.name] if peer.name in measured else 2 * max(measured.values(), default=0.0)
+
+    def _send_test_packets(self, peer: Peer) -> None:
+        """Ask both the peer's kernel, which a firewall may silence, and its agent, which may be down."""
+        if send_into_tunnel(peer.overlay_addr, self._local_node.session.address):
+            agent = Endpoint(peer.overlay_addr, self._node.identity.port)
+            self._gossip.send(agent, encode_traversal(Probe(wants_answer=True)))
+
+    def _has_answered(self, peer: Peer, *, since: float) -> bool:
+        return self._monitor.is_working(peer.public_key) and self._monitor.get_quiet_since(peer.public_key) > since
+
+    def _reopen(self, peers: Collection[Peer]) -> None:
+        self._node.relocate([peer.name for peer in peers], monotonic())
+        self._gossip.process_output()
+        self._monitor.start_over(peers)
