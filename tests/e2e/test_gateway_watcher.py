@@ -11,7 +11,7 @@ import pytest
 
 from tests.lab import Lab, Node, until
 from tests.lab.lab import wesher_command
-from wesher.common.ipc.verdicts import VERDICTS_FILE, find_verdict
+from wesher.common.ipc.verdicts import GATEWAY_DIR, VERDICTS_FILE, find_verdict
 from wesher.common.wording.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
@@ -108,3 +108,17 @@ def test_a_listing_that_never_ends_stops_neither_a_single_run_nor_the_watcher(ga
     gateway.inside.nft("delete table ip wesher")
     until(lambda: "wesher" in gateway.run("nft", "list", "tables").stdout, 10, "its own table is back")
     assert read_verdict(gateway) is Fault.ACCEPTED
+
+
+@pytest.mark.guards("F-220")
+def test_the_watcher_cannot_have_roots_nft_read_a_file_for_it(gateway: Node) -> None:
+    """The watcher can write the list of closed interfaces, and read the ruleset."""
+    gateway.wesher("gateway", "--routes", OFFICE)
+    gateway.write("/run/private", b'counter comment "only for root"\n', 0o600)
+    gateway.write(f"{GATEWAY_DIR}/ip", b'a"}drop;include"/run/private";iifname{"b')
+    done = gateway.wesher("gateway", "--routes", OFFICE, check=False)
+    rules = gateway.run("nft", "list", "ruleset").stdout
+    assert "only for root" not in rules
+    assert OFFICE in rules
+    assert done.returncode == 1
+    assert "Traceback" not in done.stderr

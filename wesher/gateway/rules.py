@@ -137,7 +137,10 @@ def build_table(
     """Return the commands that replace the table for this IP version. Packets that arrive on `closed_interfaces`
     are only forwarded if they are replies, or for a published port. `exits` has the interfaces of each subnet, and
     `own_addresses` are those of this host that are not its address in a mesh. `translated` maps each public address
-    that a cloud or a router translates to this host to the address that the host has in its place."""
+    that a cloud or a router translates to this host to the address that the host has in its place.
+
+    Raises ValueError for an interface name that nft can't express.
+    """
     family, wanted = get_family(version), forwarding.select(version)
     closed = sorted(set(closed_interfaces).difference(wanted.list_interfaces()))
     translated = translated or {}
@@ -387,5 +390,8 @@ def _format_set(elements: Sequence[object]) -> str:
 
 
 def _quote(interface: str) -> str:
-    """Quote an interface name for nft, which would take a trailing `*` as a wildcard."""
+    """Quote an interface name for nft, which would take a trailing `*` as a wildcard. Linux allows a quotation mark
+    in a name, but nft has no escape for it, and would read the rest as commands."""
+    if '"' in interface:
+        raise ValueError(f"nft cannot match the interface {interface!a}, because its name has a quotation mark")
     return '"' + interface.replace("*", "\\*") + '"'

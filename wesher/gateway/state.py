@@ -5,7 +5,8 @@ ip, ip6     the interfaces that didn't forward before; the file exists as long a
 names       see gateway/names/service.py
 verdicts    see ipc/verdicts.py
 
-The watcher's service isn't root, but writes here through root's group, so never follow a symbolic link.
+The watcher's service isn't root, but writes here through root's group, so never follow a symbolic link, and check
+whatever goes from these files to nft, which can include any file that its user may read.
 """
 
 from __future__ import annotations
@@ -15,13 +16,14 @@ import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from ipaddress import ip_address, ip_network
 from typing import Any, Final
 
-from privhelper.options import read_access_rule
+from privhelper.options import AccessRule
+from wesher.common.config.options import parse_interface
 from wesher.common.host.files import umask, write_file
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
+from wesher.common.parsing.fields import read_address, read_network, read_port
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay
 
@@ -76,27 +78,40 @@ def read_plan_stamp() -> tuple[int, int] | None:
 
 
 def read_plan() -> Forwarding | None:
+    """Raises OSError or ValueError."""
     if (text := read(PLAN_FILE)) is None:
         return None
+    try:
+        return _decode_plan(text)
+    except (ValueError, TypeError):
+        raise ValueError(f"{PLAN_FILE} is damaged; delete it, and run: sudo wesher gateway") from None
+
+
+def _decode_plan(text: str) -> Forwarding:
     overlays, guests, port, address, net, mesh = json.loads(text)
     return Forwarding(
         [_decode_overlay(*fields) for fields in overlays],
         [_decode_guest(Guest(*fields)) for fields in guests],
-        port,
-        address and ip_address(address),
-        net and ip_network(net),
-        mesh,
+        read_port(port),
+        address and read_address(address),
+        net and read_network(net),
+        mesh and parse_interface(mesh),
     )
 
 
 def _decode_guest(raw: Guest) -> Guest:
-    reach, excepted = (tuple(map(ip_network, texts)) for texts in (raw.reach, raw.excepted))
-    return raw._replace(address=ip_address(raw.address), reach=reach, excepted=excepted)
+    reach, excepted = (tuple(map(read_network, texts)) for texts in (raw.reach, raw.excepted))
+    return raw._replace(address=read_address(raw.address), reach=reach, excepted=excepted)
 
 
 def _decode_overlay(interface: str, net: str, subnets: list[str], access_rules: list[Any]) -> Overlay:
-    rules = tuple(read_access_rule(*fields) for fields in access_rules)
-    return Overlay(interface, ip_network(net), [*map(ip_network, subnets)], rules)
+    rules = tuple(_decode_rule(*fields) for fields in access_rules)
+    return Overlay(parse_interface(interface), read_network(net), [*map(read_network, subnets)], rules)
+
+
+def _decode_rule(pattern: str, ports: list[list[int]], destination: str | None) -> AccessRule:
+    ranges = tuple((read_port(first), read_port(last)) for first, last in ports)
+    return AccessRule(pattern, ranges, read_network(destination) if destination else None)
 
 
 @contextmanager

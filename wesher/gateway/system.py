@@ -76,11 +76,14 @@ def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bo
     another program may have come to rely on it. Raises UserError."""
     is_needed = False
     for version in VERSIONS:
-        closed = _read_closed(version)
-        if not forwarding.select(version).is_empty():
-            _enable(version, forwarding, exits, tables, closed or set())
-        elif closed is not None:
-            is_needed |= not _disable(version, forwarding, tables, closed)
+        try:
+            closed = _read_closed(version)
+            if not forwarding.select(version).is_empty():
+                _enable(version, forwarding, exits, tables, closed or set())
+            elif closed is not None:
+                is_needed |= not _disable(version, forwarding, tables, closed)
+        except ValueError as error:
+            raise UserError(f"the forwarding rules cannot be updated: {error}") from None
     _update_interlock([guest.address for guest in forwarding.select(4).guests])
     return is_needed
 

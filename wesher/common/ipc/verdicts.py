@@ -1,6 +1,6 @@
 """The file in which `wesher gateway` tells the agents whether this host really forwards to each subnet.
 
-Only root can write it, and nothing flows back. Its first line is the time on the monotonic clock at which it expires.
+No agent can write it, and nothing flows back. Its first line is the time on the monotonic clock at which it expires.
 Each further line has a mesh's interface, a subnet, and a code from wording/faults.py:
 
     81234.5
@@ -16,7 +16,7 @@ from typing import Final
 from privhelper.addressing import Network
 from wesher.common.wording.faults import Fault
 
-GATEWAY_DIR: Final = "/run/wesher.gateway"  # root trusts it, and the agent of wesher@gateway owns /run/wesher-gateway
+GATEWAY_DIR: Final = "/run/wesher.gateway"  # with a dot, since the agent of wesher@gateway owns /run/wesher-gateway
 VERDICTS_FILE: Final = f"{GATEWAY_DIR}/verdicts"
 
 VERDICT_LIFETIME_S: Final = 20.0

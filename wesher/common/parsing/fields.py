@@ -12,7 +12,7 @@ from wesher.common.wire.limits import MAX_NAME_BYTES
 from wesher.common.wording.faults import Diagnosis, Explanation, read_fault, read_reason
 from wesher.common.wording.text import Name
 
-_read_port: Final = range(1 << 16).index
+read_port: Final = range(1 << 16).index
 """Returns a number within its range unchanged, and raises ValueError for any other."""
 
 
@@ -22,13 +22,15 @@ def _read_name(text: str) -> Name:
     return Name(text)
 
 
-def _read_address(text: str) -> IPv4Address | IPv6Address:
+def read_address(text: str) -> IPv4Address | IPv6Address:
+    """Raises ValueError."""
     if "%" in text:  # a zone can be arbitrary text
         raise ValueError("an address with a zone")
     return ip_address(text)
 
 
-def _read_network(text: str) -> Network:
+def read_network(text: str) -> Network:
+    """Raises ValueError."""
     network = ip_network(text)
     if "%" in text or str(network) != text:  # a zone can be arbitrary text
         raise ValueError("a subnet with a zone, or not in canonical form")
@@ -37,7 +39,7 @@ def _read_network(text: str) -> Network:
 
 def _read_endpoint(text: str) -> Endpoint:
     host, _, port = text.rpartition(":")
-    return Endpoint(_read_address(host.strip("[]")), _read_port(int(port)))
+    return Endpoint(read_address(host.strip("[]")), read_port(int(port)))
 
 
 def make_pattern_validator(pattern: str) -> Callable[[str], str]:
@@ -62,8 +64,8 @@ def _read_32_bytes(text: str) -> bytes:
 
 
 MemberName = Annotated[Name, _read_name]
-Address = Annotated[IPv4Address | IPv6Address, _read_address]
-Subnet = Annotated[Network, _read_network]
+Address = Annotated[IPv4Address | IPv6Address, read_address]
+Subnet = Annotated[Network, read_network]
 GossipAddress = Annotated[Endpoint, _read_endpoint]
 Problem = Annotated[Diagnosis, read_fault]
 Reason = Annotated[Explanation, read_reason]
@@ -72,5 +74,5 @@ Version = Annotated[str, make_pattern_validator("(?:go )?[0-9A-Za-z.+~_-]{1,16}"
 PublicKey = Annotated[str, make_pattern_validator("[0-9A-Za-z+/]{0,43}=?")]
 Base64 = Annotated[bytes, read_base64]
 Bytes32 = Annotated[bytes, _read_32_bytes]
-Port = Annotated[int, _read_port]
+Port = Annotated[int, read_port]
 State = Literal["alive", "suspect", "failed", "left", "revoked", "absent"]
