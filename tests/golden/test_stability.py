@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tomllib
 from pathlib import Path
 from typing import get_args
 
@@ -13,6 +14,8 @@ from tests.golden.formats import OWNER, STATE, TOKENS, WIRE
 from tests.golden.interfaces import CURRENT, LISTS, list_commands, list_json_fields
 from wesher.agent.mesh.traversal.datagrams import TraversalMessage
 from wesher.common.admission.statements import Certificate, Revocation, Token, read_statement
+from wesher.common.mesh_file.guests import GUEST_KEYS, SERVING_KEYS
+from wesher.common.mesh_file.inventory import HEAD_KEYS, LOGIN_KEYS
 from wesher.common.mesh_file.parser import parse_mesh_file
 from wesher.common.wire.extensions import ExtensionMessage, UnknownExtension
 from wesher.common.wire.messages import Message
@@ -75,6 +78,13 @@ def test_a_mesh_file_stays_valid_and_its_assertions_hold(recording: Path) -> Non
     parse_mesh_file(content)
     with pytest.raises(ValueError, match="web1"):
         parse_mesh_file(content.replace(b"web*:5432", b"web*:5433"))
+
+
+def test_every_key_of_the_mesh_file_has_an_example() -> None:
+    """Settings need none, because they are recorded as options."""
+    files = [tomllib.loads(path.read_text()) for path in Path(__file__).parent.glob("*/mesh.toml")]
+    used = {key for file in files for table in (file, *file.values()) if isinstance(table, dict) for key in table}
+    assert {*HEAD_KEYS, *LOGIN_KEYS, *SERVING_KEYS, *GUEST_KEYS} - used == set()
 
 
 def test_every_kind_of_message_has_an_example() -> None:
