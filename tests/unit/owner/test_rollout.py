@@ -143,9 +143,11 @@ def test_a_plan_says_in_words_what_it_opens(desk: Desk) -> None:
 
 def test_the_guide_shows_a_real_plan(desk: Desk) -> None:
     desk.own("db1", "web1", "web2")
-    desk.append('["@admins"]\nmembers = ["anna", "bob"]\n["*"]\nallow = ["@admins:22"]')
+    (example,) = pages.MANAGE.list_blocks("toml")
+    earlier, _, last = example.rpartition("\n\n")
+    desk.append(earlier)
     desk.succeed("apply")
-    desk.append('["db*"]\nallow = ["web*:5432"]')
+    desk.append(last)
     assert f"$ wesher-owner plan\n{desk.run('plan').out}" in pages.MANAGE.list_blocks("text")
 
 
