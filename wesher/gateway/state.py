@@ -100,8 +100,8 @@ def _decode_plan(text: str) -> Forwarding:
 
 
 def _decode_guest(raw: Guest) -> Guest:
-    reach, excepted = (tuple(map(read_network, texts)) for texts in (raw.reach, raw.excepted))
-    return raw._replace(address=read_address(raw.address), reach=reach, excepted=excepted)
+    reach, excepted = (tuple(read_network(str(one)) for one in texts) for texts in (raw.reach, raw.excepted))
+    return raw._replace(address=read_address(str(raw.address)), reach=reach, excepted=excepted)
 
 
 def _decode_overlay(interface: str, net: str, subnets: list[str], access_rules: list[Any]) -> Overlay:
