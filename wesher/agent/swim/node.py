@@ -324,6 +324,12 @@ class Node:
         """Return the endpoint to which this node sends the gossip for a member."""
         return self._address_book.locate(member.endpoint)
 
+    def estimate_round_trip(self, name: str) -> float:
+        """Return the seconds to a member and back. If that hasn't been measured, as is common between hidden nodes,
+        allow for a relay at the greatest known distance."""
+        measured = self.round_trips
+        return measured[name] if name in measured else 2 * max(measured.values(), default=0.0)
+
     def get_lag(self, name: str) -> float:
         """Return the seconds to add to a timeout for each round trip to this member (probing/round_trips.py)."""
         return self._prober.get_lag(name)

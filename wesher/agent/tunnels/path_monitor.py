@@ -106,7 +106,13 @@ class PathMonitor:
         self._hidden_ports: dict[str, int] = {}  # the gossip ports of `hidden_peers`
         self._hidden_neighbours: set[str] = set()  # the hidden peers that may be on this host's link
         self._tcp_reaches: Mapping[str, Reach] = {}
-        self._paths = Paths(pinned.public_key, partial(is_nat_endpoint, pinned), self._rank_relay, node.get_lag)
+        self._paths = Paths(
+            pinned.public_key,
+            partial(is_nat_endpoint, pinned),
+            self._rank_relay,
+            node.get_lag,
+            node.estimate_round_trip,
+        )
         self._orders: list[Callable[[], None]] = []  # changes to `_paths` that wait for the next `choose`
         self._statuses: Mapping[bytes, PeerStatus] = {}
         self._reading_wanted_at = inf

@@ -74,12 +74,7 @@ class Roaming:
 
     def _choose_patience(self, peer: Peer) -> float:
         is_trusted = not self._was_away and self._monitor.is_working(peer.public_key)
-        return (BRIEF_PATIENCE_S if is_trusted else MIN_PATIENCE_S) + 2 * self._estimate_round_trip(peer)
-
-    def _estimate_round_trip(self, peer: Peer) -> float:
-        """Hidden nodes rarely ping each other. Without a measurement, allow for a relay at the greatest distance."""
-        measured = self._node.round_trips
-        return measured[peer.name] if peer.name in measured else 2 * max(measured.values(), default=0.0)
+        return (BRIEF_PATIENCE_S if is_trusted else MIN_PATIENCE_S) + 2 * self._node.estimate_round_trip(peer.name)
 
     def _send_test_packets(self, peer: Peer) -> None:
         """Ask both the peer's kernel, which a firewall may silence, and its agent, which may be down."""

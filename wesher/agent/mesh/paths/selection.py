@@ -49,7 +49,8 @@ class _Wanted(NamedTuple):
 class Paths:
     """Chooses the path of each peer. `public_key` is this node's, and all times are on its monotonic clock.
     `may_punch` says whether an address and a port are acceptable for a punched path, and `rank_relay` returns the sort
-    key of the relay with a given name, the lowest for the nearest. `get_lag` takes a name too (see `Silence`).
+    key of the relay with a given name, the lowest for the nearest. `get_lag` and `get_round_trip` take a name too (see
+    `Silence`).
 
     The caller sends the result of `choose` to the helper, and then calls `on_applied`. Between such changes, it passes
     WireGuard's counters to `observe`: regularly, and at `check_at`."""
@@ -60,11 +61,13 @@ class Paths:
         may_punch: Callable[[Address, int], bool] = lambda *_: False,
         rank_relay: Callable[[str], Any] = str,
         get_lag: Callable[[str], float] = lambda _: 0.0,
+        get_round_trip: Callable[[str], float] = lambda _: 0.0,
     ) -> None:
         self._public_key = public_key
         self._may_punch = may_punch
         self._rank_relay = rank_relay
         self._get_lag = get_lag
+        self._get_round_trip = get_round_trip
         self._wanted: dict[bytes, _Wanted] = {}
         self._tunnels: dict[bytes, Tunnel] = {}
         self._unsettled: set[bytes] = set()
@@ -329,10 +332,11 @@ class Paths:
             self._tunnels[key] = create_tunnel(reach, around, self._make_silence(key), is_opener=not delay_s)
 
     def _make_silence(self, key: bytes) -> Silence:
-        return Silence(self._get_key_order_delay(key), partial(self._get_peer_lag, key))
+        get_lag, get_round_trip = (partial(self._look_up, get, key) for get in (self._get_lag, self._get_round_trip))
+        return Silence(self._get_key_order_delay(key), get_lag, get_round_trip)
 
-    def _get_peer_lag(self, key: bytes) -> float:
-        return self._get_lag(self._wanted[key].peer.name) if key in self._wanted else 0.0
+    def _look_up(self, get_seconds: Callable[[str], float], key: bytes) -> float:
+        return get_seconds(self._wanted[key].peer.name) if key in self._wanted else 0.0
 
     def _is_settled(self, key: bytes, around: Surroundings) -> bool:
         """A relay that has just become usable, or stopped being so, needs another look as well."""

@@ -39,8 +39,8 @@ CONFIRMATION_S: Final = 0.5
 SECOND_CONFIRMATION_S: Final = 1.2
 """The same at the end that acts second. By then it has received the new initiation, unless the peer can't send one."""
 
-REPEAT_DELAYS_S: Final = (0.2, 0.7, 1.4)
-"""The waits before an unanswered first handshake is repeated, from the reading that shows it. It may have overtaken the
+REPEAT_DELAYS_S: Final = (0.15, 0.7, 1.4)
+"""The waits before an unanswered first handshake is repeated, on top of a round trip. It may have overtaken the
 gossip that tells the peer about this node."""
 
 _KEEPALIVE_BYTES: Final = 32  # a keepalive gets no answer
@@ -57,14 +57,20 @@ class Verdict(Enum):
 
 class Silence:
     """Watches one tunnel. With a `delay_s`, this end lets the peer act first, and each verdict takes that much longer.
-    `get_lag` returns the seconds by which a round trip to the peer is longer than usual (probing/round_trips.py). All
-    times are on the node's monotonic clock."""
+    `get_lag` returns the seconds by which a round trip to the peer is longer than usual (probing/round_trips.py), and
+    `get_round_trip` all of it. All times are on the node's monotonic clock."""
 
-    def __init__(self, delay_s: float = 0.0, get_lag: Callable[[], float] = lambda: 0.0) -> None:
+    def __init__(
+        self,
+        delay_s: float = 0.0,
+        get_lag: Callable[[], float] = lambda: 0.0,
+        get_round_trip: Callable[[], float] = lambda: 0.0,
+    ) -> None:
         self.verdict = Verdict.UNKNOWN
         self.quiet_since = -inf  # the last reply, or the start of the wait for a handshake
         self._delay_s = delay_s
         self._get_lag = get_lag
+        self._get_round_trip = get_round_trip
         self._counters = 0, 0
         self._last_handshake = 0
         self._patience_s: float | None = None
@@ -160,7 +166,7 @@ class Silence:
             wait_s = SECOND_CONFIRMATION_S + 2 * lag if self._delay_s else CONFIRMATION_S + lag
             self._confirmation_due_at = now + wait_s
         elif sent_bytes and not rx_bytes and self._repeat_delays_s:
-            self._confirmation_due_at = now + self._repeat_delays_s[0] + self._get_lag()
+            self._confirmation_due_at = now + self._repeat_delays_s[0] + self._get_round_trip()
             self._repeat_delays_s = self._repeat_delays_s[1:]
         if rx_bytes and received_bytes and (has_shaken_hands or received_bytes not in _INITIATIONS_BYTES):
             self.verdict, self._deadline, self.quiet_since = Verdict.WORKS, inf, now

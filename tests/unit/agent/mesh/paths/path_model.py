@@ -82,7 +82,7 @@ class TwinPaths:
         return {
             key: (
                 replace(one, silence=None, idle_status=None),
-                vars(one.silence) | {"_observed_at": one.check_at, "_get_lag": None},
+                vars(one.silence) | {"_observed_at": one.check_at, "_get_lag": None, "_get_round_trip": None},
             )
             for key, one in paths._tunnels.items()
         }
