@@ -20,10 +20,10 @@ from wesher.launcher.sandbox import profiles
 from wesher.launcher.sandbox.profiles import (
     AGENT_PROFILE,
     ANY_OTHER,
+    BUNDLED_WIREGUARD_GO_PROFILE,
     HELPER_PROFILE,
     LOG_PROFILE,
     OWN_PID,
-    WIREGUARD_GO_PROFILE,
     Comparison,
     Profile,
     SyscallRule,
@@ -33,7 +33,7 @@ PROFILES: Final[Mapping[str, Profile]] = {
     "agent": AGENT_PROFILE,
     "helper": HELPER_PROFILE,
     "log process": LOG_PROFILE,
-    "wireguard-go": WIREGUARD_GO_PROFILE,
+    "wireguard-go": BUNDLED_WIREGUARD_GO_PROFILE,
 }
 """The profiles, in the order of the table's columns."""
 
@@ -82,6 +82,8 @@ _OPTIONS: Final = {
     (socket.IPPROTO_TCP, socket.TCP_NODELAY): "TCP_NODELAY",
     (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT): "TCP_NOTSENT_LOWAT",
     (socket.IPPROTO_TCP, socket.TCP_QUICKACK): "TCP_QUICKACK",
+    (socket.IPPROTO_UDP, 103): "UDP_SEGMENT",
+    (socket.IPPROTO_UDP, 104): "UDP_GRO",
     (socket.IPPROTO_IP, 8): "IP_PKTINFO",
     (socket.IPPROTO_IP, 11): "IP_RECVERR",
     (socket.IPPROTO_IPV6, 25): "IPV6_RECVERR",

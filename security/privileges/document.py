@@ -61,7 +61,7 @@ _CALLS: Final = """\
 ## System calls
 
 This table is generated from `wesher/launcher/sandbox/profiles.py`. Where a row lists several calls or values, it
-applies to each of them.
+applies to each of them. Only the bundled wireguard-go gets the options of `IPPROTO_UDP`; any other gets `ENOSYS`.
 
 - `yes`: the call is allowed.
 - `killed`: the kernel kills the process with SIGSYS.

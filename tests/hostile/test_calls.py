@@ -176,12 +176,12 @@ def expected_ioctl(profile: str, arguments: tuple[int, ...]) -> str:
 
 FCNTLS = {"AGENT": (1, 2, 3, 4), "HELPER": (1, 2, 3, 4, 37), "LOG": (1, 2, 3, 4), "WIREGUARD_GO": (1, 2, 3, 4, 1030)}
 LEVELS = (0, 1, 6, 17, 41, 255, HIGH + 6)
-OPTIONS = (1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 17, 23, 25, 26, 30, 32, 33, 36, 49, 50, 83, 104, HIGH + 1)
-GETSOCKOPTS = {  # SO_ERROR; SO_PEERCRED; any, because wireguard-go reads options for each packet
+OPTIONS = (1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 17, 23, 25, 26, 30, 32, 33, 36, 49, 50, 83, 103, 104, HIGH + 1)
+GETSOCKOPTS = {  # SO_ERROR; SO_PEERCRED; any of SOL_SOCKET
     "AGENT": ((1, 4),),
     "HELPER": ((1, 17),),
     "LOG": (),
-    "WIREGUARD_GO": tuple(product(LEVELS, OPTIONS)),
+    "WIREGUARD_GO": tuple(product((1,), OPTIONS)),
 }
 SETSOCKOPTS = {
     "AGENT": ((6, 1), (6, 12), (6, 25), (1, 13), (0, 11), (41, 25)),
@@ -237,6 +237,14 @@ def list_expected_results(profile: str) -> Iterator[tuple[str, tuple[int, ...], 
         for call in ("mmap", "mprotect"):
             arguments = (0, 4096, protection, 0x22, 2**64 - 1, 0)
             yield call, arguments, expected_memory(profile, call, protection)
+
+
+def test_the_bundled_wireguard_go_gains_only_the_options_for_udp_batches() -> None:
+    rows = list(product(("getsockopt", "setsockopt"), LEVELS, OPTIONS))
+    calls = [(_number(call), 0, level, option, 0, 0) for call, level, option in rows]
+    results = zip(rows, run_calls("WIREGUARD_GO", calls), run_calls("BUNDLED_WIREGUARD_GO", calls), strict=True)
+    gained = [row for row, foreign, bundled in results if foreign != bundled]
+    assert gained == [("getsockopt", 17, 103), ("getsockopt", 17, 104), ("setsockopt", 17, 104)]
 
 
 @pytest.mark.guards("F-66")

@@ -41,6 +41,8 @@ IPV6_ADDR_PREFERENCES: Final = 72
 
 IP_PKTINFO: Final = 8  # from ip(7)
 TCP_NOTSENT_LOWAT: Final = 25  # from <linux/tcp.h>; Python lacks it if it was built against an old C library
+UDP_SEGMENT: Final = 103  # from udp(7)
+UDP_GRO: Final = 104
 _MSG_PROBE: Final = 0x10
 _ROUTE_ONLY: Final = socket.MSG_CONFIRM | _MSG_PROBE
 """With these flags and an empty message, the kernel looks up the route but sends nothing."""

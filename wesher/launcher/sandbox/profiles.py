@@ -27,6 +27,8 @@ from wesher.common.host.addresses import (
     SIOCGIFINDEX,
     SIOCGIFNETMASK,
     TCP_NOTSENT_LOWAT,
+    UDP_GRO,
+    UDP_SEGMENT,
 )
 
 Comparison = Literal["==", "<", ">", "has", "lacks"]
@@ -186,7 +188,7 @@ WIREGUARD_GO_PROFILE: Final[Profile] = (
     # Needed once. Later it is harmless: Landlock restricts the programs, and they stay in this sandbox.
     *_make_rules("execve"),
     # Calls for every packet. The kernel allows them without running the filter, because they have no conditions.
-    *_make_rules("sendto sendmsg sendmmsg recvfrom recvmsg recvmmsg getsockopt epoll_pwait epoll_wait poll ppoll"),
+    *_make_rules("sendto sendmsg sendmmsg recvfrom recvmsg recvmmsg epoll_pwait epoll_wait poll ppoll"),
     *_make_rules("epoll_create1 epoll_ctl eventfd2 pipe2"),
     *_make_rules("set_tid_address arch_prctl set_thread_area set_tls sched_getaffinity uname sysinfo"),  # threads
     *_make_rules("clone", (_CLONE_FLAGS, "has", _THREAD)),
@@ -214,8 +216,7 @@ WIREGUARD_GO_PROFILE: Final[Profile] = (
         for protocol in protocols
         for row in _make_rules("socket", (0, "==", domain), (1, "==", kind | flags), (2, "==", protocol))
     ),
-    # UDP_GRO is left out on purpose. With it, wireguard-go 0.0.20231211 forgets at which address a packet arrived, so a
-    # host with several replies from the wrong one, and the peer's NAT drops that.
+    *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET)),
     *(
         row
         for level, options in (
@@ -232,6 +233,14 @@ WIREGUARD_GO_PROFILE: Final[Profile] = (
     ),  # the helper sets the MTU, and this needs a capability
 )
 """wireguard-go needs UDP, the TUN device, its UAPI socket and Go's threads. The filter is loaded before the exec."""
+
+BUNDLED_WIREGUARD_GO_PROFILE: Final[Profile] = (
+    *WIREGUARD_GO_PROFILE,
+    *_make_rules("getsockopt", (1, "==", socket.IPPROTO_UDP), (2, "==", UDP_SEGMENT)),
+    *_make_rules("getsockopt setsockopt", (1, "==", socket.IPPROTO_UDP), (2, "==", UDP_GRO)),
+)
+"""Only our own build may discover that the kernel can batch UDP. Others would lose every batch on a narrow path, reply
+from the wrong address, and let a local user stop their reception (dist/release/wireguard-go)."""
 
 LOG_PROFILE: Final[Profile] = (
     SyscallRule(ANY_OTHER, error_number=errno.ENOSYS),

@@ -17,7 +17,6 @@ import stat
 import struct
 from collections.abc import Collection
 from contextlib import suppress
-from pathlib import Path
 from typing import Final, NoReturn
 
 from privhelper.sandbox import NET_ADMIN, drop_privileges
@@ -41,7 +40,7 @@ from wesher.launcher.sandbox.prepare import (
     enter_sandbox,
     prepare_sandbox,
 )
-from wesher.launcher.sandbox.profiles import WIREGUARD_GO_PROFILE
+from wesher.launcher.sandbox.profiles import BUNDLED_WIREGUARD_GO_PROFILE, WIREGUARD_GO_PROFILE
 from wesher.launcher.sockets import read_lowest_unprivileged_port
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, spawn
 from wesher.launcher.wireguard.link import UAPI_DIRECTORY, locate_uapi_socket
@@ -59,8 +58,11 @@ releases expect none, and accept the flag that lets the kernel pass on large seg
 _FLAG_READING_FUNCTION: Final = b"tun.(*NativeTun).initFromFlags"
 """The function with which later releases read the TUN device's flags. Go keeps its name even in a stripped program. We
 can't rely on the version number alone, because Debian 13's 0.0.20231211 reports itself as 0.0.20230223."""
+_BUNDLED_SUFFIX: Final = b"+wesher"
+"""What dist/build.sh appends to the version of the wireguard-go that has our fixes."""
 _IFREQ: Final = struct.Struct("@16sH22s")
 
+_MAX_PROGRAM_BYTES: Final = 16 << 20  # wireguard-go has 3 to 5 MB
 _MAX_OPEN_FDS: Final = 256
 """wireguard-go needs about 25 file descriptors, plus one for each client of its UAPI socket."""
 _LIBRARIES: Final = ("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib")
@@ -136,6 +138,7 @@ def _confine(
     its link, and exits if that fails. The seccomp filter fakes success; without one, wireguard-go needs CAP_NET_ADMIN.
     """
     is_filtered = mode != SANDBOX_OFF and seccomp.is_available()
+    profile = BUNDLED_WIREGUARD_GO_PROFILE if _contains(program, _BUNDLED_SUFFIX) else WIREGUARD_GO_PROFILE
     user.assume(capabilities if is_filtered else (NET_ADMIN, *capabilities))
     if with_parent is not None:
         set_parent_death_signal()
@@ -145,7 +148,7 @@ def _confine(
         set_no_new_privs()
         return
     libraries = (f"{release}/lib",) if (release := find_release()) else _LIBRARIES
-    prepared = prepare_sandbox(mode, WIREGUARD_GO_PROFILE, Grants(read=_READ_AT_START, execute=(program, *libraries)))
+    prepared = prepare_sandbox(mode, profile, Grants(read=_READ_AT_START, execute=(program, *libraries)))
     if capabilities:  # `drop_privileges` lets none survive the exec
         set_no_new_privs()
     else:
@@ -183,7 +186,7 @@ def find_program_without_loading_tun() -> str:
 
 def read_version(program: str) -> str:
     """Run `program` and return the release that it reports, such as 0.0.20220316, or "?" if it reports none."""
-    release = re.search(r"\bv?([0-9]+\.[0-9]+\.[0-9]+)", _run_version_command(program))
+    release = re.search(r"\bv?([0-9]+\.[0-9]+\.[0-9]+(\+wesher)?)", _run_version_command(program))
     return "?" if release is None else release[1]
 
 
@@ -221,10 +224,15 @@ def _choose_tun_flags(program: str) -> int:
     if (
         release is None
         or int(release[1]) > _LAST_RELEASE_WITH_PACKET_INFO
-        or _FLAG_READING_FUNCTION in Path(program).read_bytes()
+        or _contains(program, _FLAG_READING_FUNCTION)
     ):
         return _IFF_TUN | _IFF_NO_PI | _IFF_VNET_HDR
     return _IFF_TUN
+
+
+def _contains(program: str, text: bytes) -> bool:
+    with open(program, "rb") as file:
+        return text in file.read(_MAX_PROGRAM_BYTES)
 
 
 def _run_version_command(program: str) -> str:
