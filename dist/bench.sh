@@ -10,7 +10,7 @@ if ((EUID != 0)); then
 fi
 # shellcheck source=dist/dev/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/dev/setup.sh"
-packages+=(iperf3 time git patchelf debian-archive-keyring)
+packages+=(iperf3 time git patch patchelf debian-archive-keyring)
 install_packages
 make_venv bench
 export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$checkout

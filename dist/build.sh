@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# dist/build.sh [OPTION]... [amd64] [arm64] [run] [deb] [rpm] [sources] [inputs]
+# dist/build.sh [OPTION]... [amd64] [arm64] [run] [deb] [rpm] [sources] [inputs] [wireguard-go]
 #
 # Build the release files, by default for both architectures and in every format. They all hold the same directory,
 # which contains Debian's Python, C library and loader, and so needs nothing from a host but its kernel. The script
 # installs the few tools that it needs, through sudo. Otherwise it needs no root, compiler or emulator, and the same
-# sources and inputs give the same bytes. With `inputs`, it only downloads the inputs.
+# sources and inputs give the same bytes. With `inputs`, it only downloads the inputs, and with `wireguard-go`, it only
+# builds that program. The inputs include Go, whose output is cached in ~/.cache/wesher, or /var/cache/wesher for root.
 #
 #   --output DIR    output directory (default: dist/out)
 #   --inputs DIR    use the Debian packages and wheels in DIR; if it has none, download the newest
@@ -19,10 +20,11 @@ checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 # shellcheck source=dist/dev/debian.sh
 source "$checkout/dist/dev/debian.sh"
 
-# Later versions of wireguard-go send some IPv6 packets to the wrong peer (docs/internals/decisions.md).
-suite=trixie python=python3.13 wireguard_go_suite=bookworm
+suite=trixie python=python3.13 go_version=1.24
+# The last of these is wireguard-go's source, with Debian's patches applied.
+go_debs=("golang-$go_version"-{go,src} golang-golang-x-{crypto,net,sys}-dev golang-golang.zx2c4-wireguard-dev)
 debs=(
-  "$python-minimal" "lib$python-minimal" "lib$python-stdlib" python3-prctl "wireguard-go/$wireguard_go_suite"
+  "$python-minimal" "lib$python-minimal" "lib$python-stdlib" python3-prctl
   libc6 libgcc-s1 gcc-14-base libcap2 libexpat1 libffi8 libseccomp2 zlib1g
   libssl3t64 libzstd1 libsqlite3-0 # only because pyroute2 imports ssl and sqlite3
 )
@@ -54,8 +56,8 @@ read_arguments() {
       --output | --inputs | --number | --mirror) printf -v "${1#--}" %s "${2-}" && shift ;;
       --sign) signing_key=$(realpath -m -- "${2:-.}") && shift ;;
       amd64 | arm64) architectures+=("$1") ;;
-      run | deb | rpm | sources | inputs) formats+=("$1") ;;
-      -h | --help) sed -n '2,13s/^# \?//p' "$0" && exit ;;
+      run | deb | rpm | sources | inputs | wireguard-go) formats+=("$1") ;;
+      -h | --help) sed -n '2,14s/^# \?//p' "$0" && exit ;;
       *) fail "unknown argument $1; see $0 --help" ;;
     esac
     shift || fail "the last option needs a value; see $0 --help"
@@ -68,7 +70,7 @@ read_arguments() {
 }
 
 check_host() {
-  local needed=(patchelf python3-venv xz-utils ca-certificates debian-archive-keyring) missing
+  local needed=(patch patchelf python3-venv xz-utils ca-certificates debian-archive-keyring) missing
   command -v apt-get >/dev/null ||
     fail "building requires Debian or Ubuntu; to build in a container, see docs/reference/installation.md"
   ! wants rpm || needed+=(rpm)
@@ -104,7 +106,7 @@ name_release() {
 
 # apt_for ARCH ARGUMENTS: run apt-get on package lists of our own. It checks Debian's signatures.
 apt_for() {
-  local state=$work/apt-$1 keyring=/usr/share/keyrings/debian-archive-keyring.gpg options name
+  local state=$work/apt-$1 keyring=/usr/share/keyrings/debian-archive-keyring.gpg options
   options=(
     -qq -o Dir::State::Lists="$state" -o Dir::State::Status=/dev/null -o Dir::Cache="$state"
     -o Dir::Etc::SourceList="$state.list" -o Dir::Etc::SourceParts=- -o Dir::Etc::PreferencesParts="$state/partial"
@@ -114,31 +116,22 @@ apt_for() {
     mkdir -p "$state/partial"
     [[ $mirror || $(debian_sources "$suite") ]] || apt_get_as_root update || true # a new machine has no lists yet
     # The main archive goes first, because the security archive also lists some sources that it may not serve.
-    for name in "$suite" "$wireguard_go_suite"; do
-      if [[ $mirror ]]; then
-        printf 'deb %s main\n' "$mirror $name" "${mirror%/}-security $name-security"
-      else
-        debian_sources "$name" ||
-          fail "no Debian mirror found in apt's sources; run apt-get update as root, or on Ubuntu pass --mirror URL"
-      fi
-    done | sort -k3 | sed "s|^deb |&[signed-by=$keyring] |; p; s/^deb /deb-src /" >"$state.list"
+    if [[ $mirror ]]; then
+      printf 'deb %s main\n' "$mirror $suite" "${mirror%/}-security $suite-security"
+    else
+      debian_sources "$suite" ||
+        fail "no Debian mirror found in apt's sources; run apt-get update as root, or on Ubuntu pass --mirror URL"
+    fi | sort -k3 | sed "s|^deb |&[signed-by=$keyring] |; p; s/^deb /deb-src /" >"$state.list"
     apt-get "${options[@]}" --error-on=any update
   fi
   apt-get "${options[@]}" "${@:2}" >/dev/null
 }
 
-# Print SOURCE=VERSION for each Go package that is linked into wireguard-go.
-list_go_sources() { dpkg-deb --field "$1"/wireguard-go_*.deb Built-Using | sed 's/ (= /=/g; s/[),]//g; s/ /\n/g'; }
-
 download() {
-  local new=$inputs/$1.new platforms=(--platform "manylinux2014_${machines[$1]}") minor source
+  local new=$inputs/$1.new platforms=(--platform "manylinux2014_${machines[$1]}") minor
   [[ ! -d $inputs/$1 ]] || return 0
   rm -rf "$new" && mkdir "$new" && cd "$new"
-  apt_for "$1" download "${debs[@]}"
-  for source in $(list_go_sources .); do
-    apt_for "$1" source --only-source --diff-only "$source"
-    tar -xOf ./*.debian.tar.* debian/copyright >"${source%=*}.copyright" && rm ./*.debian.tar.*
-  done
+  apt_for "$1" download "${debs[@]}" "${go_debs[@]}"
   for minor in {17..36}; do platforms+=(--platform "manylinux_2_${minor}_${machines[$1]}"); done
   [[ -d $work/venv ]] || /usr/bin/python3 -I -m venv "$work/venv"
   "$work/venv/bin/pip" -qq --disable-pip-version-check download --require-hashes --no-deps --only-binary :all: \
@@ -150,7 +143,6 @@ download_sources() {
   local new=$inputs/sources.new architecture file sources=()
   [[ ! -d $inputs/sources ]] || return 0
   for architecture in "${architectures[@]}"; do
-    mapfile -tO "${#sources[@]}" sources < <(list_go_sources "$inputs/$architecture")
     for file in "$inputs/$architecture"/*.deb; do
       # shellcheck disable=SC2016 # dpkg's variables
       sources+=("$(dpkg-deb --show --showformat '${source:Package}=${source:Version}' "$file")")
@@ -162,23 +154,61 @@ download_sources() {
   cd "$work" && mv "$new" "$inputs/sources"
 }
 
+# --- wireguard-go
+
+# compile_wireguard_go ARCH FILE: build a static program. Go is only unpacked, and sees none of this host's settings.
+compile_wireguard_go() {
+  local root=$work/go package=golang.zx2c4.com/wireguard file version
+  local source=$root/usr/share/gocode/src/$package
+  if [[ ! -d $root ]]; then
+    for file in "$inputs/$host_architecture"/golang-*.deb; do dpkg-deb --extract "$file" "$root"; done
+    for file in "$checkout"/dist/release/wireguard-go/*.patch; do
+      patch --quiet --force --fuzz=0 --strip=1 --directory="$source" <"$file" || fail "$file no longer applies"
+    done
+    # The launcher looks for the suffix, and only then allows UDP batches.
+    version=$(dpkg-deb --field "$inputs/$host_architecture"/golang-*-wireguard-dev_*.deb Version)
+    printf 'package main\n\nconst Version = "%s+wesher"\n' "${version%-*}" >"$source/version.go"
+  fi
+  env -i -C "$source" GOARCH="$1" GOPATH="$root/usr/share/gocode" GOCACHE="$root/cache" GOTMPDIR="$root" \
+    GO111MODULE=off CGO_ENABLED=0 "$root/usr/lib/go-$go_version/bin/go" \
+    build -trimpath -buildvcs=false -ldflags='-s -w -buildid=' -o "$2"
+}
+
+# provide_wireguard_go ARCH FILE: compiling takes a minute, so cache the result under a hash of all that goes into it.
+provide_wireguard_go() {
+  local cache=/var/cache/wesher/wireguard-go packages=("$inputs/$host_architecture"/golang-*.deb) hash cached
+  [[ -e ${packages[0]} ]] || fail "$inputs has no Go; pass an empty directory as --inputs"
+  ((EUID == 0)) || cache=${XDG_CACHE_HOME:-${HOME:-$work}/.cache}/wesher/wireguard-go
+  { mkdir -p "$cache" 2>/dev/null && [[ -O $cache && -w $cache ]]; } || cache=$work
+  hash=$(declare -f compile_wireguard_go | cat - "${packages[@]}" "$checkout"/dist/release/wireguard-go/*.patch | sha256sum)
+  cached=$cache/$1-${hash%% *}
+  (umask 077 && : >>"$cached.lock")
+  {
+    flock 9
+    if [[ ! -e $cached ]]; then
+      compile_wireguard_go "$1" "$2"
+      cp "$2" "$cached.new"
+      sync "$cached.new"
+      mv "$cached.new" "$cached"
+    fi
+  } 9<"$cached.lock"
+  install "$cached" "$2"
+}
+
 # --- the directory of a release, which is $work/ARCH until it is packed
 
 add_runtime() {
   local tree=$work/$1 debian=$work/$1.debian loader file name
   mkdir -p "$tree"/{bin,lib/packages}
-  for file in "$inputs/$1"/*.deb; do dpkg-deb --extract "$file" "$debian"; done
+  for file in "$inputs/$1"/*.deb; do [[ ${file##*/} == golang-* ]] || dpkg-deb --extract "$file" "$debian"; done
   loader=$(basename "$(patchelf --print-interpreter "$debian/usr/bin/$python")")
   for name in "$loader" "${libraries[@]}"; do cp "$debian/usr/lib/${machines[$1]}-linux-gnu/$name" "$tree/lib"; done
   chmod 755 "$tree/lib/$loader"
   cp "$debian/usr/bin/$python" "$tree/bin/python"
-  cp "$debian/usr/bin/wireguard-go" "$tree/bin"
-  # Unlike a RUNPATH, an RPATH also applies to the modules that Python loads. $ORIGIN would need readlink(2), which
-  # wireguard-go's sandbox forbids. In any other order, patchelf 0.18 gives Python overlapping segments, and it crashes.
-  for file in "$tree"/bin/*; do
-    patchelf --force-rpath --set-rpath "$home/lib" "$file"
-    patchelf --set-interpreter "$home/lib/$loader" "$file"
-  done
+  # Unlike a RUNPATH, an RPATH also applies to the modules that Python loads. In any other order, patchelf 0.18 gives
+  # Python overlapping segments, and it crashes.
+  patchelf --force-rpath --set-rpath "$home/lib" "$tree/bin/python"
+  patchelf --set-interpreter "$home/lib/$loader" "$tree/bin/python"
   cp -r "$debian/usr/lib/$python" "$tree/lib"
   # shellcheck disable=SC2048,SC2086 # patterns
   (cd "$tree/lib/$python" && rm -rf ${unused_modules[*]})
@@ -205,6 +235,9 @@ add_licenses() {
   cp "$checkout/dist/release/copyright" "$licenses/README"
   cp "$checkout/LICENSE" "$licenses/wesher"
   cp /usr/share/common-licenses/{Apache-2.0,GPL-2,GPL-3,LGPL-2.1} "$licenses"
+  for file in "$inputs/$1"/golang-*_all.deb; do
+    dpkg-deb --fsys-tarfile "$file" | tar -xC "$work/$1.debian" ./usr/share/doc
+  done
   {
     for file in "$inputs/$1"/*.deb; do
       # shellcheck disable=SC2016 # dpkg's variables
@@ -213,10 +246,6 @@ add_licenses() {
       file=$work/$1.debian/usr/share/doc/$name/copyright
       [[ ! -e $file ]] || cp "$file" "$licenses/$source"
       echo "$name $version $source $source_version"
-    done
-    list_go_sources "$inputs/$1" | while IFS='=' read -r source version; do
-      cp "$inputs/$1/$source.copyright" "$licenses/$source"
-      echo "$source $version $source $version"
     done
     for file in "$work/$1"/lib/packages/*.dist-info; do
       IFS=- read -r name version < <(basename "$file" .dist-info)
@@ -273,7 +302,7 @@ finish_tree() {
   while read -r file; do
     missing=$(list_missing_libraries "$tree" "$file")
     [[ -z $missing ]] || fail "${file#"$tree"/} needs $missing, which is not bundled; add it to this script's tables"
-  done < <(find "$tree"/bin/{python,wireguard-go} && find "$tree/lib" -name '*.so' -o -name '*.so.*')
+  done < <(echo "$tree/bin/python" && find "$tree/lib" -name '*.so' -o -name '*.so.*')
   id=$(cd "$tree" && find . -type f -print0 | sort -z | xargs -0 sha256sum | sha256sum)
   echo "${id%% *}" >"$tree/build-id"
   chmod -R a+rX,u+w,go-w,a-s "$tree"
@@ -402,11 +431,18 @@ main() {
   mkdir "$work/out"
   for architecture in $(printf '%s\n' "$host_architecture" "${architectures[@]}" | sort -u); do
     download "$architecture"
-    wants inputs || add_runtime "$architecture"
+    wants inputs || wants wireguard-go || add_runtime "$architecture"
   done
   ! wants sources || download_sources
   ! wants inputs || exit 0
+  if wants wireguard-go; then
+    for architecture in "${architectures[@]}"; do
+      provide_wireguard_go "$architecture" "$output/wireguard-go-$architecture"
+    done
+    exit
+  fi
   for architecture in "${architectures[@]}"; do
+    provide_wireguard_go "$architecture" "$work/$architecture/bin/wireguard-go"
     add_licenses "$architecture"
     add_wesher "$architecture"
     finish_tree "$architecture"

@@ -56,7 +56,7 @@ install_ansible() {
 }
 
 if ((EUID == 0)); then
-  for_machines=(systemd-container mmdebstrap debian-archive-keyring patchelf e2fsprogs)
+  for_machines=(systemd-container mmdebstrap debian-archive-keyring patch patchelf e2fsprogs)
   for_go_nodes=(golang-go golang-github-hashicorp-memberlist-dev)
   for_containers=(podman runc crun catatonit netavark conntrack openssl)
   packages+=(nftables iptables strace)

@@ -21,7 +21,7 @@ case $1 in
       --aptopt="$(apt_settings) Acquire::Retries \"0\";" --dpkgopt=force-unsafe-io \
       --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
       --customize-hook='APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get -qq --download-only --no-install-recommends \
-        install ca-certificates passwd patchelf python3-venv xz-utils' \
+        install ca-certificates passwd patch patchelf python3-venv xz-utils' \
       --customize-hook='printf "#!/bin/sh\n[ \"\$2\" = update ] || exec /usr/bin/apt-get \"\$@\"\n" |
         install /dev/stdin "$1/usr/local/bin/apt-get"' \
       trixie "$2/image.tar" -
