@@ -15,7 +15,9 @@ from tests.e2e.mesh import (
 )
 from tests.e2e.refusals import everything
 from tests.lab import Daemon, Node, until
+from tests.lab.installation import has_faulty_wireguard_go
 from tests.lab.lab import wesher_command
+from wesher.common.wording.faults import Fault
 
 WESHER = wesher_command()
 
@@ -43,6 +45,8 @@ def check(node: Node, *arguments: str, by: tuple[str, ...] = (), env: Mapping[st
     assert program.stderr_text() == ""
     findings: dict[str, list[tuple[str, str]]] = {}
     for finding in json.loads(program.stdout_text())["findings"]:
+        if finding["text"] == str(Fault.FAULTY_WIREGUARD_GO()) and has_faulty_wireguard_go():
+            continue
         findings.setdefault(finding["what"], []).append((finding["level"], finding["text"]))
     return Checked(code, findings)
 

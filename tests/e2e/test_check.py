@@ -28,7 +28,7 @@ from tests.e2e.split import PREPARE, as_user, helper_socket, start_agent, start_
 from tests.lab import Lab, Node, until
 from tests.lab.backends import USERSPACE
 from tests.lab.faults import expect
-from tests.lab.installation import is_release, remove_kernel_wireguard
+from tests.lab.installation import has_faulty_wireguard_go, is_release, remove_kernel_wireguard
 from tests.lab.turns import on_ipv4
 from wesher.common.wording.faults import Fault
 
@@ -56,9 +56,10 @@ def test_a_check_of_a_good_host_has_only_good_lines(node: Node) -> None:
     good = checked.of("ok")
     assert good["users"] == f"the agent is uid {AGENT_UID}, the helper {HELPER_UID}"
     assert good["address"].startswith(f"0.0.0.0 is bound, {node.address} is advertised (")
-    assert good["wireguard"].startswith("wireguard-go 0." if node.backend == USERSPACE else "in the kernel")
-    lines = node.wesher("check", "--user", USERS, "--cluster-key-file", KEY_FILE).stdout.splitlines()
-    assert [line.split()[0] for line in lines] == ["ok"] * len(good)
+    if not has_faulty_wireguard_go():
+        assert good["wireguard"].startswith("wireguard-go 0." if node.backend == USERSPACE else "in the kernel")
+        lines = node.wesher("check", "--user", USERS, "--cluster-key-file", KEY_FILE).stdout.splitlines()
+        assert [line.split()[0] for line in lines] == ["ok"] * len(good)
     start(node)
     until(lambda: status(node), 10, "up")
     assert good["overlay"] == f"node1 is {status(node)['node']['overlay_addr']} in 10.0.0.0/8"

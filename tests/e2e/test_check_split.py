@@ -18,7 +18,7 @@ from tests.e2e.split import as_user, helper_socket, start_agent, start_split
 from tests.lab import Lab, Node, until
 from tests.lab.backends import USERSPACE
 from tests.lab.faults import expect
-from tests.lab.installation import remove_kernel_wireguard
+from tests.lab.installation import has_faulty_wireguard_go, remove_kernel_wireguard
 from tests.lab.lab import wesher_command
 from wesher.common.wording.faults import Fault
 
@@ -113,7 +113,7 @@ def test_one_check_can_cover_helper_and_agent(node: Node) -> None:
     assert good["users"] == f"the agent is uid {AGENT_UID}, the helper {HELPER_UID}"
     assert good["cluster key"] == f"given in {KEY_FILE}"
     assert good["helper socket"] == f"{helper_socket()} will be created by the helper"
-    assert good["wireguard"] == f"wireguard-go, already running on interface {INTERFACE}"
+    assert has_faulty_wireguard_go() or good["wireguard"] == f"wireguard-go, already running on interface {INTERFACE}"
     assert good["hosts file"] == "/etc/hosts can be written"
     assert " in 10.9.0.0/16" in good["overlay"]
     unresolved = ["nobody.invalid: " + expect(fault) for fault in (Fault.UNRESOLVED, Fault.NO_NAME_SERVER)]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
-from tests.lab.backends import AUTO
+from tests.lab.backends import AUTO, KERNEL, choose_backend
 from tests.lab.lab import Node, wesher_command
 from wesher.common.host import release
 from wesher.launcher.wireguard.link import has_kernel_wireguard
@@ -21,6 +22,14 @@ def is_release() -> bool:
 
 def find_wireguard_go() -> str:
     return str(Path(wesher_command()).with_name("wireguard-go")) if is_release() else "wireguard-go"
+
+
+def has_faulty_wireguard_go() -> bool:
+    """Return whether `wesher check` rightly warns on every node, as it does with Debian 13's wireguard-go."""
+    if is_release() or choose_backend() == KERNEL:
+        return False
+    version = subprocess.check_output(["wireguard-go", "--version"], text=True).split()[1]
+    return version >= "v0.0.20230223" and not version.endswith("+wesher")
 
 
 def patch_package(node: Node, package: str, **additions: str) -> None:

@@ -188,7 +188,7 @@ def _check_helper_backend(start: PlannedStart) -> CheckOutput:
     if found is None:
         yield warning(_KERNEL_WIREGUARD_UNKNOWN)
     elif found == links.TUN:
-        yield ok(f"wireguard-go, already running on interface {start.pinned.interface}")
+        yield from _rate_wireguard_go(start, f"wireguard-go, already running on interface {start.pinned.interface}")
     else:
         yield ok("in the kernel")
 
@@ -197,7 +197,12 @@ def _check_wireguard_go(start: PlannedStart) -> CheckOutput:
     program = wireguard_go.find_program_without_loading_tun()
     if os.geteuid() != 0 and not start.is_root_assumed:
         wireguard_go.check_uapi_directory(Credentials(os.getuid(), os.getgid()))
-    yield ok(f"wireguard-go {wireguard_go.read_version(program)}, in userspace")
+    yield from _rate_wireguard_go(start, f"wireguard-go {wireguard_go.read_version(program)}, in userspace")
+
+
+def _rate_wireguard_go(start: PlannedStart, description: str) -> CheckOutput:
+    is_faulty = wireguard_go.is_faulty(start.pinned.interface)
+    yield warning(str(Fault.FAULTY_WIREGUARD_GO())) if is_faulty else ok(description)
 
 
 def check_wireguard_port(start: PlannedStart) -> CheckOutput:

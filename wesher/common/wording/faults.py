@@ -275,6 +275,10 @@ class Fault(Enum):
         "no WireGuard found: this kernel has none, and wireguard-go is not running for interface {interface}",
         "run `sudo modprobe wireguard` or, if there is no such module, [wireguard-go]")
     NO_WIREGUARD_GO = "wireguard-go is not running for interface {interface}", "[wireguard-go]"
+    FAULTY_WIREGUARD_GO = (
+        "this build of wireguard-go can send IPv6 packets to the wrong peer, and without the sandbox it also stalls on "
+        "links with a small MTU",
+        "install a wesher release, which bundles a fixed one, and then restart wireguard-go or reboot")
     MODULES_REMOVED = "the modules for the running kernel are missing, probably because of an upgrade", "reboot"
     INTERFACE_EXISTS = "interface {name} already exists", "if no program needs it, run: sudo ip link del dev {name}"
     INTERFACE_OF_SERVICE = ("interface {name} is reserved for the installed service, {unit}.service",

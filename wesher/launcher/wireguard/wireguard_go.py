@@ -15,8 +15,9 @@ import shutil
 import socket
 import stat
 import struct
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, NoReturn
 
 from privhelper.sandbox import NET_ADMIN, drop_privileges
@@ -175,6 +176,33 @@ def find_program() -> str:
 
 def is_any_running() -> bool:
     return any(process.read_name() == "wireguard-go" for process in list_processes())
+
+
+def is_faulty(interface: str) -> bool:
+    """Return whether the installed wireguard-go, or the one that serves `interface`, can misaddress IPv6 packets.
+
+    That fault came with the offloads, and upstream hasn't fixed it. Any user can start a process with this name, so the
+    programs are only read, and never run.
+    """
+    programs = list(_find_running_programs(interface))
+    with suppress(LaunchError):
+        programs.append(_locate_program())
+    for program in programs:
+        with suppress(OSError):
+            if _contains(program, _FLAG_READING_FUNCTION) and not _contains(program, _BUNDLED_SUFFIX):
+                return True
+    return False
+
+
+def _find_running_programs(interface: str) -> Iterator[str]:
+    for process in list_processes():
+        with suppress(OSError):
+            if (
+                process.read_name() == "wireguard-go"
+                and os.path.samefile(f"{process.directory}/ns/net", "/proc/self/ns/net")
+                and interface.encode() in Path(process.directory, "cmdline").read_bytes().split(b"\0")
+            ):
+                yield f"{process.directory}/exe"
 
 
 def find_program_without_loading_tun() -> str:
