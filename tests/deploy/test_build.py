@@ -83,28 +83,33 @@ def test_every_bundled_file_comes_from_a_listed_package_with_a_license(factory: 
     known = {
         content
         for path in (get_inputs(factory) / ARCHITECTURE).iterdir()
-        if path.name.split("_" if path.suffix == ".deb" else "-")[0] in packages
+        if path.name.split("_" if path.suffix == ".deb" else "-")[0] in packages and not path.name.startswith("golang-")
         for content in read_contents(path)
     }
     foreign = {name for name in files if name.count("/") > 1 and not name.startswith(OWN_FILES)}
     unknown = {name for name in foreign if files[name] not in known and not name.endswith(".pyc")}
-    assert unknown == {"./bin/python", "./bin/wireguard-go", "./bin/python._pth"}  # patchelf changes the programs
+    assert unknown == {"./bin/python", "./bin/wireguard-go", "./bin/python._pth"}  # changed or made by the build
     assert not [name for name, content in files.items() if b"/tmp/tmp." in content]
 
 
-@pytest.mark.parametrize(("libc", "status"), [("2.36-1", 1), ("99:1", 0)])
+@pytest.mark.parametrize(
+    ("package", "old", "status"),
+    [("libc6", "2.36-1", 1), ("golang-golang-x-net-dev", "0.1-1", 1), ("libc6", "99:1", 0)],
+)
 def test_a_release_is_outdated_if_debian_has_a_newer_package(
-    factory: MachineFactory, tmp_path: Path, libc: str, status: int
+    factory: MachineFactory, tmp_path: Path, package: str, old: str, status: int
 ) -> None:
     """The other versions are from the future, because the cached inputs may really be outdated."""
-    versions = {deb.name.split("_")[0]: "99:1" for deb in get_inputs(factory).glob("*/*.deb")} | {"libc6": libc}
+    versions = {deb.name.split("_")[0]: "99:1" for deb in get_inputs(factory).glob("*/*.deb")} | {package: old}
     (tmp_path / "licenses").mkdir()
     (tmp_path / "licenses/PACKAGES").write_text("".join(f"{name} {version}\n" for name, version in versions.items()))
     file = tmp_path / f"wesher-{NOW}-1-{ARCHITECTURE}.run"
     file.write_bytes(b"#!/bin/sh\n#archive\n" + subprocess.check_output(["tar", "-cz", "./licenses"], cwd=tmp_path))
     done = subprocess.run([CHECKOUT / "dist/dev/outdated.sh", file], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (status, "")
-    assert [line.partition(",")[0] for line in done.stdout.splitlines()] == [f"{file.name} has libc6 {libc}"] * status
+    assert [line.partition(",")[0] for line in done.stdout.splitlines()] == [
+        f"{file.name} has {package} {old}"
+    ] * status
 
 
 def read_contents(package: Path) -> list[bytes]:
