@@ -17,7 +17,7 @@ spec:
             failureThreshold: 120
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
-            requests: { cpu: 100m, memory: 64Mi }
+            requests: { cpu: 100m, memory: 160Mi } # its peak under load
             limits: { memory: 512Mi }
           securityContext:
             runAsUser: 0
