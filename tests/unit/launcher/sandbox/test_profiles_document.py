@@ -51,7 +51,7 @@ def test_the_table_has_each_row_of_a_profile_and_no_other_answers(name: str) -> 
 
     assert expected <= found
     for call, when, answer in found - expected:
-        default = [text for other, without, text in expected if (other, without) == (call, ())]
+        default = [text for other, wider, text in expected if (other, wider) == (call, when[: len(wider)])]
         default += [text for other, _, text in expected if other == ANY_OTHER]
         default += [KILLED]
         is_in_range = name not in FOREIGN_PROGRAMS and when != ()
