@@ -158,7 +158,16 @@ class Ports:
                 self.underlay.close_stream(self, number)
 
 
-class UdpSocket:
+class WithBatches:
+    """A UDP socket that accepts batches. Each part given to `sendmsg` is a datagram, and they arrive singly."""
+
+    def setsockopt(self, *_: int) -> None:
+        pass
+
+    getsockopt = setsockopt
+
+
+class UdpSocket(WithBatches):
     """A bound UDP socket with the kernel's receive buffer."""
 
     family = socket.AF_INET
@@ -191,7 +200,8 @@ class UdpSocket:
 
     def sendmsg(self, parts: list[bytes], choice: list[Any], flags: int, to: tuple[str, int]) -> None:
         """Send a datagram to all hosts on the link."""
-        self.sendto(parts[0], to)
+        for data in parts:
+            self.sendto(data, to)
 
     def sendto(self, data: bytes, to: tuple[str, int]) -> None:
         """Send a datagram through the simulated network."""

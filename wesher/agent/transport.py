@@ -14,6 +14,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from privhelper.addressing import Address
@@ -22,8 +23,9 @@ from wesher.agent.dialler import Dialler
 from wesher.agent.mesh import carrier_format as carrier
 from wesher.agent.mesh.traversal import datagrams as traversal
 from wesher.agent.mesh.traversal.demand import Demand
+from wesher.agent.relay.batches import BATCH_ANCILLARY_BYTES, enable_batches, send_batch, send_first, split_batch
 from wesher.agent.relay.forwarding import PacketRelay
-from wesher.agent.relay.queues import Envelope
+from wesher.agent.relay.queues import MIN_DATA_BYTES, Envelope
 from wesher.agent.swim.event import Event, MemberJoined, PushPullFinished, TurnedAway, ViewQueryFinished
 from wesher.agent.swim.io import (
     ALL_ON_LINK,
@@ -49,7 +51,7 @@ from wesher.common.wire.limits import MAX_DATAGRAM_BYTES
 from wesher.common.wire.view_query import HANDSHAKE_REQUEST, ReportRequest
 
 _MAX_DATAGRAMS_PER_DRAIN: Final = 256
-"""Datagrams read in one go, before the event loop gets to run something else."""
+"""Datagrams read in one go, before the event loop gets to run something else. The last batch may exceed this."""
 
 _MAX_DRAINS_BEFORE_TIMER: Final = 16
 """Together, this many drains read more datagrams than the kernel buffers by default."""
@@ -67,7 +69,8 @@ _DATAGRAM_OVERHEAD_BYTES: Final = 96
 _STREAM_BYTES: Final = 3000
 """At most what a tunnel adds to a datagram, and what one end of a brief push/pull sends through it."""
 
-_PKTINFO_SIZE: Final = socket.CMSG_SPACE(20)  # for the address at which a datagram arrived (launcher/sockets.py)
+_ANCILLARY_BYTES: Final = socket.CMSG_SPACE(20) + BATCH_ANCILLARY_BYTES
+"""The first part is for the address at which a datagram arrived (launcher/sockets.py)."""
 
 _ExchangeKey = tuple[type[Event], Endpoint, ReportRequest | None]
 _Result = TypeVar("_Result", PushPullFinished, ViewQueryFinished)
@@ -102,6 +105,7 @@ class GossipTransport:
         self._is_running = False
         self._has_input = False  # since `process_output`, a datagram has arrived that wasn't of a cached flow
         self._is_relaying_due = False  # the event loop will call `_relay_packets`
+        self._has_batches = False
         self._exchanges: dict[_ExchangeKey, _Exchange] = {}
         self.failed_dials: Counter[Endpoint] = Counter()
         """The number of consecutive failed connections to each endpoint, for exchanges of any kind."""
@@ -143,6 +147,8 @@ class GossipTransport:
     async def start(self) -> None:
         """Start receiving, and send whatever the node has queued."""
         for udp in dict.fromkeys((self._udp, self.relay_udp)):
+            # Both need it, because the kernel decides whether to merge datagrams before it steers them to a socket.
+            self._has_batches = self.relay is not None and enable_batches(udp)
             self._loop.add_reader(udp, self._on_readable, udp)
         self._server = await self._loop.create_server(self._create_accepted_stream, sock=self._tcp)
         self.start_dialling()
@@ -297,38 +303,47 @@ class GossipTransport:
         return has_more
 
     def _read_datagrams(self, udp: socket.socket) -> bool:
-        relay = self.relay
-        for _ in range(_MAX_DATAGRAMS_PER_DRAIN):
+        relay, left = self.relay, _MAX_DATAGRAMS_PER_DRAIN
+        while left > 0:
             try:
-                data, ancillary, _, source = udp.recvmsg(MAX_DATAGRAM_BYTES, _PKTINFO_SIZE)
+                batch, ancillary, _, source = udp.recvmsg(MAX_DATAGRAM_BYTES, _ANCILLARY_BYTES)
             except BlockingIOError:
                 return False
             except OSError:
                 # An ICMP error for an earlier packet. Probes will notice if a member is gone.
                 self._node.counters["receive error"] += 1
+                left -= 1
                 continue
-            if not data:
-                continue  # a hidden member's keepalive
-            flow = source, data[:8], *ancillary
-            if relay is not None and relay.queues.add_if_known(flow, data):
-                continue
-            self._has_input = True
-            endpoint, now = _parse_endpoint(source), monotonic()
-            local_ip, interface = _parse_arrival(ancillary)
-            is_tunnelled = interface == self.tunnel_index
-            if is_tunnelled and data.startswith(traversal.MAGIC):
-                self._on_traversal_datagram(data, endpoint)
-                continue
-            receivers = relay.route(data, endpoint, now) if relay is not None and is_tunnelled else None
-            if relay is None or receivers is None:
-                if local_ip is not None and local_ip not in ALL_ON_LINK.values():
-                    self._arrivals[endpoint.ip] = local_ip
-                if udp is self._udp and (local_ip is None or local_ip != self.ignored_ip):  # both get a broadcast
-                    self._node.receive_datagram(data, endpoint, now, local_ip)
-            else:
-                for receiver in receivers:
-                    relay.queues.add(flow, data, endpoint.ip, receiver.ip, self._make_envelope(receiver))
+            datagrams = split_batch(batch, ancillary)
+            origin = source, *ancillary
+            for data in datagrams:
+                left -= 1
+                flow = origin, data[:8]
+                if not data or (relay is not None and relay.queues.add_if_known(flow, data)):
+                    continue  # an empty one is a hidden member's keepalive
+                if not self._on_datagram(udp, data, flow):
+                    # A hundred tiny datagrams in a batch take hardly more of the socket's buffer than one. If we tried
+                    # them all, a stranger could put seconds of work ahead of an ack.
+                    break
         return True
+
+    def _on_datagram(self, udp: socket.socket, data: bytes, flow: tuple[Any, bytes]) -> bool:
+        """Handle a datagram of a flow that isn't cached. Return False if it is junk, which no node would send."""
+        self._has_input = True
+        source, *ancillary = flow[0]
+        endpoint, now = _parse_endpoint(source), monotonic()
+        local_ip, interface = _parse_arrival(ancillary)
+        if interface == self.tunnel_index:
+            if data.startswith(traversal.MAGIC):
+                return self._on_traversal_datagram(data, endpoint)
+            if self.relay is not None and (receivers := self.relay.route(data, endpoint, now)) is not None:
+                for receiver in receivers:
+                    self.relay.queues.add(flow, data, endpoint.ip, receiver.ip, self._make_envelope(receiver))
+                return len(data) >= MIN_DATA_BYTES
+        if local_ip is not None and local_ip not in ALL_ON_LINK.values():
+            self._arrivals[endpoint.ip] = local_ip
+        is_for_node = udp is self._udp and (local_ip is None or local_ip != self.ignored_ip)  # both get a broadcast
+        return is_for_node and self._node.receive_datagram(data, endpoint, now, local_ip)
 
     def _relay_packets(self) -> None:
         """Send some of the relay's packets, and leave the rest for the event loop's next round.
@@ -338,8 +353,9 @@ class GossipTransport:
         self._is_relaying_due = False
         if self.relay is None:
             return
+        send_some = partial(send_batch if self._has_batches else send_first, self.relay_udp)
         try:
-            self.relay.queues.send(self.relay_udp.sendmsg, _MAX_RELAYED_PER_TURN, self._count_send_error)
+            self.relay.queues.send(send_some, _MAX_RELAYED_PER_TURN, self._count_send_error)
         except BlockingIOError:
             self._loop.add_writer(self.relay_udp, self._on_writable)
         else:
@@ -352,13 +368,14 @@ class GossipTransport:
         self._loop.remove_writer(self.relay_udp)
         self._relay_packets()
 
-    def _on_traversal_datagram(self, data: bytes, source: Endpoint) -> None:
+    def _on_traversal_datagram(self, data: bytes, source: Endpoint) -> bool:
         try:
             message = traversal.decode_traversal(data)
         except WireError as error:
             self._node.counters[error.code] += 1
-        else:
-            self.on_traversal_message(message, source)
+            return False
+        self.on_traversal_message(message, source)
+        return True
 
     def _create_accepted_stream(self) -> asyncio.Protocol:
         self._last_accepted += 2

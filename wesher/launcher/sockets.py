@@ -1,7 +1,7 @@
 """The sockets that the launcher binds for the agent, and the file descriptors that a service manager passes in.
 
-Gossip has a UDP and a TCP socket on one port, and --metrics has another. They are bound, and all their options set,
-before the agent starts, because its sandbox forbids both.
+Gossip has a UDP and a TCP socket on one port, and --metrics has another. They are bound, and their options set,
+before the agent starts, because its sandbox forbids binding and nearly all options.
 
 Any local user may bind those ports. One who grabbed them during a restart could keep this node out of the mesh, or
 report false metrics. So systemd keeps a duplicate of each socket (FDSTORE=1 in sd_notify(3)) and passes it to the next
@@ -25,7 +25,7 @@ from typing import Final
 from privhelper.addressing import Network
 from privhelper.service_manager import ServiceManager
 from wesher.common.config.options import MetricsEndpoint
-from wesher.common.host.addresses import IP_PKTINFO, IPV6_ADDR_PREFERENCES, PREFER_PUBLIC, is_of_this_host
+from wesher.common.host.addresses import IP_PKTINFO, IPV6_ADDR_PREFERENCES, PREFER_PUBLIC, UDP_GRO, is_of_this_host
 from wesher.common.output import messages
 from wesher.common.wording.faults import Fault
 from wesher.launcher import bpf
@@ -164,6 +164,8 @@ def bind(
     )
     if is_bound:
         udp, tcp = restored_sockets
+        with suppress(OSError):  # the last agent may have been a relay (agent/relay/batches.py)
+            udp.setsockopt(socket.SOL_UDP, UDP_GRO, 0)
     else:
         for opened in restored_sockets:
             opened.close()

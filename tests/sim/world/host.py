@@ -17,7 +17,7 @@ from privhelper.rules import LOOPBACK
 from tests.contract.fakes import FakeLink
 from tests.sim.loop import VirtualLoop
 from tests.sim.network import PORT
-from tests.sim.sockets import Ports, UdpSocket, address
+from tests.sim.sockets import Ports, UdpSocket, WithBatches, address
 from tests.sim.world.internet import Conntrack, Internet, Packet, Site
 from wesher.agent.swim.io import StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
 from wesher.common.config.options import DISCARD_PORT
@@ -276,7 +276,7 @@ class Sockets(Ports):
 
 
 @dataclass(eq=False)
-class _LoopbackSocket:
+class _LoopbackSocket(WithBatches):
     """A connected UDP socket, through which a carrier talks to WireGuard."""
 
     sockets: Sockets
@@ -295,13 +295,13 @@ class _LoopbackSocket:
     def getsockname(self) -> tuple[str, int]:
         return str(self.local.ip), self.local.port
 
-    def recv(self, size: int) -> bytes:
+    def recvmsg(self, size: int, more: int) -> tuple[bytes, list[Any], int, None]:
         if not self.waiting:
             raise BlockingIOError
-        return self.waiting.popleft()
+        return self.waiting.popleft(), [], 0, None
 
-    def send(self, data: bytes) -> None:
-        if not self.sockets.loop.is_dead:
+    def sendmsg(self, parts: list[bytes], ancillary: Any) -> None:
+        for data in () if self.sockets.loop.is_dead else parts:
             self.sockets.host.send("udp", self.local.port, self.remote, data)
 
     def close(self) -> None:
@@ -351,7 +351,9 @@ class _UdpSocket(UdpSocket):
         return data, [info], 0, (str(packet.source.ip), packet.source.port)
 
     def sendmsg(self, parts: list[bytes], choice: list[Any], flags: int, to: tuple[str, int]) -> None:
+        choice = [one for one in choice if one[0] != socket.SOL_UDP]
         sources = [address(info[4:8] if level == socket.IPPROTO_IP else info[:16]) for level, _, info in choice]
-        destination, data = Endpoint(address(to[0]), to[1]), b"".join(parts)
-        if not self._ports.loop.is_dead and not self._ports.host.send("udp", PORT, destination, data, *sources):
-            raise OSError(errno.ENETUNREACH, "Network is unreachable")
+        destination = Endpoint(address(to[0]), to[1])
+        for data in () if self._ports.loop.is_dead else parts:
+            if not self._ports.host.send("udp", PORT, destination, data, *sources):
+                raise OSError(errno.ENETUNREACH, "Network is unreachable")

@@ -37,6 +37,7 @@ from wesher.agent.mesh.carrier_format import (
     encode_preamble,
     read_preamble,
 )
+from wesher.agent.relay.batches import BATCH_ANCILLARY_BYTES, enable_batches, send_batch, send_first, split_batch
 from wesher.common.host.addresses import TCP_NOTSENT_LOWAT, connect_on_loopback, find_source_address
 from wesher.common.host.clock import monotonic
 from wesher.common.host.peer_status import PeerStatus
@@ -46,7 +47,7 @@ from wesher.common.wire.keyring import Keyring
 _MAX_UNSENT_BYTES: Final = 32 * 1024
 """Both here and in the kernel. Beyond that, packets are dropped as a router would, because a queue only adds delay."""
 
-_BATCH_PACKETS: Final = 64  # in each direction, before the event loop gets to run something else
+_TURN_PACKETS: Final = 64  # in each direction, before the event loop gets to run something else
 
 _MAX_WAITING_PACKETS: Final = 4  # for a connection
 
@@ -72,6 +73,7 @@ class _Carrier(asyncio.Protocol):
         self._reader = PacketReader()
         self._credit = inf
         self._udp = connect_on_loopback(wireguard_port)
+        self._send_some = send_batch if enable_batches(self._udp) else send_first
         self.port: int = self._udp.getsockname()[1]
         self._loop.add_reader(self._udp, self._on_wireguard_readable)
 
@@ -92,19 +94,23 @@ class _Carrier(asyncio.Protocol):
         self._pass_to_wireguard()
 
     def _pass_to_wireguard(self) -> None:
-        """Pass on one batch. While more may be waiting, don't read, so that no sender can make the buffer grow."""
+        """Pass on some packets. While more may be waiting, don't read, so that no sender can make the buffer grow."""
         if self._stream is None:
             return
-        limit = int(min(_BATCH_PACKETS, self._credit))
+        limit = int(min(_TURN_PACKETS, self._credit))
         try:
             packets = self._reader.read(limit)
         except WireError:
             self._hang_up()
             return
         self._credit -= len(packets)
-        for packet in filter(self._admit, packets):
-            with suppress(OSError):  # as on any network, a packet may get lost
-                self._udp.send(packet)
+        admitted = list(filter(self._admit, packets))
+        while admitted:
+            try:
+                count = self._send_some(self._udp, admitted)
+            except OSError:
+                count = 1  # as on any network, a packet may get lost
+            del admitted[:count]
         if len(packets) < limit:
             self._stream.resume_reading()
             return
@@ -116,10 +122,11 @@ class _Carrier(asyncio.Protocol):
         return True
 
     def _on_wireguard_readable(self) -> None:
-        packets = []
+        packets: list[bytes] = []
         with suppress(OSError):  # there are no more, or WireGuard was down for an earlier one
-            for _ in range(_BATCH_PACKETS):
-                packets.append(self._udp.recv(MAX_PACKET_BYTES))
+            while len(packets) < _TURN_PACKETS:
+                data, ancillary, _, _ = self._udp.recvmsg(MAX_PACKET_BYTES, BATCH_ANCILLARY_BYTES)
+                packets += split_batch(data, ancillary)
         if packets:
             self._send(packets)
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Address
@@ -28,6 +29,13 @@ BACKLOG_BYTES: Final = 512 * 1024
 
 MAX_FLOWS: Final = 10_000
 """A client can start a flow for every index that the relay knows."""
+
+_MAX_TURN_PACKETS: Final = 32
+"""Turns are counted in packets rather than in batches, or a pair whose packets vary in size would get less."""
+
+_ROUND_PACKETS: Final = 128
+"""Turns get shorter as more queues are busy, so that all of them together take about this many packets. Otherwise a
+queue's part of the backlog wouldn't fill a turn with large packets, and senders of small ones would get more."""
 
 Envelope = tuple[Any, ...]
 """The arguments of `socket.sendmsg` that follow the data."""
@@ -48,6 +56,14 @@ class _Queue:
     packets: deque[bytes] = field(default_factory=deque)
     size_bytes: int = 0
 
+    def remove(self, count: int) -> int:
+        """Remove the first `count` packets, and return their size in bytes."""
+        size_bytes = 0
+        for _ in range(count):
+            size_bytes += len(self.packets.popleft())
+        self.size_bytes -= size_bytes
+        return size_bytes
+
 
 class RelayQueues:
     """`packets` and `bytes` count what has been sent."""
@@ -56,6 +72,7 @@ class RelayQueues:
         self._by_flow: dict[Hashable, _Queue] = {}
         self._by_lane: dict[Lane, _Queue] = {}
         self._busy: deque[_Queue] = deque()  # those with packets, in the order of their turns
+        self._turn_packets = 0  # how many the first of those has had in its turn
         self.packets = 0
         self.bytes = 0
 
@@ -89,27 +106,31 @@ class RelayQueues:
     def is_empty(self) -> bool:
         return not self._busy
 
-    def send(self, sendmsg: Callable[..., object], limit: int, on_error: Callable[[], None]) -> None:
-        """Send up to `limit` packets, one from each queue in turn.
+    def send(self, send_some: Callable[..., int], limit: int, on_error: Callable[[], None]) -> None:
+        """Send up to `limit` packets, equally many from each queue in turn.
 
-        If `sendmsg` raises BlockingIOError, the packet keeps its place. After any other OSError, it is lost."""
+        `send_some` is given packets and their envelope, and returns how many it has sent, as in batches.py. If it
+        raises BlockingIOError, they keep their place. After any other OSError, the first is lost."""
         busy = self._busy
-        for _ in range(limit):
-            if not busy:
-                break
+        while busy and limit:
             queue = busy[0]
-            data = queue.packets[0]
+            left_in_turn = max(1, min(_MAX_TURN_PACKETS, _ROUND_PACKETS // len(busy)) - self._turn_packets)
             try:
-                sendmsg([data], *queue.envelope)
+                count = send_some(islice(queue.packets, min(limit, left_in_turn)), *queue.envelope)
             except BlockingIOError:
                 raise
             except OSError:
                 on_error()
+                count = 1
+                queue.remove(count)
             else:
-                self.packets += 1
-                self.bytes += len(data)
-            queue.packets.popleft()
-            queue.size_bytes -= len(data)
+                self.packets += count
+                self.bytes += queue.remove(count)
+            limit -= count
+            if queue.packets and count < left_in_turn:
+                self._turn_packets += count
+                continue
+            self._turn_packets = 0
             if queue.packets:
                 busy.rotate(-1)
             else:

@@ -500,25 +500,26 @@ class Node:
 
     def receive_datagram(
         self, data: bytes, source: Endpoint, now: float, local_ip: IPv4Address | IPv6Address | None = None
-    ) -> None:
-        """Handle a packet that arrived at the address `local_ip` of this host. Errors are counted, and never raised."""
+    ) -> bool:
+        """Handle a packet that arrived at the address `local_ip` of this host, and return False if it is unreadable.
+        Errors are counted, and never raised."""
         is_for_link = local_ip in ALL_ON_LINK.values()
         if is_for_link and source == Endpoint(self.identity.own_ip, self.identity.port):
-            return  # the kernel also delivers such a packet to its sender
+            return True  # the kernel also delivers such a packet to its sender
         try:
             plain, sender = decrypt_datagram(data, self.keyring), Correspondent(source)
             if self._door is not None:
                 letter = self._door.admit_datagram(plain, now)
                 if letter is None:
                     self._on_stranger_datagram(plain, source, now, local_ip)
-                    return
+                    return True
                 if self._door.is_news(letter):
                     self._events.append(StatementsReceived(letter.chain[-1:]))
                 plain, sender = letter.message, Correspondent(source, letter.gossip_key)
             packet = decode_packet(plain)
         except WireError as error:
             self.counters[error.code] += 1
-            return
+            return False
         for damage in packet.damage:
             self.counters[damage.code] += 1
         self.heard_at = now
@@ -538,6 +539,7 @@ class Node:
                 self.counters["too many pings"] += 1
         if self.identity.is_hidden and is_answer:  # a stranger can replay old answers
             self._rejoin_restarted_member(packet.messages, now)
+        return True
 
     def _on_stranger_datagram(
         self, plain: bytes, source: Endpoint, now: float, local_ip: IPv4Address | IPv6Address | None

@@ -152,6 +152,9 @@ AGENT_PROFILE: Final[Profile] = (
     *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_ERROR)),
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", socket.TCP_NODELAY)),
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", TCP_NOTSENT_LOWAT)),  # for carriers
+    # For the batches of relays and carriers.
+    *_make_rules("getsockopt", (1, "==", socket.IPPROTO_UDP), (2, "==", UDP_SEGMENT)),
+    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_UDP), (2, "==", UDP_GRO)),
     # For the health checks of --routes.
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", socket.TCP_QUICKACK)),
     *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_LINGER)),

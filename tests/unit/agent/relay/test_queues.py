@@ -170,7 +170,7 @@ def test_neither_the_backlog_nor_the_cache_grows_without_bound(mesh: Relay) -> N
         queues.add(flow, mesh.to_b, mesh.a.ip, mesh.b.ip, ())
     assert not queues.add_if_known(0, mesh.to_b)
     before = queues.bytes
-    queues.send(Mock(), MAX_FLOWS, Mock())
+    queues.send(Mock(return_value=1), MAX_FLOWS, Mock())
     assert BACKLOG_BYTES <= queues.bytes - before < BACKLOG_BYTES + len(mesh.to_b)
 
 
@@ -178,7 +178,7 @@ def test_a_packet_that_the_kernel_refuses_does_not_hold_up_the_next(mesh: Relay)
     queues, on_error = mesh.relay.queues, Mock()
     for _ in range(2):
         queues.add("flow", mesh.to_b, mesh.a.ip, mesh.b.ip, ())
-    queues.send(Mock(side_effect=[PermissionError, None]), 2, on_error)
+    queues.send(Mock(side_effect=[PermissionError, 1]), 2, on_error)
     assert (queues.is_empty, on_error.call_count, queues.packets) == (True, 1, 2)
 
 
