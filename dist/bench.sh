@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # sudo dist/bench.sh [--against COMMIT|BINARY] [--only NAME,...] [--quick] [OPTION]...; see --help
-# Build a release, and benchmark its nodes and helper (speed, memory, traffic and NAT traversal) in network namespaces,
-# in turn with a reference. It installs neither. It writes a table, a JSON file and a chart, and fails if a measurement
-# goes wrong or a result exceeds its limit. Run it on an idle machine; everything takes about an hour per program.
+# Build a release, and benchmark its nodes and helper (speed, memory, traffic, NAT traversal and everyday events) in
+# network namespaces, in turn with a reference, Nebula and Tailscale. It installs none of them. It writes a table, a
+# JSON file and charts, and fails if a measurement goes wrong or a result exceeds its limit.
+# Run it on an idle machine; everything takes about an hour per program.
 set -euo pipefail
 if ((EUID != 0)); then
   echo "bench.sh: this script creates network namespaces and must be run as root: sudo dist/bench.sh" >&2
@@ -10,7 +11,7 @@ if ((EUID != 0)); then
 fi
 # shellcheck source=dist/dev/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/dev/setup.sh"
-packages+=(iperf3 time git patch patchelf debian-archive-keyring)
+packages+=(iperf3 nftables iptables openssl time git patch patchelf debian-archive-keyring)
 install_packages
 make_venv bench
 export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$checkout

@@ -11,6 +11,7 @@ from tests.e2e.mesh import peer_keys, start
 from tests.interop import silent_members
 from tests.lab import Lab, wesher_command
 from tests.tools.bench.crowd import Crowd
+from tests.tools.bench.events import SLOT_S, Timetable
 from tests.tools.bench.measurements import Turn, run_turn, take_turns
 from tests.tools.bench.node import Program, cpu_seconds
 from tests.tools.bench.table import OURS, REFERENCE, Result, list_violations, make_rows
@@ -88,10 +89,11 @@ def test_a_node_that_has_exited_is_not_measured_as_a_cheap_one(lab: Lab) -> None
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_a_step_that_fails_is_reported_and_leaves_no_results(program: Program) -> None:
+@pytest.mark.parametrize("error", [AssertionError, RuntimeError, ValueError])
+def test_a_step_that_fails_is_reported_and_leaves_no_results(program: Program, error: type[Exception]) -> None:
     def step(_: Program) -> Iterator[Result]:
         yield Result("time, s", 1)
-        raise AssertionError("the members are gone")
+        raise error("the members are gone")
 
     results, (failure,) = run_turn(Turn("mesh", step, program))
     assert results == []
@@ -102,6 +104,17 @@ def test_a_row_compares_our_value_with_the_reference_and_with_nebula() -> None:
     values = {OURS: 20, REFERENCE: 10, "Nebula 1.6.1": 40}
     (row,) = make_rows({title: [Result("speed", value)] for title, value in values.items()})
     assert (row["ratio"], row["ratio to Nebula"]) == (2, 0.5)
+
+
+@pytest.mark.parametrize(("rounds", "expected"), [(["over 60", 2, 1], 2), (["over 60", 1, "over 60"], "over 60")])
+def test_a_round_that_was_given_up_counts_as_the_slowest(rounds: list[float | str], expected: float | str) -> None:
+    (row,) = make_rows({OURS: [Result("time, s", value) for value in rounds]})
+    assert row[OURS] == expected
+
+
+def test_meshes_that_wait_side_by_side_never_share_a_slot() -> None:
+    timetable = Timetable()
+    assert [timetable.book(earliest) for earliest in (10, 10, 1, 100)] == [10, 10 + SLOT_S, 10 + 2 * SLOT_S, 100]
 
 
 def test_the_programs_take_turns_and_neither_always_goes_first() -> None:

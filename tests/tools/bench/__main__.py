@@ -1,8 +1,9 @@
-"""Measure the speed and memory of a release built from this checkout, in turn with a reference and with Nebula."""
+"""Measure the speed and memory of a release built from this checkout, in turn with other programs."""
 
 import argparse
 import json
 import os
+import resource
 import signal
 import sys
 import time
@@ -15,14 +16,16 @@ from typing import Final
 
 import click
 
+from tests.lab.backends import CHOSEN
 from tests.lab.lab import PRIVATE
 from tests.tools.bench.large_mesh import DEFAULT_MAX_PEERS
-from tests.tools.bench.measurements import Contender, Turn, list_measurements, run_batch, take_turns
+from tests.tools.bench.machine import Machine, inspect_machine
+from tests.tools.bench.measurements import COMPARISON, Turn, list_measurements, run_batch, take_turns
 from tests.tools.bench.nebula import Nebula
-from tests.tools.bench.node import Program
-from tests.tools.bench.plots import draw_by_size, draw_comparison
+from tests.tools.bench.node import Contender, Program
 from tests.tools.bench.releases import CHECKOUT, export, find_commit, provide_releases
 from tests.tools.bench.table import Result, Row, list_violations, make_rows, make_table
+from tests.tools.bench.tailscale import Tailscale
 
 NAMES: Final = list(list_measurements((), 0))
 CROWD_SIZES: Final = range(10, 4001)  # enough for some to leave, and no more than `--max-peers` allows
@@ -33,6 +36,10 @@ def main() -> str | None:
     options = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the releases are removed
     options.output.mkdir(parents=True, exist_ok=True)
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # for the meshes that run side by side
+    machine = inspect_machine()
+    os.environ[CHOSEN] = machine.wireguard
     with TemporaryDirectory() as work:
         print("bench.sh: building", file=sys.stderr)
         try:
@@ -49,14 +56,20 @@ def main() -> str | None:
                     results[turn.contender.title] += measured
                     failures += failed
                 rows = make_rows(results)
-                write_files(rows, failures, options.output)  # each time, so that an interrupted run loses nothing
-    print(make_table(rows))
+                write_files(rows, failures, machine, options)  # each time, so that an interrupted run loses nothing
+    print((options.output / "results.md").read_text(), end="")
+    if not find_caveat(machine, options):
+        from tests.tools.bench import plots
+
+        plots.draw_by_size(rows, options.output / "by-size.svg")
+        plots.draw_comparison(rows, options.output / "comparison.svg")
     print(f"\nAll files are in {options.output}.", file=sys.stderr)
     return "\n".join(f"bench.sh: {problem}" for problem in (*failures, *list_violations(rows))) or None
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="dist/bench.sh", description=__doc__)
+    parser.add_argument("--wesher", metavar="BINARY", type=parse_program, help="measure this instead of the checkout")
     parser.add_argument(
         "--against",
         metavar="COMMIT|BINARY",
@@ -65,7 +78,14 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--nebula", metavar="BINARY", type=parse_program, help="Nebula, next to its nebula-cert")
     parser.add_argument(
-        "--only", metavar="NAME,…", type=parse_names, default=NAMES, help=f"choose among {', '.join(NAMES)}"
+        "--tailscale", metavar="BINARY", type=parse_program, help="tailscaled, next to tailscale and headscale"
+    )
+    parser.add_argument(
+        "--only",
+        metavar="NAME,…",
+        type=parse_names,
+        default=NAMES,
+        help=f"choose among {', '.join(NAMES)}; comparison stands for {','.join(COMPARISON)}",
     )
     parser.add_argument(
         "--nodes",
@@ -112,9 +132,9 @@ def parse_program(text: str) -> Path:
 
 
 def parse_names(text: str) -> list[str]:
-    names = text.split(",")
+    names = [name for word in text.split(",") for name in (COMPARISON if word == "comparison" else [word])]
     if not set(names) <= set(NAMES):
-        raise argparse.ArgumentTypeError(f"choose among {', '.join(NAMES)}")
+        raise argparse.ArgumentTypeError(f"choose among comparison, {', '.join(NAMES)}")
     return names
 
 
@@ -132,14 +152,18 @@ def parse_members(text: str) -> int:
 
 def list_contenders(options: argparse.Namespace, work: Path) -> list[Contender]:
     """Build the releases, and return all programs to measure, beginning with ours."""
-    checkouts = [CHECKOUT]
+    checkouts = [] if options.wesher else [CHECKOUT]
     if isinstance(options.against, str):
         checkouts.append(export(options.against, work / "reference"))
-    ours, *references = provide_releases(checkouts, work)
-    if isinstance(options.against, Path):
-        references.append(str(options.against))
-    nebulas = [Nebula(str(options.nebula), has_relay) for has_relay in (True, False) if options.nebula]
-    return [Program(ours, is_ours=True), *(Program(path, is_ours=False) for path in references), *nebulas]
+    built = iter(provide_releases(checkouts, work) if checkouts else ())
+    contenders: list[Contender] = [Program(str(options.wesher or next(built)), is_ours=True)]
+    if options.against:
+        contenders.append(Program(next(built, str(options.against)), is_ours=False))
+    if options.nebula:
+        contenders += [Nebula(str(options.nebula), has_relay) for has_relay in (True, False)]
+    if options.tailscale:
+        contenders += [Tailscale(str(options.tailscale), has_peer_relay) for has_peer_relay in (False, True)]
+    return contenders
 
 
 def plan_batches(options: argparse.Namespace, contenders: Sequence[Contender]) -> list[list[Turn]]:
@@ -152,13 +176,22 @@ def plan_batches(options: argparse.Namespace, contenders: Sequence[Contender]) -
     return batches
 
 
-def write_files(rows: list[Row], failures: list[str], directory: Path) -> None:
-    """Write the results as JSON, as a table and as charts."""
-    about = {"date": time.strftime("%Y-%m-%d"), "arguments": sys.argv[1:], "failures": failures, "results": rows}
-    (directory / "results.json").write_text(json.dumps(about, indent=2) + "\n")
-    (directory / "results.md").write_text(make_table(rows) + "\n")
-    draw_by_size(rows, directory / "by-size.svg")
-    draw_comparison(rows, directory / "comparison.svg")
+def find_caveat(machine: Machine, options: argparse.Namespace) -> str | None:
+    """Return why this run's figures mustn't be published, if there is a reason."""
+    if machine.is_emulated:
+        return "they come from an emulator"
+    return "a quick run is too short" if options.quick else None
+
+
+def write_files(rows: list[Row], failures: list[str], machine: Machine, options: argparse.Namespace) -> None:
+    """Write the results as JSON and as a table."""
+    caveat = find_caveat(machine, options)
+    run = {"date": time.strftime("%Y-%m-%d"), "arguments": sys.argv[1:], "machine": machine._asdict(), "caveat": caveat}
+    text = json.dumps({**run, "failures": failures, "results": rows}, indent=2)
+    (options.output / "results.json").write_text(text + "\n")
+    warnings = [f"**Don't publish these figures: {caveat}.**"] if caveat else []
+    paragraphs = [*warnings, machine.describe(), make_table(rows), *failures]
+    (options.output / "results.md").write_text("\n\n".join(paragraphs) + "\n")
 
 
 if __name__ == "__main__":

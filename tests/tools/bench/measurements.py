@@ -3,14 +3,15 @@
 A new row of the table is a `Result` that a step yields. Its ratio to the reference follows by itself.
 """
 
+import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from multiprocessing.pool import ThreadPool
-from subprocess import SubprocessError
 from typing import Any, Final, NamedTuple
 
 from tests.lab import Kind
+from tests.tools.bench.events import ABSENCES_S, measure_events
 from tests.tools.bench.first_ping import measure_first_ping
 from tests.tools.bench.fleet import measure_fleet
 from tests.tools.bench.helper import measure_helper, measure_helper_start
@@ -19,16 +20,19 @@ from tests.tools.bench.large_mesh import measure_large_join, measure_large_mesh
 from tests.tools.bench.modules import measure_modules
 from tests.tools.bench.nat_traversal import measure_busy_pairs, measure_quiet_pairs, measure_two_homes
 from tests.tools.bench.nebula import Nebula
-from tests.tools.bench.node import Program, measure_commands, measure_mesh, measure_node, measure_throughput
-from tests.tools.bench.relay import measure_packet_cost, measure_relayed_transfer
+from tests.tools.bench.node import Contender, Program, measure_commands, measure_mesh, measure_node
+from tests.tools.bench.relay import measure_packet_cost
 from tests.tools.bench.table import Result
+from tests.tools.bench.tailscale import Tailscale
+from tests.tools.bench.throughput import measure_direct_transfer, measure_relayed_transfer, measure_transfer_without_udp
 
 SMALL: Final = 10  # up to this size, a mesh is measured three times
 JOIN_SIZES: Final = (100, 500)
-IDLE_SIZES: Final = (4, 14)
 QUICK_MEMBERS: Final = 100
 
-Contender = Program | Nebula
+COMPARISON: Final = ("throughput", "relay", "no-udp", "events", "idle-traffic", "first-ping")
+"""What `--only comparison` stands for. Each of these has five rounds."""
+
 Step = Callable[[Any], Iterable[Result]]
 
 
@@ -49,9 +53,13 @@ def is_ours(contender: Contender) -> bool:
     return isinstance(contender, Program) and contender.is_ours
 
 
+def has_peer_relay(contender: Contender) -> bool:
+    return isinstance(contender, Tailscale) and contender.has_peer_relay
+
+
 def is_usual(contender: Contender) -> bool:
-    """Nebula without its relay differs only in NAT traversal."""
-    return isinstance(contender, Program) or contender.has_relay
+    """Nebula without its relay differs only in NAT traversal, and Tailscale with a peer relay in relayed speed."""
+    return contender.has_relay if isinstance(contender, Nebula) else not has_peer_relay(contender)
 
 
 def can_relay(contender: Contender) -> bool:
@@ -64,7 +72,7 @@ class Measurement(NamedTuple):
     is_for: Callable[[Contender], bool]
     steps: Sequence[Step]
     quick: Sequence[Step]
-    is_side_by_side: bool = False  # all turns at once, for long ones that don't depend on the machine's speed
+    is_side_by_side: bool = False  # all turns at once, for those that mostly wait
 
 
 def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Measurement]:
@@ -75,7 +83,7 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
         "commands": Measurement(is_wesher, [measure_commands] * 7, [measure_commands]),
         "node": Measurement(is_wesher, [measure_node] * 21, [measure_node]),
         "throughput": Measurement(
-            is_usual, [partial(measure_throughput, seconds=5)] * 3, [partial(measure_throughput, seconds=1)]
+            is_usual, [partial(measure_direct_transfer, seconds=5)] * 5, [partial(measure_direct_transfer, seconds=1)]
         ),
         "mesh": Measurement(
             is_wesher,
@@ -98,7 +106,7 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             is_this_wesher, [partial(measure_fleet, size=200, silent=5)], [partial(measure_fleet, size=8, silent=1)]
         ),
         "nat-traversal": Measurement(
-            is_not_go,
+            lambda contender: is_not_go(contender) and not has_peer_relay(contender),
             [
                 measure_quiet_pairs,
                 measure_busy_pairs,
@@ -108,23 +116,37 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
         ),
         "first-ping": Measurement(
             can_relay,
-            [partial(measure_first_ping, has_udp=has_udp) for has_udp in [False] * 5 + [True] * 3],
+            [partial(measure_first_ping, has_udp=has_udp) for has_udp in [False] * 5 + [True] * 5],
             [partial(measure_first_ping, has_udp=has_udp) for has_udp in (False, True)],
         ),
-        "relay": Measurement(
+        "events": Measurement(
             can_relay,
-            [partial(measure_relayed_transfer, seconds=3)] * 4,
+            [partial(measure_events, away_s=away_s) for away_s in ABSENCES_S],
+            [partial(measure_events, away_s=2, use_s=1)],
+            is_side_by_side=True,
+        ),
+        "relay": Measurement(
+            lambda contender: can_relay(contender) or has_peer_relay(contender),
+            [partial(measure_relayed_transfer, seconds=5)] * 5,
             [partial(measure_relayed_transfer, seconds=1)],
+        ),
+        "no-udp": Measurement(
+            can_relay,
+            [partial(measure_transfer_without_udp, seconds=5)] * 5,
+            [partial(measure_transfer_without_udp, seconds=1)],
         ),
         "relay-packet": Measurement(
             is_ours, [partial(measure_packet_cost, rounds=500)] * 3, [partial(measure_packet_cost, rounds=100)]
         ),
-        "idle-traffic": Measurement(
-            can_relay,
-            [partial(measure_idle_traffic, size=size, has_owner=has) for size in IDLE_SIZES for has in (False, True)],
-            [partial(measure_idle_traffic, size=IDLE_SIZES[0], has_owner=True, settle_s=0, idle_s=5)],
-            is_side_by_side=True,
-        ),
+        **{
+            name: Measurement(
+                can_relay,
+                [partial(measure_idle_traffic, size=size, has_owner=has) for has in (False, True)] * rounds,
+                [partial(measure_idle_traffic, size=4, has_owner=True, settle_s=0, idle_s=5)],
+                is_side_by_side=True,
+            )
+            for name, size, rounds in (("idle-traffic", 4, 5), ("idle-traffic-14", 14, 1))
+        },
         **{
             name: Measurement(
                 is_this_wesher,
@@ -160,10 +182,10 @@ def run_batch(turns: Sequence[Turn]) -> list[tuple[list[Result], list[str]]]:
 
 def run_turn(turn: Turn) -> tuple[list[Result], list[str]]:
     """Return the results and the failures. A step that fails has no results, not even the ones it had yielded."""
-    print(f"--- {turn.name}, {turn.contender.title}: {turn.contender.path}")
+    print(f"--- {time.strftime('%X')} {turn.name}, {turn.contender.title}: {turn.contender.path}")
     try:
         return list(turn.step(turn.contender)), []
-    except (AssertionError, LookupError, OSError, SubprocessError) as error:
+    except Exception as error:  # whatever it was, the other turns are still worth taking
         print(traceback.format_exc())
         last_line = str(error).strip().rpartition("\n")[2]
         return [], [f"{turn.name} could not be measured for {turn.contender.title}: {last_line}"]

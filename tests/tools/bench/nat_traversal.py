@@ -1,7 +1,7 @@
 """Tunnels between machines behind routers: which become direct, how soon, and what that gains.
 
 Each mesh has one public server, and a packet takes 10 ms from any network to any other. The wire shows whether a path
-is direct (tests/lab/backbone.py), so Nebula is judged in the same way.
+is direct (tests/lab/backbone.py), so every program is judged in the same way.
 """
 
 import time
@@ -16,9 +16,8 @@ from tests.e2e.homes import DIRECT_WITHIN_S, FALLBACK_S, SWITCH_S
 from tests.lab import Backbone, Kind, Lab, Router, make_public, until
 from tests.lab.backbone import STEADY_S
 from tests.lab.pinging import Exchange, find_longest_pause, read_exchanges
-from tests.tools.bench.nebula import Nebula
-from tests.tools.bench.node import Program, run_iperf
-from tests.tools.bench.table import Result
+from tests.tools.bench.node import Contender, run_iperf
+from tests.tools.bench.table import NO_TUNNEL, OVER, Result
 
 KINDS: Final = {
     "firewall": Kind.FIREWALL,
@@ -37,7 +36,6 @@ BUSY_PING_S: Final = 0.002
 """Ping only manages about 100 per second while answers are outstanding. With 20, Nebula gets fewer direct paths."""
 STAGGER_S: Final = 0.3  # between the pairs' first pings
 
-NO_TUNNEL: Final = "no tunnel"
 RELAYED: Final = "relayed"
 
 
@@ -66,7 +64,7 @@ class _Pings:
         self._ping.kill()
 
 
-def measure_quiet_pairs(program: Program | Nebula) -> Iterator[Result]:
+def measure_quiet_pairs(program: Contender) -> Iterator[Result]:
     """Measure each pair's time to a direct path with a ping per second, in all pairs at once."""
     with _start_pairs(program) as pairs:
         streams = {}
@@ -83,7 +81,7 @@ def measure_quiet_pairs(program: Program | Nebula) -> Iterator[Result]:
         yield Result(f"  {pair}: direct after, s", seconds)
 
 
-def measure_busy_pairs(program: Program | Nebula) -> Iterator[Result]:
+def measure_busy_pairs(program: Contender) -> Iterator[Result]:
     """Measure each pair's time to a direct path and its longest pause under load, one pair at a time."""
     with _start_pairs(program) as pairs:
         outcomes = {pair: _load_tunnel(start_pings(BUSY_PING_S)) for pair, start_pings in pairs.items()}
@@ -108,7 +106,7 @@ def _load_tunnel(pings: _Pings) -> tuple[float | str, list[Exchange]]:
 
 
 @contextmanager
-def _start_pairs(program: Program | Nebula) -> Iterator[dict[str, Callable[[float], _Pings]]]:
+def _start_pairs(program: Contender) -> Iterator[dict[str, Callable[[float], _Pings]]]:
     """Start a mesh with two machines behind each kind of router. Yield what starts the pings of each pair of kinds."""
     with Lab(1) as lab:
         left, right = ({name: Router(lab, [lab.add_node()], kind) for name, kind in KINDS.items()} for _ in range(2))
@@ -121,7 +119,7 @@ def _start_pairs(program: Program | Nebula) -> Iterator[dict[str, Callable[[floa
             yield {f"{one}, {other}": partial(_Pings, backbone, left[one], right[other]) for one, other in pairs}
 
 
-def measure_two_homes(program: Program | Nebula, kind: Kind, seconds: int = 3) -> Iterator[Result]:
+def measure_two_homes(program: Contender, kind: Kind, seconds: int = 3) -> Iterator[Result]:
     """Measure the path that a home gets to a router of this `kind`, and the fallback if that path is direct."""
     with Lab(3) as lab:
         server, laptop, desk = lab.nodes
@@ -150,5 +148,5 @@ def _measure_fallback(lab: Lab, one: Router, other: Router) -> float | str:
         try:
             until(lambda: pings.is_answered(since=cut_at), 60, "the pings are answered again", 0.2)
         except AssertionError:
-            return f"over {time.time() - cut_at:.0f}"
+            return f"{OVER}{time.time() - cut_at:.0f}"
         return find_longest_pause(pings.exchanges, FAST_PING_S)

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from tests.lab import Node, until
 from tests.tools.bench.table import NEBULA
 
 PORT: Final = 4242
-CONFIG_FILE: Final = "/run/nebula.yml"
+CONFIG_FILE: Final = "/etc/nebula.yml"
 
 _EVERYTHING: Final = [{"port": "any", "proto": "any", "host": "any"}]
 
@@ -30,6 +30,8 @@ class Nebula:
     path: str
     has_relay: bool
 
+    tunnel_program: ClassVar[str] = "nebula"
+
     @property
     def title(self) -> str:
         version = subprocess.check_output([self.path, "-version"], text=True).split()[-1]
@@ -37,14 +39,14 @@ class Nebula:
 
     def start_mesh(self, server: Node, laptops: Sequence[Node]) -> None:
         """Start a mesh whose lighthouse is `server`, and wait until every laptop pings that."""
-        self.enrol(server, laptops)
-        for node in (server, *laptops):
-            self.start(node)
+        self.start_server(server, laptops)
+        for node in laptops:
+            self.start_laptop(node, server)
         for node in laptops:
             until(partial(node.ping, server.name), 60, f"{node.name} pings the lighthouse")
 
-    def enrol(self, server: Node, laptops: Sequence[Node]) -> None:
-        """Give each node its certificate, its configuration and the names of the others."""
+    def start_server(self, server: Node, laptops: Sequence[Node]) -> None:
+        """Give each node its certificate, its configuration and the names of the others, and start the lighthouse."""
         with TemporaryDirectory() as directory:
             run = partial(subprocess.run, cwd=directory, check=True)
             run([f"{self.path}-cert", "ca", "-name", "bench"])
@@ -54,8 +56,10 @@ class Nebula:
                 pki = {field: Path(directory, name).read_text() for field, name in files.items()}
                 node.write(CONFIG_FILE, json.dumps({"pki": pki, **self._configure(node, server)}).encode())
                 node.write_hosts("".join(f"{_get_address(one)} {one.name}\n" for one in (server, *laptops)).encode())
+        self.start_laptop(server, server)
+        until(lambda: server.run("ss", "-Hlun").stdout, 20, "the lighthouse listens")
 
-    def start(self, node: Node) -> None:
+    def start_laptop(self, node: Node, _server: Node) -> None:
         node.start_program(self.path, "-config", CONFIG_FILE)
 
     def _configure(self, node: Node, server: Node) -> dict[str, Any]:

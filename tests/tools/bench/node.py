@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import ClassVar
 
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names, peer_keys, pings_by_name
 from tests.e2e.owned_mesh import OWNED, approve
@@ -18,6 +19,7 @@ from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import USERSPACE
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.table import OURS, REFERENCE, Result
+from tests.tools.bench.tailscale import Tailscale
 
 SETTLE_S = 5  # after a change, members have news for each other
 
@@ -42,6 +44,9 @@ class Program:
     path: str
     is_ours: bool
 
+    tcp_port: ClassVar[int] = 7946
+    tunnel_program: ClassVar[str] = "wireguard-go"
+
     @property
     def title(self) -> str:
         return OURS if self.is_ours else REFERENCE
@@ -63,6 +68,13 @@ class Program:
         node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
         return node.start_program(self.path, "--user", USERS, "--cluster-key-file", KEY_FILE, *arguments)
 
+    def start_server(self, server: Node, _laptops: Sequence[Node]) -> None:
+        self.start(server)
+        until(lambda: server.run("ss", "-Hlun").stdout, 20, "the server listens")
+
+    def start_laptop(self, node: Node, server: Node) -> None:
+        self.start(node, "--join", server.address)
+
     def start_mesh(self, server: Node, laptops: Sequence[Node], *options: str, has_owner: bool = False) -> None:
         """Start a mesh around a public server, and wait until the laptops know and reach each other."""
         for node in (server, *laptops):
@@ -78,6 +90,9 @@ class Program:
         if not self.is_go:
             return f" {name!a} failed" in node.daemons[-1].stderr_text()
         return name not in managed_names(node)
+
+
+Contender = Program | Nebula | Tailscale
 
 
 def measure_commands(program: Program) -> Iterator[Result]:
@@ -111,18 +126,6 @@ def measure_node(program: Program) -> Iterator[Result]:
         yield Result("memory of an idle node without wireguard-go, MB", total, aim=55)
         for role, size in () if program.is_go else memory.items():
             yield Result(f"  {role}, MB", size)
-
-
-def measure_throughput(program: Program | Nebula, seconds: int) -> Iterator[Result]:
-    """Measure one TCP connection through the tunnel of two nodes."""
-    with Lab(2) as lab:
-        member, node = lab.nodes
-        if isinstance(program, Nebula):
-            program.start_mesh(member, [node])
-        else:
-            start_first(program, member)
-            join(program, node, member)
-        yield Result("throughput of a tunnel, Mbit/s", run_iperf(node, member, seconds))
 
 
 def run_iperf(sender: Node, receiver: Node, seconds: int, *options: str) -> float:
@@ -232,6 +235,11 @@ def read_memory(node: Node) -> Mapping[str, float]:
         )
         found[role] += read_proportional_memory(pid) / 1000
     return found
+
+
+def read_status_mb(pid: int, field: str) -> float:
+    """Return one of the sizes in /proc/PID/status."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition(f"{field}:")[2].split()[0]) * 1024 / 1e6
 
 
 def read_proportional_memory(pid: int) -> int:

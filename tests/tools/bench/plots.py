@@ -1,4 +1,4 @@
-"""The benchmark's charts: the results by the number of members, and wesher next to Nebula.
+"""The benchmark's charts: the results by the number of members, and wesher next to Nebula and Tailscale.
 
 `python -m tests.tools.bench.plots CHART.svg RESULTS.json...` draws the second from several runs.
 """
@@ -11,17 +11,22 @@ from pathlib import Path
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from tests.tools.bench.table import NEBULA, OURS, REFERENCE, Row, is_number, show
+from tests.tools.bench.table import NEBULA, OURS, REFERENCE, TAILSCALE, Row, is_number, show
 from tests.tools.timing.plots import COLOURS, INK, STYLE, save
 
 COLUMNS = {OURS: ("wesher", COLOURS["mesh"]), REFERENCE: ("the reference", COLOURS["lan"])}
+BAR_COLOURS = {OURS: COLOURS["mesh"], NEBULA: COLOURS["lan"], TAILSCALE: "#5b84c4"}
 
 MORE, LESS = "more is better", "less is better"
 PANELS = {
-    "throughput of a tunnel, Mbit/s": ("Direct TCP", f"Mbit/s, {MORE}"),
-    "TCP through a relay, Mbit/s": ("Relayed TCP", f"Mbit/s, {MORE}"),
-    "traffic of an idle node behind NAT, with an owner, MB/h": ("Idle traffic, with certificates", f"MB/h, {LESS}"),
-    "start behind NAT to first ping of a node behind NAT, s": ("Start to first ping", f"seconds, {LESS}"),
+    "direct TCP, Mbit/s": ("Direct TCP", f"Mbit/s, {MORE}"),
+    "relayed TCP, Mbit/s": ("Relayed TCP", f"Mbit/s, {MORE}"),
+    "TCP with UDP blocked, Mbit/s": ("TCP with UDP blocked", f"Mbit/s, {MORE}"),
+    "traffic of an idle node behind NAT, with an owner, MB/h": ("Idle traffic, with an owner", f"MB/h, {LESS}"),
+    "waking to first ping of a node behind NAT, s": ("Waking to first ping", f"seconds, {LESS}"),
+    "move to first ping of a node behind NAT, s": ("New network to first ping", f"seconds, {LESS}"),
+    "reboot to first ping of a node behind NAT, s": ("Reboot to first ping", f"seconds, {LESS}"),
+    "start behind NAT to first ping of a node behind NAT, s": ("First start to first ping", f"seconds, {LESS}"),
     "pairs of routers that are direct when busy, of 21": ("Direct tunnels", f"of 21 pairs of routers, {MORE}"),
     "pause when a direct path is cut, s": ("Pause when a direct path fails", f"seconds, {LESS}"),
 }
@@ -51,20 +56,26 @@ def draw_by_size(rows: Sequence[Row], file: Path) -> None:
 
 
 def draw_comparison(rows: Sequence[Row], file: Path) -> None:
-    """Draw each of the `PANELS` that has a value for both wesher and Nebula. Of several rows, the last one counts."""
-    nebula = next((column for row in rows for column in row if column.startswith(NEBULA)), NEBULA)
-    pairs = {row["what"]: (row[OURS], row.get(nebula)) for row in rows}
-    names = [what for what in PANELS if what in pairs and all(map(is_number, pairs[what]))]
+    """Draw each of the `PANELS` that has a value for wesher and a rival. Of several rows, the last one counts."""
+    cells = {
+        row["what"]: {key: cell for key, cell in row.items() if key.split()[0] in BAR_COLOURS and cell is not None}
+        for row in rows
+    }
+    names = [what for what in PANELS if OURS in cells.get(what, ()) and len(cells[what]) > 1]
     if not names:
         return
     with mpl.rc_context(STYLE):
         lines = -(-len(names) // 2)
-        figure = Figure(figsize=(8, 1.35 * lines), layout="constrained")
+        figure = Figure(figsize=(8.6, 1.55 * lines), layout="constrained")
         grid = figure.add_gridspec(lines, 2, hspace=0.15)
         for place, what in enumerate(names):
             axes, (title, unit) = figure.add_subplot(grid[place]), PANELS[what]
-            bars = axes.barh(["wesher", nebula], pairs[what], color=[COLOURS["mesh"], COLOURS["lan"]])
-            axes.bar_label(bars, list(map(show, pairs[what])), padding=4)
+            bars = axes.barh(
+                ["wesher" if key == OURS else key for key in cells[what]],
+                [cell if is_number(cell) else 0 for cell in cells[what].values()],
+                color=[BAR_COLOURS[key.split()[0]] for key in cells[what]],
+            )
+            axes.bar_label(bars, list(map(show, cells[what].values())), padding=4)
             axes.set_title(title, loc="left", fontsize=10, fontweight="bold", color=INK)
             axes.set_xlabel(unit, loc="left", fontsize=9)
             axes.set(xticks=[], xmargin=0.2)
@@ -75,5 +86,9 @@ def draw_comparison(rows: Sequence[Row], file: Path) -> None:
 
 
 if __name__ == "__main__":
-    chart, *runs = map(Path, sys.argv[1:])
-    draw_comparison([row for run in runs for row in json.loads(run.read_text())["results"]], chart)
+    chart, *files = map(Path, sys.argv[1:])
+    runs = [json.loads(file.read_text()) for file in files]
+    for run in runs:
+        if run["caveat"]:
+            sys.exit(f"these figures can't be published: {run['caveat']}")
+    draw_comparison([row for run in runs for row in run["results"]], chart)

@@ -1,4 +1,4 @@
-"""What a relay carries, and what that costs it."""
+"""What it costs a relay to forward one packet."""
 
 import asyncio
 import fcntl
@@ -15,16 +15,13 @@ from statistics import median
 from typing import Final
 from unittest.mock import Mock
 
-from tests.lab import Kind, Lab, Router, make_public, until
+from tests.lab import Lab
 from tests.lab.namespaces import inside
-from tests.tools.bench.nebula import Nebula
-from tests.tools.bench.node import Program, read_cpu_seconds, run_iperf
+from tests.tools.bench.node import Program
 from tests.tools.bench.table import Result
 from wesher.agent.relay.forwarding import Index, PacketRelay
 from wesher.agent.transport import GossipTransport
 from wesher.launcher.sockets import bind, open_relay_socket
-
-SETTLE_S: Final = 3
 
 BATCH: Final = 40  # packets that arrive at once, as in a burst of TCP
 PACKET_BYTES: Final = 1392  # the largest that a relay gets with the default MTU
@@ -34,29 +31,6 @@ _RELAY, _SENDER, _RECEIVER = (IPv4Address(f"10.99.0.{last}") for last in (1, 2, 
 _GOSSIP_PORT, _WIREGUARD_PORT = 7946, 51820
 _TUNSETIFF: Final = 0x400454CA
 _PLAIN_TUN: Final = 0x1001  # IFF_TUN | IFF_NO_PI
-
-
-def measure_relayed_transfer(program: Program | Nebula, seconds: int) -> Iterator[Result]:
-    """Measure TCP between two symmetric NATs. Nebula's process also does the work that WireGuard does for the agent."""
-    with Lab(3) as lab:
-        server, laptop, desk = lab.nodes
-        make_public(server)
-        for node in (laptop, desk):
-            Router(lab, [node], Kind.RANDOM)
-        if isinstance(program, Nebula):
-            program.start_mesh(server, [laptop, desk])
-            pid = server.daemons[-1].pid
-        else:
-            program.start_mesh(server, [laptop, desk], "--no-direct")  # an attempt would pause the transfer
-            pid = server.daemons[-1].agent_pid
-        until(lambda: laptop.ping(desk.name), 60, "the relay carries a ping")
-        time.sleep(SETTLE_S)
-        for _ in range(3):
-            before_s = read_cpu_seconds(pid)
-            speed = run_iperf(laptop, desk, seconds, "--congestion", "cubic")
-            used_s = read_cpu_seconds(pid) - before_s
-            yield Result("TCP through a relay, Mbit/s", speed)
-            yield Result("  per CPU second of the forwarding process, Mbit", speed * seconds / used_s)
 
 
 def measure_packet_cost(_: Program, rounds: int) -> Iterator[Result]:

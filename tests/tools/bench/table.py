@@ -9,7 +9,14 @@ OURS: Final = "ours"
 REFERENCE: Final = "reference"
 """The titles of the two columns that a ratio compares."""
 
-NEBULA: Final = "Nebula"  # its titles go on with the version
+NEBULA: Final = "Nebula"
+TAILSCALE: Final = "Tailscale"
+"""Their titles go on with the version, and a variant's with a comma."""
+
+NO_TUNNEL: Final = "no tunnel"
+OVER: Final = "over "  # followed by the time at which a measurement gave up
+
+ROUNDS: Final = "rounds"  # the key of a row's single values, which only the JSON has
 
 
 class Result(NamedTuple):
@@ -40,14 +47,17 @@ def make_rows(columns: Mapping[str, Iterable[Result]]) -> list[Row]:
         medians = {column: summarize(values[column]) for column in columns}
         ratio = divide(medians[OURS], medians.get(REFERENCE))
         compared = {"ratio": ratio, "ratio to Nebula": divide(medians[OURS], medians.get(nebula))}
-        rows.append({"what": what, "members": size, **medians, **compared, **goals[what, size]})
+        rows.append({"what": what, "members": size, **medians, **compared, **goals[what, size], ROUNDS: dict(values)})
     return rows
 
 
 def summarize(values: Sequence[Any]) -> float | str | None:
-    """Return the median, unless a round has had no value."""
+    """Return the median, unless a round has had no value. A round that was given up counts as the slowest."""
     texts = [value for value in values if isinstance(value, str)]
-    return texts[0] if texts else median(values) if values else None
+    if not texts:
+        return median(values) if values else None
+    ranked = [*sorted(filter(is_number, values)), *texts]
+    return next((text for text in texts if not text.startswith(OVER)), ranked[len(ranked) // 2])
 
 
 def divide(ours: float | str | None, reference: float | str | None) -> float | None:
@@ -70,7 +80,7 @@ def make_table(rows: Sequence[Row]) -> str:
     """Return the rows as a table in Markdown. Columns without a value are left out."""
     if not rows:
         return "Nothing was measured."
-    titles = [title for title in rows[0] if any(row[title] is not None for row in rows)]
+    titles = [title for title in rows[0] if title != ROUNDS and any(row[title] is not None for row in rows)]
     cells = [titles, ["---"] * len(titles), *([show(row[title]) for title in titles] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in cells)
