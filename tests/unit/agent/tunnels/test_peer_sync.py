@@ -71,7 +71,7 @@ class Table:
     def __init__(self, members: list[Member]) -> None:
         self.identity, self.keyring = Identity("me", bytes(4), 7946), None
         self.working_addresses, self.round_trips, self.candidates = {}, {}, {}
-        self.get_lag = lambda _: 0.0
+        self.get_lag = self.estimate_round_trip = lambda _: 0.0
         self.members = self.rank_members = members.copy
         self.set_addresses = self.candidates.update
         self._by_name: dict[str, Member] = {}
