@@ -9,9 +9,10 @@ import pytest
 
 from tests.e2e.mesh import peer_keys, start
 from tests.interop import silent_members
-from tests.lab import Lab, wesher_command
+from tests.lab import Lab, Router, until, wesher_command
 from tests.tools.bench.crowd import Crowd
 from tests.tools.bench.events import SLOT_S, Timetable
+from tests.tools.bench.first_ping import make_server
 from tests.tools.bench.measurements import Turn, run_turn, take_turns
 from tests.tools.bench.node import Program, cpu_seconds
 from tests.tools.bench.table import OURS, REFERENCE, Result, list_violations, make_rows
@@ -86,6 +87,16 @@ def test_a_node_that_has_exited_is_not_measured_as_a_cheap_one(lab: Lab) -> None
     node.start_program(wesher_command(), "--no-such-option").wait(20)
     with pytest.raises(AssertionError):
         cpu_seconds(node)
+
+
+@pytest.mark.root
+def test_the_servers_overlay_address_is_out_of_reach_without_a_tunnel(lab: Lab) -> None:
+    server, laptop = lab.nodes
+    make_server(server)
+    Router(lab, [laptop])
+    server.inside.ip("address add 10.99.0.1/32 dev lo")
+    until(lambda: laptop.ping(server.address), 10, "the public address answers")
+    assert not laptop.ping("10.99.0.1")
 
 
 @pytest.mark.parametrize("program", PROGRAMS)

@@ -13,8 +13,8 @@ from functools import partial
 from threading import Lock
 from typing import Final
 
-from tests.lab import Daemon, Lab, Node, Router, make_public, until
-from tests.tools.bench.first_ping import time_first_pings
+from tests.lab import Daemon, Lab, Node, Router, until
+from tests.tools.bench.first_ping import make_server, time_first_pings
 from tests.tools.bench.node import Contender, Program
 from tests.tools.bench.table import Result
 
@@ -52,7 +52,7 @@ def measure_events(program: Contender, away_s: float, use_s: float = USE_S) -> I
     _sleep_until(_TIMETABLE.book(time.monotonic()))
     with Lab(3) as lab:
         server, desk, laptop = lab.nodes
-        make_public(server)
+        make_server(server)
         Router(lab, [desk])
         home, cafe = Router(lab), Router(lab)
         home.plug_in(laptop, HOME_ADDRESS, 24)
@@ -127,6 +127,7 @@ def _stay_offline(node: Node, back_at: float) -> None:
 def _connect(node: Node, router: Router, address: str) -> float:
     """Return the time at which the node has its address and its default route."""
     node.inside.ip("link set dev eth0 up")
+    until(lambda: "state UP" in node.run("ip", "link", "show", "eth0").stdout, 10, "the link has a carrier")
     router.plug_in(node, address, 24)
     return time.time()
 

@@ -23,7 +23,7 @@ def measure_first_ping(program: Contender, *, has_udp: bool) -> Iterator[Result]
         return
     with Lab(3) as lab:
         server, desk, laptop = lab.nodes
-        make_public(server)
+        make_server(server)
         Router(lab, [desk])
         router = Router(lab, [laptop])
         if not has_udp and not isinstance(program, Nebula):
@@ -37,6 +37,13 @@ def measure_first_ping(program: Contender, *, has_udp: bool) -> Iterator[Result]
         program.start_laptop(laptop, server)
         for whom, seconds in time_first_pings(laptop, server, desk, began).items():
             yield Result(f"start behind NAT to first ping of {whom}{'' if has_udp else ', UDP blocked'}, s", seconds)
+
+
+def make_server(node: Node) -> None:
+    """Make the node public. The lab's Internet is one Ethernet, on which it would also answer ARP for its overlay
+    address, and so a laptop could ping that before it has a tunnel."""
+    make_public(node)
+    node.run("sysctl", "net.ipv4.conf.eth0.arp_ignore=1")
 
 
 def time_first_pings(laptop: Node, server: Node, desk: Node, began: float) -> dict[str, float | str]:
