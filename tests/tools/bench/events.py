@@ -13,15 +13,19 @@ from functools import partial
 from threading import Lock
 from typing import Final
 
+from tests.e2e.mesh import peer_keys
 from tests.lab import Daemon, Lab, Node, Router, until
 from tests.tools.bench.first_ping import make_server, time_first_pings
 from tests.tools.bench.node import Contender, Program
 from tests.tools.bench.table import Result
 
 ABSENCES_S: Final = (30, 33.1, 36.2, 39.3, 42.4)
-"""Long enough for wesher to drop the laptop, and uneven, so that the rounds meet a program's timers at other points."""
+"""Long enough for the laptop to count as failed, and uneven, so that the rounds meet timers at different points."""
 
-MOVE_S: Final = 1  # between two networks
+RETAINED_S: Final = 300
+"""The default of --retain-failed. A sleep lasts this much longer, so that tunnels, sessions and NAT mappings expire."""
+
+WIFI_S: Final = 2  # to join a network, after waking or after leaving another
 USE_S: Final = 8  # before each event, so that NAT traversal has finished
 SLOT_S: Final = 4  # several times what a daemon needs to start
 
@@ -47,7 +51,7 @@ class Timetable:
 _TIMETABLE: Final = Timetable()
 
 
-def measure_events(program: Contender, away_s: float, use_s: float = USE_S) -> Iterator[Result]:
+def measure_events(program: Contender, away_s: float, asleep_s: float, use_s: float = USE_S) -> Iterator[Result]:
     """Put one laptop through all events, each time with its tunnels in use."""
     _sleep_until(_TIMETABLE.book(time.monotonic()))
     with Lab(3) as lab:
@@ -76,17 +80,18 @@ def measure_events(program: Contender, away_s: float, use_s: float = USE_S) -> I
             for whom, seconds in time_first_pings(laptop, server, desk, began).items():
                 yield Result(f"{event} to first ping of {whom}, s", seconds)
 
-        back_at = prepare(away_s)
+        back_at = prepare(asleep_s + WIFI_S)
         with _frozen(daemon):
-            _stay_offline(laptop, back_at)
-            if isinstance(program, Program) and away_s >= min(ABSENCES_S):
-                assert program.notices_failure(server, laptop.name), "the mesh hasn't dropped the sleeping laptop"
+            _stay_offline(laptop, back_at - WIFI_S)
+        if isinstance(program, Program) and asleep_s > RETAINED_S:
+            assert len(peer_keys(server)) == 1, "the server hasn't dropped the sleeping laptop"
+        _sleep_until(back_at)
         yield from measure("waking", _connect(laptop, home, HOME_ADDRESS))
 
         _stay_offline(laptop, prepare(away_s))
         yield from measure("back online", _connect(laptop, home, HOME_ADDRESS))
 
-        _stay_offline(laptop, prepare(MOVE_S))
+        _stay_offline(laptop, prepare(WIFI_S))
         yield from measure("move", _connect(laptop, cafe, CAFE_ADDRESS))
 
         back_at = prepare(away_s)

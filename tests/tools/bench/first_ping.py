@@ -17,26 +17,27 @@ PING: Final = 'until ping -nD -c1 -i0.05 -w60 "$0"; do sleep 0.05; done'
 """With -w, ping sends until there is an answer. It still gives up while there is no name or no route."""
 
 
-def measure_first_ping(program: Contender, *, has_udp: bool) -> Iterator[Result]:
-    """Without UDP, the laptop's router lets out only the program's TCP port, and Nebula has none."""
-    if isinstance(program, Nebula) and not has_udp:
-        return
-    with Lab(3) as lab:
-        server, desk, laptop = lab.nodes
+def measure_first_ping(program: Contender) -> Iterator[Result]:
+    """A second laptop follows in a hotel that lets out only the program's TCP port, which Nebula doesn't have."""
+    with Lab(4) as lab:
+        server, desk, at_home, in_hotel = lab.nodes
         make_server(server)
         Router(lab, [desk])
-        router = Router(lab, [laptop])
-        if not has_udp and not isinstance(program, Nebula):
-            router.allow_only_tcp(program.tcp_port)
-        program.start_server(server, [desk, laptop])
+        Router(lab, [at_home])
+        laptops = {"": at_home}
+        if not isinstance(program, Nebula):
+            Router(lab, [in_hotel]).allow_only_tcp(program.tcp_port)
+            laptops[", UDP blocked"] = in_hotel
+        program.start_server(server, [desk, *laptops.values()])
         program.start_laptop(desk, server)
         until(lambda: desk.ping(server.name), 60, "the desk pings the server")
         time.sleep(SETTLE_S)
 
-        began = time.time()
-        program.start_laptop(laptop, server)
-        for whom, seconds in time_first_pings(laptop, server, desk, began).items():
-            yield Result(f"start behind NAT to first ping of {whom}{'' if has_udp else ', UDP blocked'}, s", seconds)
+        for where, laptop in laptops.items():
+            began = time.time()
+            program.start_laptop(laptop, server)
+            for whom, seconds in time_first_pings(laptop, server, desk, began).items():
+                yield Result(f"start behind NAT to first ping of {whom}{where}, s", seconds)
 
 
 def make_server(node: Node) -> None:

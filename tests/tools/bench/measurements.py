@@ -11,7 +11,7 @@ from multiprocessing.pool import ThreadPool
 from typing import Any, Final, NamedTuple
 
 from tests.lab import Kind
-from tests.tools.bench.events import ABSENCES_S, measure_events
+from tests.tools.bench.events import ABSENCES_S, RETAINED_S, measure_events
 from tests.tools.bench.first_ping import measure_first_ping
 from tests.tools.bench.fleet import measure_fleet
 from tests.tools.bench.helper import measure_helper, measure_helper_start
@@ -114,15 +114,11 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
             ],
             [partial(measure_two_homes, kind=Kind.KEEP, seconds=1)],
         ),
-        "first-ping": Measurement(
-            can_relay,
-            [partial(measure_first_ping, has_udp=has_udp) for has_udp in [False] * 5 + [True] * 5],
-            [partial(measure_first_ping, has_udp=has_udp) for has_udp in (False, True)],
-        ),
+        "first-ping": Measurement(can_relay, [measure_first_ping] * 5, [measure_first_ping]),
         "events": Measurement(
             can_relay,
-            [partial(measure_events, away_s=away_s) for away_s in ABSENCES_S],
-            [partial(measure_events, away_s=2, use_s=1)],
+            [partial(measure_events, away_s=away_s, asleep_s=RETAINED_S + away_s) for away_s in ABSENCES_S],
+            [partial(measure_events, away_s=2, asleep_s=1, use_s=1)],
             is_side_by_side=True,
         ),
         "relay": Measurement(
