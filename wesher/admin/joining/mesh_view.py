@@ -8,6 +8,9 @@ name.
 A member may advertise an address that we can't reach, such as a private one in its cloud, or its overlay address if it
 is behind NAT. We therefore join only through the addresses at which contacts have actually answered.
 
+Such an address is usually silent, so we stop dialling it once another answer has made it needless (`_Survey`). A
+contact that has accepted the connection is always heard out.
+
 The answers may come from an attacker, so they are parsed in an unprivileged process.
 """
 
@@ -15,15 +18,18 @@ from __future__ import annotations
 
 import errno
 import secrets
+import select
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import reduce
 from hashlib import sha256
 from ipaddress import ip_address
 from itertools import islice
+from math import inf
 from typing import Final, TypeVar
 
 from privhelper.addressing import Address
@@ -57,6 +63,11 @@ UNRESOLVED: Final = errno.ENONET
 
 _TIMEOUT_S: Final = 4.0  # per exchange; TCP resends a twice-lost packet after three seconds
 
+_GRACE_S: Final = 0.25
+"""How long a needless contact is still dialled. If it works, it may be the better address, or a second way in."""
+
+_DIAL_POLL_INTERVAL_S: Final = 0.05
+
 _MAX_MEMBERS: Final = 100  # in the result
 
 _MAX_ASKED: Final = 3  # members to probe at their advertised address
@@ -68,8 +79,8 @@ _T = TypeVar("_T", bound=Ack | PushPull | DoorAnswer)
 class MeshView:
     """The mesh as seen by the first contact that answers.
 
-    failures       an errno, or one of the constants above, for each contact that didn't answer
-    answered       where the other contacts did
+    failures       an errno, or one of the constants above, for each contact that was waited for and didn't answer
+    answered       where contacts did answer
     cluster_key    the key now in use, with its epoch and grace; None if no contact answered
     contacts       the other members that answered, each with the first address at which it did
     claims         the result of `hash_claim` for some of the live members
@@ -105,27 +116,75 @@ def view_mesh(
     own_name: str,
     own_public_key: bytes,
     token_key: bytes = b"",
+    member_names: Mapping[str, str] | None = None,
 ) -> MeshView:
     """Query all `contacts`, whose ports must not be 0, as the user `agent`. Raises OSError or ValueError.
 
     `own_name` is the name we would have in the mesh. If our daemon is already running, it may be among the contacts,
-    and `own_public_key` identifies it. `token_key` is the public key of a token that is to admit us.
+    and `own_public_key` identifies it. `token_key` is the public key of a token that is to admit us. `member_names`
+    says whom to expect at the contacts' hosts, as far as that is known.
     """
-    return call_unprivileged(agent, MeshView, _query_mesh, contacts, key, own_name, own_public_key, token_key)
+    return call_unprivileged(
+        agent, MeshView, _query_mesh, contacts, key, own_name, own_public_key, token_key, member_names
+    )
+
+
+@dataclass(eq=False)
+class _Survey:
+    """Sends a view query to all `contacts` at once."""
+
+    contacts: Sequence[Contact]
+    keyring: Keyring
+    own_public_key: bytes
+    member_names: Mapping[str, str]
+    needs_every_member: bool  # any one of them may be alone in knowing that our token is revoked
+    _dial_until: dict[Contact, float] = field(default_factory=dict)
+
+    def run(self) -> list[tuple[Endpoint, PushPull | DoorAnswer] | int]:
+        """Return the results of `_ask` in the order of the contacts, without those that became needless."""
+        with ThreadPoolExecutor(len(self.contacts)) as pool:
+            return [result for result in pool.map(self._query, self.contacts) if result != errno.ECANCELED]
+
+    def _query(self, contact: Contact) -> tuple[Endpoint, PushPull | DoorAnswer] | int:
+        def is_wanted() -> bool:
+            return time.monotonic() < self._dial_until.get(contact, inf)
+
+        result: tuple[Endpoint, PushPull | DoorAnswer] | int
+        result = _ask(contact, make_view_query(None), (PushPull, DoorAnswer), self.keyring, is_wanted)
+        if not isinstance(result, int) and (name := self._identify(*result)):
+            is_outside = not (self.needs_every_member or is_private(result[0].ip))
+            for other in self.contacts:
+                is_same_member = other.host == contact.host or self.member_names.get(other.host) == name
+                if is_same_member or (is_outside and is_private_address(other.host)):
+                    self._dial_until.setdefault(other, time.monotonic() + _GRACE_S)
+        return result
+
+    def _identify(self, at: Endpoint, answer: PushPull | DoorAnswer) -> str:
+        """Return the name of the node that has answered, or "" if it is our own."""
+        if isinstance(answer, DoorAnswer):
+            return next((door.name.raw for door in _list_doors([(at.ip, answer)], self.own_public_key)), "")
+        return next((one.name for one in answer.nodes[:1] if read_public_key(one.meta) != self.own_public_key), "")
+
+
+def is_private_address(host: str) -> bool:
+    try:
+        return is_private(ip_address(host))
+    except ValueError:
+        return False
 
 
 def _query_mesh(
-    contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key: bytes, token_key: bytes
+    contacts: Sequence[Contact],
+    key: bytes,
+    own_name: str,
+    own_public_key: bytes,
+    token_key: bytes,
+    member_names: Mapping[str, str] | None = None,
 ) -> MeshView:
     """In the unprivileged child, fetch the members and keys from `contacts`, then probe for a live node with our name
     and for members that we can't reach."""
     keyring, now = Keyring([key]), seconds_since_2020()
-
-    def query(contact: Contact) -> tuple[Endpoint, PushPull | DoorAnswer] | int:
-        return _ask(contact, make_view_query(None), (PushPull, DoorAnswer), keyring)
-
-    with ThreadPoolExecutor(len(contacts)) as pool:
-        results = list(pool.map(query, contacts))
+    results = _Survey(contacts, keyring, own_public_key, member_names or {}, needs_every_member=bool(token_key)).run()
     failures = tuple(answer for answer in results if isinstance(answer, int))
     answers = [answer for answer in results if not isinstance(answer, int)]
     answered = tuple(at for at, _ in answers)
@@ -205,11 +264,15 @@ def _list_doors(answers: Sequence[tuple[Address, DoorAnswer]], own_public_key: b
 
 
 def _ask(
-    contact: Contact, request: Ping | PushPull, kinds: tuple[type[_T], ...], keyring: Keyring
+    contact: Contact,
+    request: Ping | PushPull,
+    kinds: tuple[type[_T], ...],
+    keyring: Keyring,
+    is_wanted: Callable[[], bool] = lambda: True,
 ) -> tuple[Endpoint, _T] | int:
     """Send `request` over TCP, and return the contact's endpoint and answer, or a number as in `MeshView.failures`."""
     try:
-        stream = socket.create_connection(contact, _TIMEOUT_S)
+        stream = _connect(contact, is_wanted)
     except socket.gaierror:
         return UNRESOLVED
     except OSError as error:
@@ -225,3 +288,28 @@ def _ask(
     if not isinstance(answer, kinds) or answer == request:  # an echo service returns the request itself
         return errno.EBUSY if isinstance(answer, ErrorReply) else NOT_WESHER  # see wesher/agent/swim/rate_limit.py
     return make_endpoint(ip.packed, contact.port), answer
+
+
+def _connect(contact: Contact, is_wanted: Callable[[], bool]) -> socket.socket:
+    """Like `socket.create_connection`, but fail with ECANCELED once the connection is no longer wanted."""
+    *others, last = socket.getaddrinfo(*contact, type=socket.SOCK_STREAM)
+    for family, *_, address in others:
+        with suppress(OSError):
+            return _dial(family, address, is_wanted)
+    return _dial(last[0], last[-1], is_wanted)
+
+
+def _dial(family: int, address: tuple[object, ...], is_wanted: Callable[[], bool]) -> socket.socket:
+    stream = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    deadline, number = time.monotonic() + _TIMEOUT_S, stream.connect_ex(address)
+    while number == errno.EINPROGRESS:
+        if select.select([], [stream], [], _DIAL_POLL_INTERVAL_S)[1]:
+            number = stream.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        elif not is_wanted():
+            number = errno.ECANCELED
+        elif time.monotonic() >= deadline:
+            number = errno.ETIMEDOUT
+    if number:
+        stream.close()
+        raise OSError(number, "cannot connect")
+    return stream

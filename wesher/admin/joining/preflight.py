@@ -8,21 +8,29 @@ from __future__ import annotations
 import base64
 import errno
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import ip_address
-from typing import NoReturn
+from typing import NoReturn, Self
 
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.joining.mesh_view import NOT_WESHER, OTHER_KEY, UNRESOLVED, MeshView, hash_claim, view_mesh
+from wesher.admin.joining.mesh_view import (
+    NOT_WESHER,
+    OTHER_KEY,
+    UNRESOLVED,
+    MeshView,
+    hash_claim,
+    is_private_address,
+    view_mesh,
+)
 from wesher.admin.joining.self_signing import SelfSigning
 from wesher.admin.joining.service import InstalledService
-from wesher.common.config.options import Contact
+from wesher.common.admission.token import Invitation
+from wesher.common.config.options import Contact, is_dns_name
 from wesher.common.output.messages import CommandError
 from wesher.common.state.cluster_keys import ClusterKeys, fingerprint
 from wesher.common.state.saved_state import SavedState
-from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.faults import Diagnosis, Fault
 from wesher.common.wording.text import abbreviate_list
 from wesher.launcher.keys import read_key_file
@@ -34,6 +42,14 @@ class MeshContacts:
 
     given: Sequence[Contact]
     cluster_port: int
+    member_names: Mapping[str, str] = field(default_factory=dict)  # by host
+
+    @classmethod
+    def from_token(cls, invitation: Invitation) -> Self:
+        """A DNS name or a contact with a port may come from the inviter's --join, and then be any member's."""
+        contacts = invitation.contacts
+        names = {one.address: one.name for one in contacts if not (one.port or is_dns_name(one.address))}
+        return cls([Contact(one.address, one.port) for one in contacts], invitation.cluster_port, names)
 
     @property
     def with_other_port(self) -> list[Contact]:
@@ -77,7 +93,12 @@ def is_partitioned(service: InstalledService, status: NodeStatus, contacts: Mesh
         return False
     with suppress(OSError, ValueError):
         view = view_mesh(
-            service.user, contacts.attempts, key, status.node.name.raw, base64.b64decode(status.node.public_key)
+            service.user,
+            contacts.attempts,
+            key,
+            status.node.name.raw,
+            base64.b64decode(status.node.public_key),
+            member_names=contacts.member_names,
         )
         return bool(view.contacts) and live.isdisjoint(contact.name for contact in view.contacts)
     return False
@@ -96,7 +117,9 @@ def probe_mesh(
     own_public_key = b"" if status is None else base64.b64decode(status.node.public_key)
     token_key = b"" if signing is None else signing.grant.public_key
     try:
-        view = view_mesh(service.user, contacts.attempts, key, own_name, own_public_key, token_key)
+        view = view_mesh(
+            service.user, contacts.attempts, key, own_name, own_public_key, token_key, contacts.member_names
+        )
     except (OSError, ValueError) as error:
         raise CommandError(f"cannot query the mesh: {error}; nothing was changed, so try again") from None
     if view.cluster_key is None:
@@ -130,7 +153,7 @@ def _diagnose_silence(contacts: MeshContacts, errors: Sequence[int], signing: Se
         return Fault.NO_PORT_ANSWERS(failures=failures, other_port=contacts.with_other_port[0].port, port=port)
     if signing is not None:
         return Fault.NO_TOKEN_CONTACT_ANSWERS(failures=failures, port=port, prefix=signing.grant.prefix)
-    fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if all(map(_is_private_address, hosts)) else Fault.NO_CONTACT_ANSWERS
+    fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if all(map(is_private_address, hosts)) else Fault.NO_CONTACT_ANSWERS
     return fault(failures=failures, port=port)
 
 
@@ -140,13 +163,6 @@ def _describe_ip_version(host: str) -> str:
         return f"IPv{ip_address(host).version}"
     except ValueError:
         return "IP"
-
-
-def _is_private_address(host: str) -> bool:
-    try:
-        return is_private(ip_address(host))
-    except ValueError:
-        return False
 
 
 def check_previous_mesh(service: InstalledService, saved: SavedState, view: MeshView) -> None:

@@ -97,7 +97,7 @@ def _invite(daemon: Daemon, at: str, release: str | None) -> None:
         public_addr = ask_for_address()
     if public_addr is not None:
         contacts = [TokenContact(answer.name.raw, *public_addr), *contacts]
-    # A name in --join may be any member's, but `wesher join` doesn't rely on the names of contacts.
+    # A name in --join may be any member's, but `wesher join` ignores whose it is said to be.
     contacts = [*contacts, *(TokenContact(contacts[0].name, *contact) for contact in inherited)]
     invitation = Invitation(
         cluster_key=answer.cluster_key,

@@ -54,7 +54,7 @@ from wesher.cli.options import complete_service
 from wesher.cli.setup.secret import read_secret
 from wesher.cli.terminal import say, show
 from wesher.common.admission.token import Invitation, decode_token, is_token
-from wesher.common.config.options import Contact, describe_value, parse_cluster_key, parse_join, parse_owners
+from wesher.common.config.options import describe_value, parse_cluster_key, parse_join, parse_owners
 from wesher.common.host.clock import seconds_since_2020
 from wesher.common.host.files import read_text
 from wesher.common.host.programs import make_start_command
@@ -174,9 +174,7 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
         _require_access_rules(service, invitation)
         if not {*invitation.owners} <= {*original.owners}:
             warn("this host has an owner that the token lacks; if they have left the mesh, its mesh file is too old")
-        contacts = MeshContacts(
-            [Contact(one.address, one.port) for one in invitation.contacts], invitation.cluster_port
-        )
+        contacts = MeshContacts.from_token(invitation)
         key, variables = invitation.cluster_key, list_mesh_settings(invitation)
     try:
         _join_mesh(service, contacts, key, variables, invitation)

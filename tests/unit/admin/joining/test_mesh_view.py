@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from ipaddress import ip_address
 
+import pytest
+
 from tests.unit.agent.configs import KEY
 from tests.unit.agent.owned_node import Other
 from tests.unit.real_helper import OWNER
+from wesher.admin.joining import mesh_view
 from wesher.admin.joining.mesh_view import NOT_WESHER, MeshView, _query_mesh
 from wesher.common.config.options import Contact
 from wesher.common.wire.keyring import Keyring
@@ -65,3 +69,33 @@ def test_a_malformed_answer_costs_only_that_contact() -> None:
     db = DoorAnswer(DB.certificate.chain)
     view = look_at(bytes(db)[:1], bytes(db)[:-1], db)
     assert (view.failures, list_contacts(view)) == ((NOT_WESHER, NOT_WESHER), [("db", ip_address("127.0.0.3"))])
+
+
+@pytest.mark.parametrize(
+    ("answerer", "silent_name", "is_public", "token_key", "is_awaited"),
+    [
+        pytest.param(DB, "db", False, bytes(32), False, id="another address of the same member"),
+        pytest.param(DB, "web", True, b"", False, id="a private address, from outside"),
+        pytest.param(DB, "web", True, bytes(32), True, id="a member that may know of a revocation"),
+        pytest.param(DB, "web", False, b"", True, id="another member in this network"),
+        pytest.param(NEW, "new", True, b"", True, id="only this node has answered"),
+    ],
+)
+def test_a_silent_contact_is_awaited_and_reported_only_if_it_matters(
+    monkeypatch: pytest.MonkeyPatch,
+    answerer: Other,
+    silent_name: str,
+    is_public: bool,
+    token_key: bytes,
+    is_awaited: bool,
+) -> None:
+    monkeypatch.setattr(mesh_view, "_TIMEOUT_S", 0.6 if is_awaited else 30)
+    monkeypatch.setattr(mesh_view, "is_private", lambda ip: not is_public or str(ip) != "127.0.0.1")
+    with (
+        socket.create_server(("127.0.0.2", 0), backlog=0) as silent,
+        socket.create_connection(silent.getsockname()),  # fills the backlog
+        answering("127.0.0.1", bytes(DoorAnswer(answerer.certificate.chain))) as contact,
+    ):
+        contacts = [Contact(*silent.getsockname()), contact]
+        view = _query_mesh(contacts, KEY, NEW.name, NEW.public_key, token_key, {"127.0.0.2": silent_name})
+    assert view.failures[:1] == (errno.ETIMEDOUT,) * is_awaited
