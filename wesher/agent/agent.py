@@ -7,6 +7,8 @@ other nodes, and the next agent finds the tunnels as they were.
     the helper, as it exits        leave the mesh, then send BYE     the same
     `wesher leave`, or SIGUSR1     the same                          the same
     SIGTERM or SIGINT              the same                          detach, but leave if the helper stops within 1 s
+
+The systemd units skip that second, because they stop the agent first, and with SIGUSR1 unless it is a restart.
 """
 
 from __future__ import annotations
@@ -200,7 +202,8 @@ class Agent:
         """Choose between leaving and detaching (see the table above), waiting briefly to see if the helper stops."""
         if self._signals.is_leave_requested or not self._config.has_separate_helper:
             return True
-        await wait_for_event(self._signals.helper_stopping, HELPER_STOP_TIMEOUT_S)
+        if not self._config.stops_before_helper:
+            await wait_for_event(self._signals.helper_stopping, HELPER_STOP_TIMEOUT_S)
         return self._signals.helper_stopping.is_set()
 
     async def _announce_leave_unless_name_taken(self) -> None:

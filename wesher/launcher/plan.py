@@ -33,6 +33,7 @@ from wesher.common.config.start_options import (
     check_option_conflicts,
 )
 from wesher.common.host.addresses import InterfaceReader, find_default_route_sources, find_guest_interfaces
+from wesher.common.host.release import is_in_container
 from wesher.common.host.users import (
     SETGID,
     SETPCAP,
@@ -74,6 +75,8 @@ def make_plan(options: StartOptions) -> LaunchPlan:
         )
     config = make_agent_config(options, bound, key)
     config = replace(config, is_service=is_service, no_address_error=no_address_error)
+    # A quadlet is a service too, but its containers stop in any order.
+    config = replace(config, stops_before_helper=is_service and not is_in_container())
     open_sockets = partial(open_gossip_sockets, bound.bind, options.cluster_port)
     metrics = options.metrics
     if metrics is not None and not no_address_error:

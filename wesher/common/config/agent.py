@@ -65,6 +65,8 @@ class AgentConfig:
     host_name: str = ""
     is_service: bool = False
     """Whether the agent is a service of its own, whose readiness other units may be waiting for."""
+    stops_before_helper: bool = False
+    """Whether the service manager only stops the helper once the agent has exited."""
     no_address_error: str = ""
     """If set, the network didn't come up. The agent only sets the overlay address, and exits with this error."""
     routes: tuple[Route, ...] = ()
