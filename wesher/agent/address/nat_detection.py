@@ -36,6 +36,7 @@ from wesher.agent.mesh.nat import (
     judge_answers,
     judge_neighbours,
     judge_request,
+    outranks_all,
     recall_advertisement,
 )
 from wesher.agent.swim.member import Member
@@ -186,17 +187,21 @@ class NatDetector:
         queries = [self._gossip.query_view(Endpoint(ip, port), AddressRequest(ip, identity.name)) for ip in members]
         answers: list[AddressAnswer] = []
         referrals: list[Address] = []
+        pending = set(members)
         tasks = [asyncio.ensure_future(query) for query in queries]
         try:
             for task in asyncio.as_completed(tasks):  # wire/view_query.py has the timeouts
                 found = await task
                 referrals += self._list_referrals(found.nodes)
                 asked, report = found.endpoint.ip, found.address
+                pending.discard(asked)
                 has_other_port = asked in self._gossip.dialler.other_ports
                 if report is None or not is_conclusive(asked, report, identity, has_other_port=has_other_port):
                     continue
                 answers.append(AddressAnswer(asked, report))
                 if is_final(answers[-1], farthest, identity.own_ip, is_of_this_host):
+                    break
+                if outranks_all(answers[-1], pending, identity.own_ip):
                     break
         finally:
             for each in tasks:

@@ -169,6 +169,14 @@ def is_final(
     return farthest is not Distance.ROUTED or not is_of_this_host(report.source)
 
 
+def outranks_all(answer: AddressAnswer, pending: Iterable[Address], own: Address) -> bool:
+    """Return whether the members that have yet to answer are all nearer, so that even a failed callback is final. From
+    outside a cloud, a server's private address would never answer."""
+    distance = measure_distance(answer.asked, own)
+    is_ipv4 = answer.asked.version == own.version == 4
+    return is_ipv4 and all(ip.version == 4 and measure_distance(ip, own) < distance for ip in pending)
+
+
 def is_conclusive(asked: Address, report: AddressReport, identity: Identity, *, has_other_port: bool = False) -> bool:
     """Return whether the report from the member at `asked` shows how others reach this node. A failed callback to a
     former address doesn't, because this node refuses to answer there.

@@ -19,6 +19,7 @@ from wesher.agent.mesh.nat import (
     judge_answers,
     judge_neighbours,
     judge_request,
+    outranks_all,
     recall_advertisement,
 )
 from wesher.agent.swim.member import Identity
@@ -258,3 +259,8 @@ def test_an_answer_through_a_proxy_counts_unless_the_node_is_known_to_be_public(
 
 def test_a_neighbour_that_sees_the_nodes_own_address_has_no_proxy() -> None:
     assert not is_conclusive(*missed(FAR, OWN), advertising(PLAIN), has_other_port=True)
+
+
+@pytest.mark.parametrize(("pending", "expected"), [(ROUTED, True), (FAR + 1, False), (FAR_IPV6, False)])
+def test_a_failed_callback_is_final_if_only_nearer_members_are_silent(pending, expected) -> None:
+    assert outranks_all(missed(FAR, ROUTER), [NEIGHBOUR, pending], OWN) is expected
