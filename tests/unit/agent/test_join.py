@@ -27,6 +27,7 @@ from wesher.common.wire.codec import encode
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.messages import Alive
 from wesher.common.wire.packet import encrypt_packet
+from wesher.common.wording.faults import Fault
 
 
 class Dialler:
@@ -358,3 +359,24 @@ def test_retry_now_tries_the_contacts_at_once(has_joined):
         running.cancel()
 
     asyncio.run(run())
+
+
+def test_a_silent_contact_delays_neither_the_request_for_approval_nor_the_join_after_it():
+    class HalfSilent(Dialler):
+        async def join(self, to: Endpoint) -> PushPullFinished:
+            return await (super().join(to) if to in self.answers else asyncio.Future())
+
+    async def run() -> None:
+        dialler = HalfSilent([endpoint(2)], is_approved=False)
+        contacts = [Contact(str(endpoint(number).ip), 0) for number in (2, 3)]
+        node = make_node("me", endpoint(1))
+        joining = ClusterJoin(node, dialler, lambda: contacts, is_own, Random(0), LimitedBackoff(1))
+        task = asyncio.create_task(joining.join())
+        while joining.contact_fault is not Fault.NOT_ACCEPTED:
+            await asyncio.sleep(0.01)
+        joining.retry_now()
+        with pytest.raises(StopAsyncIteration):
+            await task
+        assert not joining._missing
+
+    asyncio.run(asyncio.wait_for(run(), bound(2)))

@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from wesher.agent.local_node import LocalNode
 from wesher.agent.mesh.backoff import Backoff
@@ -220,7 +220,10 @@ class ClusterJoin:
         self.resolved = set(others)
         self._members_at = self._find_members_at(others) if skip_members else {}
         dialed = [at for at in others if at not in self._members_at]
-        answers = dict(zip(dialed, await asyncio.gather(*map(self._local_node.join, dialed)), strict=True))
+        if self._local_node.ownership.needs_approval and not self._has_joined:
+            answers = await self._knock(dialed)
+        else:
+            answers = dict(zip(dialed, await asyncio.gather(*map(self._local_node.join, dialed)), strict=True))
         for contact, found in resolved.items():
             self._self_contacts.pop(contact, None)
             self._missing.pop(contact, None)
@@ -230,6 +233,25 @@ class ClusterJoin:
                 self._missing[contact] = found
         self._missing |= dict.fromkeys(unresolved, ())
         return answers, [f"{contact.host}: {why}" for contact, why in unresolved.items()]
+
+    async def _knock(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, PushPullFinished]:
+        """Try to join while this node awaits approval. Once a contact has answered, silent ones hold up neither that
+        news nor the retry that follows an approval, and have no result if they are cut short."""
+        joins = {at: asyncio.create_task(self._local_node.join(at)) for at in endpoints}
+        retry = asyncio.create_task(self._retry_requested.wait())
+        answers: dict[Endpoint, PushPullFinished] = {}
+        interruptions: list[asyncio.Task[Any]] = []
+        try:
+            while len(answers) < len(joins) and not (interruptions and retry.done()):
+                pending = [task for at, task in joins.items() if at not in answers]
+                await asyncio.wait([*pending, *interruptions], return_when=asyncio.FIRST_COMPLETED)
+                answers = {at: task.result() for at, task in joins.items() if task.done()}
+                if _find_contact_fault(answers.values()) is Fault.NOT_ACCEPTED:
+                    self.contact_fault, interruptions = Fault.NOT_ACCEPTED, [retry]
+        finally:
+            for task in (*joins.values(), retry):
+                task.cancel()
+        return answers
 
     async def _resolve_contact(self, contact: Contact) -> list[Endpoint]:
         """Return a contact's endpoints, at its own port and at this node's. Raise as `resolve` does."""
