@@ -8,17 +8,21 @@ import struct
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from ipaddress import ip_address
+from itertools import product
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
 from tests.unit.agent.relay_packets import Fixture, make_data, make_initiation, new_index
+from tests.unit.agent.swim.virtual_network import make_node
 from wesher.agent import transport
+from wesher.agent.relay.batches import send_batch
 from wesher.agent.relay.forwarding import INDEX_LIFETIME_S
 from wesher.agent.relay.queues import BACKLOG_BYTES, MAX_FLOWS
-from wesher.common.host.addresses import IP_PKTINFO
+from wesher.common.host.addresses import IP_PKTINFO, UDP_GRO
 from wesher.common.wire.endpoint import Endpoint
 
 OWN = ip_address("10.0.0.100")
@@ -36,12 +40,17 @@ class Socket(socket.socket):
         self.waiting: deque[Any] = deque()
         self.sent: list[tuple[bytes, str, str]] = []  # with the source and the destination
         self.is_full = False
+        self.largest_batch = 0
         self.on_tick: Callable[[], None] = lambda: None
 
     def deliver(self, data: bytes, source: Endpoint, interface: int = TUNNEL) -> None:
         arrival = socket.IPPROTO_IP, IP_PKTINFO, struct.pack("=i4s4s", interface, OWN.packed, OWN.packed)
         if len(self.waiting) < BUFFERED_PACKETS:
             self.waiting.append((data, [arrival], 0, (str(source.ip), source.port)))
+
+    def deliver_batch(self, packets: list[bytes], source: Endpoint, interface: int = TUNNEL) -> None:
+        self.deliver(b"".join(packets), source, interface)
+        self.waiting[-1][1].insert(0, (socket.SOL_UDP, UDP_GRO, struct.pack("=i", len(packets[0]))))
 
     def recvmsg(self, *_: Any) -> Any:
         self._spend(READ_COST)
@@ -52,8 +61,9 @@ class Socket(socket.socket):
     def sendmsg(self, parts: Any, ancillary: Any, _flags: Any, to: Any) -> None:
         if self.is_full:
             raise BlockingIOError
-        self._spend(SEND_COST)
-        self.sent.append((parts[0], socket.inet_ntoa(ancillary[0][2][4:8]), to[0]))
+        self._spend(SEND_COST * len(parts))
+        self.largest_batch = max(self.largest_batch, len(parts))
+        self.sent += [(part, socket.inet_ntoa(ancillary[0][2][4:8]), to[0]) for part in parts]
 
     def _spend(self, ticks: int) -> None:
         for _ in range(ticks):
@@ -75,6 +85,10 @@ class Relay(Fixture):
 
     async def _make_transport(self) -> transport.GossipTransport:
         return transport.GossipTransport(self.node, self.udp, Mock(), print)
+
+    def start(self) -> None:
+        with patch.object(self.loop, "create_server", AsyncMock()):
+            self.loop.run_until_complete(self.gossip.start())
 
     def turn(self) -> None:
         """Run one round of the event loop, in which the socket is readable."""
@@ -185,6 +199,7 @@ def test_a_packet_that_the_kernel_refuses_does_not_hold_up_the_next(mesh: Relay)
 def flood(mesh: Relay, others: Callable[[int], None]) -> Counter[str]:
     """Have `a` send to `b` two and a half times as fast as the relay can forward, and call `others` with the number of
     each packet. Return how many packets each address was sent."""
+    mesh.start()
     ticks = iter(range(40_000))
 
     def on_tick() -> None:
@@ -222,3 +237,67 @@ def test_a_busy_pair_gets_as_much_as_one_that_sends_five_times_as_fast(mesh: Rel
     to_d = make_data(mesh.initiate(mesh.d, mesh.c)[0], 1392)
     sent = flood(mesh, lambda number: None if number % 5 else mesh.udp.deliver(to_d, mesh.c))
     assert sent[str(mesh.d.ip)] == pytest.approx(sent[str(mesh.b.ip)], rel=0.1)
+
+
+@pytest.mark.parametrize("missing", [None, "getsockopt", "setsockopt"])
+def test_batches_are_sent_only_if_the_kernel_has_both_options(mesh: Relay, missing: str | None) -> None:
+    if missing:
+        setattr(mesh.udp, missing, Mock(side_effect=OSError))
+    mesh.start()
+    mesh.udp.deliver(mesh.to_b, mesh.a)
+    assert len(mesh.forward(mesh.to_b, mesh.a)) == 2
+    assert mesh.udp.largest_batch == (1 if missing else 2)
+
+
+@pytest.mark.parametrize("is_relay", [False, True])
+def test_only_a_relay_asks_for_batches(mesh: Relay, is_relay: bool) -> None:
+    mesh.gossip.relay = mesh.relay if is_relay else None
+    mesh.start()
+    assert mesh.udp.getsockopt(socket.SOL_UDP, UDP_GRO) == is_relay
+
+
+def test_each_packet_of_a_batch_has_to_pass_the_rules(mesh: Relay) -> None:
+    to_c, paused = (make_data(mesh.initiate(one, mesh.a)[0], 148) for one in (mesh.c, mesh.d))
+    mesh.relay.pause(mesh.a.ip, mesh.d.ip, mesh.now, 1)
+    to_b = mesh.to_b[:148]
+    batch = [to_b, make_data(new_index(), 148), paused, bytes(148), to_c, to_b[:31]]
+    mesh.udp.sent.clear()
+    for interface in (TUNNEL, ETHERNET):
+        mesh.udp.deliver_batch(batch, mesh.a, interface)
+    mesh.turn()
+    assert [(data, to) for data, _, to in mesh.udp.sent] == [(to_b, str(mesh.b.ip)), (to_c, str(mesh.c.ip))]
+
+
+def test_gossip_that_the_kernel_has_merged_is_split(mesh: Relay) -> None:
+    mesh.udp.deliver_batch([b"ping", b"ping", b"ack"], mesh.c._replace(port=7946), ETHERNET)
+    mesh.turn()
+    assert [call.args[0] for call in mesh.node.receive_datagram.call_args_list] == [b"ping", b"ping", b"ack"]
+
+
+def test_a_batch_of_tiny_junk_costs_no_more_than_one_datagram(mesh: Relay) -> None:
+    mesh.node.receive_datagram.side_effect = make_node("relay", mesh.d).receive_datagram
+    for interface in (ETHERNET, TUNNEL) * 50:
+        mesh.udp.deliver_batch([b"x"] * 128, mesh.a, interface)
+    mesh.turn()
+    assert (len(mesh.udp.waiting), mesh.node.receive_datagram.call_count) == (0, 50)
+
+
+def test_a_flood_of_batches_yields_to_gossip_after_as_many_packets_as_any_other(mesh: Relay) -> None:
+    for _ in range(100):
+        mesh.udp.deliver_batch([mesh.to_b[:32]] * 128, mesh.a)
+    mesh.turn()
+    assert len(mesh.udp.waiting) == 98
+
+
+@pytest.mark.parametrize("pairs", [3, 30])
+def test_pairs_get_equally_many_packets_whatever_their_sizes(mesh: Relay, pairs: int) -> None:
+    queues, udp = mesh.relay.queues, mesh.udp
+    envelopes = [([(0, 0, bytes(8))], 0, (pair,)) for pair in range(pairs)]
+    udp.sent.clear()
+    for _ in range(6):
+        for number, pair in product(range(40), range(pairs)):
+            size = (1392, 32, 32 + 16 * number)[pair % 3]
+            queues.add(pair, mesh.to_b[:size], mesh.a.ip, OWN + pair, envelopes[pair])
+        queues.send(partial(send_batch, udp), 96 if pairs == 3 else 240, Mock())
+    shares = Counter(to for *_, to in udp.sent)
+    assert len({shares[pair] for pair in range(pairs)}) == 1
