@@ -153,3 +153,25 @@ def test_a_stop_ends_both_units_and_only_uninstalling_releases_addresses_and_nam
     assert RUN.uninstall(machine).status == 0
     assert (is_blocked(machine, address), is_blocked(machine, own), look_up()) == (False, False, [])
     assert machine.run_ok("find", "/var/lib", "-name", "*.blocked", "-o", "-name", "*.names") == ""
+
+
+def test_every_stop_and_a_shutdown_announce_a_leave_but_no_restart_does(machine: Machine) -> None:
+    def count_leaves() -> int:
+        return machine.run_ok("cat", "/var/peer.log").count("' left")
+
+    outlive = "[Unit]\nBefore=wesher.service\n[Service]\nStandardError=append:/var/peer.log\n"
+    machine.run_ok("mkdir", "/etc/systemd/system/peer.service.d")
+    machine.write("/etc/systemd/system/peer.service.d/outlive.conf", outlive)
+    machine.run_ok("systemctl", "daemon-reload")
+    start_peer(machine)
+    for unit in (AGENT, HELPER):
+        machine.run_ok("systemctl", "restart", unit)
+    for before, units in enumerate([(HELPER,), (HELPER, AGENT), ()]):
+        machine.run_ok("systemctl", "start", AGENT)
+        until(lambda: [peer["state"] for peer in status(machine)["peers"]] == ["alive"], 30, "the node is back")
+        assert count_leaves() == before
+        if units:
+            machine.run_ok("systemctl", "stop", *units)
+    with open(f"/proc/{machine.pid}/root/var/peer.log", encoding="utf-8") as log:
+        machine.shut_down()
+        assert log.read().count("' left") == 3
