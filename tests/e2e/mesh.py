@@ -175,9 +175,9 @@ def count_relayed(node: Node) -> int:
     return read_counter(node, "wesher_relayed_packets_total")
 
 
-def count_arrived(node: Node) -> int:
-    """Return the number of packets that have come out of the node's tunnels."""
-    return int(node.read(f"/sys/class/net/{INTERFACE}/statistics/rx_packets"))
+def count_arrived(node: Node, packet_bytes: int) -> int:
+    """Return how many packets of this size have come out of the node's tunnels. `rx_packets` counts a batch once."""
+    return int(node.read(f"/sys/class/net/{INTERFACE}/statistics/rx_bytes")) // packet_bytes
 
 
 def complaints(text: str) -> list[str]:

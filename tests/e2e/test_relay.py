@@ -48,6 +48,8 @@ while True:
 """
 """Sends up to 4,000 packets per second. Many more would overflow the sender's own interface."""
 
+FLOOD_PACKET_BYTES = 1292  # as the relay gets them
+
 SURGE = """
 import socket
 sender = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -117,16 +119,16 @@ def test_a_flood_that_saturates_a_relay_gets_nobody_declared_failed(make_lab: Ca
     running += start_hidden(lab, [sender, receiver, other], relay, "--no-direct")
     agent, pinging = running[0].agent_pid, Pinging(other.start_program, receiver.name, 0.05)
     sender.start_program(sys.executable, "-c", FLOOD, managed_names(sender)[receiver.name])
-    until(lambda: count_arrived(relay) > 1000, 10, "the flood has begun")
+    until(lambda: count_arrived(relay, FLOOD_PACKET_BYTES) > 1000, 10, "the flood has begun")
     used_s = read_cpu_seconds(agent)
     time.sleep(2)
     needed_share = (read_cpu_seconds(agent) - used_s) / 2
 
     for divisor in (2, 3, 5, 8, 12):  # how little is too little depends on how well the agent has batched so far
-        relayed, arrived = count_relayed(relay), count_arrived(relay)
+        relayed, arrived = count_relayed(relay), count_arrived(relay, FLOOD_PACKET_BYTES)
         with limit_cpu(agent, needed_share / divisor):
             time.sleep(3)
-        relayed, arrived = count_relayed(relay) - relayed, count_arrived(relay) - arrived
+        relayed, arrived = count_relayed(relay) - relayed, count_arrived(relay, FLOOD_PACKET_BYTES) - arrived
         if relayed < arrived * 0.75:
             break
     else:
