@@ -177,14 +177,14 @@ def expected_ioctl(profile: str, arguments: tuple[int, ...]) -> str:
 FCNTLS = {"AGENT": (1, 2, 3, 4), "HELPER": (1, 2, 3, 4, 37), "LOG": (1, 2, 3, 4), "WIREGUARD_GO": (1, 2, 3, 4, 1030)}
 LEVELS = (0, 1, 6, 17, 41, 255, HIGH + 6)
 OPTIONS = (1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 17, 23, 25, 26, 30, 32, 33, 36, 49, 50, 83, 103, 104, HIGH + 1)
-GETSOCKOPTS = {  # SO_ERROR; SO_PEERCRED; any of SOL_SOCKET
-    "AGENT": ((1, 4),),
+GETSOCKOPTS = {  # SO_ERROR and UDP_SEGMENT; SO_PEERCRED; any of SOL_SOCKET
+    "AGENT": ((1, 4), (17, 103)),
     "HELPER": ((1, 17),),
     "LOG": (),
     "WIREGUARD_GO": tuple(product((1,), OPTIONS)),
 }
 SETSOCKOPTS = {
-    "AGENT": ((6, 1), (6, 12), (6, 25), (1, 13), (0, 11), (41, 25)),
+    "AGENT": ((6, 1), (6, 12), (6, 25), (1, 13), (0, 11), (41, 25), (17, 104)),
     "HELPER": ((1, 83),),
     "LOG": (),
     "WIREGUARD_GO": ((1, 6), (1, 7), (1, 8), (0, 8), (41, 26), (41, 49)),
