@@ -26,6 +26,7 @@ packages=(
   iproute2 iputils-ping procps wireguard-tools     # used by tests
   sudo                                             # without it, wesher words its fixes differently
   openssh-client iptables strace                   # used by the live tests of dist/test.sh
+  iperf3                                           # used by the benchmark
   nftables                                         # makes routers
   wireguard-go python3 python3-prctl               # needed by wesher
   libseccomp2                                      # loaded by pyseccomp
