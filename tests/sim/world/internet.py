@@ -249,7 +249,7 @@ class Site:
             return to if to.ip.version == 6 else Endpoint(self.nets[4][int(to.ip) & 255], to.port)
         inner = self._flows.receive(packet)
         if inner is None and self.server and to.ip == self._public_net[1] and to.port in FORWARDED_PORTS:
-            inner = Endpoint(self.server.addresses[4], to.port)
+            inner = Endpoint(self.nets[4][self.server.number], to.port)
             self._flows.add(packet.protocol, inner, to, packet.source)
         return inner
 
