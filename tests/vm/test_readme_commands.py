@@ -33,12 +33,13 @@ def test_the_demo_passes_on_the_kernels_wireguard() -> None:
 
 def test_the_benchmark_chooses_the_kernels_wireguard_and_knows_an_emulator() -> None:
     script = f"""
-        python3 -B -m tests.tools.bench --wesher {WESHER} --quick --only throughput,relay,no-udp,events --output /tmp ||
-            {{ cat /tmp/log.txt; exit 1; }}
+        mkfifo /tmp/log.txt; cat /tmp/log.txt &  # a silent guest counts as stuck
+        python3 -B -m tests.tools.bench --wesher {WESHER} --quick --only throughput,relay,no-udp,events --output /tmp
+        wait
         echo ===; cat /tmp/results.json
         echo ===; cat /sys/devices/system/clocksource/*/available_clocksource
     """
-    _, results, clocks = run_in_guest(f"env -u {CHOSEN} sh -c {shlex.quote(script)}").split("===")
+    _, results, clocks = run_in_guest(f"env -u {CHOSEN} sh -ec {shlex.quote(script)}").split("===")
     run = json.loads(results)
     assert run["machine"]["wireguard"] == KERNEL
     assert ("emulator" in run["caveat"]) == ("kvm-clock" not in clocks)
