@@ -104,7 +104,7 @@ BACK_WITHIN_S: dict[Event, float] = {
     plug_the_cable_back_in: 2.5,  # the laptop has given up on the others too, and they must refute that
     switch_networks: 1.0,
     move_to_a_hotel: 3.0,
-    reboot: 2.5,
+    reboot: 1.0,  # without Python's startup
 }
 
 
@@ -117,6 +117,17 @@ def test_a_laptop_is_back_as_soon_as_its_network_is(cluster: Cluster, event: Eve
     pings = [Traffic(laptop, other, PING_INTERVAL_S) for other in world.computers[:-1]]
     cluster.run(12)
     assert [one.list_pauses(BACK_WITHIN_S[event]) for one in pings] == [[], []]
+
+
+def test_either_end_is_back_soon_after_a_reboot_although_joining_takes_a_while(cluster: Cluster) -> None:
+    """The end with the lower key sets up the saved tunnel before it knows of a relay."""
+    world, _ = start_mesh(cluster, round_trip_s=0.15)
+    for one, other in [*permutations(world.computers[1:])] * 2:
+        reboot(world, one)
+        pings = Traffic(one, other, PING_INTERVAL_S)
+        cluster.run(12)
+        pings.stop()
+        assert pings.list_pauses(2.5) == []
 
 
 def flap_the_route(world: World, laptop: Computer) -> None:

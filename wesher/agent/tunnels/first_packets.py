@@ -28,6 +28,9 @@ LOWER_KEY_PACKET_DELAY_S: Final = 0.3
 HIGHER_KEY_PACKET_DELAY_S: Final = 0.9
 """The pause at the end with the lower public key, and at the end with the higher one."""
 
+URGENT_PACKET_DELAY_S: Final = 0.05
+"""The pause for a tunnel in a hurry (paths/tunnel_rules.py), in which a contact's helper can add this node."""
+
 MAX_JITTER_PER_MOVED_PEER_S: Final = 0.04
 """What each peer adds to the longest random delay for peers that have moved to a relay, because when a relay fails, the
 next one gets the handshakes of every pair. Only idle tunnels wait; busy ones start their handshake at once."""

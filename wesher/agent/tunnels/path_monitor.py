@@ -33,7 +33,7 @@ from wesher.agent.relay.carriers import Carriers
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.first_packets import send_into_tunnel
+from wesher.agent.tunnels.first_packets import URGENT_PACKET_DELAY_S, send_into_tunnel
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.usage import TunnelUsage
 from wesher.agent.waiting import wait_for_event
@@ -189,7 +189,8 @@ class PathMonitor:
         self._names.update((peer.overlay_addr, peer.name) for peer in peers)
         for peer in peers:
             self._log_path(before.get(peer.name), peer)
-        self._send_into_tunnels(self._paths.on_applied(monotonic()))
+        if urgent := self._paths.on_applied(monotonic()):
+            asyncio.get_running_loop().call_later(URGENT_PACKET_DELAY_S, self._send_into_tunnels, urgent)
         self._gossip.set_tunnels(self._names.keys(), self._local_node.session.address)
         # The transport leaves out the peers that are set to use a relay. This also drops those that WireGuard still
         # reaches through one.

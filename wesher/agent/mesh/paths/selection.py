@@ -278,6 +278,8 @@ class Paths:
         tunnels, self._unapplied = {key: self._tunnels[key] for key in self._unapplied}, set()
         urgent = {key for key, tunnel in tunnels.items() if tunnel.is_urgent}
         for key, tunnel in tunnels.items():
+            if tunnel.is_urgent:
+                tunnel.silence.on_handshake_started(now)
             tunnel.is_reset = tunnel.is_urgent = False
             tunnel.idle_status = None
             tunnel.silence.start(now)

@@ -223,10 +223,8 @@ def create_tunnel(reach: Reach, around: Surroundings, silence: Silence, *, is_op
     path = choose_first_path(reach, around.relays, is_hidden=around.is_hidden, is_opener=is_opener)
     tunnel = Tunnel(path, silence, reach, path.endpoint)
     tunnel.silence.restart(PATIENCE_S + floor(FIRST_PACKET_SPREAD_PER_PEER_S * len(around.overlay)))
-    # A public peer has nowhere to send a handshake of its own, and a hidden one leaves the relay to this end.
-    is_sole_opener = around.is_hidden and (path.relay_port or reach.advertised) and not reach.is_go_node
-    if is_sole_opener and len(around.overlay) <= MAX_HURRIED_TUNNELS:
-        tunnel.hurry()
+    if reach.is_live:
+        _hurry_if_sole_opener(tunnel, around)
     return tunnel
 
 
@@ -279,6 +277,10 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
         _reset_after_failed_test(tunnel)
     elif tunnel.needs_another_handshake:
         tunnel.repeat_handshake()
+    if is_back and tunnel.silence.verdict is Verdict.UNKNOWN and (reach.advertised or not delay_s):
+        if around.is_hidden and around.relays and not tunnel.path.relay_port:
+            reopen_if_waiting(tunnel, around)
+        _hurry_if_sole_opener(tunnel, around)
 
 
 def leave_narrow_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: bool) -> None:
@@ -299,12 +301,20 @@ def leave_narrow_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: 
 
 
 def reopen_if_waiting(tunnel: Tunnel, around: Surroundings) -> bool:
-    """Call this when a carrier has come up. The handshake with a hidden peer may have been lost for want of one, and
+    """Call this once a carrier or a relay is up. A handshake with a hidden peer may have been lost without it, and
     WireGuard would take 5 s to repeat it, so start another. Return whether this was such a tunnel."""
     if not (tunnel.silence.is_awaiting_handshake and tunnel.reach.needs_traversal) or tunnel.path.nat_port:
         return False
     tunnel.move(choose_first_path(tunnel.reach, around.relays, is_hidden=True, is_opener=True), is_reset=True)
     return True
+
+
+def _hurry_if_sole_opener(tunnel: Tunnel, around: Surroundings) -> None:
+    """If this node is hidden, a public peer has nowhere to send a handshake of its own, and a hidden one leaves
+    the relay to this end. Call this once the peer is live, since it may not know this node before that."""
+    is_sole_opener = around.is_hidden and (tunnel.path.relay_port or tunnel.reach.advertised)
+    if is_sole_opener and not tunnel.reach.is_go_node and len(around.overlay) <= MAX_HURRIED_TUNNELS:
+        tunnel.hurry()
 
 
 def _adopt_foreign_path(tunnel: Tunnel, around: Surroundings) -> None:

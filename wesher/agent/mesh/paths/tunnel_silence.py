@@ -39,7 +39,7 @@ CONFIRMATION_S: Final = 0.5
 SECOND_CONFIRMATION_S: Final = 1.2
 """The same at the end that acts second. By then it has received the new initiation, unless the peer can't send one."""
 
-REPEAT_DELAYS_S: Final = (0.15, 0.7, 1.4)
+REPEAT_DELAYS_S: Final = (0.2, 0.2, 0.7, 1.4)
 """The waits before an unanswered first handshake is repeated, on top of a round trip. It may have overtaken the
 gossip that tells the peer about this node."""
 
@@ -82,6 +82,7 @@ class Silence:
         self._observed_at = -inf
         self._confirmation_due_at = inf
         self._repeat_delays_s: tuple[float, ...] = ()
+        self._repeat_at = inf
 
     @property
     def check_at(self) -> float:
@@ -93,7 +94,11 @@ class Silence:
     @property
     def is_handshake_stuck(self) -> bool:
         """Whether the last reading showed that the first handshake is stuck, and only a reset will start another."""
-        return self.is_awaiting_handshake and self._observed_at >= self._confirmation_due_at
+        if not self.is_awaiting_handshake:
+            return False
+        if self._confirmation_due_at < inf:
+            return self._observed_at >= self._confirmation_due_at
+        return self._repeat_at < inf and self._observed_at >= self._repeat_at + self._get_round_trip()
 
     @property
     def is_awaiting_handshake(self) -> bool:
@@ -119,10 +124,15 @@ class Silence:
         """Until the next `restart`, count a handshake that gets no answer at all as stuck too."""
         self._repeat_delays_s = REPEAT_DELAYS_S
 
+    def on_handshake_started(self, now: float) -> None:
+        if self._repeat_delays_s:
+            self._repeat_at, self._repeat_delays_s = now + self._repeat_delays_s[0], self._repeat_delays_s[1:]
+
     def on_reset(self) -> None:
         """Note that WireGuard's counters begin at zero again. The deadline stays, so a path that only lets the peer's
         initiations through is still given up in time."""
         self._counters, self._last_handshake, self._confirmation_due_at = (0, 0), 0, inf
+        self._repeat_at = inf
 
     def start(self, now: float) -> None:
         """Start the countdown that `restart` has prepared, if there is one."""
@@ -165,9 +175,6 @@ class Silence:
             lag = self._get_lag()
             wait_s = SECOND_CONFIRMATION_S + 2 * lag if self._delay_s else CONFIRMATION_S + lag
             self._confirmation_due_at = now + wait_s
-        elif sent_bytes and not rx_bytes and self._repeat_delays_s:
-            self._confirmation_due_at = now + self._repeat_delays_s[0] + self._get_round_trip()
-            self._repeat_delays_s = self._repeat_delays_s[1:]
         if rx_bytes and received_bytes and (has_shaken_hands or received_bytes not in _INITIATIONS_BYTES):
             self.verdict, self._deadline, self.quiet_since = Verdict.WORKS, inf, now
         elif now >= self._deadline:

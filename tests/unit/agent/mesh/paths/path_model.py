@@ -109,10 +109,10 @@ class Node:
     def path(self) -> Path | None:
         return self.chosen.get("peer")
 
-    def choose(self) -> None:
+    def choose(self, *, is_timer: bool = False) -> None:
         chosen = self.paths.choose(self.peers, self.reach, self.relays, self.now, is_hidden=self.is_hidden)
         is_hurried = PEER.public_key in self.paths.on_applied(self.now) and not self.device.get("peer", UNUSED).rx_bytes
-        resets = self.repeats if is_hurried else self.resets
+        resets = self.repeats if is_hurried and is_timer else self.resets
         for peer in chosen:
             path = Path.of(peer)
             if peer.is_reset or peer.name not in self.device:
@@ -162,7 +162,7 @@ class Node:
                 if sent or received:
                     self.device[name] = replace(old, rx_bytes=old.rx_bytes + received, tx_bytes=old.tx_bytes + sent)
             if self.paths.observe(self.device.values(), self.now)[0]:
-                self.choose()
+                self.choose(is_timer=True)
 
 
 def make_relayed_node(reach: Reach = HIDDEN, *, key: bytes = LOWER, is_hidden: bool = True) -> Node:
