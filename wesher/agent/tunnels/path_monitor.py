@@ -225,8 +225,8 @@ class PathMonitor:
             self._orders.append(partial(self._paths.start_over, peer.public_key))
             self._request_sync()
 
-    def list_urgent_peers(self) -> list[Peer]:
-        return self._paths.list_urgent(self._peers.values(), is_hidden=self._node.identity.is_hidden)
+    def list_reopenable_peers(self) -> list[Peer]:
+        return self._paths.list_reopenable(self._peers.values(), is_hidden=self._node.identity.is_hidden)
 
     def forget_timestamp(self, public_key: bytes) -> None:
         self._orders.append(partial(self._paths.forget_timestamp, public_key))
@@ -253,6 +253,9 @@ class PathMonitor:
 
     def list_names_avoiding_narrow_paths(self) -> set[str]:
         return {peer.name for peer in self._peers.values() if self.list_too_narrow(peer.public_key)}
+
+    def is_urgent(self, public_key: bytes) -> bool:
+        return self._paths.is_urgent(public_key)
 
     def is_working(self, public_key: bytes) -> bool:
         return self._paths.is_working(public_key)

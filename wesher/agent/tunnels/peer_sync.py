@@ -417,9 +417,10 @@ class PeerSync:
         return bool(keys)
 
     def _schedule_first_packets(self, changes: Collection[tuple[Peer | None, Peer | None]]) -> None:
-        """`changes` has each active peer as it was, and as it is."""
+        """`changes` has each active peer as it was, and as it is. Urgent tunnels get theirs from the path monitor, and
+        more would make them look busy (mesh/traversal/demand.py)."""
         before = {(old.public_key, old.overlay_addr) for old, _ in changes if old is not None}
-        peers = [peer for _, peer in changes if peer is not None]
+        peers = [peer for _, peer in changes if peer is not None and not self.path_monitor.is_urgent(peer.public_key)]
         new = [peer for peer in peers if (peer.public_key, peer.overlay_addr) not in before]
         schedule_first_packets(self._local_node, new, len(self.active_peers), [peer for peer in peers if peer.is_reset])
 

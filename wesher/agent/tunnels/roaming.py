@@ -57,7 +57,7 @@ class Roaming:
 
     async def _test_tunnels(self) -> None:
         await self._monitor.read_counters_now()  # what has arrived so far may have come over the last network
-        began_at, waiting = monotonic(), self._monitor.list_urgent_peers()
+        began_at, waiting = monotonic(), self._monitor.list_reopenable_peers()
         deadlines = {peer.name: began_at + self._choose_patience(peer) for peer in waiting}
         while waiting:
             for peer in waiting:

@@ -120,7 +120,7 @@ class Paths:
             tunnel.forget_network()
             self._unsettled.add(public_key)
 
-    def list_urgent(self, peers: Collection[Peer], *, is_hidden: bool) -> list[Peer]:
+    def list_reopenable(self, peers: Collection[Peer], *, is_hidden: bool) -> list[Peer]:
         """Return the peers for which `start_over` is worth considering: first the relays in use, and then those heard
         from most recently. Go nodes are left out, and so are the tunnels that only the peer can open."""
         reaches = ((peer, self.get_reach(peer.public_key)) for peer in peers)
@@ -167,6 +167,10 @@ class Paths:
         tunnel = self._tunnels.get(public_key)
         avoided = [] if tunnel is None else tunnel.narrow.list_avoided(tunnel.endpoint)
         return [endpoint for endpoint in avoided if endpoint not in self._overlay]
+
+    def is_urgent(self, public_key: bytes) -> bool:
+        """Return whether `on_applied` is about to ask for a packet to this peer."""
+        return public_key in self._tunnels and self._tunnels[public_key].is_urgent
 
     def is_working(self, public_key: bytes) -> bool:
         return public_key in self._tunnels and self._tunnels[public_key].silence.verdict is Verdict.WORKS

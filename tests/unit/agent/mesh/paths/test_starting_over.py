@@ -38,4 +38,4 @@ def test_the_relay_in_use_is_tested_however_many_peers_there_are(monkeypatch: py
     monkeypatch.setattr(selection, "MAX_HURRIED_TUNNELS", 1)
     node = make_relayed_node()
     peers = node.paths.choose(node.peers, node.reach, node.relays, node.now, is_hidden=True)
-    assert node.paths.list_urgent(peers, is_hidden=True) == [R2]
+    assert node.paths.list_reopenable(peers, is_hidden=True) == [R2]
