@@ -2,7 +2,7 @@
 
 WireGuard starts a handshake when it has a packet to send, and retries only after 5 s. A peer that doesn't have this
 node's key yet won't respond, and neither end knows when the other is ready. Each end therefore sends an empty datagram
-as soon as it is ready itself, and the later one gets a response. If the tunnel is already up, the datagram is harmless.
+as soon as it is ready itself, and the later one gets a response. A tunnel that is known to work by then gets none.
 
 The two handshakes must not cross, or each end would answer the other's and abandon its own. So both ends pause to let
 the other's handshake arrive, and the one with the higher public key pauses longer. A program can still start a
@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
@@ -39,27 +39,29 @@ MAX_MOVED_JITTER_S: Final = 4.0  # the handshake must come before the path count
 
 
 def schedule_first_packets(
-    local_node: LocalNode, new_peers: Collection[Peer], peer_count: int, reset_peers: Collection[Peer] = ()
+    local_node: LocalNode,
+    new_peers: Collection[Peer],
+    peer_count: int,
+    reset_peers: Collection[Peer] = (),
+    is_working: Callable[[bytes], bool] = lambda _: False,
 ) -> None:
     """Schedule a packet to each of `new_peers`, and to each of `reset_peers`, which have lost their sessions. The
-    delays grow with `peer_count`, the total number of peers."""
+    delays grow with `peer_count`, the total number of peers. `is_working` takes a public key."""
+
+    def schedule(peer: Peer, max_jitter_s: float) -> None:
+        is_lower = local_node.session.pinned.public_key < peer.public_key
+        delay = LOWER_KEY_PACKET_DELAY_S if is_lower else HIGHER_KEY_PACKET_DELAY_S
+        delay += random.uniform(0, max_jitter_s)  # noqa: S311 - the delay is not a secret
+        asyncio.get_running_loop().call_later(delay, send, peer)
+
+    def send(peer: Peer) -> None:
+        if not is_working(peer.public_key):  # a needless packet and its answer would count as demand for a direct path
+            send_into_tunnel(peer.overlay_addr, local_node.session.address)  # which may have changed meanwhile
+
     for peer in new_peers:
-        _schedule_packet(local_node, peer, FIRST_PACKET_SPREAD_PER_PEER_S * peer_count)
+        schedule(peer, FIRST_PACKET_SPREAD_PER_PEER_S * peer_count)
     for peer in reset_peers:
-        jitter_s = min(MAX_JITTER_PER_MOVED_PEER_S * peer_count, MAX_MOVED_JITTER_S) if peer.relay_port else 0.0
-        _schedule_packet(local_node, peer, jitter_s)
-
-
-def _schedule_packet(local_node: LocalNode, peer: Peer, max_jitter_s: float) -> None:
-    is_lower = local_node.session.pinned.public_key < peer.public_key
-    delay = LOWER_KEY_PACKET_DELAY_S if is_lower else HIGHER_KEY_PACKET_DELAY_S
-    delay += random.uniform(0, max_jitter_s)  # noqa: S311 - the delay is not a secret
-    asyncio.get_running_loop().call_later(delay, _send, local_node, peer.overlay_addr)
-
-
-def _send(local_node: LocalNode, to: Address) -> None:
-    """Send the packet from this node's current overlay address, which may have changed during the delay."""
-    send_into_tunnel(to, local_node.session.address)
+        schedule(peer, min(MAX_JITTER_PER_MOVED_PEER_S * peer_count, MAX_MOVED_JITTER_S) if peer.relay_port else 0.0)
 
 
 def send_into_tunnel(to: Address, own_addr: Address) -> bool:

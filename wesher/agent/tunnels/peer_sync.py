@@ -422,7 +422,8 @@ class PeerSync:
         before = {(old.public_key, old.overlay_addr) for old, _ in changes if old is not None}
         peers = [peer for _, peer in changes if peer is not None and not self.path_monitor.is_urgent(peer.public_key)]
         new = [peer for peer in peers if (peer.public_key, peer.overlay_addr) not in before]
-        schedule_first_packets(self._local_node, new, len(self.active_peers), [peer for peer in peers if peer.is_reset])
+        reset = [peer for peer in peers if peer.is_reset]
+        schedule_first_packets(self._local_node, new, len(self.active_peers), reset, self.path_monitor.is_working)
 
     def _process_verdicts(self, refused: Mapping[str, PeerVerdict]) -> None:
         """Record the helper's refusals of peers and names, and resync if those of peers have changed."""

@@ -65,6 +65,18 @@ def test_the_packet_leaves_from_the_address_that_the_node_has_by_then(monkeypatc
     assert sent == [(THERE, IPv4Address("10.9.9.9"))]
 
 
+def test_a_tunnel_that_already_works_gets_no_packet(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With it, two pings were enough to start NAT traversal, and the idle direct path then needed keepalives."""
+    sent: list[IPv4Address] = []
+    monkeypatch.setattr(first_packets, "send_into_tunnel", lambda to, _: sent.append(to))
+    loop = SimpleNamespace(call_later=lambda _, send, *arguments: send(*arguments))
+    monkeypatch.setattr(asyncio, "get_running_loop", lambda: loop)
+    local_node = SimpleNamespace(session=SimpleNamespace(pinned=SimpleNamespace(public_key=LOW), address=HERE))
+    peers = [Peer(HIGH, THERE, THERE, "working"), Peer(bytes(32), THERE, THERE + 1, "silent")]
+    schedule_first_packets(local_node, peers, 2, is_working=lambda key: key == HIGH)
+    assert sent == [THERE + 1]
+
+
 def test_a_packet_that_would_not_enter_the_tunnel_is_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the route of the overlay is missing, the default route leads to the LAN. The packet's source is then not the
     overlay address."""

@@ -157,7 +157,7 @@ async def test_the_relay_serves_public_and_hidden_peers_but_no_address_without_a
 async def test_a_peer_that_was_reset_gets_a_first_packet(monkeypatch: pytest.MonkeyPatch) -> None:
     """The helper has ended its session. Until there is a new one, this node drops whatever the peer sends."""
     reset: list[Peer] = []
-    monkeypatch.setattr(peer_sync, "schedule_first_packets", lambda _node, _new, _count, peers: reset.extend(peers))
+    monkeypatch.setattr(peer_sync, "schedule_first_packets", lambda _node, _new, _count, peers, _: reset.extend(peers))
     async with syncing(make_helper(), [member("a"), member("b")]) as peers:
         await peers.path_monitor.reset_now(key("a"))
         await asyncio.sleep(NAMES_WRITTEN_S)
