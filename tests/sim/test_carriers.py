@@ -211,6 +211,8 @@ def test_a_relay_that_was_reached_through_another_gets_its_own_carrier_so_that_i
     world.block(trip.laptop, first, is_total=True)
     trip.hotel.blocks_udp = True
     cluster.run(40)
+    # It retries the carrier now and then, for two seconds each time.
+    cluster.until(lambda: trip.laptop.describe_path(first).startswith("relayed"), within=5, what="a relay")
     assert trip.laptop.read_peer(first)["relay"] == second.name
     world.mend()
     cluster.until(lambda: trip.laptop.describe_path(first) == "over TCP", within=60, what="a carrier")
