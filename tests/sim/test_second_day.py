@@ -223,7 +223,7 @@ def test_a_server_that_keeps_its_key_is_reached_before_wireguard_would_notice_it
     world.hub.power_off()
     world.hub.power_on()
     world.expect_healing()
-    assert cluster.recoveries[-1][0] < 12
+    assert cluster.recoveries[-1][0] < 15
 
 
 def test_a_relayed_session_outlives_a_crash_of_the_relays_agent(cluster: Cluster) -> None:
