@@ -185,7 +185,8 @@ def _qemu(image: Path, variant: Variant, work: Path) -> list[str]:
         *("qemu-system-x86_64", "-nodefaults", "-no-user-config", "-display", "none", "-nic", "none"),
         *variant.qemu_options,
         *("-M", "q35,usb=off,vmport=off,hpet=off,sata=off,smbus=off"),
-        *("-accel", "kvm", "-accel", "tcg,thread=multi,tb-size=512"),  # QEMU takes the first that works
+        *(("-accel", "kvm") if _has_hardware_virtualization() else ()),
+        *("-accel", "tcg,thread=multi,tb-size=512"),  # QEMU takes the first that works
         *("-cpu", "Nehalem", "-smp", "2", "-m", "2048"),  # with later CPU models, programs in the guest failed
         *("-kernel", str(image / "vmlinuz"), "-initrd", str(image / "initrd.img")),
         *("-append", f"{KERNEL_ARGUMENTS} tsc_early_khz={_read_tsc_khz()} {variant.kernel_arguments}"),
@@ -195,6 +196,12 @@ def _qemu(image: Path, variant: Variant, work: Path) -> list[str]:
         *port(1, work / "output"),
         *port(2, work / "status"),
     ]
+
+
+def _has_hardware_virtualization() -> bool:
+    """Without it, a cloud machine may still have a /dev/kvm, from PVM. QEMU accepts that, but only a kernel that was
+    built for PVM ever boots there."""
+    return not {"vmx", "svm"}.isdisjoint(Path("/proc/cpuinfo").read_text().split())
 
 
 def _read_tsc_khz() -> int:
