@@ -1,5 +1,5 @@
-# Makes the host itself a node: the containers share its network and its /etc/hosts, so there is no name or address to
-# set. Prepare the cluster key and dist/container/.env as described in compose.yaml, then run:
+# Makes the host itself a node: the containers share its network and its /etc/hosts, so you needn't set a name or an
+# address. Prepare the cluster key and dist/container/.env as described in compose.yaml, then run:
 #
 #   docker compose -f dist/container/compose.host.yaml up -d --build
 name: wesher-host
