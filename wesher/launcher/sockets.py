@@ -17,6 +17,7 @@ import fcntl
 import os
 import socket
 import stat
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from ipaddress import IPv4Address, IPv6Address
@@ -35,6 +36,8 @@ _FIRST_LISTEN_FD: Final = 3
 
 _FD_NAME: Final = "gossip"
 _BARRIER_TIMEOUT_S: Final = 5.0
+_RELEASE_TIMEOUT_S: Final = 2.0
+_POLL_INTERVAL_S: Final = 0.01
 
 _RECEIVE_BUFFER_BYTES: Final = 2 * 1024 * 1024  # as in memberlist; the kernel may grant less
 
@@ -89,8 +92,7 @@ def take_hosts_file_from_stdin(path: str) -> int | None:
 
 
 def restore_sockets(environment: Mapping[str, str], manager: ServiceManager) -> list[socket.socket]:
-    """Return the sockets of the last run, if any, UDP first. Wait until the service manager has dropped its duplicates,
-    so that closing one frees its port."""
+    """Return the sockets of the last run, if any, UDP first, and have the service manager drop its duplicates."""
     passed = take_listen_fds(environment, os.getpid())
     if not passed:
         return []
@@ -168,7 +170,7 @@ def bind(
             udp.setsockopt(socket.SOL_UDP, UDP_GRO, 0)
     else:
         for opened in restored_sockets:
-            opened.close()
+            _release_port(opened)
         udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         tcp = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
     try:
@@ -203,6 +205,28 @@ def _is_bound_as_wanted(opened: socket.socket, family: int, address: IPv4Address
         return False
     only_ipv6 = family == socket.AF_INET6 and opened.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
     return bool(only_ipv6) == (family == socket.AF_INET6 and not address.is_unspecified)
+
+
+def _release_port(restored: socket.socket) -> None:
+    """Close the socket, and wait briefly until its port is free. systemd closes its duplicate in the background, so on
+    a busy host that may still be open after the barrier."""
+    with restored:
+        if restored.family not in (socket.AF_INET, socket.AF_INET6):  # a hostile agent can store anything
+            return
+        port = restored.getsockname()[1]
+    deadline = time.monotonic() + _RELEASE_TIMEOUT_S
+    while _is_port_taken(restored.family, restored.type, port) and time.monotonic() < deadline:
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def _is_port_taken(family: int, kind: int, port: int) -> bool:
+    try:
+        with socket.socket(family, kind) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == socket.SOCK_STREAM)  # ignore TIME_WAIT
+            probe.bind(("", port))
+    except OSError as error:
+        return error.errno == errno.EADDRINUSE
+    return False
 
 
 def open_relay_socket(gossip: socket.socket) -> socket.socket:

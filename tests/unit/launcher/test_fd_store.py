@@ -36,11 +36,13 @@ print(len(left), [os.fstat(opened.fileno()).st_ino for opened in sockets] == ino
 
 
 class FakeServiceManager:
-    """Keeps the descriptors that it gets, until a message says to remove them."""
+    """Keeps the descriptors that it gets, until a message says to remove them. Like systemd, it then closes them in
+    the background."""
 
     def __init__(self, path: Path) -> None:
         self.path = str(path)
         self.store: list[int] = []
+        self._closing: list[threading.Timer] = []
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.bind(self.path)
         self._thread = threading.Thread(target=self._listen)
@@ -58,7 +60,8 @@ class FakeServiceManager:
             else:
                 self._close(descriptors)
             if data.startswith(b"FDSTOREREMOVE=1\n"):
-                self._close(self.store)
+                self._closing.append(threading.Timer(0.2, self._close, [self.store]))
+                self._closing[-1].start()
                 self.store = []
 
     def _close(self, descriptors: list[int]) -> None:
@@ -87,6 +90,8 @@ class FakeServiceManager:
             timeout=30,
             check=True,
         )
+        for timer in self._closing:
+            timer.join()
         return done.stdout.strip()
 
     def close(self) -> None:
