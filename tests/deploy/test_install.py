@@ -70,7 +70,8 @@ def test_the_services_load_no_library_of_the_host(machine: Machine) -> None:
     for unit in (*PAIR, "wesher-wireguard-go"):
         maps = machine.run_ok("cat", f"/proc/{main_pid(machine, unit)}/maps")
         code = set(re.findall(r"(?m)^\S+ r-xp .* (/\S+)$", maps))
-        assert any("libc.so" in path for path in code)
+        expected = "libc.so" if unit in PAIR else "wireguard-go"  # which is linked statically
+        assert any(expected in path for path in code), unit
         assert {path for path in code if not path.startswith(f"{ROOT}/{NOW}-1/")} == set(), unit
 
 
