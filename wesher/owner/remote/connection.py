@@ -172,7 +172,7 @@ class Connection:
 
     def borrow(self) -> bool:
         """Switch to the user's own ControlMaster, if one is running."""
-        if self._users_socket and not exchange(self._make_command("-Ocheck")).status:
+        if self._users_socket and not exchange(self._make_control_command(self._users_socket, "check")).status:
             self.is_borrowed = True
             return True
         return False
@@ -182,7 +182,7 @@ class Connection:
         self.is_borrowed = False
         if self.is_open:
             with suppress(Unresponsive):
-                exchange(self._make_command(f"-oControlPath={self._socket}", "-Oexit"), b"", 10)
+                exchange(self._make_control_command(self._socket, "exit"), b"", 10)
 
     def _prepare(self, *, may_ask: bool) -> Outcome | None:
         """Return the outcome if there is no point in trying to log in."""
@@ -212,6 +212,12 @@ class Connection:
     def _make_command(self, *options: str) -> list[str]:
         """The first value of an option counts."""
         return ["ssh", *options, *self.target.options, "--", self.target.destination]
+
+    def _make_control_command(self, socket: str, request: str) -> list[str]:
+        """If the master exits before it answers, as it does when its jump host is closed, ssh logs in afresh instead.
+        That could prompt the user or trip a rate limit, so `false` prevents it."""
+        options = f"-oControlPath={socket}", "-F/dev/null", "-oProxyCommand=false", f"-O{request}"
+        return ["ssh", *options, "--", self.target.destination]
 
     def _list_options(self, *, may_ask: bool) -> list[str]:
         """Before OpenSSH 8.7, either option enables keyboard-interactive logins."""
