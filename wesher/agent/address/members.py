@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from privhelper.addressing import Address, Network
 from privhelper.rules import covers
 from wesher.agent.swim.member import Identity
-from wesher.common.host.addresses import find_source_address
+from wesher.common.host.addresses import find_source_address, is_of_this_host
 from wesher.common.metadata.node import decode_or_none
 from wesher.common.wire.endpoint import is_private, is_same_link
 
@@ -53,7 +53,8 @@ class MemberAddresses:
         """Return whether `ip` can be a tunnel's endpoint: it isn't this host's own, or in a remote accepted subnet. A
         member does answer there, but only through the tunnel to a gateway, and the helper refuses such an endpoint."""
         own = self._identity.own_ip
-        return ip != own and not covers((subnet for subnet in self._accepted if own not in subnet), ip)
+        is_remote = covers((subnet for subnet in self._accepted if own not in subnet), ip)
+        return not (ip == own or is_remote or is_of_this_host(ip))
 
     def _has_route(self, ip: Address) -> bool:
         """Return whether this host can send to `ip`. That is taken for granted in its own IP version."""

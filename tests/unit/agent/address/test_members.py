@@ -17,6 +17,13 @@ META = decode(members.metadata("b", claim=AddressClaim(0, 1)))
 PUBLIC, FORMER, IPV6 = map(ip_address, ("44.0.0.2", "44.0.0.3", "2a01:4f8::2"))
 
 
+@pytest.fixture(autouse=True)
+def host_addresses(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    addresses: list[object] = []
+    monkeypatch.setattr(member_addresses, "is_of_this_host", addresses.__contains__)
+    return addresses
+
+
 def is_tried(local: str, own: str, *accepted: str) -> bool:
     """Return whether a hidden node with the address `own` looks for a hidden member at its `local` address."""
     identity = Identity("me", bytes(4), 7946, local_ip=ip_address(own), is_hidden=True)
@@ -40,6 +47,16 @@ def test_a_neighbour_has_a_private_address_or_is_on_this_link(
 ) -> None:
     monkeypatch.setattr("wesher.agent.address.members.find_source_address", lambda _: None)  # no IPv6 route
     assert is_tried(local, own) is expected
+
+
+@pytest.mark.parametrize("own", ["10.0.0.5", "2a01:4f8:3::b"])
+def test_a_member_is_not_looked_for_at_this_hosts_other_address(
+    own: str, host_addresses: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two homes often have the same numbers. The helper would refuse the peer, which then gets no relay either."""
+    host_addresses.append(ip_address("192.168.1.11"))
+    monkeypatch.setattr(member_addresses, "find_source_address", lambda _: host_addresses[0])
+    assert (is_tried("192.168.1.11", own), is_tried("192.168.1.12", own)) == (False, True)
 
 
 @pytest.mark.parametrize(("own", "expected"), [("192.168.1.10", False), ("192.168.7.10", True)])
