@@ -54,10 +54,10 @@ def test_a_process_imports_only_what_it_needs(imports: str, never: set[str]) -> 
 
 @pytest.mark.root
 @pytest.mark.hosts("plain", because="the limits were measured there, and an IPv6 host makes about 15% more calls")
-@pytest.mark.parametrize(("size", "most"), [(1, 900), (3, 2400)])
+@pytest.mark.parametrize(("size", "most"), [(1, 1050), (3, 2400)])
 def test_an_idle_agent_makes_few_system_calls(make_lab: Callable[[int], Lab], size: int, most: int) -> None:
-    """The limits are per minute. A lone node, which only checks its address, makes 700 to 820 calls, and one of three
-    about 2,000. That is an average, because chance decides which node the others sync with."""
+    """The limits are per minute. A lone node, which only checks its address and routes, makes about 950 calls, and one
+    of three over 2,000. That is an average, because chance decides which node the others sync with."""
     nodes = make_lab(size).nodes
     daemons = start_mesh(nodes) if size > 1 else [start(nodes[0])]
     until(lambda: status(nodes[-1]), 15, "the node is up")

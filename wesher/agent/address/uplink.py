@@ -25,6 +25,9 @@ MIN_ABSENCE_S: Final = 10.0
 
 MIN_SILENCE_S: Final = 2.0  # after which a bad health score means that gossip fails
 
+CALM_CHECK_INTERVAL_S: Final = 5.0
+"""How often the routes are looked up while nothing is amiss. Doing so at every probe doubles a lone node's work."""
+
 REPORT_INTERVAL_S: Final = 15.0
 REPORT_BURST: Final = 5
 """Each report costs the whole mesh some gossip, so a flapping route is limited to this rate. Waking can take several,
@@ -39,26 +42,39 @@ class UplinkMonitor:
         self._gossip = gossip
         self._on_connected = on_connected
         self._sources = find_default_route_sources()  # the last that there were
-        self._online_at = inf  # in uptime, like the next one
+        self._online_at = inf  # in uptime, like the next three
+        self._checked_at = self._host_changed_at = uptime()
         self._rested_at = -inf  # when a whole burst is allowed again
         self._reported_at = -inf
         self._has_hint = self._was_away = False
 
     async def run(self) -> None:
-        """Check whenever gossip wakes up anyway, because the helper reports neither a suspend nor a default route."""
+        """Check when gossip wakes up anyway, because the helper reports neither a suspend nor a default route."""
         while True:
             await self._gossip.wait_for_timer()
-            self._check()
+            if not self._is_calm or uptime() >= self._checked_at + CALM_CHECK_INTERVAL_S:
+                self._check()
+            elif self._sources:
+                self._online_at = uptime()
 
     def on_host_changed(self) -> None:
         """Check now, because the helper has seen a link or an address change."""
         heard_at = self._node.heard_at
         is_failing = self._node.health_score > 0 and monotonic() >= heard_at + MIN_SILENCE_S
         self._has_hint |= is_failing or heard_at < self._reported_at
+        self._host_changed_at = uptime()
         self._check()
+
+    @property
+    def _is_calm(self) -> bool:
+        """A default route tends to follow a new address, but some hosts never have one."""
+        is_pending = self._has_hint and bool(self._sources)
+        is_settling = uptime() < self._host_changed_at + CALM_CHECK_INTERVAL_S
+        return not (is_pending or is_settling or self._node.health_score > 0)
 
     def _check(self) -> None:
         now, sources = uptime(), find_default_route_sources()
+        self._checked_at = now
         if not sources:
             self._has_hint = True
             return
