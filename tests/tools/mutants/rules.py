@@ -173,6 +173,7 @@ SETS: Final = {
             "tests/unit/agent/mesh/test_ownership.py",
             "tests/unit/agent/mesh/test_token_expiry.py",
             "tests/unit/agent/swim/test_door.py",
+            "tests/unit/owner/signing/test_token_ranges.py",
         ),
         tables=True,
         excuses={
@@ -226,6 +227,8 @@ SETS: Final = {
             "tests/unit/agent/mesh/traversal",
         ),
         excuses={
+            "leave_narrow_path: not is_hidden and * -> not is_hidden": "the other case has returned by then",
+            "Tunnel.has_timer: Verdict.TEST_FAILED -> *": "the new verdict unsettles the tunnel, which is then reset",
             "Tunnel.on_working: * -> not self.has_better_path": "the first answer to gossip resets the delay too",
             "Paths.observe: self._former_overlay &= * -> pass": "this only saves memory: a removed peer sends nothing",
             "Paths._get_key_order_delay: * < * -> * <= *": "no peer has this node's key",
@@ -259,6 +262,7 @@ SETS: Final = {
             "tests/unit/privhelper/test_mesh.py",
             "tests/unit/privhelper/test_names.py",
             "tests/unit/privhelper/test_owned_mesh.py",
+            "tests/unit/privhelper/test_peer_table.py",
             "tests/unit/privhelper/test_record.py",
             "tests/unit/privhelper/test_relays.py",
             "tests/unit/privhelper/test_requests.py",

@@ -466,3 +466,8 @@ def test_a_token_approves_only_a_name_that_the_caller_expects(token_names, name)
 def test_a_token_is_found_by_its_whole_prefix_in_any_case():
     token = read_statement(OWNER.grant(TOKEN, "Web-", NET))
     assert (token.has_prefix("wEB-"), token.has_prefix("Web")) == (True, False)
+
+
+def test_a_revocation_is_not_mistaken_for_an_approved_name():
+    saved = [OWNER.revoke(WEB.public_key)]
+    assert find_approved_name(saved, WEB.public_key, (OWNER.public_key,), NET, ["web-1"]) == ""

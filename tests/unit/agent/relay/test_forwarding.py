@@ -245,3 +245,11 @@ def test_a_paused_pair_gets_nothing_through_in_either_direction_and_others_do() 
     assert mesh.send(make_data(of_b), c) == [b]
     mesh.now += 0.5
     assert (mesh.send(make_data(of_b), a), mesh.send(make_data(of_a), b)) == ([b], [a])
+
+
+def test_pauses_that_are_over_do_not_pile_up() -> None:
+    mesh = Fixture()
+    a, *others = mesh.members
+    for second, other in enumerate(others):
+        mesh.relay.pause(a.ip, other.ip, mesh.now + second, 0.5)
+    assert len(mesh.relay._by_address[a.ip].paused_until) == 1

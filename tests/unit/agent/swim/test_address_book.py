@@ -266,3 +266,13 @@ def test_a_visit_is_a_join_only_at_an_address_that_no_member_has(at: Endpoint, i
     ((number, _),) = take_stream_actions(node)
     node.receive_stream(StreamEnded(number, "Connection refused"), START)
     assert any(isinstance(event, PushPullFinished) for event in node.drain_events()) is is_join
+
+
+@pytest.mark.parametrize("has_detour", [False, True])
+def test_only_an_answer_at_the_advertised_address_earns_a_rest_from_probes(has_detour: bool) -> None:
+    node = make_node_with("b")
+    if has_detour:
+        make_neighbour(node, "b")
+    now, to, ping = wait_for_ping(node)
+    node.receive_datagram(sealed(Ack(ping.seq_no)), to, now)
+    assert ("b" in node._schedule._answered_at) != has_detour

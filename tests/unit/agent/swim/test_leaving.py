@@ -163,3 +163,10 @@ def test_a_leave_cannot_be_undone():
     assert node.me == left
     node.receive_datagram(sealed(Ping(1, "a")), STRANGER, START + 1)
     assert [message for _, message in take_messages(node, Ack)] == [Ack(1)]
+
+
+def test_a_leaving_node_does_not_gossip_to_itself():
+    node = make_node_with("b", has_go_members=False)
+    node.leave(START)
+    node.handle_timer(START + LAN.gossip_interval)
+    assert {to for to, _ in take_messages(node, Dead)} == {endpoint(2)}

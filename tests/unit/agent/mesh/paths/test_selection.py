@@ -399,3 +399,10 @@ def test_no_tunnel_of_a_large_mesh_is_given_up_before_its_first_packet(is_peer_h
     idle = [PeerStatus(peer.public_key, None if is_peer_hidden else peer.endpoint, 0, 0, 0) for peer in peers]
     paths.observe(idle, 1.0)
     assert [paths.observe(idle, last_packet_at + wait_s)[0] for wait_s in (0.0, PATIENCE_S)] == [False, True]
+
+
+def test_settled_relays_are_not_looked_at_again() -> None:
+    node = Node(ANSWERING)
+    node.run(1)
+    node.choose()
+    assert node.paths._lazy.choose([], {}, [], node.now, is_hidden=False) == []

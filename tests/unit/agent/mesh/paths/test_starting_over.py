@@ -4,10 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.agent.mesh.paths.path_model import ANSWERING, PEER, PUBLIC, PUNCHED, R2, VIA_R1, Node, make_relayed_node
+from tests.unit.agent.mesh.paths.path_model import (
+    ANSWERING,
+    HIDDEN,
+    LOCAL,
+    PEER,
+    PUBLIC,
+    PUNCHED,
+    R1,
+    R2,
+    VIA_R1,
+    Node,
+    make_relayed_node,
+)
 from wesher.agent.mesh.paths import selection
 from wesher.agent.mesh.paths.order import Path
-from wesher.agent.mesh.paths.tunnel_silence import PATIENCE_S, REPEAT_DELAYS_S
+from wesher.agent.mesh.paths.tunnel_silence import PATIENCE_S, REPEAT_DELAYS_S, Silence
 
 
 @pytest.mark.parametrize("is_hidden", [False, True])
@@ -39,3 +51,37 @@ def test_the_relay_in_use_is_tested_however_many_peers_there_are(monkeypatch: py
     node = make_relayed_node()
     peers = node.paths.choose(node.peers, node.reach, node.relays, node.now, is_hidden=True)
     assert node.paths.list_reopenable(peers, is_hidden=True) == [R2]
+
+
+def test_a_relay_that_failed_on_the_old_network_is_used_at_once_on_the_new_one() -> None:
+    node = make_relayed_node()
+    node.working.clear()
+    node.run(30)
+    for peer in (R1, PEER):
+        node.paths.start_over(peer.public_key)
+    node.choose()
+    assert node.path == VIA_R1
+
+
+def test_a_waiting_tunnel_moves_to_a_relay_when_the_peer_turns_out_to_be_live() -> None:
+    """After a reboot, the tunnels are set up from the state file, before any relay is known."""
+    node = Node(HIDDEN._replace(is_live=False), is_hidden=True)
+    relays, node.relays, node.now = node.relays, [], 1.0
+    node.choose()
+    assert node.path == Path(LOCAL)
+    node.relays = relays
+    node.hear(is_live=True)
+    assert node.path == VIA_R1
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_early_repeats_do_not_carry_over_to_the_next_path(has_moved: bool) -> None:
+    silence = Silence()
+    silence.restart(PATIENCE_S)
+    silence.allow_repeats()
+    if has_moved:
+        silence.restart(PATIENCE_S)
+    silence.start(0)
+    silence.on_handshake_started(0)
+    silence.observe(0, 148, 0, REPEAT_DELAYS_S[0])
+    assert silence.is_handshake_stuck != has_moved

@@ -488,3 +488,11 @@ def test_a_stream_ping_has_the_name_and_the_number_of_its_own_probe():
     node.receive_stream(StreamConnected(dialled.stream), now)
     sent = [StreamReader(RING).feed(a.data) for a in node.drain_actions() if isinstance(a, SendStream)]
     assert [(stream_ping.node, stream_ping.seq_no) for stream_ping in sent] == [(ping.node, ping.seq_no)]
+
+
+def test_an_unmeasured_round_trip_is_estimated_as_if_through_a_relay():
+    node = make_node_with("b")
+    assert node.estimate_round_trip("b") == 0
+    now, to, ping = wait_for_ping(node)
+    node.receive_datagram(sealed(Ack(ping.seq_no)), to, now + 0.25)
+    assert [node.estimate_round_trip(name) for name in "bc"] == pytest.approx([0.25, 0.5])
