@@ -55,8 +55,9 @@ def test_the_relay_in_use_is_tested_however_many_peers_there_are(monkeypatch: py
 
 def test_a_relay_that_failed_on_the_old_network_is_used_at_once_on_the_new_one() -> None:
     node = make_relayed_node()
-    node.working.clear()
-    node.run(30)
+    node.working.remove(R1.endpoint)
+    while node.chosen[R1.name].is_direct:
+        node.run(0.5)
     for peer in (R1, PEER):
         node.paths.start_over(peer.public_key)
     node.choose()
