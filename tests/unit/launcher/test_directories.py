@@ -208,8 +208,9 @@ def test_root_without_cap_dac_override_can_hand_over_the_agents_directory(home: 
 
 
 @pytest.mark.root
-def test_a_program_that_the_two_users_cannot_reach_is_an_error(home: Path) -> None:
+def test_a_program_that_the_two_users_cannot_reach_is_an_error(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """For example, a virtual environment may be below /root. The error comes before any process starts."""
+    monkeypatch.setattr(handover, "_list_module_files", list)  # the checkout may be in a private home directory
     bin_directory = home / "closed" / "bin"
     bin_directory.mkdir(parents=True)
     (bin_directory / "python").symlink_to("/bin/sh")
@@ -259,11 +260,12 @@ except LaunchError as error: print(error)"""
     subprocess.run(["setpriv", "--reuid=61001", "--clear-groups", f"{venv}/bin/python", "-I", "-c", start], check=True)
 
 
-def test_a_program_that_all_users_may_run_is_reachable() -> None:
+def test_a_program_that_all_users_may_run_is_reachable(monkeypatch: pytest.MonkeyPatch) -> None:
     """This also needs permissions for all modules that this process has loaded."""
     if ME.uid != 0:
         check_installation_readable(sys.executable, (ME, ME))
     else:
+        monkeypatch.setattr(handover, "_list_module_files", lambda: [pytest.__file__])  # the checkout may be private
         check_installation_readable("/bin/sh", (AGENT, HELPER))
 
 

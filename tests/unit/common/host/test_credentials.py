@@ -65,5 +65,5 @@ def test_a_capability_that_the_process_lacks_is_an_error() -> None:
 
 def test_a_port_that_cannot_be_tested_is_no_error() -> None:
     """The helper's unit allows no internet sockets. If the port is in use, WireGuard reports it later."""
-    code = "from wesher.launcher.wireguard import link as wireguard_link\nprint(wireguard_link.check_port(51820))"
-    assert "None" == run_in_child(f"{UNIT_PRELUDE}\n{code}")
+    imports = "from wesher.launcher.wireguard.link import check_port"  # while root can still read a private checkout
+    assert "None" == run_in_child(f"{imports}\n{UNIT_PRELUDE}\nprint(check_port(51820))")
