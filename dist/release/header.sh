@@ -37,7 +37,7 @@ unpack() {
   while read -r line && [ "$line" != '#archive' ]; do :; done
   if ! errors=$({ export LC_ALL=C && mkdir -p "$new" && tar -xzf - -C "$new" && [ -s "$new/build-id" ]; } 2>&1); then
     case $errors in
-      *'No space'* | *quota* | *'Wrote only'*) fail "the disk is full; free up 100 MB in /opt and try again" ;;
+      *'No space'* | *quota* | *'Wrote only'*) fail "the disk is full; free up 110 MB in /opt and try again" ;;
       *Read-only*) fail "/opt is read-only; run wesher in containers instead" ;;
       *) fail "the installer is incomplete or damaged; copy it again" ;;
     esac

@@ -54,7 +54,7 @@ def unpack(file: str, name: str) -> str:
     variables = {"file": file, "root": root, "tree": tree, "python": sys.executable}
     done = run_program("sh", "-ec", _UNPACK[get_format()], variables=variables)
     if "No space left" in done.stderr or "quota" in done.stderr:
-        raise UserError("the disk is full; free up 200 MB in /opt and try again")
+        raise UserError("the disk is full; free up 220 MB in /opt and try again")
     if done.returncode != 0:
         raise UserError("the release file is incomplete or damaged; download it again")
     if not read_text(f"{tree}/bin/wesher").startswith(f"#!{ROOT}/{name}/"):
