@@ -84,6 +84,17 @@ def test_hidden_members_use_their_own_network_or_a_relay(make_lab: MakeLab, begi
     laptop.run("ping", "-c1", "-s", "1392", desk.name)
 
 
+def test_a_member_is_reached_although_its_address_is_a_broadcast_address_here(make_lab: MakeLab) -> None:
+    """It is so on both nodes, because their keys decide which of them tries the other's local address."""
+    lab = make_lab(3)
+    public, laptop, desk = lab.nodes
+    for node, address, bridge in (laptop, "192.168.1.63", "192.168.2.1/26"), (desk, "192.168.2.63", "192.168.1.1/26"):
+        Router(lab, (), Kind.RANDOM).plug_in(node, address, 24)
+        node.inside.ip("link add name br0 up type bridge", f"address add {bridge} dev br0")
+    start_around(public, [laptop, desk])
+    assert way(laptop, desk) == way(desk, laptop) == public.name
+
+
 def make_virtual(lab: Lab, machine: Node, host: Node) -> None:
     """Put a machine behind another one, which translates its address, as libvirt does for virtual machines."""
     lab.lan.ip(

@@ -123,6 +123,7 @@ _EVERYWHERE: Final = {
     "find_default_route_sources": lambda: _network().list_addresses(),
     "find_ipv6_sender": lambda: next((ip for ip in _network().list_addresses() if ip.version == 6), None),
     "find_source_address": lambda to: _network().find_source(to),
+    "is_broadcast": lambda _: False,
     "is_of_this_host": lambda ip: _network().has_address(ip),
     "send_into_tunnel": lambda to, own: _network().send_into_tunnel(to, own),
     "connect_on_loopback": lambda port: _network().connect_on_loopback(port),

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from privhelper.addressing import Address, Network
 from privhelper.rules import covers
 from wesher.agent.swim.member import Identity
-from wesher.common.host.addresses import find_source_address, is_of_this_host
+from wesher.common.host.addresses import find_source_address, is_broadcast, is_of_this_host
 from wesher.common.metadata.node import decode_or_none
 from wesher.common.wire.endpoint import is_private, is_same_link
 
@@ -50,11 +50,12 @@ class MemberAddresses:
         return has_own_network and (is_private(local) or is_same_link(local, own))
 
     def _is_usable(self, ip: Address) -> bool:
-        """Return whether `ip` can be a tunnel's endpoint: it isn't this host's own, or in a remote accepted subnet. A
-        member does answer there, but only through the tunnel to a gateway, and the helper refuses such an endpoint."""
+        """Return whether `ip` can be a tunnel's endpoint: it doesn't lead to this host, and isn't in a remote accepted
+        subnet, where a member only answers through the tunnel to a gateway. The helper refuses a peer with such an
+        endpoint, which then gets no relay either."""
         own = self._identity.own_ip
         is_remote = covers((subnet for subnet in self._accepted if own not in subnet), ip)
-        return not (ip == own or is_remote or is_of_this_host(ip))
+        return not (ip == own or is_remote or is_of_this_host(ip) or is_broadcast(ip))
 
     def _has_route(self, ip: Address) -> bool:
         """Return whether this host can send to `ip`. That is taken for granted in its own IP version."""

@@ -131,6 +131,15 @@ def is_of_this_host(address: Address) -> bool:
     return True
 
 
+def is_broadcast(address: Address) -> bool:
+    """Return whether this is the broadcast address of one of this host's networks. The kernel refuses to connect a
+    socket to one unless it has SO_BROADCAST set."""
+    if isinstance(address, IPv6Address):
+        return False
+    with _open_udp_socket(address) as sock:
+        return sock.connect_ex((str(address), DISCARD_PORT)) == errno.EACCES
+
+
 def _open_udp_socket(target: Address) -> socket.socket:
     kind = socket.SOCK_DGRAM | socket.SOCK_CLOEXEC
     if target.version == 4:

@@ -21,6 +21,7 @@ PUBLIC, FORMER, IPV6 = map(ip_address, ("44.0.0.2", "44.0.0.3", "2a01:4f8::2"))
 def host_addresses(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     addresses: list[object] = []
     monkeypatch.setattr(member_addresses, "is_of_this_host", addresses.__contains__)
+    monkeypatch.setattr(member_addresses, "is_broadcast", lambda _: False)
     return addresses
 
 
