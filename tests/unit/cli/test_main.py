@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from privhelper.sandbox import NET_ADMIN
+from privhelper.service_manager import ServiceManager
 from tests.unit.command_line import set_addresses, subprocess_run
 from wesher.cli import main as cli
 from wesher.cli.daemon import run as daemon_command
@@ -337,6 +338,20 @@ def test_the_agent_can_compare_its_options_with_those_of_a_separate_helper(run, 
     assert agent.has_separate_helper
     expected = {"interface": "wgoverlay", "mtu": "1400", "max-peers": "7", "owner": ""}
     assert dict(agent.expected_pinned_options) == expected
+
+
+@pytest.mark.parametrize(
+    ("env", "is_in_container", "expected"),
+    [({"NOTIFY_SOCKET": "@none"}, False, True), ({"NOTIFY_SOCKET": "@none"}, True, False), ({}, False, False)],
+)
+def test_only_a_service_outside_a_container_is_known_to_stop_before_its_helper(
+    run, plans, monkeypatch, env, is_in_container, expected
+):
+    monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
+    monkeypatch.setattr(plan, "is_in_container", lambda: is_in_container)
+    monkeypatch.setattr(plan, "ServiceManager", lambda _: ServiceManager({}))  # which opens no socket
+    assert run("--helper-socket", "/run/h.sock", *USERS, env=env) == (0, "", "")
+    assert get_only_plan(plans)[1].stops_before_helper is expected
 
 
 def test_the_bind_address_can_be_the_name_of_the_node(run, plans, monkeypatch):
