@@ -199,7 +199,7 @@ build_venv() {
     dev) wheel+='[dev]' ;;
     bench) wheel+='[dev,figures]' ;;
     lowest)
-      wheel+='[dev]'
+      wheel+='[test]' # import-linter refuses the oldest click
       constraints=$work/lowest
       list_lowest_versions >"$constraints"
       ;;
