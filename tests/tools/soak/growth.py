@@ -5,13 +5,14 @@ not count, because Python's allocator needs this time to settle. A median ignore
 earlier members and its recent events, so each name that is gone and each event allows some growth.
 
 Descriptors are compared in the same way. In addition, their exact number before the first event and after the last is
-compared. Connections to members that are gone for ever do not count there.
+compared. Unanswered connections don't count, because a node behind NAT keeps dialling every member that has gone.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -34,7 +35,7 @@ SYN_SENT: Final = "02"
 """The state of a connection in /proc/net/tcp."""
 
 MAX_NEW_DESCRIPTORS: Final = 8
-"""Number by which the median may grow. An agent tries to connect to members that are gone, and their number rises."""
+"""Number by which the median may grow. Connections are open for longer while the machine is busy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +64,7 @@ class Growth:
             for line in Path(f"/proc/{self.pid}/smaps_rollup").read_text().splitlines()[1:]
             if ":" in line
         )
-        self.samples.append(Sample(at, _kb(fields["Pss"]), _kb(fields["Rss"]), count(self.pid)))
+        self.samples.append(Sample(at, _kb(fields["Pss"]), _kb(fields["Rss"]), count_lasting(self.pid)))
 
     def quarters(self, after: float) -> tuple[list[Sample], list[Sample]]:
         """Return the first and the last quarter of all samples since `after`. Each has at least one sample."""
@@ -100,15 +101,13 @@ class Growth:
         return f"{self.machine:8} {self.program:12} {'  '.join(parts)}"
 
 
-def count(pid: int) -> int:
-    """Return the number of descriptors of a process."""
-    return len(os.listdir(f"/proc/{pid}/fd"))
-
-
 def count_lasting(pid: int) -> int:
     """Return the number of descriptors without unfinished connections. An agent tries absent members again and
     again."""
-    open_ = [os.readlink(f"/proc/{pid}/fd/{number}") for number in os.listdir(f"/proc/{pid}/fd")]
+    open_ = []
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):  # it was closed just now
+            open_.append(os.readlink(descriptor))
     rows = [row.split() for row in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:]]
     dialled = {f"socket:[{row[9]}]" for row in rows if row[3] == SYN_SENT}
     return sum(link not in dialled for link in open_)
