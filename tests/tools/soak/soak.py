@@ -334,9 +334,15 @@ class Soak:
     def _check_held_names(self) -> None:
         """The witnesses are never stopped, so they must hold the names of all machines that go away."""
         for witness in (machine for machine in self.machines if machine.witness and machine.is_up):
-            if lost := mesh_check.find_lost_names(witness, self._names_seen.get(witness, {}), self.releasable):
+            lost = mesh_check.find_lost_names(witness, self._names_seen.get(witness, {}), self.releasable)
+            if lost := {name: ip for name, ip in lost.items() if not self._is_taken(ip, by_other_than=name)}:
                 witness.complaints.append(f"{witness.name}: has not held the names {lost}")
             self._names_seen[witness] = managed_names(witness.node)
+
+    def _is_taken(self, address: str, *, by_other_than: str) -> bool:
+        """A witness may have had that machine as a peer only for a moment, which is enough to release the name."""
+        others = (machine for machine in self.machines if machine.name != by_other_than)
+        return any(machine.node.run("ip", "address", "show", "to", address).stdout for machine in others)
 
     def _restart_missing(self) -> None:
         for machine in self.machines:
@@ -478,7 +484,7 @@ class Soak:
                 if g.pid in self._at_rest and growth.count_lasting(g.pid) > self._at_rest[g.pid]
             ]
 
-        with suppress(AssertionError):  # OSError: a descriptor was closed just now
+        with suppress(AssertionError):
             until(lambda: not too_many(), 30, "descriptors are those of the beginning")
         return too_many()
 
