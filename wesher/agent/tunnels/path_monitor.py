@@ -192,9 +192,9 @@ class PathMonitor:
         if urgent := self._paths.on_applied(monotonic()):
             asyncio.get_running_loop().call_later(URGENT_PACKET_DELAY_S, self._send_into_tunnels, urgent)
         self._gossip.set_tunnels(self._names.keys(), self._local_node.session.address)
-        # The transport leaves out the peers that are set to use a relay. This also drops those that WireGuard still
-        # reaches through one.
-        clients = () if self._node.identity.is_hidden else self._paths.list_unrelayed(peers)
+        # The transport leaves out the peers that are set to use a relay. This also drops those that WireGuard may
+        # reach through one all the same.
+        clients = () if self._node.identity.is_hidden else self._paths.list_relay_clients(peers)
         self._gossip.set_relay_clients(clients, instead_of=former if before else None)
         self._changed.set()
         self._has_applied.set()

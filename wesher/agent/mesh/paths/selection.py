@@ -269,12 +269,11 @@ class Paths:
         self._timed |= keys
         return sorted((self._with_current_path(self._wanted[key].peer) for key in keys), key=lambda peer: peer.name)
 
-    def list_unrelayed(self, peers: Iterable[Peer]) -> list[Peer]:
-        """Return those of `peers` to which this node may relay. WireGuard can still have a relay's address for a peer
-        whose path is LEARNED. A packet that waited there and went through two relays could tie the receiver's tunnels
-        to both into a loop."""
+    def list_relay_clients(self, peers: Iterable[Peer]) -> list[Peer]:
+        """Return those of `peers` to which this node may relay. A packet that went through two relays could tie the
+        receiver's tunnels to both into a loop."""
         tunnels = ((peer, self._tunnels.get(peer.public_key)) for peer in peers)
-        return [peer for peer, tunnel in tunnels if tunnel is None or tunnel.endpoint not in self._overlay]
+        return [peer for peer, tunnel in tunnels if tunnel is None or not self._may_take_a_relay(tunnel)]
 
     def on_applied(self, now: float) -> set[bytes]:
         """Mark pending resets as done, and start the clock for the paths that the helper has just set. Return the
@@ -370,6 +369,13 @@ class Paths:
         if tunnel is None or tunnel.is_stale:
             return True
         return tunnel.path.is_direct and tunnel.endpoint not in self._overlay and not tunnel.is_in_doubt
+
+    def _may_take_a_relay(self, tunnel: Tunnel) -> bool:
+        """Return whether a packet that enters the tunnel now may leave it through a relay. WireGuard can still have a
+        relay's address for a peer whose path is LEARNED. It also holds packets while a tunnel is down, and the peer may
+        reopen it through a relay. A hidden peer gets the benefit of that doubt, because it needs its relay as soon as
+        it wakes up, seconds before the next reading."""
+        return tunnel.endpoint in self._overlay or (tunnel.is_in_doubt and tunnel.reach.advertised is not None)
 
     def _find_wide_relays(self, key: bytes) -> Relays:
         """Return the relays that could widen a peer's tunnel. There are none while that tunnel carries others, which

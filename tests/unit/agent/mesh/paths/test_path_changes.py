@@ -92,7 +92,7 @@ def test_each_hidden_peer_is_opened_at_its_own_time() -> None:
     node.choose()
     openings = [OPENING_DELAY_S, 0.1 + OPENING_DELAY_S]
     assert [node.paths.get_next_opening(now) for now in (0.1, *openings)] == [*openings, inf]
-    assert node.paths.list_unrelayed(node.peers) == node.peers
+    assert node.paths.list_relay_clients(node.peers) == node.peers
 
 
 def test_a_peer_that_becomes_hidden_is_not_taken_away_to_be_opened_again() -> None:

@@ -270,10 +270,25 @@ def test_a_relay_serves_no_peer_for_which_wireguard_still_has_another_relays_add
     node.relays.clear()
     node.choose()
     peers = [replace(PEER, endpoint=LEARNED), R1, R2]
-    assert (node.path, node.paths.list_unrelayed(peers)) == (Path(LEARNED), [R1, R2])
+    assert (node.path, node.paths.list_relay_clients(peers)) == (Path(LEARNED), [R1, R2])
     node.roam(OTHER)
     node.run(1)
-    assert node.paths.list_unrelayed(peers) == peers
+    assert node.paths.list_relay_clients(peers) == peers
+
+
+@pytest.mark.parametrize("reach", [ANSWERING, HIDDEN], ids=["public", "hidden"])
+def test_a_relay_serves_a_peer_whose_tunnel_has_failed_only_if_that_peer_is_hidden(reach: Reach) -> None:
+    node = Node(reach)
+    node.relays.clear()
+    node.roam(PUBLIC)
+    node.run(1)
+    node.working.remove(PUBLIC)
+    node.run(2 * KEEPALIVE_PATIENCE_S)
+    assert not node.paths.is_working(PEER.public_key)
+    assert node.paths.list_relay_clients([PEER]) == ([PEER] if reach is HIDDEN else [])
+    node.working.add(PUBLIC)
+    node.run(0.5)
+    assert node.paths.list_relay_clients([PEER]) == [PEER]
 
 
 def test_a_go_node_gets_no_relay_and_keeps_the_endpoint_that_wireguard_has_learned() -> None:
