@@ -35,6 +35,7 @@ mount -o remount,bind,ro /
 hostname "$1"
 echo "$1" > /etc/hostname
 rm -f /etc/hosts /etc/resolv.conf
+rm -f /etc/default/wesher* /etc/credstore/wesher* /etc/wireguard/wesher* # the host may be a node itself
 : > /etc/hosts
 echo "options attempts:1 timeout:1" > /etc/resolv.conf
 chown 0:0 /etc/hosts
