@@ -26,8 +26,8 @@ test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules = (
 test_a_guest_has_its_own_address_which_nobody_else_can_use_or_connect_to = (
     test_served_guests.test_a_guest_has_its_own_address_which_nobody_else_can_use_or_connect_to
 )
-test_200_guests_come_and_go_without_costing_another_a_packet = (
-    test_served_guests.test_200_guests_come_and_go_without_costing_another_a_packet
+test_200_guests_come_and_go_without_interrupting_another = (
+    test_served_guests.test_200_guests_come_and_go_without_interrupting_another
 )
 
 

@@ -328,7 +328,10 @@ def _make_rpf_rule(family: str, tunnel: str, sources: str) -> str:
 
 
 def _make_reach_rule(family: str, reach: Mapping[Address, Sequence[Network]], condition: str = "") -> str:
-    """Return the rule that drops each guest's packets, unless they are for one of its networks in `reach`."""
+    """Return the rule that drops each guest's packets, unless they are for one of its networks in `reach`.
+
+    Linux 6.1 activates a new table a moment before it fills this kind of set. The set lists what is allowed, so that
+    this can only lose packets, and never let one through."""
     allowed = [f"{address} . {network}" for address, networks in reach.items() for network in _merge(networks)]
     others = f"{family} saddr . {family} daddr != {_format_set(allowed)} " if allowed else ""
     return f"iifname {_quote(GUESTS_INTERFACE)} {condition}{others}drop"
