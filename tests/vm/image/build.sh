@@ -60,7 +60,7 @@ configure() {
     systemd-{hwdb-update,update-done,machine-id-commit,modules-load,sysusers,tmpfiles-setup-dev}.service \
     {apt-daily,apt-daily-upgrade,dpkg-db-backup,fstrim,e2scrub_all,systemd-tmpfiles-clean}.timer \
     systemd-udev{d,-trigger,-settle}.service systemd-udevd-{control,kernel}.socket \
-    {e2scrub_reap,ldconfig,kmod-static-nodes,modprobe@}.service {dev-hugepages,dev-mqueue}.mount \
+    {e2scrub_reap,ldconfig,kmod-static-nodes,modprobe@}.service dev-hugepages.mount \
     sys-kernel-{debug,tracing}.mount proc-sys-fs-binfmt_misc.automount systemd-ask-password-{console,wall}.path; do
     ln -sf /dev/null "$root/etc/systemd/system/$unit"
   done
