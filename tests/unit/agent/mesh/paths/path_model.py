@@ -103,6 +103,7 @@ class Node:
         self.chosen: dict[str, Path] = {}
         self.resets: list[Path] = []
         self.repeats: list[Path] = []  # the resets that only repeat an unanswered first handshake
+        self.is_urgent = False  # whether the last choice has asked for a packet to PEER at once
         self.choose()
 
     @property
@@ -111,7 +112,9 @@ class Node:
 
     def choose(self, *, is_timer: bool = False) -> None:
         chosen = self.paths.choose(self.peers, self.reach, self.relays, self.now, is_hidden=self.is_hidden)
-        is_hurried = PEER.public_key in self.paths.on_applied(self.now) and not self.device.get("peer", UNUSED).rx_bytes
+        self.is_urgent = self.paths.is_urgent(PEER.public_key)
+        assert self.is_urgent == (PEER.public_key in self.paths.on_applied(self.now))
+        is_hurried = self.is_urgent and not self.device.get("peer", UNUSED).rx_bytes
         resets = self.repeats if is_hurried and is_timer else self.resets
         for peer in chosen:
             path = Path.of(peer)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from privhelper.rules import LOOPBACK
 from tests.unit.agent.mesh.paths.path_model import (
     ANSWERING,
     HIDDEN,
+    NAT,
+    NAT_PORT,
     OTHER,
     PEER,
     PUBLIC,
@@ -20,7 +24,7 @@ from tests.unit.agent.mesh.paths.path_model import (
     time_next_reset,
 )
 from wesher.agent.mesh.paths.order import Path, Reach
-from wesher.agent.mesh.paths.tunnel_rules import PATH_REST_S
+from wesher.agent.mesh.paths.tunnel_rules import FIRST_RETRY_DELAY_S, PATH_REST_S
 from wesher.agent.mesh.paths.tunnel_silence import BRIEF_PATIENCE_S, PATIENCE_S
 
 CARRIED = Path(LOOPBACK)
@@ -63,13 +67,20 @@ def test_after_a_vain_retry_of_udp_the_tunnel_goes_straight_back_to_tcp() -> Non
     assert (time_next_reset(node), node.resets) == (BRIEF_PATIENCE_S, [Path(PUBLIC), CARRIED])
 
 
-def test_a_tunnel_that_has_needed_tcp_starts_there_when_the_member_returns() -> None:
+@pytest.mark.parametrize("is_new_agent", [False, True])
+@pytest.mark.parametrize("answers_udp", [False, True])
+def test_a_tunnel_that_has_needed_tcp_starts_there_when_the_member_returns_without_udp(
+    answers_udp: bool, is_new_agent: bool
+) -> None:
     node = make_carried_node()
     node.working.remove(LOOPBACK)
     node.hear(is_live=False)
+    if is_new_agent:
+        node.device["peer"] = replace(node.device["peer"], rx_bytes=0)
+        node.restart_agent()
     node.run(30)
-    node.hear(is_live=True)
-    assert node.resets == [CARRIED]
+    node.hear(is_live=True, working=PUBLIC if answers_udp else None)
+    assert node.resets == [Path(PUBLIC) if answers_udp else CARRIED]
 
 
 def test_a_relayed_tunnel_tries_tcp_at_once_when_udp_stops_working_but_not_again_and_again() -> None:
@@ -108,6 +119,7 @@ def test_a_new_agent_keeps_the_session_of_a_carried_tunnel_and_tests_it(works: b
     [
         (LISTENING, False, PATIENCE_S),
         (LISTENING, True, PATH_REST_S),
+        (LISTENING._replace(working=PUBLIC), False, PATH_REST_S),
         (LISTENING._replace(tcp_addresses=[]), False, PATH_REST_S),
     ],
 )
@@ -156,3 +168,74 @@ def test_a_new_carrier_repeats_the_handshakes_that_were_waiting_for_it(is_waitin
     node.paths.on_udp_blocked(R1.public_key, node.now)
     node.run(2)
     assert (node.chosen[R1.name], node.path, node.resets) == (CARRIED, VIA_R1, [VIA_R1] * is_waiting)
+
+
+def test_a_narrow_path_over_udp_is_still_better_than_tcp() -> None:
+    node = make_node_without_udp()
+    node.paths.on_measured(PEER.public_key, PUBLIC, 1200, node.now)
+    node.run(4 * PATIENCE_S)
+    assert node.path == CARRIED
+    node.hear(working=PUBLIC)
+    assert node.path == Path(PUBLIC)
+
+
+@pytest.mark.parametrize(("endpoint", "path"), [(PUBLIC, Path(PUBLIC)), (None, CARRIED)])
+def test_a_tunnel_leaves_its_carrier_if_the_peer_gets_through_over_udp(endpoint, path: Path) -> None:
+    node = make_carried_node()
+    node.working.add(PUBLIC)
+    node.roam(endpoint)
+    node.run(0.5)
+    assert (node.path, node.resets) == (path, [])
+
+
+@pytest.mark.parametrize("is_new_agent", [False, True])
+def test_a_carrier_leads_to_the_peers_best_address(is_new_agent: bool) -> None:
+    node = make_relayed_node(LISTENING._replace(tcp_addresses=[PUBLIC, OTHER]))
+    node.hear(prefers_tcp=True)
+    if is_new_agent:
+        node.restart_agent()
+    assert node.paths.list_carried() == {PEER.public_key: PUBLIC}
+
+
+def test_a_new_agent_leaves_a_carrier_that_the_peer_no_longer_offers() -> None:
+    node = make_carried_node()
+    node.reach["peer"] = LISTENING._replace(tcp_addresses=[])
+    node.restart_agent()
+    assert node.path == Path(PUBLIC)
+
+
+def test_tcp_gets_another_quick_try_on_a_new_network() -> None:
+    node = make_relayed_node(LISTENING)
+    node.hear(prefers_tcp=True)
+    node.run(10)
+    node.paths.start_over(PEER.public_key)
+    node.choose()
+    node.paths.on_udp_blocked(PEER.public_key, node.now)
+    node.run(0.5, sent_bytes=0)
+    assert node.resets == [CARRIED, VIA_R2, Path(PUBLIC), CARRIED]
+
+
+def test_a_carrier_that_has_worked_is_retried_without_any_backoff() -> None:
+    node = make_carried_node(LISTENING._replace(prefers_tcp=True))
+    node.working ^= {LOOPBACK, R1.overlay_addr}
+    node.roam(R1.overlay_addr)
+    node.run(0.5)
+    assert node.resets == [CARRIED]
+    time_next_reset(node)
+    assert (node.path, BRIEF_PATIENCE_S + time_next_reset(node)) == (VIA_R1, 2 * FIRST_RETRY_DELAY_S)
+
+
+@pytest.mark.parametrize("is_punched", [False, True], ids=["to a public peer", "on a punched path"])
+def test_a_new_carrier_leaves_a_handshake_alone_that_needs_no_relay(is_punched: bool) -> None:
+    node = Node(HIDDEN if is_punched else ANSWERING, is_hidden=True)
+    relay, node.relays, node.now = node.relays[0], [], 1.0
+    node.reach[R1.name] = node.reach[R1.name]._replace(working=None, tcp_addresses=[R1.endpoint], prefers_tcp=True)
+    node.choose()
+    node.working = {LOOPBACK}
+    node.roam(LOOPBACK, R1.name)
+    node.run(0.5)
+    if is_punched:
+        node.paths.punch(PEER.public_key, NAT, NAT_PORT)
+    node.relays.append(relay)
+    node.choose()
+    assert (node.chosen[R1.name], node.resets) == (CARRIED, [])

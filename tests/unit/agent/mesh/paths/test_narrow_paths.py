@@ -66,8 +66,9 @@ def test_a_narrow_path_is_tried_again_at_once_if_the_widths_are_forgotten() -> N
     node = make_working_node()
     find_narrow(node, "peer")
     node.run(5)
+    node.choose()
     node.paths.forget_widths()
-    node.run(0.5)
+    node.choose()
     assert node.path == Path(PUBLIC)
 
 
@@ -155,3 +156,28 @@ def test_an_address_that_gossip_has_tried_in_vain_is_no_way_around_a_narrow_path
     find_narrow(node, "peer")
     time_next_reset(node)
     assert node.path == VIA_R1
+
+
+def test_a_tunnel_returns_to_its_narrow_relay_if_the_next_path_is_silent() -> None:
+    node = make_relayed_node(ANSWERING)
+    node.working.remove(PUBLIC)
+    find_narrow(node, "peer")
+    node.run(LEAVE_DELAY_S + PATIENCE_S)
+    assert node.resets == [Path(PUBLIC), VIA_R2]
+
+
+def test_a_narrow_path_does_not_interrupt_the_search_for_one_that_works() -> None:
+    node = Node(ANSWERING)
+    node.working -= {PUBLIC, R1.overlay_addr}
+    time_next_reset(node)
+    find_narrow(node, "peer")
+    assert (node.path, time_next_reset(node)) == (VIA_R1, PATIENCE_S)
+
+
+def test_a_relay_that_has_left_its_narrow_path_for_another_relay_carries_no_tunnel() -> None:
+    node = make_relayed_node()
+    find_narrow(node, R1.name)
+    node.now += LEAVE_DELAY_S
+    node.paths.start_over(PEER.public_key)
+    node.choose()
+    assert (node.chosen[R1.name], node.path) == (VIA_R2, VIA_R2)

@@ -31,7 +31,7 @@ from tests.unit.agent.mesh.paths.path_model import (
     make_relayed_node,
     time_next_reset,
 )
-from wesher.agent.mesh.paths.order import MAX_RELAYS_TRIED, Path, Reach, RelayPeer
+from wesher.agent.mesh.paths.order import MAX_RELAYS_TRIED, Path, Reach, RelayPeer, Relays
 from wesher.agent.mesh.paths.selection import HIGHER_KEY_PATH_DELAY_S, OPENING_DELAY_S, Paths
 from wesher.agent.mesh.paths.tunnel_rules import FIRST_RETRY_DELAY_S
 from wesher.agent.mesh.paths.tunnel_silence import BRIEF_PATIENCE_S, KEEPALIVE_PATIENCE_S, PATIENCE_S
@@ -93,6 +93,13 @@ def test_each_hidden_peer_is_opened_at_its_own_time() -> None:
     openings = [OPENING_DELAY_S, 0.1 + OPENING_DELAY_S]
     assert [node.paths.get_next_opening(now) for now in (0.1, *openings)] == [*openings, inf]
     assert node.paths.list_relay_clients(node.peers) == node.peers
+
+
+def test_a_hidden_peer_that_leaves_before_its_tunnel_is_opened_gets_none() -> None:
+    node = Node(HIDDEN, is_hidden=True)
+    node.peers.remove(PEER)
+    node.choose()
+    assert (node.path, node.paths.get_next_opening(node.now)) == (None, inf)
 
 
 def test_a_peer_that_becomes_hidden_is_not_taken_away_to_be_opened_again() -> None:
@@ -424,3 +431,29 @@ def test_a_new_relay_over_tcp_restarts_only_a_handshake_that_is_still_unanswered
     node.relays.append(relay)
     node.choose()
     assert node.resets == [VIA_R1] * is_waiting
+
+
+def test_the_removal_of_a_relay_does_not_disturb_the_idle_tunnels_that_never_used_it() -> None:
+    node = make_relayed_node()
+    node.relays = []
+    node.peers.remove(R2)
+    node.choose()
+    before = node.device[R1.name]
+    node.run(2 * PATIENCE_S, sent_bytes=0)
+    assert (node.paths.is_working(R1.public_key), node.device[R1.name]) == (True, before)
+
+
+def test_only_the_relay_itself_is_favoured_and_not_another_path_to_its_address() -> None:
+    relays = Relays({relay.path.endpoint: relay for relay in Node(HIDDEN).relays})
+    assert relays.list_best({4}, VIA_R2) == [VIA_R2, VIA_R1]
+    assert relays.list_best({4}, Path(R2.overlay_addr)) == [VIA_R1, VIA_R2]
+
+
+def test_a_relay_is_used_again_once_it_has_moved_its_own_tunnel_back_to_a_direct_path() -> None:
+    node = make_relayed_node()
+    for endpoint in (R2.overlay_addr, R1.endpoint):
+        node.roam(endpoint, R1.name)
+        node.run(0.5)
+    node.relays.pop()
+    node.choose()
+    assert node.path == VIA_R1

@@ -142,6 +142,14 @@ def test_a_lost_path_over_ipv6_is_tried_again_before_ipv4() -> None:
     assert ends.fail()[0] == 6
 
 
+def test_the_failures_before_a_path_was_found_no_longer_count_once_it_is_lost() -> None:
+    schedule = Schedule(is_lower_key=True)
+    schedule.complete(LOWER, 0.0)
+    schedule.on_failed(0.0)
+    schedule.on_lost(STABLE_S, STABLE_S)
+    assert schedule.complete(LOWER, STABLE_S).failures == 0
+
+
 def test_a_host_that_keeps_stalling_gets_only_three_attempts_in_a_row_for_free() -> None:
     schedule, waits = Schedule(is_lower_key=True), []
     for _ in range(8):
