@@ -180,6 +180,7 @@ SETS: Final = {
             "_add_key: *rank < * -> * <= *": "two keys never have the same rank",
             "merge_record: *rank > * -> * >= *": "two keys never have the same rank",
             "_get_role: * > * -> * >= *": "two keys never have the same rank",
+            "MAX_PUSHED_APPROVALS: *": "the member gets the rest with its next push/pull",
             "MAX_VERIFIED: *": "a cache of any size gives the same answers",
             "read_statement: len(rest) > * -> len(rest) >= *": "`ip_network` refuses an empty address too",
             "read_statement: * -> kind == EXPIRING_TOKEN and (expires_at *": "`ip_network` refuses an empty address",

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.addressing import derive
-from privhelper.owner import PROOF, Proof
+from privhelper.owner import PROOF, Proof, get_prefix_length
 from privhelper.protocol import Peer
 from privhelper.rules import PeerVerdict, judge_peer
 from tests.lab.owner import Owner
@@ -120,3 +120,7 @@ def test_revoking_a_token_removes_all_of_its_peers_at_once_and_after_a_restart()
     helper.restarted().addressed()
     assert [helper.set(one) for one in wanted] == [PeerVerdict.REVOKED] * 2 + [PeerVerdict.ACCEPTED] * 2
     assert helper.has(DB1, DB2)
+
+
+def test_only_a_tokens_node_has_a_prefix() -> None:
+    assert list(map(get_prefix_length, (WEB1, BY_OWNER, BY_TOKEN))) == [0, 0, len("web-")]

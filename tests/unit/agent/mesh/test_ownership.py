@@ -13,7 +13,7 @@ from privhelper.owner import is_signed
 from tests.lab.owned_nodes import OWNER, Keys, make_keys, make_ownership
 from tests.lab.owner import NET, Owner
 from wesher.agent.mesh import ownership as module
-from wesher.agent.mesh.ownership import Ownership
+from wesher.agent.mesh.ownership import MAX_PUSHED_APPROVALS, Ownership
 from wesher.common.admission.own_certificate import find_approved_name, has_token_certificate
 from wesher.common.admission.statements import (
     MAX_WRONG_SIGNATURES,
@@ -41,6 +41,9 @@ BROKEN = (
     b"\1",
     b"\1\0" + bytes(68),
     b"\1\1\xff" + bytes(68),
+    b"\1\1 " + bytes(68),
+    b"\1\1\n" + bytes(68),
+    OWNER.grant(TOKEN, "web-", NET).statement[:-5],  # without its range
     b"\1\1a" + bytes(64),
     b"\1\1a" + bytes(67),
     b"\1\2a" + bytes(68),
@@ -217,6 +220,16 @@ def test_a_revoked_node_shows_no_certificate_and_admits_nobody(keys, revoked, un
         assert (one.is_revoked, one.chain, is_admitted(one, B)) == (True, (), False)
 
 
+def test_a_waiting_node_stops_asking_for_approval_once_it_is_revoked():
+    assert start(keys=WAITING).approval_request is not None
+    assert start(OWNER.revoke(A.public_key), keys=WAITING).approval_request is None
+
+
+@pytest.mark.parametrize(("approved", "name"), [(replace(A, name="old"), "old"), (A, ""), (B, "")])
+def test_a_node_detects_that_its_key_was_approved_under_another_name(approved, name):
+    assert start(approve(OWNER, approved), keys=WAITING).find_other_name() == name
+
+
 # --- who is a member
 
 
@@ -268,6 +281,13 @@ def test_a_token_certifies_only_what_it_was_granted(chain):
     ownership = start(WEB.chain[1])
     assert ownership.authenticate(WEB.chain) == WEB.gossip.public_key
     assert ownership.authenticate(chain) is None
+
+
+@pytest.mark.parametrize(("name", "address"), [("db-1", FIXED), ("web-1", "192.0.2.1")])
+def test_a_certificate_outside_its_tokens_prefix_or_range_makes_no_chain(name, address):
+    grant = OWNER.grant(TOKEN, "web-", NET)
+    assert read_chain((approve(TOKEN, WEB, FIXED), grant)) is not None
+    assert read_chain((approve(TOKEN, replace(WEB, name=name), address), grant)) is None
 
 
 def test_revoking_a_token_ends_its_nodes_and_no_others():
@@ -436,6 +456,13 @@ def test_only_the_latest_checked_certificates_are_remembered(monkeypatch):
     assert list(map(node.is_verified, chains)) == [False, True, True]
 
 
+def test_the_checked_certificates_of_former_members_are_forgotten():
+    node, chains = start(), [WEB.chain, make_keys("web-2", TOKEN, "web-").chain]
+    assert all(map(node.authenticate, chains))
+    node.keep_verified({WEB.name: WEB.meta})
+    assert list(map(node.is_verified, chains)) == [True, False]
+
+
 def list_pushed(node: Ownership, their_digest: bytes | None) -> list[SignedStatement]:
     _, *lists = node.list_for_push_pull(their_digest)
     return [signed for one in lists for signed in one.statements]
@@ -446,6 +473,17 @@ def test_approvals_are_sent_only_in_answer_to_another_digest():
     node = start(revocation)
     assert list_pushed(node, None) == list_pushed(node, node.digest) == [revocation]
     assert list_pushed(node, start(*A.chain).digest) == [revocation, *C.chain]
+
+
+def test_a_member_is_sent_the_latest_approvals_that_its_answer_lacks():
+    approvals = [make_keys(f"n{number}").chain[0] for number in range(MAX_PUSHED_APPROVALS + 2)]
+    node, other = start(*approvals), start(approvals[-1])
+    assert node.list_missing(other.list_for_push_pull(node.digest)) == approvals[1:-1]
+
+
+def test_no_approvals_are_sent_to_a_member_with_the_same_digest_or_none():
+    node = start(*A.chain)
+    assert node.list_missing(node.list_for_push_pull(node.digest)) == node.list_missing([]) == []
 
 
 def test_what_matters_most_is_sent_and_saved_if_there_are_too_many_statements(monkeypatch):
