@@ -10,6 +10,7 @@ import pytest
 from tests.unit.agent.swim.single_node import (
     HERE,
     LAN,
+    alive,
     entry,
     find_member,
     make_node_with,
@@ -19,14 +20,14 @@ from tests.unit.agent.swim.single_node import (
     take_stream_actions,
     wait_for_ping,
 )
-from tests.unit.agent.swim.virtual_network import PORT, START, endpoint
+from tests.unit.agent.swim.virtual_network import PORT, START, TODAY, endpoint
 from tests.unit.steps import counting_steps
 from wesher.agent.swim.event import AddressesChanged, PushPullFinished
 from wesher.agent.swim.io import StreamConnected, StreamData, StreamEnded
 from wesher.agent.swim.node import Node
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.extensions import AddressRequest
-from wesher.common.wire.messages import Ack, Alive, Dead, Ping, PushPull
+from wesher.common.wire.messages import Ack, Alive, Dead, Ping, PushPull, Suspect
 
 LOCAL = ip_address("172.31.16.10")
 
@@ -276,3 +277,13 @@ def test_only_an_answer_at_the_advertised_address_earns_a_rest_from_probes(has_d
     now, to, ping = wait_for_ping(node)
     node.receive_datagram(sealed(Ack(ping.seq_no)), to, now)
     assert ("b" in node._schedule._answered_at) != has_detour
+
+
+@pytest.mark.parametrize("source", [endpoint(2), Endpoint(LOCAL, PORT)], ids=["advertised", "local"])
+def test_a_neighbour_that_gossips_a_forgotten_member_is_recognized_at_either_address(source: Endpoint) -> None:
+    node = make_node_with(*"bcdefg")
+    make_neighbour(node, "b")
+    for name in "xyz":
+        node.forget(name, START)
+        node.receive_datagram(sealed(alive(name, 20, TODAY)), source, START)
+    assert [to.ip for to, _ in take_messages(node, Suspect)] == [LOCAL] * 3

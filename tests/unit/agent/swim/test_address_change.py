@@ -38,7 +38,7 @@ from wesher.agent.swim.event import (
     NameConflictDetected,
 )
 from wesher.agent.swim.io import ALL_ON_LINK, Connect, StreamAccepted, StreamData
-from wesher.agent.swim.member import Identity
+from wesher.agent.swim.member import MAX_FORMER_ENDPOINTS, Identity
 from wesher.agent.swim.node import Node
 from wesher.common.config.timing import PROFILES
 from wesher.common.wire.codec import encode
@@ -278,6 +278,7 @@ def test_a_node_whose_new_address_a_cloud_translates_leaves_its_local_one_for_tw
         ({"is_hidden": True}, Ping(7, "a", source_node="b"), None, False),
         ({"is_moving": True, "local_ip": HERE.ip}, Ping(7, "a", source_node="b"), HERE.ip, False),
         ({"alternate_ip": HERE.ip}, Ping(7, "a"), HERE.ip, False),
+        ({"alternate_ip": ip_address("2001:db8::1")}, Ping(7, "a"), HERE.ip, True),
         ({"alternate_ip": HERE.ip}, Ping(7, "a"), None, False),
         ({"alternate_ip": HERE.ip}, Ping(7, "a", source_node="b"), HERE.ip, True),
     ],
@@ -286,6 +287,13 @@ def test_only_a_ping_for_the_advertised_address_can_be_for_a_former_one(state, p
     """A node still answers detours at its local address and at its address in the other IP version."""
     me = Identity("a", THERE.ip.packed, PORT, former_endpoints=[HERE], **state)
     assert me.is_for_former_address(ping, None, at) is is_former
+
+
+def test_a_node_remembers_only_its_latest_addresses():
+    me, visited = Identity("a", HERE.ip.packed, PORT), list(map(endpoint, range(2, MAX_FORMER_ENDPOINTS + 3)))
+    for one in visited:
+        me.change_address(one.ip.packed)
+    assert me.former_endpoints == visited[:-1]
 
 
 def test_a_node_whose_address_is_translated_is_reached_at_its_local_one():

@@ -31,6 +31,7 @@ from wesher.agent.swim.node import Node
 from wesher.agent.swim.probing.probe import ProbePurpose
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.messages import Ack, Alive, Dead, IndirectPing, NodeState, Ping, PushPull, Suspect
+from wesher.common.wire.view_query import read_member_digest
 
 HOME = Endpoint(ip_address("84.57.1.10"), 40000)
 
@@ -159,6 +160,18 @@ def test_a_regular_push_pull_is_brief_if_either_node_is_hidden_unless_it_goes_to
     node.receive_stream(StreamConnected(number), START)
     ((_, request),) = take_stream_actions(node)
     assert {one.name for one in request.nodes} == (set() if is_brief else {"a", "b"})
+    assert (request.join, read_member_digest(request) is not None) == (False, is_brief)
+
+
+def test_a_brief_push_pull_that_finds_a_difference_is_closed_before_the_full_one() -> None:
+    node = make_node_with("b", meta=HIDDEN, has_go_members=False)
+    node.identity.is_hidden = True
+    node._start_push_pull(START)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(number), START)
+    node.drain_actions()
+    node.receive_stream(StreamData(number, stream(PushPull(False, ()))), START)
+    assert [what for _, what in take_stream_actions(node)] == ["close", endpoint(2)]
 
 
 def test_a_public_node_asks_only_other_members_that_are_alive() -> None:
@@ -349,3 +362,12 @@ def test_a_hidden_node_pings_its_contact_right_after_the_join(obstacle: str | No
     node.receive_stream(StreamData(number, stream(PushPull(True, (entry("b", 2), entry("a", 1))))), now)
     assert [to for to, _ in take_messages(node, Ping)] == ([] if obstacle else [endpoint(2)])
     assert all(probe.purpose is ProbePurpose.OUT_OF_TURN for probe in node._prober._probes.values())
+
+
+def test_a_member_that_returns_while_its_name_is_contested_still_gets_a_regular_probe() -> None:
+    node = make_node_with("b")
+    node.receive_datagram(sealed(Dead(1, "b", "b"), alive("b", 9, 2)), STRANGER, START)
+    now, _, _ = wait_for_ping(node)
+    node.receive_datagram(sealed(alive("b", 2, 3)), STRANGER, now)
+    node._prober.probe_contact("b", endpoint(2), now)
+    assert [to for to, _ in take_messages(node, Ping)] == [endpoint(2)]

@@ -213,3 +213,11 @@ def test_a_subset_always_has_the_members_that_a_scan_would_find(
             table.remove(name)
         if looks:
             assert live.get() == {one.name: one for one in table if one.is_live}
+
+
+def test_a_subset_judges_each_change_only_once() -> None:
+    judged: list[Member] = []
+    subset = Subset(make_table(0), judged.append)
+    for _ in range(2):
+        subset.get()
+    assert judged == [member("self")]

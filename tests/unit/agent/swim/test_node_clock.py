@@ -79,6 +79,14 @@ def test_an_incarnation_that_others_accept_is_not_reset(ahead, is_reset):
     assert node.me.incarnation == (TODAY if is_reset else LIMIT + ahead)
 
 
+def test_a_corrected_clock_does_not_disturb_the_leave_at_a_former_address():
+    node = make_node_with("b", incarnation=2 * LIMIT)
+    node.change_address(STRANGER.ip.packed, START)
+    before = node.me
+    node.set_wall_clock(TODAY, START)
+    assert (node.me, before.is_live) == (before, False)
+
+
 def test_incarnations_are_accepted_after_the_clock_has_been_corrected():
     node = make_node_with()
     later = LIMIT + 100 * 86_400

@@ -13,7 +13,7 @@ from wesher.agent.swim.address_book import AddressBook
 from wesher.agent.swim.config import SwimConfig
 from wesher.agent.swim.door import Door
 from wesher.agent.swim.event import NamesakeRefuted, PushPullFinished, StatementsReceived, TurnedAway
-from wesher.agent.swim.io import CloseStream, StreamAccepted, StreamData
+from wesher.agent.swim.io import ALL_ON_LINK, CloseStream, StreamAccepted, StreamData
 from wesher.agent.swim.streams.table import BASE_STREAM_BYTES, STREAM_BYTES_PER_MEMBER, StreamPurpose, StreamTable
 from wesher.common.wire.codec import encode
 from wesher.common.wire.envelope import Envelope
@@ -31,7 +31,7 @@ from wesher.common.wire.messages import (
     Suspect,
     UserMessage,
 )
-from wesher.common.wire.packet import decode_packet
+from wesher.common.wire.packet import decode_packet, encrypt_packet
 from wesher.common.wire.stream import encrypt_stream
 
 A, B, C = map(make_keys, ("alpha", "bravo", "charlie"))
@@ -118,6 +118,16 @@ def test_a_member_that_turns_this_node_away_is_not_asked_again_and_has_the_same_
     assert (count_requests(network, alpha), event.failure, event.is_unreadable) == (1, TurnedAway.NOT_ACCEPTED, False)
 
 
+@pytest.mark.parametrize(
+    ("keys", "failure"), [(A, TurnedAway.SAME_KEY), (make_keys("alpha", None), TurnedAway.NOT_APPROVED)]
+)
+def test_a_door_with_the_same_chain_is_a_copy_of_this_node_unless_both_are_empty(network, keys, failure):
+    machine = network.start(keys)
+    network.outsider = lambda _: bytes(DoorAnswer(keys.chain))
+    network.join(machine, OUTSIDE)
+    assert [one.failure for one in list_finished(machine)] == [failure]
+
+
 def test_a_request_is_repeated_at_the_address_whose_door_has_answered(network, alpha, monkeypatch):
     detours = iter([C.at])
     monkeypatch.setattr(AddressBook, "locate", lambda *_: next(detours, OUTSIDE))
@@ -149,6 +159,15 @@ def test_an_empty_request_is_a_strangers(alpha):
     assert Door(alpha.ownership, A.gossip, lambda: bytes(12)).admit_request(b"") is None
 
 
+def test_a_datagram_with_the_cluster_key_is_readable_whoever_has_sent_it(network, alpha):
+    ping = encode(Ping(7, "alpha"))
+    from_member, from_stranger = (encrypt_packet([plain], RING, bytes(12)) for plain in (B.seal(ping, A), ping))
+    assert alpha.node.receive_datagram(from_member, B.at, network.now)
+    assert alpha.node.receive_datagram(from_stranger, OUTSIDE, network.now)
+    assert alpha.node.receive_datagram(from_stranger, A.at, network.now, ALL_ON_LINK[4])  # its own call, echoed
+    assert not alpha.node.receive_datagram(ping, OUTSIDE, network.now)
+
+
 def test_a_strangers_datagram_is_counted(network, alpha):
     network.send(alpha, b"junk")
     assert alpha.node.counters["not a member"] == 1
@@ -172,6 +191,20 @@ def test_a_node_refutes_a_member_that_announces_its_certificate_at_another_addre
 def test_a_newer_announcement_of_its_own_certificate_and_address_reveals_a_copy(network, alpha):
     network.send(alpha, B.seal(encode(A.alive(5)), A), B.at)
     assert NamesakeRefuted() in alpha.events
+
+
+def test_other_metadata_with_its_own_certificate_and_incarnation_is_refuted_but_reveals_no_copy(network, alpha):
+    network.send(alpha, B.seal(encode(replace(A.alive(), vsn=bytes([1, 5, 3, 0, 0, 0]))), A), B.at)
+    assert (alpha.node.me.incarnation, NamesakeRefuted() in alpha.events) == (2, False)
+
+
+@pytest.mark.parametrize(("unsigned", "name_owner"), [((), None), (ALL, OUTSIDE)])
+def test_a_nodes_last_run_at_another_address_holds_its_name_only_among_unsigned_nodes(network, unsigned, name_owner):
+    alpha = network.introduce(network.start(A, unsigned=unsigned), B)
+    answer = PushPull(True, (PushNodeState(A.name, OUTSIDE.ip.packed, OUTSIDE.port, A.meta, 1, NodeState.ALIVE),))
+    network.outsider = lambda request: B.seal(encode(answer), A, Envelope.from_bytes(request).nonce)
+    network.join(alpha, B.at)
+    assert [(one.failure, one.name_owner) for one in list_finished(alpha)] == [("", name_owner)]
 
 
 def test_a_signed_member_is_followed_to_its_new_address_at_once(network, alpha):

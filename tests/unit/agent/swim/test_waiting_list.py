@@ -6,10 +6,12 @@ from ipaddress import IPv4Address, IPv6Address
 
 import pytest
 
-from tests.lab.owned_nodes import OWNER, Network, make_keys
+from tests.lab.owned_nodes import OWNER, RING, Network, make_keys
 from wesher.agent.api.status import build_waiting
+from wesher.agent.swim.io import StreamAccepted, StreamData
 from wesher.agent.swim.waiting_list import EXPIRY_S, MAX_WAITING, WaitingList
 from wesher.common.wire.knock import ApprovalRequest, DoorAnswer, encode_request
+from wesher.common.wire.stream import encrypt_stream
 
 ALPHA, NEW = make_keys("alpha"), make_keys("new", None)
 REQUEST = ApprovalRequest("new", NEW.public_key, NEW.gossip.public_key)
@@ -54,6 +56,14 @@ def test_a_datagram_is_not_listed_because_its_source_can_be_forged() -> None:
     alpha = network.start(ALPHA)
     network.send(alpha, encode_request(REQUEST))
     assert alpha.node.list_waiting(network.now) == []
+
+
+def test_a_caller_whose_address_is_unknown_is_not_listed() -> None:
+    network = Network()
+    node = network.start(ALPHA).node
+    node.receive_stream(StreamAccepted(1, None, ALPHA.at.ip), network.now)
+    node.receive_stream(StreamData(1, encrypt_stream(encode_request(REQUEST), RING, bytes(12))), network.now)
+    assert node.list_waiting(network.now) == []
 
 
 def test_a_flood_from_one_network_displaces_no_other_request_even_by_repeating_it() -> None:

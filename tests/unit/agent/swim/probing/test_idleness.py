@@ -14,10 +14,13 @@ from tests.unit.agent.swim.single_node import (
     alive,
     discard_output,
     entry,
+    find_member,
     make_node_with,
+    pass_time,
     sealed,
     stream,
     take_messages,
+    wait_for_ping,
 )
 from tests.unit.agent.swim.virtual_network import KEY, PORT, START, endpoint
 from wesher.agent.swim.io import Connect, SendDatagram, StreamConnected, StreamData, StreamEnded
@@ -130,3 +133,40 @@ def test_only_a_hidden_nodes_ack_to_a_public_one_has_a_payload(is_hidden: bool, 
     node.identity.is_hidden = is_hidden
     node.receive_datagram(sealed(ping), endpoint(2), START)
     assert take_messages(node, Ack) == [(endpoint(2), Ack(7))]
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_an_ack_that_needed_an_intermediary_alerts_a_hidden_node_and_ends_its_rest_at_the_watcher(is_hidden) -> None:
+    pair = Pair(is_hidden=is_hidden, payload=b"" if is_hidden else IDLE_PAYLOAD)
+    node, schedule, late_at = pair.node, pair.node._schedule, pair.now + CONFIG.probe_timeout
+    node.relocate(["b"], pair.now)
+    node._prober.probe_contact("b", endpoint(2), pair.now)
+    ((_, ping),) = take_messages(node, Ping)
+    pass_time(node, late_at)
+    assert not schedule.idleness.is_alert(late_at)
+    node.receive_datagram(sealed(Ack(ping.seq_no)), endpoint(3), late_at)
+    assert schedule.idleness.is_alert(late_at) is is_hidden
+    assert not schedule.is_left_alone(find_member(node, "b"), late_at)
+
+
+@pytest.mark.parametrize("ack", ["in its turn", "late", "out of turn"])
+def test_a_hidden_member_earns_a_rest_only_with_a_timely_ack_in_its_turn(ack: str) -> None:
+    node = make_node_with(has_go_members=False)
+    node.receive_datagram(sealed(alive("b", 2, meta=HIDDEN)), endpoint(2), START)
+    discard_output(node)
+    if ack == "out of turn":
+        node._prober.probe_contact("b", endpoint(2), START)
+    now, to, ping = wait_for_ping(node)
+    if ack == "late":
+        pass_time(node, now := now + LAN.probe_timeout)
+    node.receive_datagram(sealed(Ack(ping.seq_no, IDLE_PAYLOAD)), to, now)
+    assert node._schedule.is_left_alone(find_member(node, "b"), now + ALERT_S) is (ack == "in its turn")
+
+
+def test_a_vain_attempt_to_join_a_lost_node_costs_an_idle_one_no_further_push_pull() -> None:
+    pair = Pair(is_hidden=True)
+    assert any(pair.run(CONFIG.push_pull_interval)[PushPull] for _ in range(MAX_SKIPPED_PUSH_PULLS + 1))
+    pair.node.join([endpoint(9)], pair.now)
+    (dialled,) = pair.node.drain_actions()
+    pair.node.receive_stream(StreamEnded(dialled.stream, "Connection refused"), pair.now)
+    assert not pair.run(2 * CONFIG.push_pull_interval)[PushPull]

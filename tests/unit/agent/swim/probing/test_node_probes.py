@@ -496,3 +496,14 @@ def test_an_unmeasured_round_trip_is_estimated_as_if_through_a_relay():
     now, to, ping = wait_for_ping(node)
     node.receive_datagram(sealed(Ack(ping.seq_no)), to, now + 0.25)
     assert [node.estimate_round_trip(name) for name in "bc"] == pytest.approx([0.25, 0.5])
+    node.round_trips["far"] = 1.0
+    assert node.estimate_round_trip("c") == 2.0
+
+
+def test_a_timely_ack_does_not_bring_back_a_member_that_was_just_forgotten():
+    node = make_node_with("b")
+    now, to, ping = wait_for_ping(node)
+    node.receive_datagram(sealed(Dead(1, "b", "b")), to, now)
+    node.forget("b", now)
+    node.receive_datagram(sealed(Ack(ping.seq_no)), to, now)
+    assert find_member(node, "b") is None

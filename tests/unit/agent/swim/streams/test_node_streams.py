@@ -775,3 +775,12 @@ def test_a_received_key_record_is_reported_but_the_keyring_stays_the_same():
     serve(node, stream(PushPull(False, (), encode_extensions([RECORD]))))
     assert KeyRecordReceived(RECORD) in node.drain_events()
     assert node.keyring.keys() == (KEY,)
+
+
+def test_a_push_pull_that_shares_a_suspicion_confirms_it():
+    node = make_node_with(*"bcde")
+    node.receive_datagram(sealed(Suspect(1, "b", "c")), endpoint(3), START)
+    take_broadcasts(node)
+    node.receive_stream(StreamAccepted(7), START)
+    node.receive_stream(StreamData(7, stream(PushPull(False, (entry("b", 2, 1, NodeState.SUSPECT),)))), START)
+    assert take_broadcasts(node) == [encode(Suspect(1, "b", "a"))]

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
+
 import pytest
 
-from tests.unit.agent.swim.single_node import alive
+from tests.unit.agent.swim.single_node import alive, entry, make_node_with
 from tests.unit.agent.swim.virtual_network import PORT, endpoint
 from wesher.agent.swim.member import Identity
-from wesher.agent.swim.streams.push_pull import is_protocol_compatible, make_gossip_message
-from wesher.common.wire.limits import VSN
-from wesher.common.wire.messages import NodeState, PushNodeState
+from wesher.agent.swim.streams.push_pull import hash_members, is_protocol_compatible, make_gossip_message
+from wesher.common.wire.codec import encode
+from wesher.common.wire.limits import DIGEST_SIZE, VSN
+from wesher.common.wire.messages import NodeState, PushNodeState, PushPull
 
 ME = Identity("a", endpoint(1).ip.packed, 7000)
 
@@ -54,3 +57,9 @@ def test_the_entry_of_a_live_member_becomes_its_own_announcement():
     announced = alive("b", 2, 7, b"meta")
     entry = PushNodeState("b", announced.addr, PORT, b"meta", 7, NodeState.ALIVE, VSN)
     assert make_gossip_message(entry, ME) == announced
+
+
+def test_the_digest_of_the_members_is_the_hash_of_a_push_pull_that_lists_them_by_name():
+    """Other releases must arrive at the same digest."""
+    listed = encode(PushPull(False, (entry("a", 1), entry("b", 3), entry("c", 2))))
+    assert hash_members(make_node_with("c", "b").members()) == blake2b(listed, digest_size=DIGEST_SIZE).digest()
