@@ -31,6 +31,18 @@ MAX_EXPOSURE = {
 }
 """The highest exposure level of each unit, as systemd computes it. 10 means no restriction at all."""
 
+UNCONFINED_COMMANDS = {
+    "sh -c 'systemctl show --property=ActiveState,Job wesher.service": "asks systemd",
+    "sh -c 'systemctl list-jobs %n": "asks systemd, and deletes an nftables table",
+    "/bin/sh /usr/lib/wesher/await-mounts ": "follows root's own paths, and writes to /run itself",
+    "/bin/sh -c 'PATH=/usr/bin:/bin; [ $SERVICE_RESULT = success ]": "writes to /run itself",
+    "/bin/sh /usr/lib/wesher/guard-rules ": "reads the helper's settings, without following a link",
+    "/usr/bin/wesher service refresh %n": "follows no link in the agent's directory, and writes as the helper's user",
+    "sh -c 'grep -qs ": "reads root's settings, and only lists the watcher's files",
+    "chmod g+w /run/wesher.gateway\n": "changes the directory itself, which only root can replace",
+}
+"""The start of each command that runs as root outside the sandbox, and why no confined process can misdirect it."""
+
 
 @pytest.fixture
 def analyze() -> None:
@@ -102,6 +114,27 @@ def test_no_unit_owns_the_directory_of_wireguards_sockets() -> None:
     for name in UNITS:
         lines = (SHIPPED / name).read_text().splitlines()
         assert not [line for line in lines if re.match(r"RuntimeDirectory=.*\bwireguard\b", line)], name
+
+
+@pytest.mark.guards("F-224")
+def test_each_command_that_escapes_its_sandbox_has_been_reviewed() -> None:
+    """A confined process can replace any name in its directories with a link, even between two system calls of one
+    command. So root must not give such a name to chmod, chown, cp or the like, nor let them find it with -R."""
+    commands = []
+    for path in [*(SHIPPED / name for name in UNITS), *SHIPPED.glob("drop-ins/*")]:
+        commands += re.findall(r"(?m)^Exec\w+=[-@:]*[+!][-@:!]*(.*\n)", path.read_text())
+
+    reviewed = tuple(UNCONFINED_COMMANDS)
+    assert [command for command in commands if not command.startswith(reviewed)] == []
+    for start in reviewed:
+        assert any(command.startswith(start) for command in commands), f"no unit runs {start} any more"
+
+
+@pytest.mark.guards("F-224")
+def test_tmpfiles_only_creates_directories_where_nobody_but_root_can_write() -> None:
+    """Other types of entry, such as Z, would have root change what is inside them."""
+    entries = re.findall(r"(?m)^([^#\s]+) (\S+)", (SHIPPED / "tmpfiles.conf").read_text())
+    assert {(kind, str(Path(path).parent)) for kind, path in entries} == {("d", "/run")}
 
 
 @pytest.mark.guards("F-85")

@@ -5,12 +5,13 @@ ip, ip6     the interfaces that didn't forward before; the file exists as long a
 names       see gateway/names/service.py
 verdicts    see ipc/verdicts.py
 
-The watcher's service isn't root, but writes here through root's group, so never follow a symbolic link, and check
+The watcher's service isn't root, but writes here through root's group, so trust no name in the directory, and check
 whatever goes from these files to nft, which can include any file that its user may read.
 """
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import json
 import os
@@ -20,7 +21,7 @@ from typing import Any, Final
 
 from privhelper.options import AccessRule
 from wesher.common.config.options import parse_interface
-from wesher.common.host.files import umask, write_file
+from wesher.common.host.files import open_regular_file, umask, write_file
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.output.messages import UserError
 from wesher.common.parsing.fields import read_address, read_network, read_port
@@ -29,13 +30,15 @@ from wesher.gateway.rules import Forwarding, Overlay
 
 PLAN_FILE: Final = f"{GATEWAY_DIR}/plan.json"
 
+_MAX_FILE_BYTES: Final = 1 << 24  # far more than a plan for thousands of guests
+
 
 @contextmanager
 def locked() -> Iterator[None]:
-    """Keep other runs and the watcher out. Only they can open the lock file, so no user can stall them."""
-    with _convert_write_errors(), umask(0o022):
-        os.makedirs(GATEWAY_DIR, exist_ok=True)
-        lock = os.open(f"{GATEWAY_DIR}/lock", os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    """Keep other runs and the watcher out. Only root's group can open the lock file, so no user can stall them."""
+    with _convert_write_errors(), umask(0o002):
+        os.makedirs(GATEWAY_DIR, 0o755, exist_ok=True)
+        lock = open_regular_file(f"{GATEWAY_DIR}/lock", os.O_WRONLY | os.O_CREAT, 0o660)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
@@ -46,8 +49,11 @@ def locked() -> Iterator[None]:
 def read(path: str) -> str | None:
     """Return the file's text, or None if it is missing. Raises OSError."""
     try:
-        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), encoding="utf-8") as file:
-            return file.read()
+        with open(path, "rb", opener=open_regular_file) as file:
+            size = os.fstat(file.fileno()).st_size
+            if size > _MAX_FILE_BYTES:
+                raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), path)
+            return file.read(size).decode()
     except FileNotFoundError:
         return None
 

@@ -11,14 +11,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from wesher.common.host.files import umask
+from wesher.common.host.files import open_regular_file, umask
 from wesher.common.service.running_helper import ConfiguredSettings, locate_directory
 from wesher.common.wording.faults import Diagnosis, Fault
 
 MIN_REMOVALS: Final = 2  # a single one may have been an administrator's slip
 REPORTED_FOR_S: Final = 86400.0  # after the last one, so that a nightly job stays in view
-
-_FLAGS: Final = os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
 def open_removals(interface: str) -> int | None:
@@ -47,11 +45,7 @@ def find_repeated_removals(interface: str) -> Iterator[Diagnosis]:
 
 def _open(interface: str, flags: int = 0) -> int:
     """The directory may belong to the helper's user, who must not be able to make root write to another file."""
-    fd = os.open(_locate(interface), _FLAGS | flags, 0o644)
-    if os.fstat(fd).st_nlink != 1:
-        os.close(fd)
-        raise PermissionError(interface)
-    return fd
+    return open_regular_file(_locate(interface), os.O_WRONLY | os.O_APPEND | flags, 0o644)
 
 
 def _locate(interface: str) -> str:

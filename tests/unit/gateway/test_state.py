@@ -1,13 +1,17 @@
-"""Root reads a plan that the watcher, which isn't root, may have rewritten."""
+"""Root uses files that the watcher, which isn't root, may have rewritten or replaced."""
 
 from __future__ import annotations
 
+import os
+import stat
+from collections.abc import Callable
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 import pytest
 
 from privhelper.options import AccessRule
+from wesher.common.output.messages import UserError
 from wesher.gateway import state
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay
@@ -39,3 +43,43 @@ def test_a_plan_can_carry_neither_commands_for_nft_nor_paths(
     file.write_text(file.read_text().replace(honest, forged))
     with pytest.raises(ValueError, match=file.name):
         state.read_plan()
+
+
+@pytest.fixture
+def directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
+    monkeypatch.setattr(state, "GATEWAY_DIR", str(tmp_path))
+    return tmp_path
+
+
+@pytest.mark.guards("F-224")
+def test_the_watchers_group_can_open_a_new_lock_but_other_users_cannot(directory: Path) -> None:
+    with state.locked():
+        assert stat.S_IMODE((directory / "lock").stat().st_mode) == 0o660
+
+
+@pytest.mark.guards("F-225")
+@pytest.mark.timeout(20)
+@pytest.mark.parametrize(
+    "plant", [os.symlink, os.link, lambda _, path: os.mkfifo(path)], ids=["symbolic link", "hard link", "FIFO"]
+)
+def test_root_opens_nothing_that_was_planted_in_place_of_a_file(
+    directory: Path, plant: Callable[[Path, Path], None]
+) -> None:
+    secret = directory / "secret"
+    secret.write_text("password")
+    plant(secret, directory / "ip")
+    plant(secret, directory / "lock")
+
+    with pytest.raises(OSError, match="/ip"):
+        state.read(str(directory / "ip"))
+    with pytest.raises(UserError), state.locked():
+        pass
+
+
+@pytest.mark.guards("F-225")
+def test_root_refuses_a_huge_file_which_costs_the_watcher_no_space(directory: Path) -> None:
+    path = directory / "ip"
+    path.touch()
+    os.truncate(path, 100_000_000)
+    with pytest.raises(OSError, match="/ip"):
+        state.read(str(path))

@@ -7,6 +7,7 @@ private, never through a symbolic link, and its owner and mode are set through t
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import stat
@@ -35,6 +36,19 @@ def read_text(path: str) -> str:
             return file.read()
     except FileNotFoundError:
         return ""
+
+
+def open_regular_file(path: str, flags: int, mode: int = 0o600) -> int:
+    """Like `os.open`, for a directory in which a less privileged process may have planted something.
+
+    Raises OSError for a symbolic or hard link, which could lead to any other file, and for a FIFO, which could block.
+    """
+    fd = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, mode)
+    info = os.fstat(fd)
+    if not stat.S_ISREG(info.st_mode) or info.st_nlink > 1:
+        os.close(fd)
+        raise OSError(errno.EINVAL, "it is not a regular file, or has hard links", path)
+    return fd
 
 
 def write_file(

@@ -6,10 +6,8 @@ record before it next writes the hosts file.
 
 from __future__ import annotations
 
-import errno
 import os
 import socket
-import stat
 from collections.abc import Collection
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -22,7 +20,7 @@ from privhelper.netlink import Netlink, attributes
 from privhelper.options import Pinned
 from privhelper.record import MAX_LINES, NAMES_LINE_BYTES, Record
 from wesher.common.dns.files import parse_hosts
-from wesher.common.host.files import read_text
+from wesher.common.host.files import open_regular_file, read_text
 from wesher.launcher.wireguard.blocking import locate_names_record
 from wesher.launcher.wireguard.link import find_link, open_rtnetlink
 from wesher.launcher.wireguard.unblocking import read_blocked
@@ -82,10 +80,8 @@ def erase_from_record(key_dir: str, interface: str, address: Address) -> bool:
     The directory belongs to the helper's user, who must not be able to make root write to another file.
     """
     path = locate_names_record(key_dir, interface)
-    with suppress(FileNotFoundError), open(os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK), "r+b", 0) as file:
+    with suppress(FileNotFoundError), open(path, "r+b", 0, opener=open_regular_file) as file:
         info = os.fstat(file.fileno())
-        if not stat.S_ISREG(info.st_mode) or info.st_nlink != 1:
-            raise OSError(errno.EINVAL, "it is not a regular file, or has hard links", path)
         content = os.pread(file.fileno(), min(info.st_size, MAX_LINES * NAMES_LINE_BYTES), 0)
         start = f"{address} ".encode("ascii")
         offsets = [at for at in range(0, len(content), NAMES_LINE_BYTES) if content.startswith(start, at)]
