@@ -45,6 +45,14 @@ for address in addresses * int(batches):
     time.sleep(0.001)
 """
 
+SEND_BEHIND_EMPTY_DATAGRAMS = """
+import socket, sys
+sender = socket.socket(type=socket.SOCK_DGRAM)
+sender.sendto(b"", (sys.argv[1], 51820))
+sender.sendto(b"", (sys.argv[1], 51820))
+sender.sendto(b"through the tunnel", ("10.9.0.1", 9))
+"""
+
 SEND_CORRUPT_SEGMENTS = """
 import socket, struct
 sender = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
@@ -163,6 +171,26 @@ def test_a_local_user_cannot_stop_reception_with_oversized_batches(make_nodes: M
     largest = 128 if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 9) else 64
     send_batches(server, "127.0.0.1", batches=100, packets=largest, size=32)
     until(partial(client.ping, "10.9.0.1"), 10, "the server still receives")
+
+
+@pytest.mark.guards("F-226")
+@with_either_build
+def test_a_packet_that_follows_an_empty_datagram_arrives(make_nodes: MakeNodes) -> None:
+    """wireguard-go reads datagrams in pairs. They wait in groups of three here, so wherever it starts, every second
+    packet is paired with the empty datagram before it."""
+    server, client = make_nodes(2)
+    connect(server, {client: server.address})
+    arrived = count(server, "UdpNoPorts")
+
+    def send_group() -> None:
+        sent = count(client, "UdpOutDatagrams")
+        client.run(find_python(), "-c", SEND_BEHIND_EMPTY_DATAGRAMS, server.address)
+        until(lambda: count(client, "UdpOutDatagrams") >= sent + 4, 10, "the packet has left in its encrypted form too")
+
+    with pausing_wireguard(server):
+        for _ in range(6):
+            send_group()
+    until(lambda: count(server, "UdpNoPorts") == arrived + 6, 10, "every packet has come out of the tunnel")
 
 
 @with_either_build
