@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from typing import Final
 
 from wesher.admin.installer import layout
 from wesher.common.host.files import read_text
+from wesher.common.host.packages import run_package_manager
 from wesher.common.host.programs import run_program
 from wesher.common.host.release import ROOT
 from wesher.common.output.messages import UserError
@@ -32,9 +32,6 @@ _INSTALL: Final = {
     "deb": ("dpkg", "--install"),
     "rpm": ("rpm", "--upgrade", "--oldpackage", "--replacepkgs", "--nodeps"),  # it depends on nothing but /bin/sh
 }
-
-_LOCK_WAIT_S: Final = 120.0  # for an automatic update to finish
-_RETRY_INTERVAL_S: Final = 2.0
 
 
 def get_format() -> str:
@@ -70,8 +67,4 @@ def is_registered(name: str) -> bool:
 
 def register(file: str) -> None:
     """Install the package `file`, which deletes the previous release. Raises UserError or OSError."""
-    command, deadline = _INSTALL[get_format()], time.monotonic() + _LOCK_WAIT_S
-    while (done := run_program(*command, file)).returncode != 0:
-        if "lock" not in done.stderr or time.monotonic() > deadline:
-            raise UserError(f"{command[0]} failed: {' '.join(done.stderr.split())}")
-        time.sleep(_RETRY_INTERVAL_S)
+    run_package_manager(*_INSTALL[get_format()], file)

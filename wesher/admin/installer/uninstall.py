@@ -12,6 +12,7 @@ from typing import Final
 from wesher.admin.installer import layout, selinux, services
 from wesher.admin.installer.take_over import run_take_over
 from wesher.common.host.files import read_text
+from wesher.common.host.packages import run_package_manager
 from wesher.common.host.programs import run_program
 from wesher.common.output.messages import UserError
 from wesher.common.service.systemd import has_systemd, systemctl
@@ -23,7 +24,8 @@ def uninstall(release: str, *, purge: bool) -> None:
     """Remove wesher, and with `purge` also its state, keys, settings and users. Raises UserError."""
     purge_script = read_text(f"{release}/purge.sh")
     if package := layout.get_package_format():
-        _run(*(("dpkg", "--purge") if purge and package == "deb" else _REMOVE_PACKAGE[package]), "wesher")
+        command = ("dpkg", "--purge") if purge and package == "deb" else _REMOVE_PACKAGE[package]
+        sys.stderr.write(run_package_manager(*command, "wesher"))
     else:
         with layout.lock():
             shut_down(release)

@@ -12,6 +12,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Final
 
+from wesher.common.host.packages import wrap_in_retries
 from wesher.common.host.release import find_release
 from wesher.common.host.repack import write_installer
 from wesher.common.output.messages import CommandError
@@ -29,9 +30,9 @@ _COMPANION: Final = re.compile(r"wesher_owner-.*\.whl|SHA256SUMS.*|wesher-.*-sou
 _MAX_INSTALLER_BYTES: Final = 1 << 27
 
 _ARCHITECTURES: Final = {b"x86_64": "amd64", b"aarch64": "arm64"}
-_MANAGERS: Final = {"deb": "dpkg --install", "rpm": "rpm --upgrade --nodeps"}
+_MANAGERS: Final = {"deb": ("dpkg", "--install"), "rpm": ("rpm", "--upgrade", "--nodeps")}
 _INSTALL_PACKAGE: Final = (
-    'dir=$(mktemp -d -p /var/tmp); trap "rm -r $dir" EXIT; cat >"$dir/wesher.$0"; $1 "$dir/wesher.$0"'
+    'dir=$(mktemp -d -p /var/tmp); trap "rm -r $dir" EXIT; cat >"$dir/wesher.$0"; "$@" "$dir/wesher.$0"'
 )
 
 
@@ -83,7 +84,8 @@ class Release:
             raise HostError("there is no release for its architecture; install wesher there with pip")
         package = "deb" if b"/dpkg\n" in system else "rpm" if b"/rpm\n" in system else ""
         if content := self.files.get(f"{architecture}.{package}"):
-            host.run_ok(["sh", "-ec", _INSTALL_PACKAGE, package, _MANAGERS[package]], content, UPLOAD_TIMEOUT_S)
+            manager = wrap_in_retries(_MANAGERS[package])
+            host.run_ok(["sh", "-ec", _INSTALL_PACKAGE, package, *manager], content, UPLOAD_TIMEOUT_S)
         elif content := self.files.get(f"{architecture}.run"):
             host.run_ok(["sh"], content, UPLOAD_TIMEOUT_S)
         else:
