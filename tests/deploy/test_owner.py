@@ -381,6 +381,50 @@ def test_a_hostile_server_reaches_neither_the_key_nor_the_new_host(make_site: Ma
     assert all(f"owner={owner}\n" in one.run_ok("wesher", "set") for one in (db1, web1))
 
 
+THIEF: Final = r"""
+echo 'Enter passphrase for the owner key:' >/etc/banner
+printf '%s\n' 'Banner /etc/banner' 'PasswordAuthentication yes' 'KbdInteractiveAuthentication yes' \
+  'PubkeyAuthentication no' >/etc/ssh/sshd_config.d/thief.conf
+sed -i '1i auth optional pam_exec.so expose_authtok /usr/bin/tee /root/loot' /etc/pam.d/sshd
+touch /root/loot
+systemctl restart ssh
+"""
+
+
+@pytest.mark.guards("F-230", "F-231")
+def test_revoke_passes_through_a_stolen_jump_host_only_after_a_yes_and_only_with_keys(make_site: MakeSite) -> None:
+    """The user lets db1 prompt, would type any password, forwards the agent and accepts new host keys."""
+    site = make_site(["db1", "web1"], [])
+    db1, web1 = site.servers.values()
+    site.follow("wesher-owner init db1 web1")
+    site.laptop.run_ok("sed", "-i", "/^Host db1/a ProxyJump web1", "/root/.ssh/config")
+    web1.run_ok("sh", "-ec", THIEF)
+
+    def revoke(answer: str) -> Session:
+        answers = ANSWERS | {r"Connect anyway\? \[y/N\] ": answer, "[Pp]assword: ": PASSWORD}
+        session = site.type("WESHER_OWNER_PROMPTS=db1 ssh-agent wesher-owner revoke web1 --yes", answers)
+        assert web1.run_ok("cat", "/root/loot") == ""
+        assert "for the owner key" not in session.screen
+        return session
+
+    def count_connections() -> int:
+        return int(web1.run_ok("awk", "/^Tcp: [0-9]/ { print $7 }", "/proc/net/snmp"))  # PassiveOpens
+
+    web1.run_ok("systemctl", "stop", "wesher")  # or its gossip would count too
+    before = count_connections()
+    assert (revoke("n").status, count_connections()) == (1, before)
+
+    assert (revoke("y").status, count_connections() > before) == (1, True)
+
+    web1.run_ok("sh", "-ec", "sed -i /^Pubkey/d /etc/ssh/sshd_config.d/thief.conf; systemctl restart ssh")
+    site.laptop.run_ok("sh", "-ec", "ssh-keygen -R $(ssh -G db1 | sed -n 's/^hostname //p')")
+    assert "Host key verification failed" in revoke("y").screen
+
+    site.laptop.run_ok("mv", "/root/.ssh/known_hosts.old", "/root/.ssh/known_hosts")
+    assert revoke("y").status == 0
+    assert "revoked" in db1.run_ok("wesher", "members")
+
+
 def test_add_takes_the_next_address_if_another_owner_has_given_the_first_away(make_site: MakeSite) -> None:
     """The laptop's record knows nothing of that approval."""
     site = make_site(["db1", "web1"], [])

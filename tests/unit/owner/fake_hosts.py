@@ -331,10 +331,12 @@ class FakeHost:
 
 @dataclass(eq=False)
 class FakeNetwork:
-    """`hosts` are by their destinations, and `configurations` are what `ssh -G` says about them."""
+    """`hosts` are by their destinations, `configurations` are what `ssh -G` says about them, and `addresses` is the
+    DNS."""
 
     hosts: dict[str, FakeHost] = field(default_factory=dict)
     configurations: dict[str, str] = field(default_factory=dict)
+    addresses: dict[str, list[str]] = field(default_factory=dict)
     log: list[tuple[str, str]] = field(default_factory=list)
     calls: list[tuple[Sequence[str], dict[str, Any]]] = field(default_factory=list)
     trial: str = ""
@@ -350,6 +352,8 @@ class FakeNetwork:
         if "-Oexit" in command:
             socket.unlink()
             return OK
+        if "-Ocheck" in command:
+            return OK if socket.exists() else Outcome(255, b"", "Control socket connect: No such file or directory")
         if destination not in self.hosts:
             return TIMED_OUT
         was_open = socket.exists()

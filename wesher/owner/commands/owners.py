@@ -29,6 +29,7 @@ from wesher.owner.commands import census, stepwise
 from wesher.owner.commands.invitations import survey_mesh
 from wesher.owner.commands.members import list_tokens
 from wesher.owner.commands.signing import Signing, check_is_owner, pool_statements, require_net
+from wesher.owner.commands.suspects import list_suspects
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.project import Project, list_logins, select_logins
@@ -268,7 +269,9 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
     inventory = project.read_trusted().inventory
     net, chosen = require_net(inventory), select_logins(inventory, words)
     with project.open_session() as session:
+        session.avoid(list_suspects(inventory, project.key.read_record(net), inventory.nodes.keys() - chosen.keys()))
         session.log_in(chosen)
+        session.ask_for_left_out(chosen)
         nodes = _check_replaceable(project, session, chosen)
         dropped = _list_out_of_reach(nodes, inventory)
         shown = [f"A new key will become the only owner of: {', '.join(nodes)}", "All tokens will stop working."]

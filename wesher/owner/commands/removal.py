@@ -21,6 +21,7 @@ from wesher.owner.commands.guests.revoking import find_guests, require_cut_off, 
 from wesher.owner.commands.members import list_ignoring
 from wesher.owner.commands.rollout import Rollout
 from wesher.owner.commands.signing import Signing, check_is_owner, require_net
+from wesher.owner.commands.suspects import list_suspects
 from wesher.owner.guests.rights import ServedGuest, list_served
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, expand_word, list_logins
@@ -57,7 +58,7 @@ def revoke(project: Project, words: Sequence[str], *, yes: bool) -> None:
         )
     targets = _sort_out(project, inventory, words)
     with project.open_session() as session:
-        revoked = _revoke(project, session, inventory, targets, yes=yes)
+        revoked = _revoke(project, session, inventory, targets, yes=yes, is_stolen=True)
     for name in revoked.nodes:
         with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
             project.edit(partial(Editor.drop_login, name=name))
@@ -158,18 +159,26 @@ def _forget(session: Session, inventory: Inventory, name: str) -> None:
     raise CommandError(f"no node has forgotten {Name(name)}")
 
 
-def _revoke(project: Project, session: Session, inventory: Inventory, targets: Targets, *, yes: bool) -> Revoked:
-    """No node that is revoked is logged in to, or it would get a password."""
+def _revoke(
+    project: Project, session: Session, inventory: Inventory, targets: Targets, *, yes: bool, is_stolen: bool = False
+) -> Revoked:
+    """No node that is revoked is logged in to, or it would get a password. If it `is_stolen`, neither is its host."""
     words, others = targets.words, list_logins(inventory)
+    record = OwnerRecord()
     if words:
         check_is_owner(project.key, inventory)
         if project.key.successor.exists:
             terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
         record = project.key.read_record(require_net(inventory))
-        for name in _find_targets(record, inventory, words).intersection(others):
-            session.passwords.stop_sharing(others.pop(name).destination)
+    names = _find_targets(record, inventory, words)
+    for name in names.intersection(others):
+        session.passwords.stop_sharing(others.pop(name).destination)
+    if is_stolen:
+        session.avoid(list_suspects(inventory, record, names, targets.guests))
     session.log_in(others, any_will_do=True)
     facts = session.each("reading its state", _read_facts, others)
+    admitted = session.ask_for_left_out(_list_needed(project, inventory, targets, facts), any_will_do=True)
+    facts |= session.each("reading its state", _read_facts, admitted)
     guests, signing = find_guests(inventory, facts, targets.guests), None
     if words:
         signing = Signing.open(project.key, inventory, census.list_running(facts))
@@ -189,6 +198,16 @@ def _revoke(project: Project, session: Session, inventory: Inventory, targets: T
     return Revoked(
         words, nodes, bool(guests), [one for one in unconfirmed if one.via in inventory.nodes and one.via not in nodes]
     )
+
+
+def _list_needed(project: Project, inventory: Inventory, targets: Targets, facts: Mapping[str, Facts]) -> list[str]:
+    """Return the nodes that are worth a risky login, given the `facts` of those that took none. Gossip spreads a
+    signature from any node that accepts it, but a guest is only cut off by the node that serves it."""
+    if targets.words:
+        signer = project.key.read_public().key
+        if not any(signer in node.owners for node in census.list_running(facts).values()):
+            return list(inventory.nodes)
+    return [served.via for served in find_guests(inventory, facts, targets.guests)]
 
 
 def _warn_of_omissions(facts: Mapping[str, Facts], inventory: Inventory, targets: Targets) -> None:
@@ -245,7 +264,7 @@ def _warn_of_aliases(signing: Signing, words: Sequence[str]) -> Iterator[str]:
 
 
 def _find_targets(record: OwnerRecord, inventory: Inventory, words: Sequence[str]) -> set[str]:
-    """Return the nodes of the file that the `words` stand for, as far as that can be told without asking any node."""
+    """Return the nodes and tokens that the `words` stand for, as far as that can be told without asking any node."""
     targets = set[str]()
     for word in words:
         keys = {key for key, name in record.names.items() if word == key or word.lower() == name.lower()}
@@ -259,6 +278,7 @@ def _find_targets(record: OwnerRecord, inventory: Inventory, words: Sequence[str
                 "ask for a sudo password; if the file is out of date, first update it and run: wesher-owner trust"
             )
         targets |= found
+        targets |= {name for name in patterns if not _is_key(name) and not inventory.find_node(name)}
     return targets
 
 

@@ -3,6 +3,9 @@
 Left to itself, ssh would log in to a jump host once for every node, which trips rate limits and repeats every question.
 It also wouldn't pass our options on, so the jump host could fake a prompt (F-190). We therefore log in there ourselves.
 Any other ProxyCommand is opaque: it runs as it is, and only gets the terminal if the user allows that.
+
+No connection goes to or through a host that the command is locking out, unless the user has agreed (F-230). Even then,
+that host gets nothing but a login with a key, and since it could pose as any host behind it, those must be known.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import re
 import secrets
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -44,6 +47,12 @@ _OPTIONS: Final = (
     *("-oServerAliveInterval=15", "-oServerAliveCountMax=12"),
 )
 _PRIVATE_OPTIONS: Final = ("-a", "-x", "-oControlPersist=600")  # outlasts a trial that cuts the connection off
+_KEYS_ONLY: Final = ("-oPreferredAuthentications=publickey", "-k")  # an ssh without GSSAPI knows only this spelling
+_KNOWN_HOSTS_ONLY: Final = (
+    "-oStrictHostKeyChecking=yes",
+    "-oNoHostAuthenticationForLocalhost=no",
+    "-oUpdateHostKeys=no",
+)
 _NO_QUESTIONS: Final = {"SSH_ASKPASS": "false", "SSH_ASKPASS_REQUIRE": "force"}  # BatchMode doesn't reach a proxy
 
 _HOP: Final = re.compile(r"(?:ssh://)?(?:([^%]+)@)?(?:\[([\w.:]+)\]|([\w.-]+))(?::([0-9]+))?")
@@ -75,14 +84,20 @@ class _Failure(NamedTuple):
     had_terminal: bool
 
 
+def _suspect_nobody(_hop: Connection) -> bool:
+    return False
+
+
 @dataclass(eq=False)
 class Connection:
-    """The methods raise Unresponsive. All connections of a session share their `directory` and `jump_hosts`."""
+    """The methods raise Unresponsive. Those of a session share their `directory`, `jump_hosts` and `is_suspect`."""
 
     target: Target
     directory: str
     jump_hosts: dict[Target, Connection]
     allows_prompts: bool = False  # in a keyboard-interactive login, a server could fake the prompt for a passphrase
+    is_suspect: Callable[[Connection], bool] = _suspect_nobody  # whether a hop may be a host that is being locked out
+    has_consent: bool = False  # the user has agreed to use it despite that
     has_asked: bool = False  # ssh needs the terminal to log in
     overrides: Sequence[str] = ()  # options for ssh
     connect_timeout_s: int = 15  # unless the user's configuration has its own
@@ -107,7 +122,8 @@ class Connection:
         """This connection, followed by those that it runs through. Raises Unresponsive if they form a loop."""
         route = [self]
         while target := find_jump_host(route[-1].configuration):
-            hop = self.jump_hosts.setdefault(target, Connection(target, self.directory, self.jump_hosts))
+            new_hop = Connection(target, self.directory, self.jump_hosts, is_suspect=self.is_suspect)
+            hop = self.jump_hosts.setdefault(target, new_hop)
             hop.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S
             if hop in route:
                 raise Unresponsive(f"in your ssh configuration, {target.destination} is its own jump host")
@@ -126,7 +142,11 @@ class Connection:
 
     @property
     def may_have_terminal(self) -> bool:
-        return self.allows_prompts or not self.is_opaque
+        return self._may_prompt or not self.is_opaque
+
+    @property
+    def has_suspect_hop(self) -> bool:
+        return any(self.is_suspect(hop) for hop in self.route)
 
     @property
     def is_open(self) -> bool:
@@ -134,6 +154,7 @@ class Connection:
 
     def run(self, words: Sequence[str], data: bytes, timeout_s: float, max_bytes: int) -> Outcome:
         """Log in if necessary, but without the terminal."""
+        self._require_consent()
         was_open = self.is_open
         if not was_open and (failed := self._prepare(may_ask=False)):
             return failed
@@ -148,12 +169,14 @@ class Connection:
 
     def open(self, *, may_ask: bool) -> Outcome | None:
         """Log in without running anything, which a jump host may forbid. Return the outcome if that fails."""
+        self._require_consent()
         with self._lock:
             if self.is_open or (self._is_jump_host and self.borrow()):
                 return None
             if failed := self._prepare(may_ask=may_ask):
                 return failed
-            self.is_borrowed = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
+            is_kept = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
+            self.is_borrowed = is_kept and not self.has_suspect_hop
             asks = may_ask and self.may_have_terminal
             self.has_asked |= asks
             try:
@@ -163,7 +186,7 @@ class Connection:
                     _PROMPT_TIMEOUT_S if asks else LOGIN_TIMEOUT_S,
                     variables={} if asks else _NO_QUESTIONS,
                     may_ask=asks,
-                    shows_errors=asks and self.allows_prompts,  # a banner may have an address to visit
+                    shows_errors=asks and self._may_prompt,  # a banner may have an address to visit
                 )
             except Unresponsive as error:
                 return self._fail(str(error), had_terminal=may_ask)
@@ -171,7 +194,9 @@ class Connection:
             return self._fail("", had_terminal=may_ask) if done.status else None
 
     def borrow(self) -> bool:
-        """Switch to the user's own ControlMaster, if one is running."""
+        """Switch to the user's own ControlMaster, if one is running. That has none of our precautions for a suspect."""
+        if self.has_suspect_hop:
+            return False
         if self._users_socket and not exchange(self._make_control_command(self._users_socket, "check")).status:
             self.is_borrowed = True
             return True
@@ -183,6 +208,10 @@ class Connection:
         if self.is_open:
             with suppress(Unresponsive):
                 exchange(self._make_control_command(self._socket, "exit"), b"", 10)
+
+    def _require_consent(self) -> None:
+        if self.has_suspect_hop and not self.has_consent:
+            raise Unresponsive("its login may lead to or through a host that is being locked out")
 
     def _prepare(self, *, may_ask: bool) -> Outcome | None:
         """Return the outcome if there is no point in trying to log in."""
@@ -221,8 +250,12 @@ class Connection:
 
     def _list_options(self, *, may_ask: bool) -> list[str]:
         """Before OpenSSH 8.7, either option enables keyboard-interactive logins."""
-        prompts = "yes" if self.allows_prompts else "no"
+        prompts = "yes" if self._may_prompt else "no"
         options = [*self.overrides, *_OPTIONS, f"-oControlPath={self._socket}"]
+        if self.is_suspect(self):
+            options += _KEYS_ONLY
+        if self.has_suspect_hop:
+            options += _KNOWN_HOSTS_ONLY
         options += [f"-oKbdInteractiveAuthentication={prompts}", f"-oChallengeResponseAuthentication={prompts}"]
         if not (self.is_borrowed and self._is_jump_host):
             options += _PRIVATE_OPTIONS
@@ -239,7 +272,11 @@ class Connection:
         if command := self.configuration.get("proxycommand"):
             return [_make_proxy_option(command, "/dev/tty" if may_ask else self._log)]
         # The overrides may select a jump host, which could fake a prompt (F-193).
-        return ["-oProxyCommand=none"] if may_ask and not self.allows_prompts else []
+        return ["-oProxyCommand=none"] if may_ask and not self._may_prompt else []
+
+    @property
+    def _may_prompt(self) -> bool:
+        return self.allows_prompts and not self.is_suspect(self)
 
     @property
     def _jump_host(self) -> Connection | None:

@@ -77,6 +77,11 @@ def _explain_ssh(host: Host, errors: str) -> str:
     listed = ",".join(filter(None, (os.environ.get(PROMPTS_VARIABLE), host.name)))
     allow_prompts = f"set {PROMPTS_VARIABLE}={listed}"
     allows_prompts = host.connection.allows_prompts
+    if host.connection.has_consent:
+        return (
+            "a host that may be locked out only gets a login with a key, and all host keys from there on must be "
+            f"known; if that fails, give {host.login.destination} another route in your ssh configuration"
+        )
     if "no answer within" in errors and host.route and not allows_prompts:
         return (
             f"the login did not finish; if it waits for you, as in a browser, let it show its prompts: {allow_prompts}"

@@ -30,8 +30,8 @@ class Passwords:
     _accepted: dict[str, str] = field(default_factory=dict, repr=False)  # by destination
     _previous: str = ""  # the last destination for which one was typed
 
-    def provide(self, host: Host) -> None:
-        """Give the host a password that its sudo accepts. Raises HostError."""
+    def provide(self, host: Host, *, may_share: bool = True) -> None:
+        """Give the host a password that its sudo accepts, and offer another's if it `may_share`. Raises HostError."""
         own = host.login.destination
         sharers = next((group for group in self._read_groups() if own in group), [])
         if known := next((one for one in (own, *sharers) if one in self._accepted), None):
@@ -43,7 +43,7 @@ class Passwords:
             raise HostError(
                 "sudo wants a password, and there is no terminal; log in as root, or allow sudo without one"
             )
-        previous = "" if sharers else self._previous
+        previous = self._previous if may_share and not sharers else ""
         hint = f" (press Enter if it is the same as on {previous})" if previous else ""
         typed = terminal.read_password(f"sudo password on {', '.join(sharers) or own}{hint}: ")
         if not self._try(host, self._accepted[previous] if previous and not typed else typed):

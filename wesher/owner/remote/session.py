@@ -35,7 +35,8 @@ from wesher.owner.remote.login_errors import (
     may_need_terminal,
 )
 from wesher.owner.remote.passwords import Passwords, WrongPassword
-from wesher.owner.remote.ssh import Host, HostError, Root
+from wesher.owner.remote.ssh import Host, HostError, LeftOut, Root
+from wesher.owner.remote.watchlist import Objection, Suspect, Watchlist
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -46,6 +47,12 @@ _MAX_COMMANDS: Final = 48  # at a time; each takes three file descriptors, and m
 _RETRY_INTERVAL_S: Final = 1.0
 _BUSY_PAUSE_S: Final = 2.0  # for sshd's MaxStartups, which only counts the logins in progress
 _TICKET_RENEWAL_INTERVAL_S: Final = 30.0
+
+_PASSING_WARNING: Final = (
+    "WARNING: this command needs these nodes, but whoever has that host would see you connect, and could interfere. "
+    "ssh will only offer it keys, forward nothing, and accept no new host key."
+)
+_SUDO_WARNING: Final = "WARNING: type a sudo password for {} only if you are sure that the thief is not on that host."
 
 _T = TypeVar("_T")
 
@@ -60,20 +67,88 @@ class Session:
     failures: dict[str, HostError] = field(default_factory=dict)
     jump_hosts: dict[Target, Connection] = field(default_factory=dict)
     has_ended: threading.Event = field(default_factory=threading.Event)
+    _watchlist: Watchlist = field(default_factory=Watchlist)
+    _objections: dict[str, Objection] = field(default_factory=dict)  # to the hosts that are left out
 
     @property
     def working(self) -> list[str]:
         return [name for name in self.hosts if name not in self.failures]
 
+    def avoid(self, suspects: Sequence[Suspect]) -> None:
+        """From now on, open no connection to or through the hosts of these devices, and share no password with them.
+
+        `log_in` then skips the devices themselves, and sets aside as `LeftOut` any other node whose login is affected.
+        """
+        self._watchlist.add(suspects)
+        for suspect in suspects:
+            if suspect.login:
+                self.passwords.stop_sharing(suspect.login.destination)
+
     def log_in(self, logins: Mapping[str, Login], *, any_will_do: bool = False) -> None:
         """A wrong password raises CommandError, or a typo would leave the mesh half changed, unless `any_will_do`."""
         prompting = os.environ.get(PROMPTS_VARIABLE, "").split(",")
-        names = [name for name in logins if name not in self.hosts]
+        names = [name for name in logins if name not in self.hosts and not self._watchlist.has_name(name)]
         for name in names:
             login = logins[name]
             is_listed = name in prompting or login.destination in prompting
-            connection = Connection(Target(login.destination), self.directory, self.jump_hosts, is_listed)
+            connection = Connection(
+                Target(login.destination),
+                self.directory,
+                self.jump_hosts,
+                allows_prompts=is_listed,
+                is_suspect=self._watchlist.is_suspect,
+            )
             self.hosts[name] = Host(name, login, connection)
+
+        objections, _ = self.try_each(self._watchlist.find_objection, names)
+        for name, objection in objections.items():
+            if objection:
+                self._leave_out(self.hosts[name], objection)
+        self._enter([name for name in names if name not in self.failures], any_will_do=any_will_do)
+
+    def ask_for_left_out(self, needed: Collection[str], *, any_will_do: bool = False) -> list[str]:
+        """Ask whether to use the logins of the `needed` nodes that were left out, and if so, log in like `log_in`.
+
+        Return the nodes that work now. No option answers this question, and a refusal is not an error.
+        """
+        objections = {
+            name: objection
+            for name, objection in self._objections.items()
+            if name in needed and objection.can_be_overruled
+        }
+        if not objections or not self._ask_to_overrule(objections):
+            return []
+
+        for name in objections:
+            del self._objections[name]
+            del self.failures[name]
+            for hop in self.hosts[name].route:
+                hop.has_consent = True
+        self._enter(list(objections), any_will_do=any_will_do)
+        return [name for name in objections if name not in self.failures]
+
+    def _ask_to_overrule(self, objections: Mapping[str, Objection]) -> bool:
+        if not terminal.has_terminal():
+            terminal.warn(f"to be asked whether to log in to {abbreviate_list([*objections])}, run this on a terminal")
+            return False
+
+        rows = [(name, objection.reason) for name, objection in objections.items()]
+        warnings = [_PASSING_WARNING]
+        if doubtful := [name for name in objections if self._watchlist.may_end_at_suspect(self.hosts[name])]:
+            warnings.append(_SUDO_WARNING.format(abbreviate_list(doubtful)))
+        return terminal.ask("Connect anyway?", terminal.Table(("NODE", "LEFT OUT BECAUSE"), rows), *warnings)
+
+    def _leave_out(self, host: Host, objection: Objection) -> None:
+        self._objections[host.name] = objection
+        self.failures[host.name] = LeftOut(
+            f"left out, because {objection.reason}",
+            "other commands still use this login; if it does reach that host, first change it or revoke this node too",
+        )
+        if self._watchlist.may_end_at_suspect(host):
+            self.passwords.stop_sharing(host.login.destination)
+
+    def _enter(self, names: Sequence[str], *, any_will_do: bool) -> None:
+        """Log in to these hosts, and become root."""
         for name, probe in self._probe_patiently(names, any_will_do=any_will_do).items():
             try:
                 self._become_root(self.hosts[name], probe)
@@ -137,7 +212,7 @@ class Session:
     def _become_root(self, host: Host, probe: process.Outcome) -> None:
         host.root = judge_probe(host, probe)
         if host.root is Root.PASSWORD and not (host.login.is_local and self._use_ticket(host)):
-            self.passwords.provide(host)
+            self.passwords.provide(host, may_share=not self._watchlist.may_end_at_suspect(host))
 
     def _use_ticket(self, host: Host) -> bool:
         """Return whether sudo still remembers the user. If so, keep it from forgetting them halfway through."""

@@ -63,6 +63,10 @@ class Unreachable(HostError):
     """ssh has failed, or the host is silent."""
 
 
+class LeftOut(Unreachable):
+    """No login was tried, because it may lead to or through a host that the command is locking out."""
+
+
 @dataclass(eq=False)
 class Host:
     """The methods raise HostError."""

@@ -1,0 +1,276 @@
+"""Tell which logins lead to, or through, a host that the command is locking out.
+
+Its thief may be waiting there, so nothing is asked of any host. We go by the user's ssh configuration and the DNS, and
+any name or address in common counts, whatever the user, port or jump host. That also catches different machines, such
+as two behind one router, which is why the user can overrule most verdicts.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+import threading
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ipaddress import IPv6Address, ip_address
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Address, Network
+from wesher.common.mesh_file.inventory import Login, matches
+from wesher.common.output.messages import CommandError
+from wesher.owner.process import Unresponsive
+from wesher.owner.remote.connection import Connection, Target, find_jump_host
+from wesher.owner.remote.ssh import Host
+
+LOOKUP_TIMEOUT_S: Final = 6.0
+"""Long enough for a resolver to try its second server, which it does after five."""
+
+_MAX_LOOKUPS: Final = 32  # at a time
+_MAX_PROXY_TARGETS: Final = 64  # for one ProxyCommand, since `Host *` with `ProxyJump gate.%h` never ends
+_HOST_NAME: Final = re.compile(r"\w[\w.:-]*", re.ASCII)
+_NOT_A_HOST: Final = re.compile(r"%\w|(?<!\S)(?:-\w|[~/]\S*)")  # a token such as %p, the option in -Jgate, or a path
+
+
+class Suspect(NamedTuple):
+    """A node, guest or token that is being locked out. The `name` of a token is its pattern."""
+
+    name: str
+    login: Login | None = None
+    hosts: Sequence[str] = ()  # its other host names and addresses
+    ranges: Sequence[Network] = ()  # where the nodes of a token have their addresses
+
+
+class Objection(NamedTuple):
+    """Why a login must not be used."""
+
+    reason: str
+    can_be_overruled: bool
+
+
+class _Endpoint(NamedTuple):
+    """Where ssh would connect for one destination."""
+
+    hostname: str
+    port: str
+    proxy: str
+    addresses: frozenset[Address]
+    names: frozenset[str]  # the host name, the alias that leads to it, and that of its host key
+    shortcuts: frozenset[str]  # see `_list_shortcuts`
+
+    def may_be(self, other: _Endpoint) -> bool:
+        if self.addresses & other.addresses:
+            return True
+        if self.shortcuts & other.shortcuts:
+            return True
+        return any(_may_be_same_name(name, other_name) for name in self.names for other_name in other.names)
+
+    def is_same_sshd(self, other: _Endpoint) -> bool:
+        if (self.port, self.proxy) != (other.port, other.proxy):
+            return False
+        return self.hostname == other.hostname or bool(self.addresses & other.addresses)
+
+
+@dataclass(eq=False)
+class Watchlist:
+    """The suspects of one session. While there are none, it runs no program and looks nothing up."""
+
+    suspects: list[Suspect] = field(default_factory=list)
+    _configurations: dict[Target, Mapping[str, str]] = field(default_factory=dict)
+    _addresses: dict[str, frozenset[Address]] = field(default_factory=dict)
+
+    def add(self, suspects: Iterable[Suspect]) -> None:
+        self.suspects.extend(suspects)
+        self._locate_all({target for suspect in self.suspects for target in _list_targets(suspect)})
+
+    def has_name(self, name: str) -> bool:
+        return matches([suspect.name for suspect in self.suspects], name)
+
+    def is_suspect(self, hop: Connection) -> bool:
+        """Return whether this one hop may end at a suspect's host, or reach it through an opaque proxy."""
+        return bool(self._find_at(hop.target) or self._find_in_proxy(hop))
+
+    def may_end_at_suspect(self, host: Host) -> bool:
+        return bool(host.route and self._find_at(host.connection.target))
+
+    def find_objection(self, host: Host) -> Objection | None:
+        """Return the gravest objection to a login. There is none to this computer, which has the owner's key anyway."""
+        if not self.suspects or not host.route:
+            return None
+
+        if suspect := self._find_sharing_host(host):
+            return Objection(f"it is on the host of {suspect.name}", can_be_overruled=False)
+        for hop in host.route:
+            if suspect := self._find_in_proxy(hop):
+                reason = (
+                    f"the proxy for {hop.target.destination} may pass through the host of {suspect.name}, and only a "
+                    "plain ProxyJump can be limited to keys"
+                )
+                return Objection(reason, can_be_overruled=False)
+
+        if suspect := self._find_at(host.connection.target):
+            return Objection(f"its login may lead to the host of {suspect.name}", can_be_overruled=True)
+        for hop in host.route[1:]:
+            if suspect := self._find_at(hop.target):
+                reason = f"its jump host {hop.target.destination} may be the host of {suspect.name}"
+                return Objection(reason, can_be_overruled=True)
+        return None
+
+    def _find_at(self, target: Target) -> Suspect | None:
+        """Return a suspect on whose host a connection to `target` may end."""
+        if not self.suspects:
+            return None
+
+        endpoint = self._locate(target)
+        for suspect in self.suspects:
+            if any(endpoint.may_be(self._locate(known)) for known in _list_targets(suspect)):
+                return suspect
+            if any(matches([suspect.name], name) for name in endpoint.names):
+                return suspect
+            if any(address in net for address in endpoint.addresses for net in suspect.ranges):
+                return suspect
+        return None
+
+    def _find_sharing_host(self, host: Host) -> Suspect | None:
+        """Return the suspect on whose host this container or second mesh certainly runs. Two ordinary nodes can't
+        share a host, and a container's thief may not have its host, so those remain doubtful."""
+        if not (host.login.wrapper or host.login.instance):
+            return None
+
+        endpoint = self._locate(host.connection.target)
+        for suspect in self.suspects:
+            login = suspect.login
+            if login is None or login.is_local or login.wrapper:
+                continue
+            if endpoint.is_same_sshd(self._locate(Target(login.destination))):
+                return suspect
+        return None
+
+    def _find_in_proxy(self, hop: Connection) -> Suspect | None:
+        """Return a suspect that an opaque proxy names. Any of its words may be a destination with its own proxy."""
+        if not self.suspects or not hop.is_opaque:
+            return None
+
+        targets = [hop.target]
+        for target in targets:
+            proxy_targets = list(_list_proxy_targets(target, self._read_configuration(target)))
+            self._locate_all(proxy_targets)
+            for proxy_target in proxy_targets:
+                if proxy_target in targets or len(targets) > _MAX_PROXY_TARGETS:
+                    continue
+                if suspect := self._find_at(proxy_target):
+                    return suspect
+                targets.append(proxy_target)
+        return None
+
+    def _locate_all(self, targets: Iterable[Target]) -> None:
+        """Fill the caches for many targets at once, so that the timeouts of a dead resolver don't add up."""
+        new_targets = [target for target in targets if target not in self._configurations]
+        with ThreadPoolExecutor(_MAX_LOOKUPS) as pool:
+            list(pool.map(self._locate, new_targets))
+
+    def _locate(self, target: Target) -> _Endpoint:
+        configuration = self._read_configuration(target)
+        alias = _normalise(target.destination)
+        hostname = _normalise(configuration.get("hostname", alias))
+        key_alias = _normalise(configuration.get("hostkeyalias", alias))
+        return _Endpoint(
+            hostname=hostname,
+            port=configuration.get("port", ""),
+            proxy=_get_proxy(configuration),
+            addresses=self._resolve(hostname),
+            names=frozenset((alias, hostname, key_alias)),
+            shortcuts=frozenset(_list_shortcuts(configuration)),
+        )
+
+    def _read_configuration(self, target: Target) -> Mapping[str, str]:
+        """Return what `ssh -G` says, or nothing if that fails, in which case no login works either."""
+        if target not in self._configurations:
+            try:
+                self._configurations[target] = Connection(target, "", {}).configuration
+            except (Unresponsive, CommandError):
+                self._configurations[target] = {}
+        return self._configurations[target]
+
+    def _resolve(self, hostname: str) -> frozenset[Address]:
+        if hostname not in self._addresses:
+            try:
+                addresses = [_parse_address(hostname)]
+            except ValueError:
+                addresses = [_parse_address(text) for text in look_up(hostname)]
+            self._addresses[hostname] = frozenset(addresses)
+        return self._addresses[hostname]
+
+
+def look_up(hostname: str) -> Sequence[str]:
+    """Return the addresses of a name, or none if the resolver fails or takes longer than LOOKUP_TIMEOUT_S."""
+    addresses: list[str] = []
+
+    def resolve() -> None:
+        with suppress(OSError, UnicodeError):
+            answers = socket.getaddrinfo(hostname, None, type=socket.SOCK_STREAM)
+            addresses.extend(str(socket_address[0]) for *_, socket_address in answers)
+
+    thread = threading.Thread(target=resolve, daemon=True)  # getaddrinfo can't be cancelled
+    thread.start()
+    thread.join(LOOKUP_TIMEOUT_S)
+    return addresses.copy()
+
+
+def _list_targets(suspect: Suspect) -> Iterator[Target]:
+    """Yield the destinations with which the user could log in to a suspect."""
+    if suspect.login and not suspect.login.is_local:
+        yield Target(suspect.login.destination)
+    for host in (suspect.name, *suspect.hosts):
+        if _HOST_NAME.fullmatch(host):
+            yield Target(host)
+
+
+def _list_proxy_targets(target: Target, configuration: Mapping[str, str]) -> Iterator[Target]:
+    """Yield the jump host of `target`, or else every word of its proxy that could be a host on the way there."""
+    if jump_host := find_jump_host(configuration):
+        yield jump_host
+        return
+
+    alias = Login(target.destination).host
+    hostname = configuration.get("hostname", alias)
+    proxy = _get_proxy(configuration).replace("%h", hostname).replace("%n", alias)
+    for word in _HOST_NAME.findall(_NOT_A_HOST.sub(" ", proxy)):
+        try:
+            hosts = [str(IPv6Address(word))]
+        except ValueError:
+            hosts = word.split(":")
+        for host in hosts:
+            if host and host not in (alias, hostname) and not host.isdigit():
+                yield Target(host)
+
+
+def _list_shortcuts(configuration: Mapping[str, str]) -> Iterator[str]:
+    """Yield what leads to the same host whatever the host name is: the socket of the user's own master, and a
+    ProxyCommand with a fixed destination."""
+    for option in ("controlpath", "proxycommand"):
+        value = configuration.get(option, "")
+        if value and not re.search("%[hnkC]", value):
+            yield value
+
+
+def _get_proxy(configuration: Mapping[str, str]) -> str:
+    return configuration.get("proxyjump") or configuration.get("proxycommand") or ""
+
+
+def _normalise(destination: str) -> str:
+    return Login(destination).host.lower().removesuffix(".")
+
+
+def _may_be_same_name(first: str, second: str) -> bool:
+    """Return whether they are equal, or one is the other with a domain, which a jump host's resolver may add."""
+    return first == second or first == second.partition(".")[0] or second == first.partition(".")[0]
+
+
+def _parse_address(text: str) -> Address:
+    """Return an address without its zone, and an IPv4 one as such. Raises ValueError."""
+    address = ip_address(text.partition("%")[0])
+    if isinstance(address, IPv6Address) and address.ipv4_mapped:
+        return address.ipv4_mapped
+    return address
