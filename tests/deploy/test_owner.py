@@ -35,6 +35,7 @@ PASSWORD_PROMPT: Final = r"sudo password on .*: "
 ANSWERS: Final = {
     SIGN: "y",
     r"(Replace the owner|access to it|Apply this.*|Set up .*|Trust this|(Add|Remove) th.* owner.*)\? \[y/N\] ": "y",
+    r"Run it\? \[y/N\] ": "y",
     r"Enter (same )?passphrase.*: ": "open sesame",
     PASSWORD_PROMPT: PASSWORD,
 }

@@ -222,7 +222,7 @@ def test_an_sshd_that_is_slow_to_answer_is_waited_for(server: Machine, settings:
 
 
 def test_tcsh_passes_every_word_on_as_it_was_typed(server: Machine) -> None:
-    with_tcsh, with_sh = (run_owner(server, f"User {user}", "run db1 'a!b'") for user in ("csh", "admin"))
+    with_tcsh, with_sh = (run_owner(server, f"User {user}", "run --yes db1 'a!b'") for user in ("csh", "admin"))
     assert with_tcsh == with_sh
 
 

@@ -322,10 +322,14 @@ def upgrade(project: Project, files: Sequence[str]) -> None:
 @cli.command(context_settings={"allow_interspersed_args": False})
 @click.argument("nodes", shell_complete=_complete_node)
 @click.argument("words", nargs=-1, required=True, metavar="COMMAND...")
+@click.option("--yes", is_flag=True, help="Do not ask. This must come before NODES.")
 @click.pass_obj
-def run(project: Project, nodes: str, words: Sequence[str]) -> None:
-    """Run a wesher command on some nodes, as in: run 'web*,db1' why db2."""
-    sys.exit(running.run(project, nodes.split(","), words))
+def run(project: Project, nodes: str, words: Sequence[str], yes: bool) -> None:
+    """Run a wesher command on some nodes, as in: run 'web*,db1' why db2.
+
+    Unless the command only shows something, you are asked first.
+    """
+    sys.exit(running.run(project, nodes.split(","), words, yes=yes))
 
 
 @cli.command()
