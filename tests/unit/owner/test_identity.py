@@ -63,16 +63,13 @@ def test_a_rename_that_would_cut_off_a_connection_is_refused(desk: Desk) -> None
     assert desk.run("rename web1 shop1")[::3] == (1, [])
 
 
-def test_the_question_has_what_the_new_name_loses_and_gains_and_whom_it_could_not_ask(desk: Desk) -> None:
+def test_the_question_has_what_the_new_name_loses_and_reaches_and_whom_it_could_not_ask(desk: Desk) -> None:
     db1, db2, _ = desk.own("db1", "db2", "web1")
     db1.settings["WESHER_ALLOW"], db2.faults["probe"] = "web*:5432,shop*:22,*:80", lambda: TIMED_OUT
     (question,) = desk.succeed("rename web1 shop1").asked
-    assert [text in question for text in ("loses port 5432", "gains port 22", "port 80", "not ask db2")] == [
-        True,
-        True,
-        False,
-        True,
-    ]
+    for text in ("loses port 5432", "opens port 22", "opens port 80", "not ask db2"):
+        assert text in question
+    assert "loses port 80" not in question
 
 
 def test_a_jump_host_keeps_its_name_while_the_rules_behind_it_cannot_be_checked(desk: Desk) -> None:

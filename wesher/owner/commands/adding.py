@@ -24,6 +24,7 @@ from wesher.owner import terminal
 from wesher.owner.commands import census, effects, firewalls
 from wesher.owner.commands.guests.serving import NEW_CONFIG_HINT
 from wesher.owner.commands.invitations import Inviter
+from wesher.owner.commands.reach import describe_reach
 from wesher.owner.commands.releases import UPLOAD_TIMEOUT_S, Release, fetch_installer
 from wesher.owner.commands.signing import Signing, check_is_owner
 from wesher.owner.commands.status import list_drift
@@ -131,8 +132,10 @@ class Adding:
         census.require_current_owners(members, inventory)
         if not founder:
             signing.check_is_obeyed(members.values())
+        reach: Sequence[terminal.Shown] = ()
         if new := {name: facts for name, facts in found.items() if name not in joined}:
-            self._prepare(signing, new)
+            in_mesh = others | {name: facts for name, facts in found.items() if facts and name in joined}
+            reach = self._prepare(signing, new, describe_reach([*new], self.file, in_mesh))
             self._install([name for name, facts in new.items() if facts is None], members)
             others |= session.each(
                 "reading its firewall", lambda host: host.ask(GetFacts(net=inventory.net), Facts), names
@@ -151,13 +154,16 @@ class Adding:
                 signing.approve_in_place(name, node)
             else:
                 signing.approve(name, node.public_key or b"", node.gossip_key or b"", self._addresses[name])
-        signed = signing.sign(yes=self.choices.yes)
+        signed = signing.sign(reach=reach, yes=self.choices.yes)
         self.project.edit(write_logins({name: session.hosts[name].login for name in names}))
         signing.deliver(session, signed)
         self._await_tunnels(facts, is_alone=len(signing.nodes) == 1)
 
-    def _prepare(self, signing: Signing, new: Mapping[str, Facts | None]) -> None:
-        """Refuse what can't work, and ask about the settings. No node's text is among what is shown."""
+    def _prepare(
+        self, signing: Signing, new: Mapping[str, Facts | None], reach: Sequence[terminal.Shown]
+    ) -> Sequence[terminal.Shown]:
+        """Refuse what can't work, and ask about the settings. No node's text is among what is shown. What the new hosts
+        will `reach` belongs to the first question, so return it if there are no settings to ask about."""
         file, owners = self.file, self.file.inventory.owner_keys
         for name, facts in new.items():
             signing.ledger.check_name(name)
@@ -170,10 +176,12 @@ class Adding:
         if any(one.changes for one in updates.values()):
             shown = effects.describe_changes(updates, file, census.list_names(signing.nodes.values(), file.inventory))
             question = f"Set up {abbreviate_list([*new])} with these settings?"
-            terminal.confirm(question, *shown, is_given=self.choices.yes, no="nothing was changed")
+            terminal.confirm(question, *shown, "", *reach, is_given=self.choices.yes, no="nothing was changed")
+            reach = ()
         overlooked = [name for name in new if file.overlooks(name)]
         problem = "the file has access rules, but none for"
         effects.confirm_opening(overlooked, self.choices.may_open, problem, yes=self.choices.yes)
+        return reach
 
     def _install(self, bare: Sequence[str], members: Collection[str]) -> None:
         session = self.session

@@ -36,6 +36,7 @@ from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
+from wesher.owner.commands.reach import describe_reach
 from wesher.owner.commands.signing import Signing, check_is_owner
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, list_logins, parse_hosts
@@ -137,11 +138,10 @@ class IdentityChange:
         """Approve and try the new identity. Raises CommandError if it is refused or undone."""
         session, name = self.session, self.host.name
         session.log_in(list_logins(self.inventory))
-        others = census.list_running(
-            session.survey([one for one in session.hosts if one != name], with_statements=True)
-        )
-        own = session.one("reading its state", _read_own_state, name, "nothing was changed")
-        signing = Signing.open(self.project.key, self.inventory, others | {name: own})
+        facts = session.survey([one for one in session.hosts if one != name], with_statements=True)
+        others = census.list_running(facts)
+        own_facts = session.one("reading its state", _read_own_state, name, "nothing was changed")
+        signing = Signing.open(self.project.key, self.inventory, others | {name: require_running(own_facts)})
         self._settle_record(signing, before, others)
         done = signing.find_certificate(self.new_name, before.public_key)
         if done and self._is_done(before) and (self.new_name == name or self._has_replaced(signing, before)):
@@ -160,7 +160,12 @@ class IdentityChange:
             raise CommandError(f"there already is a node called {self.new_name}; choose another name, or revoke it")
         signing.ledger.check_name(self.new_name)
         signing.check_address(name, address)
-        notes = [*self._check_rules(others)] if self.new_name != name else []
+        notes: list[str] = []
+        reach: list[terminal.Shown] = []
+        if self.new_name != name:
+            notes += self._check_rules(others)
+            file = self.project.read_trusted(lambda editor: editor.rename(name, self.new_name))
+            reach = describe_reach([self.new_name], file, facts | {name: own_facts}, formerly=name)
         keys = session.one("creating a key", self._create_keys, name, "nothing was signed")
         old_key, new_key = encode_key(old.public_key), encode_key(keys.public_key)
         if any(key == new_key for key, _ in signing.ledger.list_names()):
@@ -172,7 +177,7 @@ class IdentityChange:
             f"{name} stays in the mesh. An approval ties a key to one name and address, so it needs a new key. Only "
             "one revocation is used: that of the old key if the change works, or that of the new key if it is undone."
         )
-        signed = signing.sign(*notes, yes=yes, lines=[f"replacing {old_key} {new_key}"])
+        signed = signing.sign(*notes, reach=reach, yes=yes, lines=[f"replacing {old_key} {new_key}"])
         with noting(
             f"An honest {name} revokes one of its two keys by itself. If it is compromised, evict it for good with: "
             f"wesher-owner revoke {old_key} {new_key}"
@@ -226,7 +231,7 @@ class IdentityChange:
                 self._warn_of_revocation(key)
 
     def _check_rules(self, others: Mapping[str, Running]) -> Iterator[str]:
-        """Yield what the new name means for its settings and the others' rules. Raises CommandError if it would cut off
+        """Yield what the new name means for its settings, and what it loses. Raises CommandError if it would cut off
         an open connection, which each of our logins is somewhere."""
         session, name, new_name = self.session, self.host.name, self.new_name
         request = CheckRename(old=Name(name), new=Name(new_name))
@@ -250,9 +255,9 @@ class IdentityChange:
                 yield f'The section ["{title}"] {"stops" if did else "starts"} applying to it, at the next apply.'
         for other, node in others.items():
             rules = parse_rules(node.allow)
-            for verb, one, two in (("loses", name, new_name), ("gains", new_name, name)):
-                differing = (rule for rule in rules if matches(rule.names, one) and not allows_all(rules, two, rule))
-                yield from (f"{new_name} {verb} {describe_target(rule)} on {other}." for rule in differing)
+            for rule in rules:
+                if matches(rule.names, name) and not allows_all(rules, new_name, rule):
+                    yield f"{new_name} loses {describe_target(rule)} on {other}."
         if routing := [other for other, found in losses.items() if any("accept-routes" in one for one in found.texts)]:
             yield f"{new_name} is no gateway for {abbreviate_list(routing)}, whose accept-routes name {name}."
         unchecked += [str(one.name) for one in census.list_others(others.values(), session.hosts) if one.is_expected]
@@ -341,6 +346,8 @@ class IdentityChange:
         return login._replace(destination=f"{head}{new}{tail}") if new and found.lower() == old.lower() else login
 
 
-def _read_own_state(host: Host) -> Running:
-    """The node may already have its new name."""
-    return require_running(host.ask(GetFacts(with_statements=True), Facts))
+def _read_own_state(host: Host) -> Facts:
+    """Return the facts of a running node, which may already have its new name."""
+    facts = host.ask(GetFacts(with_statements=True), Facts)
+    require_running(facts)
+    return facts

@@ -29,6 +29,7 @@ from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
 from wesher.owner.commands.effects import WIDE_OPEN
+from wesher.owner.commands.reach import describe_reach
 from wesher.owner.commands.signing import Decision, Signing, check_is_owner, pool_statements, require_net
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, list_logins
@@ -121,7 +122,7 @@ def invite_machines(
         signing.warnings += _list_token_warnings(signing, grant, file)
         row = f"admit{until}", f"any {prefix}*", grant.addresses, f"key {key}"
         signing.add(Decision(grant.signed.statement, f"signed {prefix}* {grant.addresses} {key}", row))
-        (signed,) = signing.sign(yes=yes)
+        (signed,) = signing.sign(reach=describe_reach([f"{prefix}*"], file, facts), yes=yes)
         signing.deliver(session, [signed])
     _show_token(replace(invitation, grant=replace(grant, signature=signed.signature)), file)
     terminal.say(
@@ -185,7 +186,8 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
 
     project.read_trusted(list_node)  # a file that can't be edited stops us before we sign
     with project.open_session() as session:
-        signing = Signing.open(project.key, inventory, census.list_running(survey_mesh(session, inventory)))
+        facts = survey_mesh(session, inventory)
+        signing = Signing.open(project.key, inventory, census.list_running(facts))
         own = address or derive(signing.ledger.net, name.encode(), 0)
         (keys,) = typed or [_find_keys(signing, name, fingerprint or "", own)]
         address = address or inventory.addresses.get(name.lower()) or own
@@ -194,7 +196,8 @@ def approve(project: Project, name: str, proof: str, address: Address | None, *,
             raise CommandError(f"{own} belongs to {Name(holder)}; run: wesher-owner approve {words}")
         signing.approve(name, *keys, address, countersign=True)
         needs_address = address != own and not is_derived(signing.ledger.net, name.encode(), address)
-        signed = signing.sign(*_describe_preparations(file, name, address if needs_address else None), yes=yes)
+        preparations = _describe_preparations(file, name, address if needs_address else None)
+        signed = signing.sign(*preparations, reach=describe_reach([name], file, facts), yes=yes)
         project.edit(list_node)
         signing.deliver(session, signed)
     terminal.show(f"{name} is approved, and gets its tunnels as soon as it is in contact with the mesh.")

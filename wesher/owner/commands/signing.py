@@ -205,16 +205,18 @@ class Signing:
         self.decisions.append(decision)
         self.ledger.record.add(decision.line)
 
-    def sign(self, *notes: terminal.Shown, yes: bool, lines: Sequence[str] = ()) -> list[SignedStatement]:
-        """Ask, sign and record, along with further `lines`. Without any decisions, do nothing."""
+    def sign(
+        self, *notes: terminal.Shown, yes: bool, reach: Sequence[terminal.Shown] = (), lines: Sequence[str] = ()
+    ) -> list[SignedStatement]:
+        """Ask, sign and record, along with further `lines`. Without any decisions, do nothing. What the new names
+        `reach` is shown first, because it may be long enough to push the decisions off the screen."""
         if not self.decisions:
             return []
         self.check_is_obeyed(self.nodes.values())
         net = self.ledger.net
         table = terminal.Table(("ACTION", "NODE", "ADDRESS", "FINGERPRINT"), [one.row for one in self.decisions])
-        terminal.confirm(
-            f"Sign this for {net}?", table, *notes, warnings=self.warnings, is_given=yes, no="nothing was signed"
-        )
+        shown = [*reach, table, *notes]
+        terminal.confirm(f"Sign this for {net}?", *shown, warnings=self.warnings, is_given=yes, no="nothing was signed")
         signed = self.key.sign(net, [one.statement for one in self.decisions])
         self.key.add_to_record(net, filter(None, (*(one.line for one in self.decisions), *lines)))
         return signed
