@@ -43,7 +43,7 @@ class Project:
         return TrustFile(f"{self.key.path}.trusted", os.path.abspath(self.path))
 
     def open_session(self) -> AbstractContextManager[Session]:
-        return open_session(f"{self.key.path}.sudo")
+        return open_session(f"{self.key.path}.sudo", self.trust_file.read())
 
     def refuse_in_repository(self, path: str, fix: str) -> None:
         """Raise CommandError if a commit to the mesh file's repository could replace `path`."""

@@ -6,9 +6,11 @@ import os
 import re
 from typing import Final
 
+from wesher.common.mesh_file.inventory import Inventory
 from wesher.owner.local.this_node import find_held_address, find_local_name, find_local_peer
 from wesher.owner.process import Outcome
 from wesher.owner.remote.connection import REFUSED, SSH_FAILED
+from wesher.owner.remote.own_tunnel import explain_own_exit
 from wesher.owner.remote.ssh import Host, HostError, Root, Unreachable
 
 PROMPTS_VARIABLE: Final = "WESHER_OWNER_PROMPTS"
@@ -18,6 +20,7 @@ _NO_CONNECTION: Final = re.compile(
     "timed out|No route to host|Network is unreachable|Connection refused|Could not resolve"
     "|no answer within|its jump host"
 )
+_NO_PATH: Final = re.compile("connect to host .*(?:timed out|No route|unreachable)")
 _DROPPED: Final = re.compile("_exchange_identification|Connection (closed|reset) by")
 
 _SUDO_FIXES: Final = {
@@ -47,10 +50,11 @@ def _has_opaque_proxy(host: Host) -> bool:
     return any(hop.is_opaque for hop in host.route)
 
 
-def judge_probe(host: Host, probe: Outcome) -> Root:
-    """Raises HostError unless there is a way to become root."""
+def judge_probe(host: Host, probe: Outcome, trusted: Inventory) -> Root:
+    """Return how to become root, or raise HostError. This computer may be among the guests that are `trusted`."""
     if probe.status == SSH_FAILED:
-        raise Unreachable(*probe.error_lines, _explain_ssh(host, probe.errors))
+        explanation = _explain_own_tunnel(host, probe.errors, trusted) or _explain_ssh(host, probe.errors)
+        raise Unreachable(*probe.error_lines, explanation)
     if probe.status not in tuple(Root):
         raise HostError(
             *probe.output.decode("latin-1").splitlines()[:3],
@@ -70,6 +74,15 @@ def check_sudo(host: Host, done: Outcome) -> None:
     for symptom, fix in _SUDO_FIXES.items():
         if re.search(symptom, done.errors):
             raise HostError(*done.error_lines, f"cannot become root; {fix}, or log in as root@{host.login.host}")
+
+
+def _explain_own_tunnel(host: Host, errors: str, trusted: Inventory) -> str:
+    """Return "" unless ssh has got no connection at all, and has tried to go through this computer's exit."""
+    if "Could not resolve hostname" in errors:
+        return explain_own_exit(host, trusted, is_resolved=False)
+    if _NO_PATH.search(errors):
+        return explain_own_exit(host, trusted, is_resolved=True)
+    return ""
 
 
 def _explain_ssh(host: Host, errors: str) -> str:

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
-from wesher.common.mesh_file.inventory import Login
+from wesher.common.mesh_file.inventory import Inventory, Login
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts, Running
 from wesher.common.wording.text import abbreviate_list
@@ -63,6 +63,7 @@ class Session:
 
     directory: str
     passwords: Passwords
+    trusted: Inventory  # only to explain a failed login
     hosts: dict[str, Host] = field(default_factory=dict)
     failures: dict[str, HostError] = field(default_factory=dict)
     jump_hosts: dict[Target, Connection] = field(default_factory=dict)
@@ -210,7 +211,7 @@ class Session:
         return [*(host.connection for host in self.hosts.values()), *self.jump_hosts.values()]
 
     def _become_root(self, host: Host, probe: process.Outcome) -> None:
-        host.root = judge_probe(host, probe)
+        host.root = judge_probe(host, probe, self.trusted)
         if host.root is Root.PASSWORD and not (host.login.is_local and self._use_ticket(host)):
             self.passwords.provide(host, may_share=not self._watchlist.may_end_at_suspect(host))
 
@@ -345,10 +346,10 @@ def uninterrupted() -> Iterator[None]:
 
 
 @contextmanager
-def open_session(passwords_file: str) -> Iterator[Session]:
+def open_session(passwords_file: str, trusted: Inventory) -> Iterator[Session]:
     """At the end, close the connections, and quote the reasons of the hosts that have failed."""
     directory = tempfile.mkdtemp(prefix="wesher-owner.", dir="/tmp")  # macOS's TMPDIR is too long for ssh's sockets
-    session = Session(directory, Passwords(passwords_file))
+    session = Session(directory, Passwords(passwords_file), trusted)
     try:
         yield session
     finally:
