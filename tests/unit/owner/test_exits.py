@@ -11,6 +11,8 @@ import pytest
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import make_key
 from wesher.common.admission.encoding import encode_key
+from wesher.common.rpc.protocol import Guest
+from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
 from wesher.owner.remote import own_tunnel
 from wesher.owner.remote.connection import Connection
@@ -42,6 +44,25 @@ def silence(desk: Desk, node: str, address: str) -> None:
 
 def find_tunnel_hints(screen: str) -> list[str]:
     return [line for line in screen.splitlines() if "your own tunnel" in line and "anna-mac" in line]
+
+
+@pytest.mark.guards("F-229")
+@pytest.mark.parametrize(
+    ("question", "has_exit"), [("", True), ("web1:22 --from anna-mac", True), ("--from bob-phone", False)]
+)
+def test_access_says_that_an_exit_leads_to_the_nodes_public_addresses(
+    desk: Desk, question: str, has_exit: bool
+) -> None:
+    lines = desk.succeed(f"access {question}").out.splitlines()
+    notes = [line for line in lines if "public address" in line and "hub1" in line]
+    assert bool(notes) == has_exit
+
+
+@pytest.mark.guards("F-229")
+def test_access_says_so_of_a_guest_that_was_added_by_hand(desk: Desk) -> None:
+    desk.network.hosts["web1"].guests = [Guest(name=Name("tablet"), reach=(), has_exit=True)]
+    lines = desk.succeed("access --from tablet").out.splitlines()
+    assert [line for line in lines if "public address" in line and "web1" in line]
 
 
 @pytest.mark.parametrize("command", ["status", "apply", "revoke bob-phone"])

@@ -78,10 +78,14 @@ class Sources(NamedTuple):
         return cls(word, patterns, guests)
 
     def list_notes(self, inventory: Inventory) -> Iterator[str]:
-        for via in inventory.guest_nets:
+        for via in dict.fromkeys([*inventory.guest_nets, *(served.via for served in self.guests)]):
             own = [one.guest for one in self.guests if one.via == via]
             if leaving := [one.name for one in own if one.has_exit]:
-                yield f"{via} is the exit node of {abbreviate_list(leaving)}."
+                yield (
+                    f"{via} is the exit node of {abbreviate_list(leaving)}. An exit also leads to the other nodes' "
+                    f"public addresses, where no access rule applies, and a firewall that trusts {via}'s address lets "
+                    "these guests in too."
+                )
             if own or (matches(self.patterns, via) and inventory.list_guests_of(via)):
                 yield f"Root on {via} can pose as any guest that it serves."
 
