@@ -21,6 +21,7 @@ from wesher.common.config.options import (
     TRUE_VALUES,
     Option,
     check_subnets,
+    parse_subnet,
 )
 from wesher.common.config.start_options import OptionConflict, StartOptions, build_pinned, check_option_conflicts
 
@@ -103,10 +104,24 @@ def add_items(option: Option, old: str, new: str) -> str:
 
 
 def _remove_items(option: Option, old: str, unwanted: str) -> str:
-    """A misspelled item is an error, or a rule that was meant to go would stay."""
-    if missing := [item for item in _split(unwanted) if item not in _split(old)]:
-        raise ValueError(f"{option.name} has no item {missing[0]}; it is {old or 'empty'}")
-    return ",".join(item for item in _split(old) if item not in _split(unwanted))
+    """Return the list `old` without the `unwanted` items. A misspelled one raises ValueError, or a rule that was meant
+    to go would stay."""
+    items = _split(old)
+    removed = []
+    for word in _split(unwanted):
+        named = [item for item in items if _is_item_named(option, item, word)]
+        if not named:
+            raise ValueError(f"{option.name} has no item {word}; it is {old or 'empty'}")
+        removed += named
+    return ",".join(item for item in items if item not in removed)
+
+
+def _is_item_named(option: Option, item: str, word: str) -> bool:
+    """Return whether `word` stands for this item of a list. For a route, its subnet is enough."""
+    if option.name in ("routes", "accept-routes"):
+        with suppress(ValueError):
+            return parse_subnet(item.partition("=")[0]) == parse_subnet(word)
+    return item == word
 
 
 def _split(items: str) -> list[str]:

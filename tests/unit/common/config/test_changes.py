@@ -149,3 +149,13 @@ def test_an_item_is_removed_only_if_it_is_there_and_that_opens_nothing() -> None
     for word, reason in ("allow-=web*:80", "has no item"), ("allow-=db1,web*:80+443", "every port"), ("mtu-=1", "list"):
         with pytest.raises(ValueError, match=reason):
             parse_changes([word], settings)
+
+
+@pytest.mark.parametrize("item", ["192.168.7.9", "192.168.7.9/32", "192.168.7.9/32=gw1+gw2"])
+def test_a_route_is_removed_by_its_subnet_however_it_was_written(item: str) -> None:
+    settings = {"WESHER_ACCEPT_ROUTES": f"{item},192.168.8.0/24=gw1"}
+    changes = parse_changes(["accept-routes-=192.168.7.9/32"], settings)
+    assert changes == {"WESHER_ACCEPT_ROUTES": "192.168.8.0/24=gw1"}
+    for word in ("accept-routes-=192.168.8.0/25", "accept-routes-=192.168.8.0/24=gw2"):
+        with pytest.raises(ValueError, match="has no item"):
+            parse_changes([word], settings)
