@@ -34,6 +34,7 @@ from wesher.common.wire.codec import encode
 from wesher.common.wire.compression import decompress_message
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.extensions import (
+    AcceptedRoute,
     CertificateDigest,
     ForgetMessage,
     Handshake,
@@ -143,7 +144,9 @@ def _extensions() -> Iterator[bytes]:
     yield encode_extensions([ForgetMessage("\udc80", 0), ForgetMessage("n" * 255, 0xFFFF_FFFF)])
     yield encode_extensions(ForgetMessage(f"n{number}", number) for number in range(MAX_EXTENSION_MESSAGES))
     yield encode_extensions([HandshakeRequest()])
-    yield encode_extensions([RulesRequest("node-b"), RulesReport(bytes(32), False, (bytes(32),))])
+    yield encode_extensions([RulesRequest("node-b"), RulesReport(bytes(32), True, False, (bytes(32),), (), ())])
+    routes = AcceptedRoute(ip_network("172.27.80.0/22"), ("hub1", "hub2")), AcceptedRoute(ip_network("fd00:7::/64"), ())
+    yield encode_extensions([RulesReport(bytes(32), False, True, (bytes(32),), ("go1", "go2"), routes)])
     yield encode_extensions([TunnelRequest("node-b"), TunnelReport(5, 1, 2, 3, True, IPv4Address("192.0.2.1"), "weak")])
     yield encode_extensions(
         [HandshakeReport((Handshake("node-b", 42), Handshake("\udc80", None))), HandshakeReport(())]

@@ -11,7 +11,8 @@ import pytest
 from privhelper.options import AcceptedSubnet
 from tests.contract.test_access_table import GOSSIP_PORT, Bench, bench, carries
 from wesher.common.config.guests import MAX_GUESTS, GuestAddress, parse_guests
-from wesher.common.config.options import MAX_ACCEPTED_ROUTES, MAX_ACCESS_RULES, MAX_PORT_RANGES
+from wesher.common.config.options import MAX_ACCESS_RULES, MAX_PORT_RANGES
+from wesher.common.wire.limits import MAX_ACCEPTED_ROUTES
 from wesher.launcher.wireguard import access_table
 
 __all__ = ["bench"]

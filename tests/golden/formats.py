@@ -20,6 +20,7 @@ from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAYLOAD
 from wesher.common.access.rules import digest_rules
 from wesher.common.admission.grants import Grant
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
+from wesher.common.config.guests import parse_guests
 from wesher.common.config.options import parse_access_rules
 from wesher.common.metadata import node as metadata
 from wesher.common.metadata.advertised_subnets import AdvertisedSubnet
@@ -157,7 +158,15 @@ _EXTENSIONS: Final = {
     "address request": extensions.AddressRequest(IPV6, "db1"),
     "rules request": extensions.RulesRequest("web1"),
     "rules report": extensions.RulesReport(
-        digest_rules(parse_access_rules("web*:80,ci:192.168.7.0/24")), False, (bytes(32),)
+        digest=digest_rules(parse_access_rules("web*:80,ci:192.168.7.0/24"), parse_guests("web-pad=172.27.80.9")),
+        is_wide_open=False,
+        has_guests=True,
+        owners=(bytes(32),),
+        unsigned=("go1",),
+        accept_routes=(
+            extensions.AcceptedRoute(ip_network("172.27.80.0/22"), ("hub1",)),
+            extensions.AcceptedRoute(ip_network("192.168.8.0/24"), ()),
+        ),
     ),
     "address report": extensions.AddressReport(IPV4, is_reached=False, is_refused=True),
 }

@@ -6,11 +6,12 @@ signature, and shows only one certificate. Gossip only carries statements to tho
 
 from __future__ import annotations
 
+import json
 import re
 import secrets
 import shlex
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from ipaddress import ip_address, ip_network
@@ -21,14 +22,15 @@ from nacl.public import PrivateKey
 
 from privhelper.addressing import Address, Network, derive
 from privhelper.owner import is_signed
-from wesher.common.access import rules as access_rules
+from wesher.agent.api.topology import rules_report_to_json
+from wesher.agent.mesh.rules_report import make_rules_report
 from wesher.common.access.ingress import Ingress
-from wesher.common.access.policy import parse_rules
 from wesher.common.admission.statements import Certificate, Statements
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
-from wesher.common.config.changes import parse_changes
-from wesher.common.config.guests import parse_guests
+from wesher.common.config.changes import check_settings, parse_changes
 from wesher.common.config.options import describe_value, parse_owners
+from wesher.common.config.start_options import build_pinned
+from wesher.common.parsing.bounded_json import parse_json
 from wesher.common.rpc import protocol, rules_reports
 from wesher.common.rpc.key_proof import prove_possession
 from wesher.common.rpc.protocol import Applicant, Done, Facts, Guest, Member, Refusal, Running
@@ -47,6 +49,14 @@ _REQUESTS: Final = [kind for kind in vars(protocol).values() if isinstance(kind,
 
 def make_key() -> bytes:
     return secrets.token_bytes(32)
+
+
+def report_rules(name: str, settings: Mapping[str, str]) -> rules_reports.ReportedRules:
+    """Return what wesher-owner hears from a member that runs with these settings, by way of the real code. Raises
+    ValueError if no node would start with them."""
+    options = check_settings(settings)
+    report = make_rules_report(build_pinned(name, options), options.guests)
+    return parse_json(json.dumps(rules_report_to_json(report)).encode(), rules_reports.ReportedRules)
 
 
 @dataclass(eq=False)
@@ -139,10 +149,7 @@ class FakeHost:
     def _ask_member(self, name: Name) -> rules_reports.AskedMember:
         report = None
         if (other := self.network.hosts.get(name.raw)) and name.raw not in self.lost:
-            rules = tuple(parse_rules(other.settings.get("WESHER_ALLOW", "")))
-            guests = parse_guests(other.settings.get("WESHER_GUESTS", ""))
-            digest, is_wide_open = access_rules.digest_rules(rules, guests), access_rules.is_wide_open(rules)
-            report = rules_reports.ReportedRules(digest=digest, is_wide_open=is_wide_open, owners=other.owners)
+            report = report_rules(other.name, other.settings)
         is_live = any(one.name == name and one.is_live for one in self._list_members())
         return rules_reports.AskedMember(name=name, is_live=is_live, rules=report)
 

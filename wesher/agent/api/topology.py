@@ -135,7 +135,7 @@ class TopologyQuery:
                     report = (await self._gossip.query_view(member.endpoint, RulesRequest(name))).rules
         member = self._node.get_member(name)  # it may have failed meanwhile
         is_live = member is not None and member.is_live
-        return {"name": name, "is_live": is_live, "rules": report and _rules_report_to_json(report)}
+        return {"name": name, "is_live": is_live, "rules": report and rules_report_to_json(report)}
 
 
 def build_graph(
@@ -200,9 +200,18 @@ def _tunnel_report_to_json(report: TunnelReport) -> dict[str, Any]:
     }
 
 
-def _rules_report_to_json(report: RulesReport) -> dict[str, Any]:
+def rules_report_to_json(report: RulesReport) -> dict[str, Any]:
+    """Return the report in the form of `ReportedRules` (rpc/rules_reports.py)."""
     digest, *owners = (base64.b64encode(one).decode("ascii") for one in (report.digest, *report.owners))
-    return {"digest": digest, "is_wide_open": report.is_wide_open, "owners": owners}
+    routes = [{"subnet": str(route.subnet), "gateways": list(route.gateways)} for route in report.accept_routes]
+    return {
+        "digest": digest,
+        "is_wide_open": report.is_wide_open,
+        "has_guests": report.has_guests,
+        "owners": owners,
+        "unsigned": list(report.unsigned),
+        "accept_routes": routes,
+    }
 
 
 def _encode_failure(view: ViewQueryFinished) -> str:

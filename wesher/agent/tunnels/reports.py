@@ -18,13 +18,13 @@ from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import LOOPBACK, matches_name
 from wesher.agent.dialler import HangUp
 from wesher.agent.local_node import LocalNode
+from wesher.agent.mesh.rules_report import make_rules_report
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, PinnedPolicy
 from wesher.agent.tunnels.peer_sync import PeerSync
-from wesher.common.access.rules import digest_rules, is_wide_open
 from wesher.common.config.guests import leave_out_guests
 from wesher.common.config.options import is_open_to
 from wesher.common.host.clock import monotonic
@@ -182,7 +182,7 @@ class TunnelReporter:
 def _report_rules(pinned: PinnedPolicy, request: RulesRequest) -> list[RulesReport]:
     if not pinned.owners or request.name != pinned.node_name:
         return []
-    return [RulesReport(digest_rules(pinned.allow, pinned.guests), is_wide_open(pinned.allow), pinned.owners)]
+    return [make_rules_report(pinned, pinned.guests)]
 
 
 def _list_open_ports(

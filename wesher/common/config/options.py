@@ -23,7 +23,7 @@ from wesher.common.config.guests import GuestAddress, leave_out_guests, parse_gu
 from wesher.common.config.timing import PROFILES
 from wesher.common.metadata.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.common.wire.endpoint import Endpoint
-from wesher.common.wire.limits import CLUSTER_KEY_SIZE, MAX_OWNERS
+from wesher.common.wire.limits import CLUSTER_KEY_SIZE, MAX_ACCEPTED_ROUTES, MAX_GATEWAYS, MAX_OWNERS, MAX_UNSIGNED
 
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
 """The Go wesher's levels, minus those that make no difference here."""
@@ -40,10 +40,6 @@ FALSE_VALUES: Final = ("", "0", "false", "f", "no", "n", "off")
 MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ without the NUL
 MAX_PEERS_LIMIT: Final = 4000  # the highest --max-peers
 
-MAX_UNSIGNED: Final = 100  # names
-
-MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each
-MAX_GATEWAYS: Final = 8  # names per subnet
 MAX_ACCESS_RULES: Final = 16
 MAX_ACCESS_NAMES: Final = 400  # in all of a node's groups; the helper tries each for every peer
 _MAX_NAMES_WITH_GUESTS: Final = 4000  # the helper never sees those of guests

@@ -50,6 +50,7 @@ MAX_FILE_BYTES: Final = 1 << 20
 
 ALLOW: Final = SETTABLE["allow"].env_var
 GUESTS: Final = SETTABLE["guests"].env_var
+ACCEPT_ROUTES: Final = SETTABLE["accept-routes"].env_var
 ROUTE_SETTINGS: Final = ("routes", "accept-routes")
 SHARED_PORTS: Final = ("cluster-port", "wireguard-port")
 

@@ -3,7 +3,15 @@
 from dataclasses import dataclass
 from typing import ClassVar
 
-from wesher.common.parsing.fields import Bytes32, MemberName
+from wesher.common.parsing.fields import Bytes32, MemberName, Subnet
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReportedRoute:
+    """`AcceptedRoute` in wesher/common/wire/extensions.py."""
+
+    subnet: Subnet
+    gateways: tuple[MemberName, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -12,7 +20,10 @@ class ReportedRules:
 
     digest: Bytes32
     is_wide_open: bool
+    has_guests: bool
     owners: tuple[Bytes32, ...]
+    unsigned: tuple[MemberName, ...]
+    accept_routes: tuple[ReportedRoute, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

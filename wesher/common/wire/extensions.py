@@ -28,8 +28,11 @@ They travel in user messages and in a push/pull's user state, which the Go weshe
     access request      kind 13: 16 bytes | name                   a tunnel request, whose report has the ports that are
                                                                    open at this address in a subnet
     rules request       kind 14: name                              if you are `name`, report your access rules
-    rules report        kind 15: 32 bytes | u8 | 32 bytes …        their digest (access/rules.py), 1 if they leave
-                                                                   every port open and else 0, and the sender's owners
+    rules report        kind 15: digest, 32 bytes | wide open u8 | has guests u8 | owners | unsigned | subnets |
+                                 gateways …                        who may do what there, as `RulesReport` explains
+                                                                   the last four are lists, with one of gateways for
+                                                                   each subnet. A subnet: 4 or 16 bytes | netmask u8
+    list                count u8 | (length u8 | item) …
 
 A node with more than MAX_HANDSHAKES tunnels sends several reports. Addresses are 16 bytes, with IPv4 in mapped form.
 
@@ -42,21 +45,26 @@ application.
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
+from itertools import islice
 from typing import Final
 
 from wesher.common.wire.errors import Reason, WireError
 from wesher.common.wire.limits import (
     DIGEST_SIZE,
+    MAX_ACCEPTED_ROUTES,
     MAX_EXTENSION_MESSAGES,
+    MAX_GATEWAYS,
     MAX_HANDSHAKES,
     MAX_NAME_BYTES,
     MAX_OWNERS,
     MAX_STATEMENTS,
+    MAX_UNSIGNED,
     SIGNATURE_SIZE,
 )
 
@@ -86,8 +94,9 @@ _PORT_RANGE: Final = struct.Struct(">HH")
 _UNFILTERED: Final = 0xFF  # in place of the number of port ranges
 _TCP_RESULTS: Final = (False, True, None)
 _ADDRESS_REPORT_BODY: Final = struct.Struct(">16sB")
-_RULES: Final = struct.Struct(">32sB")
-_OWNER: Final = struct.Struct("32s")
+_RULES: Final = struct.Struct(">32sBB")
+_OWNER_BYTES: Final = 32
+_SETTING_NAME: Final = re.compile(rb"[!-~]{1,64}")  # what the settings accept as a node's name, or a pattern
 MAX_REFUSAL_BYTES: Final = 100  # bytes of the fault that explains why a member has no tunnel
 
 
@@ -246,12 +255,31 @@ class RulesRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class AcceptedRoute:
+    """An entry of --accept-routes. Without `gateways`, any node may send from the `subnet`."""
+
+    subnet: IPv4Network | IPv6Network
+    gateways: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class RulesReport:
-    """What the sender's helper enforces, for wesher-owner. The `owners` decide whom a name in a rule stands for."""
+    """What the sender's helper enforces, for wesher-owner: its access rules, and all that decides who holds a right.
+
+    digest           of the rules, and of the names and addresses of the guests that they admit (access/rules.py)
+    is_wide_open     whether every node reaches every port
+    has_guests       whether --guests is set, even if the rules admit none of them
+    owners           the keys that can approve a name
+    unsigned         the names that need no approval, or just `all`
+    accept_routes    the nodes that may send from each subnet, and so as the guests in it
+    """
 
     digest: bytes
     is_wide_open: bool
+    has_guests: bool
     owners: tuple[bytes, ...]
+    unsigned: tuple[str, ...]
+    accept_routes: tuple[AcceptedRoute, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,8 +388,8 @@ def _encode(message: ExtensionMessage) -> bytes:
             kind, body = _ADDRESS_REPORT, _ADDRESS_REPORT_BODY.pack(encode_ip(ip), 2 if is_refused else is_reached)
         case RulesRequest(name):
             kind, body = _RULES_REQUEST, _encode_name(name)
-        case RulesReport(digest, is_wide_open, owners):
-            kind, body = _RULES_REPORT, _RULES.pack(digest, is_wide_open) + b"".join(owners)
+        case RulesReport():
+            kind, body = _RULES_REPORT, _encode_rules_report(message)
         case UnknownExtension(kind, body):
             pass
     return _HEADER.pack(kind, len(body)) + body
@@ -386,6 +414,26 @@ def _encode_tunnel_report(report: TunnelReport) -> bytes:
         + b"".join(_PORT_RANGE.pack(*ports) for ports in report.open_ports or ())
         + report.refusal.encode("ascii", "replace")[:MAX_REFUSAL_BYTES]
     )
+
+
+def _encode_rules_report(report: RulesReport) -> bytes:
+    subnets = [route.subnet for route in report.accept_routes]
+    parts = [
+        _RULES.pack(report.digest, report.is_wide_open, report.has_guests),
+        _encode_list(report.owners),
+        _encode_names(report.unsigned),
+        _encode_list([subnet.network_address.packed + bytes([subnet.prefixlen]) for subnet in subnets]),
+    ]
+    parts += [_encode_names(route.gateways) for route in report.accept_routes]
+    return b"".join(parts)
+
+
+def _encode_names(names: Sequence[str]) -> bytes:
+    return _encode_list([name.encode("ascii") for name in names])
+
+
+def _encode_list(items: Sequence[bytes]) -> bytes:
+    return bytes([len(items)]) + b"".join(bytes([len(item)]) + item for item in items)
 
 
 def _decode(kind: int, body: bytes) -> ExtensionMessage:
@@ -475,10 +523,51 @@ def _decode_tunnel_report(body: bytes) -> TunnelReport:
 
 
 def _decode_rules_report(body: bytes) -> RulesReport:
-    digest, flag = _RULES.unpack_from(body)
-    if flag > 1 or len(body) > _RULES.size + MAX_OWNERS * _OWNER.size:
+    digest, is_wide_open, has_guests = _RULES.unpack_from(body)
+    lists = iter(body[_RULES.size :])
+    owners = _read_list(lists, MAX_OWNERS)
+    unsigned = _read_names(lists, MAX_UNSIGNED)
+    subnets = [_decode_subnet(item) for item in _read_list(lists, MAX_ACCEPTED_ROUTES)]
+    routes = tuple(AcceptedRoute(subnet, _read_names(lists, MAX_GATEWAYS)) for subnet in subnets)
+
+    if bytes(lists):
+        raise WireError(Reason.MALFORMED, "a rules report with surplus bytes")
+    if is_wide_open > 1 or has_guests > 1 or any(len(key) != _OWNER_BYTES for key in owners):
         raise WireError(Reason.MALFORMED, "a rules report with invalid values")
-    return RulesReport(digest, bool(flag), tuple(key for (key,) in _OWNER.iter_unpack(body[_RULES.size :])))
+    return RulesReport(digest, bool(is_wide_open), bool(has_guests), owners, unsigned, routes)
+
+
+def _read_list(source: Iterator[int], max_items: int) -> tuple[bytes, ...]:
+    """Read the next list from `source`. Raise WireError if it is truncated, or has more than `max_items`."""
+    (count,) = _read_exactly(source, 1)
+    if count > max_items:
+        raise WireError(Reason.TOO_MANY, f"a list of more than {max_items} items")
+    items = []
+    for _ in range(count):
+        (size,) = _read_exactly(source, 1)
+        items.append(_read_exactly(source, size))
+    return tuple(items)
+
+
+def _read_exactly(source: Iterator[int], size: int) -> bytes:
+    data = bytes(islice(source, size))
+    if len(data) < size:
+        raise WireError(Reason.TRUNCATED, "a list ends early")
+    return data
+
+
+def _read_names(source: Iterator[int], max_names: int) -> tuple[str, ...]:
+    names = _read_list(source, max_names)
+    if not all(_SETTING_NAME.fullmatch(name) for name in names):
+        raise WireError(Reason.BAD_NAME, "a name that no setting can have")
+    return tuple(name.decode("ascii") for name in names)
+
+
+def _decode_subnet(data: bytes) -> IPv4Network | IPv6Network:
+    try:
+        return ip_network((data[:-1], data[-1]))
+    except (IndexError, ValueError):
+        raise WireError(Reason.MALFORMED, "a rules report with an invalid subnet") from None
 
 
 def encode_ip(ip: IPv4Address | IPv6Address) -> bytes:

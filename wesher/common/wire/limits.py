@@ -122,6 +122,10 @@ MAX_FORGET_MESSAGES: Final = 64
 """Forget messages that this node keeps and sends. Each comes from a `wesher forget`, and is at most a day old."""
 
 MAX_OWNERS: Final = 4
+MAX_UNSIGNED: Final = 100  # names
+MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each
+MAX_GATEWAYS: Final = 8  # names per subnet
+"""These four limit a node's settings, and so the lists in its rules report."""
 
 MAX_STATEMENTS: Final = 204
 """Statements of owners in one extension message. With the longest ones, they fill the 65535 bytes of a message."""

@@ -172,10 +172,12 @@ def _make_target(facts: Facts) -> Target:
 
 
 def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> Iterator[Target]:
-    """A digest only reveals a member's rules if they are the file's, or wide open."""
+    """A digest only reveals a member's rules if they are the file's, or wide open. Even the file's rules don't say who
+    is admitted if a name in them, or a guest's address, may be somebody else's."""
     groups: dict[str, dict[Exposure, list[Member]]] = {}
     for one in members.findings:
-        if one.verdict is Verdict.WIDE_OPEN or not (one.silence or "allow" in one.drift):
+        is_known = not one.silence and {"allow", "unsigned", "accept-routes"}.isdisjoint(one.drift)
+        if one.verdict is Verdict.WIDE_OPEN or is_known:
             rules = () if "allow" in one.drift else members.file.select_rules(one.member.name.raw)
             # One that is wide open may know any guest, and otherwise the digest has shown which.
             guests = list_admitted(rules, members.file.inventory.guest_addresses)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
+from wesher.common.admission.statements import Statements
 from wesher.common.mesh_file.inventory import Inventory, OwnerEntry
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, Member, Running
@@ -12,6 +14,7 @@ from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 
 _BY_LIVENESS: Final = ("alive", "suspect", "failed", "absent", "left", "revoked")
+_HOST_NAME: Final = re.compile("[A-Za-z0-9._-]{1,64}")  # nothing that a shell would interpret
 
 
 def list_running(facts: Mapping[str, Facts]) -> dict[str, Running]:
@@ -104,6 +107,31 @@ def quote_unsigned(nodes: Mapping[str, Running]) -> None:
     for name, node in nodes.items():
         if node.unsigned:
             terminal.quote(name, [f"it accepts these names without approval: {node.unsigned}"])
+
+
+def list_go_names(nodes: Collection[Running], inventory: Inventory) -> set[str]:
+    """Return the names that may be in `unsigned`: those of the Go nodes that the `nodes` still know.
+
+    Anyone with the cluster key can pose as a Go node with a name that is unsigned, so one that has the name of a login,
+    a guest or an approved node doesn't count. Access rules ignore case, and so does this comparison."""
+    taken = {name.lower() for name in (*inventory.logins, *inventory.guests)}
+    for node in nodes:
+        taken.update(certificate.name.lower() for certificate in Statements(node.statements).certificates)
+    names = {member.name.raw for node in nodes for member in node.members if member.is_go}
+    return {name for name in names if name.lower() not in taken and name != "all"}
+
+
+def make_unsigned_fix(unsigned: Collection[str], go_names: Collection[str]) -> str:
+    """Return the arguments of `wesher set` that leave only `go_names` in a node's `unsigned`, or "" if it has no other.
+
+    They never add a name, because a node has supplied both lists. The change is forced, since it may well cut off a
+    node that has taken one of the names."""
+    surplus = [name for name in unsigned if name not in go_names]
+    if not surplus:
+        return ""
+    if len(surplus) < len(unsigned) and all(_HOST_NAME.fullmatch(name) for name in surplus):
+        return f"--force unsigned-={','.join(surplus)}"
+    return "--force unsigned="
 
 
 def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = None) -> str:

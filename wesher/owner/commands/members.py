@@ -1,7 +1,7 @@
 """Whether the file is in force on the members that have no login: laptops, instances and pods.
 
-A node that we are logged in to asks them for a digest of their rules. Either of the two could lie, so this finds a
-machine that was forgotten, and not one that is hostile.
+A node that we are logged in to asks them for a report on their rules. No third node can answer for a member, but either
+of the two could lie, so this finds a machine that was forgotten, and not one that is hostile.
 """
 
 from __future__ import annotations
@@ -11,15 +11,18 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 
+from privhelper.addressing import Network
+from privhelper.options import AcceptedSubnet
 from wesher.common.access.policy import parse_rules
 from wesher.common.access.rules import digest_rules, is_wide_open
 from wesher.common.admission.statements import Statements
 from wesher.common.config.changes import SETTABLE
-from wesher.common.config.options import describe_value
+from wesher.common.config.guests import GuestAddress
+from wesher.common.config.options import describe_value, parse_accepted_routes
 from wesher.common.mesh_file.inventory import Inventory, OwnerEntry, matches, overlaps
-from wesher.common.mesh_file.parser import ALLOW, GUESTS, MeshFile
+from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS, MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import MAX_ASKED_MEMBERS, AskMembers, Facts, Member, Running
 from wesher.common.rpc.rules_reports import AskedMember, ReportedRules, RulesReports
@@ -33,6 +36,12 @@ from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
 
 SILENCE_TIMEOUT_S: Final = 30.0
 """Long enough for gossip to notice that a member which doesn't answer has gone offline."""
+
+_DRIFT_NOTES: Final = {
+    "owner": "other owners",
+    "unsigned": "admits names without approval",
+    "accept-routes": "other routes for the guests",
+}
 
 
 class NotInForce(CommandError):
@@ -54,9 +63,23 @@ class Silence(StrEnum):
     NO_ANSWER = "online, but does not answer"
 
 
+class Assignment(NamedTuple):
+    """An argument of `wesher set`. The `operator` is =, += or -=."""
+
+    setting: str
+    operator: str
+    value: str
+
+    def __str__(self) -> str:
+        return f"{self.setting}{self.operator}{shlex.quote(self.value)}"
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`drift` are the settings that differ from the file. A member may be wide open and have none."""
+    """`drift` are the settings that differ from the file. A member may be wide open and have none.
+
+    `unsigned_fix` and `assignments` are what `wesher set` needs there to repair `unsigned`, and the access rules with
+    all that follows from the guests."""
 
     member: Member
     verdict: Verdict
@@ -65,6 +88,8 @@ class Finding:
     other_owners: Sequence[bytes] = ()
     missing_owners: Sequence[OwnerEntry] = ()
     is_waived: bool = False
+    unsigned_fix: str = ""
+    assignments: Sequence[Assignment] = ()
 
     @property
     def label(self) -> str:
@@ -82,20 +107,18 @@ class Finding:
 
     def __str__(self) -> str:
         is_meant = self.verdict is Verdict.WIDE_OPEN and not self.drift
-        owners = "other owners" * ("owner" in self.drift)
-        notes = self.silence, "as in the file" * is_meant, owners, "waived" * (self.is_doubtful and self.is_waived)
+        causes = [text for setting, text in _DRIFT_NOTES.items() if setting in self.drift]
+        notes = self.silence, "as in the file" * is_meant, *causes, "waived" * (self.is_doubtful and self.is_waived)
         return f"{self.verdict} ({'; '.join(filter(None, notes))})" if any(notes) else self.verdict
 
 
 @dataclass(frozen=True, slots=True)
 class MemberCheck:
-    """`tokens` are patterns such as `web-*`, including those that have no node at the moment. If the mesh
-    `has_had_guests`, a member may still admit some, even if the file no longer has any."""
+    """`tokens` are patterns such as `web-*`, including those that have no node at the moment."""
 
     file: MeshFile
     findings: Sequence[Finding] = ()
     tokens: Sequence[str] = ()
-    has_had_guests: bool = False
 
     def _summarise(self, label: str, findings: Sequence[Finding]) -> Span:
         if not findings:
@@ -125,7 +148,7 @@ class MemberCheck:
         """Members share a fix if it is the same."""
         names: dict[tuple[str, ...], list[Name]] = {}
         for one in (one for one in self.findings if one.is_failure):
-            for fix in _list_fixes(self.file, one, with_guests=self.has_had_guests):
+            for fix in _list_fixes(self.file, one):
                 names.setdefault(fix, []).append(one.member.name)
         for (text, *commands), own in names.items():
             yield from ("", f"{abbreviate_list(own)}: {text}", *(f"    {command}" for command in commands))
@@ -162,9 +185,6 @@ def check_members(session: Session, file: MeshFile, facts: Mapping[str, Facts], 
     """Have the running nodes ask the selected members that have no login. Raises CommandError if a word of the
     `selection` matches nothing."""
     inventory, logins, nodes = file.inventory, list_logins(file.inventory), census.list_running(facts)
-    has_had_guests = bool(inventory.guest_nets) or any(
-        own.retired.keys or any(guest.is_from_file for guest in own.guests) for own in facts.values()
-    )
     known = {name: Member(name=Name(name), state="absent") for name in inventory.nodes if name not in logins}
     known |= {one.name.raw: one for one in census.list_others(nodes.values(), logins)}
     tokens = list_tokens(nodes.values(), inventory)
@@ -176,33 +196,73 @@ def check_members(session: Session, file: MeshFile, facts: Mapping[str, Facts], 
     answers = _ask(session, nodes, asked, {name for name in asked if not matches(selection.waived, name.raw)})
     # An owner that any node lacks may have been removed, so no fix must bring them back.
     current = [one for one in inventory.owners if all(one.key in node.owners for node in nodes.values())]
+    go_names = census.list_go_names(nodes.values(), inventory)
 
     def judge(member: Member) -> Finding:
         name, answer = member.name.raw, answers.get(member.name)
         wanted, is_waived = tuple(file.select_rules(name)), matches(selection.waived, name)
         if not has_owner and member.is_live and not member.is_go:  # it can't have any rules
-            return Finding(member, Verdict.WIDE_OPEN, drift=["allow"] * bool(wanted), is_waived=is_waived)
+            drift = ["allow"] if wanted else []
+            assignments = _list_assignments(file, member, None)
+            return Finding(member, Verdict.WIDE_OPEN, drift=drift, is_waived=is_waived, assignments=assignments)
         if answer is None or (rules := answer.rules) is None:
             is_live = member.is_live and answer is None
             silence = Silence.GO if member.is_go else Silence.NO_ANSWER if is_live else Silence.OFFLINE
             return Finding(member, Verdict.UNKNOWN, silence, is_waived=is_waived)
         others = [key for key in rules.owners if inventory.owners and key not in inventory.owner_keys]
         missing = [one for one in current if one.key not in rules.owners]
-        drift = _compare_rules(file, name, rules, with_guests=has_had_guests) + ["owner"] * bool(others or missing)
+        unsigned_fix = census.make_unsigned_fix([unsigned.raw for unsigned in rules.unsigned], go_names)
+        drift = _compare_rules(file, name, rules)
+        if others or missing:
+            drift.append("owner")
+        if unsigned_fix:
+            drift.append("unsigned")
         verdict = Verdict.WIDE_OPEN if rules.is_wide_open else Verdict.DIFFERING if drift else Verdict.MATCHING
-        return Finding(member, verdict, None, drift, others, missing, is_waived and not others)
+        return Finding(
+            member,
+            verdict,
+            drift=drift,
+            other_owners=others,
+            missing_owners=missing,
+            is_waived=is_waived and not others,
+            unsigned_fix=unsigned_fix,
+            assignments=_list_assignments(file, member, rules),
+        )
 
     selected_tokens = [one for one in tokens if overlaps(selection.patterns, one)]
-    return MemberCheck(file, [*map(judge, members)], selected_tokens, has_had_guests)
+    return MemberCheck(file, [*map(judge, members)], selected_tokens)
 
 
-def _compare_rules(file: MeshFile, name: str, reported: ReportedRules, *, with_guests: bool) -> list[str]:
-    """One digest covers both the rules and the guests, so `allow` may stand for either."""
+def _compare_rules(file: MeshFile, name: str, reported: ReportedRules) -> list[str]:
+    """Return the first of a member's allow, guests and accept-routes that differs from the file, as a list. One digest
+    covers both the rules and the guests, so `allow` may stand for either."""
     rules, guests = tuple(file.select_rules(name)), tuple(file.select_guests(name))
     if reported.digest == digest_rules(rules, guests):
-        return []
-    is_open_as_meant = with_guests and reported.is_wide_open and not rules
+        wanted = _find_guest_gateways(_list_file_routes(file, name), guests)
+        actual = _find_guest_gateways(_list_reported_routes(reported), guests)
+        return [] if actual == wanted else ["accept-routes"]
+    is_open_as_meant = reported.has_guests and reported.is_wide_open and not rules
     return ["guests" if is_open_as_meant or reported.digest == digest_rules(rules) else "allow"]
+
+
+def _list_file_routes(file: MeshFile, name: str) -> Sequence[AcceptedSubnet]:
+    text = file.select(name).get(ACCEPT_ROUTES)
+    return parse_accepted_routes(text) if text else ()
+
+
+def _list_reported_routes(reported: ReportedRules) -> Sequence[AcceptedSubnet]:
+    return [
+        AcceptedSubnet(route.subnet, tuple(name.raw for name in route.gateways)) for route in reported.accept_routes
+    ]
+
+
+def _find_guest_gateways(routes: Iterable[AcceptedSubnet], guests: Sequence[GuestAddress]) -> dict[Network, set[str]]:
+    """Return the accepted subnets that hold any of these guests, each with the nodes that can send as them."""
+    return {
+        subnet: {name.lower() for name in gateways}
+        for subnet, gateways in routes
+        if any(guest.address in subnet for guest in guests)
+    }
 
 
 def list_ignoring(session: Session, nodes: Mapping[str, Running], owner: bytes, skipped: Collection[str]) -> list[Name]:
@@ -244,43 +304,64 @@ def _ask(
     return answers
 
 
-def _list_assignments(file: MeshFile, name: str, *, with_guests: bool) -> Iterator[tuple[str, str, str]]:
-    """Yield the setting, operator and value for all that the digest covers. The member may accept other routes too."""
+def _list_assignments(file: MeshFile, member: Member, reported: ReportedRules | None) -> list[Assignment]:
+    """Return what gives a member the file's rules and guests. It keeps any other routes that aren't in their way.
+
+    What is set or added comes from the file alone, so a node that lies about the member can't open anything."""
+    name = member.name.raw
     selected = file.select(name)
-    yield "allow", "=", selected.get(ALLOW, "")
-    if with_guests:
-        yield "guests", "=", selected.get(GUESTS, "")
-    if GUESTS in selected and (routes := selected.get(SETTABLE["accept-routes"].env_var)):
-        yield "accept-routes", "+=", routes
+    assignments = [Assignment("allow", "=", selected.get(ALLOW, ""))]
+    if GUESTS in selected or (reported and reported.has_guests):
+        assignments.append(Assignment("guests", "=", selected.get(GUESTS, "")))
+    wanted = _list_file_routes(file, name)
+    if GUESTS not in selected or not wanted:
+        return assignments
+
+    # `wesher set` refuses routes that overlap, and guests in a subnet that the node both advertises and accepts.
+    accepted = _list_reported_routes(reported) if reported else []
+    guest_nets = _find_guest_gateways(wanted, file.select_guests(name))
+    for subnet in member.subnets:
+        if any(subnet.overlaps(net) for net in guest_nets):
+            assignments.append(Assignment("routes", "-=", str(subnet)))
+    for route in accepted:
+        if route not in wanted and any(route.network.overlaps(other.network) for other in wanted):
+            assignments.append(Assignment("accept-routes", "-=", str(route.network)))
+    assignments.append(Assignment("accept-routes", "+=", selected[ACCEPT_ROUTES]))
+    return assignments
 
 
-def _list_fixes(file: MeshFile, finding: Finding, *, with_guests: bool) -> Iterator[tuple[str, ...]]:
+def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[tuple[str, ...]]:
     """Yield each as a sentence, followed by its commands."""
     rules, is_replaceable = file.select(finding.member.name.raw).get(ALLOW), bool(finding.member.token)
+    action = "update the user data or ConfigMap, and run this there:" if is_replaceable else "run this there:"
     if finding.silence:
         yield (
-            "its wesher may be too old, or its firewall may drop the question; to see that, run there:",
+            "its wesher may be too old or not approved, its firewall may drop the question, or another node may have "
+            "advertised a false address for it; to learn more, run there:",
             "sudo wesher status --check",
+        )
+    if finding.unsigned_fix:  # first, because `wesher set` refuses rules and gateways that `unsigned` would undermine
+        yield (
+            f"anyone with the cluster key can connect under a name that is not a Go node's; {action}",
+            f"sudo wesher set {finding.unsigned_fix}",
         )
     if "allow" in finding.drift and rules is None:
         yield ('the file says nothing about the rules there; add them, or write allow = "" if there should be none',)
-    elif {"allow", "guests"}.intersection(finding.drift):
+    elif {"allow", "guests", "accept-routes"}.intersection(finding.drift):
         aim = (
             "to open EVERY port, as the file says"
             if is_wide_open(parse_rules(rules or ""))
             else "to set the file's rules"
         )
         aim = aim if "allow" in finding.drift else "to admit exactly the file's guests"
-        assignments = [*_list_assignments(file, finding.member.name.raw, with_guests=with_guests)]
-        words = (f"{name}{operator}{shlex.quote(value)}" for name, operator, value in assignments)
-        yield f"{aim}, run this there:", f"sudo wesher set {' '.join(words)}"
+        yield f"{aim}, run this there:", f"sudo wesher set {' '.join(map(str, finding.assignments))}"
         if is_replaceable:
+            values = {name: value for name, operator, value in finding.assignments if operator != "-="}
             yield (
                 "for new instances, put the current mesh file into the user data. For pods, set this in wesher's "
                 "ConfigMap instead, and restart them:",
-                *(f"{SETTABLE[name].env_var}={value}" for name, _, value in assignments),
+                *(f"{SETTABLE[name].env_var}={value}" for name, value in values.items()),
             )
-    action = "update the user data or ConfigMap, and run this there:" if is_replaceable else "run this there:"
     for owner in finding.missing_owners:
         yield (
             f"the revocations and approvals of {owner} are ignored; {action}",

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from ipaddress import ip_address
+from dataclasses import replace
+from ipaddress import ip_address, ip_network
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from privhelper.addressing import MAX_NAME
 from wesher.common.wire.errors import WireError
 from wesher.common.wire.extensions import (
     MAX_REFUSAL_BYTES,
+    AcceptedRoute,
     CertificateDigest,
     ForgetMessage,
     Handshake,
@@ -19,6 +22,7 @@ from wesher.common.wire.extensions import (
     KeyPhase,
     KeyRecord,
     MemberDigest,
+    RulesReport,
     SignedStatement,
     StatementList,
     TunnelReport,
@@ -28,7 +32,16 @@ from wesher.common.wire.extensions import (
     encode_extensions,
     is_extension_payload,
 )
-from wesher.common.wire.limits import MAX_EXTENSION_MESSAGES, MAX_HANDSHAKES, MAX_STATEMENTS, MAX_USER_STATE_BYTES
+from wesher.common.wire.limits import (
+    MAX_ACCEPTED_ROUTES,
+    MAX_EXTENSION_MESSAGES,
+    MAX_GATEWAYS,
+    MAX_HANDSHAKES,
+    MAX_OWNERS,
+    MAX_STATEMENTS,
+    MAX_UNSIGNED,
+    MAX_USER_STATE_BYTES,
+)
 from wesher.common.wire.messages import PushPull, UserMessage
 
 RECORDS = st.builds(
@@ -287,3 +300,49 @@ def test_a_key_is_never_shown():
     assert "kkkk" not in repr(KeyRecord(b"k" * 32, 1, 60, KeyPhase.USED))
     messages = encode_extensions([KeyRecord(b"k" * 32, 1, 60, KeyPhase.USED)])
     assert "kkkk" not in repr((UserMessage(messages), PushPull(False, (), messages), UnknownExtension(99, b"k" * 32)))
+
+
+RULES_REPORT = RulesReport(
+    bytes(32), False, True, (bytes(32),), ("go1",), (AcceptedRoute(ip_network("172.27.80.0/22"), ("hub1",)),)
+)
+
+
+def test_the_longest_rules_report_fits_into_one_message():
+    name = "n" * MAX_NAME
+    route = AcceptedRoute(ip_network("fd00:7::/64"), (name,) * MAX_GATEWAYS)
+    report = replace(
+        RULES_REPORT,
+        owners=(bytes(32),) * MAX_OWNERS,
+        unsigned=(name,) * MAX_UNSIGNED,
+        accept_routes=(route,) * MAX_ACCEPTED_ROUTES,
+    )
+    assert decode_extensions(encode_extensions([report])) == (report,)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"has_guests": 2},
+        {"owners": (bytes(31),)},
+        {"owners": (bytes(32),) * (MAX_OWNERS + 1)},
+        {"unsigned": ("",)},
+        {"unsigned": ("go 1",)},
+        {"unsigned": ("n" * (MAX_NAME + 1),)},
+        {"unsigned": ("go1",) * (MAX_UNSIGNED + 1)},
+        {"accept_routes": RULES_REPORT.accept_routes * (MAX_ACCEPTED_ROUTES + 1)},
+    ],
+)
+def test_a_rules_report_with_settings_that_no_node_can_have_is_refused(changes):
+    with pytest.raises(WireError):
+        decode_extensions(encode_extensions([replace(RULES_REPORT, **changes)]))
+
+
+def test_a_rules_report_is_refused_if_it_is_truncated_or_too_long_or_its_subnet_has_host_bits():
+    payload = encode_extensions([RULES_REPORT])
+    kind, body = payload[7], payload[10:]
+    truncated = [body[:size] for size in range(len(body))]
+    with_host_bits = body.replace(bytes([172, 27, 80, 0]), bytes([172, 27, 80, 1]))
+    assert decode_extensions(encode_extensions([UnknownExtension(kind, body)])) == (RULES_REPORT,)
+    for wrong in (*truncated, body + b"\0", with_host_bits):
+        with pytest.raises(WireError):
+            decode_extensions(encode_extensions([UnknownExtension(kind, wrong)]))
