@@ -41,6 +41,7 @@ from wesher.agent.swim.io import (
     StreamEnded,
     StreamInput,
 )
+from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.common.host.addresses import IP_PKTINFO
 from wesher.common.host.clock import monotonic, seconds_since_2020
@@ -72,7 +73,9 @@ _STREAM_BYTES: Final = 3000
 _ANCILLARY_BYTES: Final = socket.CMSG_SPACE(20) + BATCH_ANCILLARY_BYTES
 """The first part is for the address at which a datagram arrived (launcher/sockets.py)."""
 
-_ExchangeKey = tuple[type[Event], Endpoint, ReportRequest | None]
+_ExchangeKey = tuple[type[Event], Endpoint, ReportRequest | None, str]
+"""The kind of result, the endpoint, the request, and the name of the member if the exchange is for a particular one."""
+
 _Result = TypeVar("_Result", PushPullFinished, ViewQueryFinished)
 
 
@@ -224,17 +227,31 @@ class GossipTransport:
         return await self._exchange(PushPullFinished, to, None, lambda now: self._node.join([to], now, key))
 
     async def query_view(self, to: Endpoint, request: ReportRequest | None = HANDSHAKE_REQUEST) -> ViewQueryFinished:
-        """Ask the node at `to` for its members and for the report named by `request`, without joining it."""
+        """Ask the node at `to` for its members and for the report named by `request`, without joining it. Any node
+        may be there, so use `query_member` if the answer is to count as a particular member's."""
         return await self._exchange(
             ViewQueryFinished, to, request, lambda now: self._node.start_view_query(to, now, request)
         )
 
+    async def query_member(self, member: Member, request: ReportRequest = HANDSHAKE_REQUEST) -> ViewQueryFinished:
+        """Like `query_view`, but if `member` has a certificate, the query fails unless the answer is its own."""
+
+        def start(now: float) -> None:
+            self._node.start_member_query(member, now, request)
+
+        return await self._exchange(ViewQueryFinished, member.endpoint, request, start, member.name)
+
     async def _exchange(
-        self, kind: type[_Result], to: Endpoint, request: ReportRequest | None, start: Callable[[float], None]
+        self,
+        kind: type[_Result],
+        to: Endpoint,
+        request: ReportRequest | None,
+        start: Callable[[float], None],
+        member_name: str = "",
     ) -> _Result:
         """Call `start`, and wait for the exchange with `to` to finish. Identical exchanges share one attempt, unless
         a caller has given up on it: the kernel may by now be waiting many seconds to repeat its SYN."""
-        exchange = self._exchanges.setdefault((kind, to, request), _Exchange(self._loop.create_future()))
+        exchange = self._exchanges.setdefault((kind, to, request, member_name), _Exchange(self._loop.create_future()))
         if exchange.attempts == 0 or exchange.is_abandoned:
             exchange.attempts += 1
             exchange.is_abandoned = False
@@ -262,7 +279,8 @@ class GossipTransport:
                         self.failed_dials.clear()
                     self.failed_dials[event.endpoint] += 1
                 is_regular = isinstance(event, PushPullFinished) and not event.join
-                key = type(event), event.endpoint, request
+                member_name = event.member_name if isinstance(event, ViewQueryFinished) else ""
+                key = type(event), event.endpoint, request, member_name
                 if not is_regular and (exchange := self._exchanges.get(key)):
                     exchange.attempts -= 1
                     if exchange.attempts == 0 or not event.failure:

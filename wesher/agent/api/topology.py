@@ -3,7 +3,8 @@
 The queries go over gossip rather than through the tunnels, and only when an operator asks. Failed members are asked
 too, since they may be alive and see this node. In a large mesh, `wesher graph` asks a different sample each time.
 
-Names, states and ages can't be verified, so they are passed on as received. Only the number of names is limited.
+An answer counts as a member's only if it was sealed with the key in that member's certificate, where it has one. Names,
+states and ages in it can't be verified, so they are passed on as received. Only the number of names is limited.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class TopologyQuery:
 
         async def query(member: Member) -> None:
             async with slots:
-                found[member.name] = await self._gossip.query_view(member.endpoint)
+                found[member.name] = await self._gossip.query_member(member)
 
         queries = [asyncio.create_task(query(member)) for member in chosen]
         if queries:
@@ -112,7 +113,7 @@ class TopologyQuery:
             view = ViewQueryFinished(endpoint, "no answer in time")
             with suppress(TimeoutError):
                 async with asyncio.timeout(QUERY_TIMEOUT_S):
-                    view = await self._gossip.query_view(endpoint, TunnelRequest(other, destination))
+                    view = await self._gossip.query_member(members[name], TunnelRequest(other, destination))
             states = {entry.name: entry.state for entry in view.nodes}
             report, failure = view.tunnel, _encode_failure(view)
         return {
@@ -132,7 +133,7 @@ class TopologyQuery:
         if (member := self._node.get_member(name)) is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(QUERY_TIMEOUT_S):
-                    report = (await self._gossip.query_view(member.endpoint, RulesRequest(name))).rules
+                    report = (await self._gossip.query_member(member, RulesRequest(name))).rules
         member = self._node.get_member(name)  # it may have failed meanwhile
         is_live = member is not None and member.is_live
         return {"name": name, "is_live": is_live, "rules": report and rules_report_to_json(report)}

@@ -184,6 +184,8 @@ class ViewQueryFinished:
     """The answer to an address request. None if the other side does not answer it."""
     rules: RulesReport | None = None
     """Likewise for a rules request."""
+    member_name: str = ""
+    """The member that was asked, or an empty string if the query was for whoever is at `endpoint`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -424,6 +424,11 @@ class Node:
         """Ask a node for its members, and for the report that `request` names. A ViewQueryFinished event follows."""
         self._on_stream_results(self._streams.start_view_query(self._guess_correspondent(to), now, request), now)
 
+    def start_member_query(self, member: Member, now: float, request: ReportRequest) -> None:
+        """Like `start_view_query`, but if `member` has a certificate, only the holder of its key can answer."""
+        results = self._streams.start_view_query(self._outbox.address(member), now, request, member.name)
+        self._on_stream_results(results, now)
+
     def send_report(self, request: ReportRequest, report: Sequence[ExtensionMessage]) -> None:
         """Answer a ReportRequested event: send `report` to all members that wait for the answer to `request`."""
         self._server.send_report(request, report)

@@ -18,6 +18,7 @@ from tests.unit.agent.swim.virtual_network import START, endpoint
 from wesher.agent.api import topology
 from wesher.agent.api.topology import MAX_CONCURRENT_QUERIES, TopologyQuery
 from wesher.agent.swim.event import ViewQueryFinished
+from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.tunnels import reports
 from wesher.agent.tunnels.helper_client import HelperGone
@@ -40,8 +41,9 @@ class Adapter:
         self.query = TopologyQuery(node, self, None, Random(seed))
         self._silent = silent
 
-    async def query_view(self, to: Endpoint) -> ViewQueryFinished:
+    async def query_member(self, member: Member) -> ViewQueryFinished:
         """Answer soon, or never."""
+        to = member.endpoint
         self.queried.append(to)
         self.running += 1
         self.max_running = max(self.max_running, self.running)

@@ -25,6 +25,8 @@ from wesher.common.wire.extensions import (
     AddressReport,
     AddressRequest,
     ForgetMessage,
+    RulesReport,
+    RulesRequest,
     SignedStatement,
     UnknownExtension,
     encode_extensions,
@@ -418,3 +420,17 @@ def test_a_member_cannot_ban_another_for_good_while_the_clock_is_unset(network):
     for incarnation, others in ((0, set()), (1, {"bravo"})):  # as for a name that it has never seen
         network.send(alpha, B.seal(encode(B.alive(incarnation)), A), B.at)
         assert alpha.others == others
+
+
+@pytest.mark.guards("F-221")
+@pytest.mark.parametrize("is_sealed", [True, False])
+def test_rules_count_only_in_an_envelope_even_for_a_name_that_needs_no_approval(network, is_sealed):
+    alpha = network.start(A, unsigned=("bravo",))
+    network.send(alpha, encode((B if is_sealed else WAITING).alive()), B.at)
+    report = RulesReport(bytes(32), False, False, (), (), ())
+    answer = encode(PushPull(False, (), encode_extensions([report])))
+    network.outsider = lambda request: B.seal(answer, A, Envelope.from_bytes(request).nonce) if is_sealed else answer
+
+    alpha.node.start_member_query(alpha.node.get_member("bravo"), network.now, RulesRequest("bravo"))
+    network.settle()
+    assert (alpha.events[-1].failure, alpha.events[-1].rules) == ("", report if is_sealed else None)

@@ -2,14 +2,15 @@
 
 In a mesh with an owner, a request and its answer travel in envelopes (swim/door.py). A node that dials a bare address
 doesn't know whose key to seal the request with, so it knocks first, and sends the request once the door's answer has
-supplied a certificate. It does the same if it guessed the wrong member.
+supplied a certificate. It does the same if it guessed the wrong member. A view query for a member that the caller has
+named is never repeated for another, because any member can say where that one is, and would then answer in its place.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from wesher.agent.swim.config import SwimConfig
@@ -68,6 +69,8 @@ StreamResult = ServerResult | PushPullFinished | ViewQueryFinished
 NO_ANSWER: Final = "no answer in time"
 """The failure of a stream that took too long."""
 
+_OTHER_RESPONDER: Final = "the answer is not from the member that was asked"
+
 _REPORTED_PURPOSES: Final = (StreamPurpose.JOIN, StreamPurpose.PUSH_PULL, StreamPurpose.VIEW_QUERY)
 """The streams whose result becomes an event."""
 
@@ -113,11 +116,17 @@ class Streams:
         exchange.is_brief = is_brief
         return []
 
-    def start_view_query(self, to: Correspondent, now: float, request: ReportRequest | None) -> list[StreamResult]:
-        """Ask a node for its members and the report that `request` names. Otherwise like `start_push_pull`."""
+    def start_view_query(
+        self, to: Correspondent, now: float, request: ReportRequest | None, member_name: str = ""
+    ) -> list[StreamResult]:
+        """Ask a node for its members and the report that `request` names. With a `member_name`, no node but `to` may
+        answer. Otherwise like `start_push_pull`."""
         is_exact = isinstance(request, AddressRequest)  # the answer depends on the path that the question takes
         exchange = self._dial(StreamPurpose.VIEW_QUERY, to, now, request=request, is_exact=is_exact)
-        return [ViewQueryFinished(to.endpoint, "too many streams", request=request)] if exchange is None else []
+        if exchange is None:
+            return [ViewQueryFinished(to.endpoint, "too many streams", request=request, member_name=member_name)]
+        exchange.member_name = member_name
+        return []
 
     def start_ping(self, wanted: StreamPing, now: float) -> None:
         """Start a ping over a stream, unless too many are open. The answer is recorded in the probe."""
@@ -280,7 +289,7 @@ class Streams:
                 return self._on_answer(stream, exchange, message, now)
             case Ack() | PushPull(nodes=()) if is_open and message is not None:
                 return self._on_answer(stream, exchange, message, now)
-        return self._finish(stream, "the answer is not from the member that was asked")
+        return self._finish(stream, _OTHER_RESPONDER)
 
     def _repeat_after_door(
         self, door: Door, stream: int, exchange: ActiveStream, answer: DoorAnswer, now: float
@@ -291,6 +300,8 @@ class Streams:
         if theirs is not None and theirs == door.authority.authenticate(door.authority.chain):
             return self._finish(stream, TurnedAway.SAME_KEY)
         is_worth_it = theirs not in (None, exchange.gossip_key) if has_certificate else not exchange.is_knock
+        if is_worth_it and exchange.member_name:
+            return self._finish(stream, _OTHER_RESPONDER)
         is_repeatable = exchange.purpose in _REPORTED_PURPOSES and not exchange.is_repeated
         if is_worth_it and is_repeatable and exchange.dialled is not None:
             to = Correspondent(exchange.dialled, theirs if has_certificate else None)
@@ -351,17 +362,34 @@ class Streams:
         is_understood = not failure or isinstance(failure, TurnedAway) or RATE_LIMIT_ERROR_TEXT in failure
         is_unreadable |= exchange.is_request_sent and not is_understood
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
-            view = ((), None, None) if answer is None else (answer.nodes, *read_reports(answer))
-            others = (None, None) if answer is None else (read_address_report(answer), read_rules_report(answer))
-            return [
-                ViewQueryFinished(exchange.endpoint, failure, *view, is_unreadable, exchange.report_request, *others)
-            ]
+            finished = ViewQueryFinished(
+                exchange.endpoint,
+                failure,
+                is_unreadable=is_unreadable,
+                request=exchange.report_request,
+                member_name=exchange.member_name,
+            )
+            return [finished if answer is None else _add_view(finished, answer, is_sealed=bool(exchange.chain))]
         namesake = None if answer is None else self._find_namesake(answer)
         is_join = exchange.purpose is StreamPurpose.JOIN
         responder = _find_responder(answer, exchange.endpoint) if answer is not None and is_join else ""
         first_entry = answer.nodes[0] if answer is not None and answer.nodes else None
         details = is_unreadable, namesake, has_other_key, responder, exchange.chain, first_entry, exchange.dialled
         return [PushPullFinished(exchange.endpoint, is_join, failure, *details)]
+
+
+def _add_view(finished: ViewQueryFinished, answer: PushPull, *, is_sealed: bool) -> ViewQueryFinished:
+    """Return the event with the members and reports in `answer`. Rules only count if they came in an envelope, because
+    anybody with the cluster key can answer for a name in `--unsigned`."""
+    handshakes, tunnel = read_reports(answer)
+    return replace(
+        finished,
+        nodes=answer.nodes,
+        handshakes=handshakes,
+        tunnel=tunnel,
+        address=read_address_report(answer),
+        rules=read_rules_report(answer) if is_sealed else None,
+    )
 
 
 def _find_responder(answer: PushPull, dialled: Endpoint) -> str:

@@ -64,6 +64,7 @@ class ActiveStream:
     gone: Member | None = None  # for the answer: see `Membership.recall_requester`
     dialled: Endpoint | None = None  # the address at which `endpoint` is reached
     is_brief: bool = False  # the push/pull only compares digests (push_pull.py)
+    member_name: str = ""  # the member that a view query is for, unless it is for whoever is at `endpoint`
     # The other fields are for a mesh with an owner.
     gossip_key: bytes | None = None  # the other node's, if the request and its answer travel in envelopes
     request_nonce: bytes = b""  # that of the request's envelope
