@@ -216,6 +216,8 @@ def test_the_commands_on_a_node_know_its_guests(make_lab: Callable[[int], Lab]) 
     assert (running.allow, running.guests) == (settings["WESHER_ALLOW"], settings["WESHER_GUESTS"])
     (report,) = call(hub, protocol.AskMembers(names=(Name("db1"),)), RulesReports).members
     assert report.rules.digest == digest_rules((*file.select_rules("db1"),), (*file.inventory.guest_addresses,))
+    (route,) = report.rules.accept_routes
+    assert f"{route.subnet}={route.gateways[0]}" == running.accept_routes == settings["WESHER_ACCEPT_ROUTES"]
 
     only_nodes = f"icmp type echo-request ip daddr {OWNER.net} accept; iifname wgoverlay ip saddr != {OWNER.net} drop"
     for hook in ("input", "forward"):

@@ -300,6 +300,7 @@ class FakeHost:
             unsigned=self.settings.get("WESHER_UNSIGNED", ""),
             allow=self.settings.get("WESHER_ALLOW", ""),
             guests=self.settings.get("WESHER_GUESTS", ""),
+            accept_routes=self.settings.get("WESHER_ACCEPT_ROUTES", ""),
             public_key=self.key if self.owners else None,
             gossip_key=self.gossip_key if self.owners else None,
             address=self.address,

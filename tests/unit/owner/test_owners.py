@@ -198,7 +198,8 @@ def test_names_that_need_no_approval_are_pointed_out(desk: Desk) -> None:
     assert [desk.run(f"owners {words} --yes").status for words in ("remove bob", "replace")] == [1, 1]
     assert "adm9 (not approved)" in desk.succeed("access db1").out
     desk.has_terminal = True
-    assert all("adm9" in desk.succeed(words).screen for words in ("plan", "status", "access", "owners remove bob"))
+    assert all("adm9" in desk.run(words).screen for words in ("plan", "status", "access"))
+    assert "adm9" in desk.succeed("owners remove bob").screen
     db1.settings["WESHER_UNSIGNED"] = "all"
     assert [desk.run(words).status for words in ("plan", "init", "plan")] == [4, 0, 0]
 

@@ -87,6 +87,7 @@ def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:
         unsigned=helper.find("unsigned") or "",
         allow=helper.find("allow") or "",
         guests=helper.find("guests") or "",
+        accept_routes=helper.find("accept-routes") or "",
         public_key=parse_public_key(public_key) if public_key else None,
         gossip_key=parse_public_key(gossip_key) if gossip_key else None,
         address=status.node.overlay_addr,

@@ -181,6 +181,7 @@ class Running:
     unsigned: Text
     allow: RulesText
     guests: GuestsText = ""  # the setting, as it is in force
+    accept_routes: Text = ""  # likewise
     public_key: Key | None  # None without an owner, like the next
     gossip_key: Key | None
     address: Address

@@ -13,7 +13,7 @@ from privhelper.rules import matches_name
 from wesher.common.config.guests import list_admitted
 from wesher.common.config.options import NOBODY, is_open_to, join_ports
 from wesher.common.mesh_file.inventory import Inventory, matches, suggest
-from wesher.common.mesh_file.parser import SHARED_PORTS
+from wesher.common.mesh_file.parser import SHARED_PORTS, MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, Member, Running
 from wesher.common.service.instance import Settings
@@ -22,6 +22,7 @@ from wesher.owner import terminal
 from wesher.owner.commands import census, firewalls
 from wesher.owner.commands.effects import Exposure, describe_sources
 from wesher.owner.commands.members import MemberCheck, Verdict, check_members
+from wesher.owner.commands.status import find_deviations, list_setting_drift
 from wesher.owner.guests.rights import KnownGuests, ServedGuest, drop_guest_nets, list_served, read_settings_in_force
 from wesher.owner.local.project import Project, Selection, expand_word, list_logins
 from wesher.owner.remote.session import read_facts, require_running
@@ -126,10 +127,20 @@ def access(project: Project, words: Sequence[str], source: str, *, as_json: bool
             if notes := [*sources.list_notes(inventory)]:
                 terminal.show("", *notes)
         chosen = {name: facts[name] for name in selection.chosen if name in facts}
+        _warn_of_other_holders(file, chosen)
         firewalls.quote_closed_ports(file, chosen, with_notes=True)
         session.require(session.hosts, "rules and guests may be missing")
         if not words:
             census.require_all_listed(nodes.values(), inventory)
+
+
+def _warn_of_other_holders(file: MeshFile, facts: Mapping[str, Facts]) -> None:
+    """Warn of the nodes where somebody else may hold the rights that the table shows for a node or a guest."""
+    for name, node in census.list_running(facts).items():
+        if text := find_deviations(file.inventory, name, node).get("unsigned"):
+            terminal.warn(text)
+        if node.guests and {"guests", "accept-routes"}.intersection(list_setting_drift(file, facts[name])):
+            terminal.warn(f"the guests of {name}, or their gateways, differ from the file; see: wesher-owner plan")
 
 
 def _split_port(word: str) -> tuple[str, int | None]:

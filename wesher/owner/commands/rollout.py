@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from wesher.common.config.changes import BY_VARIABLE, Change
 from wesher.common.config.mistakes import NAME_PATTERN
-from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.mesh_file.parser import GUESTS, MeshFile
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.rpc.protocol import Apply, Done, Facts, GetPlan, Plan, Running
 from wesher.common.wording.text import Name, abbreviate_list
@@ -119,7 +119,8 @@ class Rollout:
             if problem := self.facts[name].guests_problem:
                 terminal.quote(name, [problem])
                 texts.append(f"the guests of {name} could not be checked")
-            if is_saved and {"allow", "guests"}.intersection(list_setting_drift(self.file, self.facts[name])):
+            drift = list_setting_drift(self.file, self.facts[name])
+            if is_saved and {"allow", "guests", "accept-routes"}.intersection(drift):
                 texts.append(f"{name} has saved its access rules, but still runs with others; restart wesher there")
             for text in texts:
                 terminal.warn(text)
@@ -137,7 +138,7 @@ class Rollout:
 
     def _ask_for_plan(self, host: Host, non_relays: tuple[Name, ...]) -> NodePlan:
         """The new values that are shown are those in the file, whatever the node says."""
-        values = self.file.select(host.name)
+        values = {GUESTS: "", **self.file.select(host.name)}  # a guest that was set by hand would hold a name's rights
         request = GetPlan(values=tuple(values.items()), non_relays=non_relays, cut_off=tuple(self.cut_off))
         answer = host.ask(request, Plan, TEST_TIMEOUT_S)
         try:

@@ -11,7 +11,7 @@ from wesher.common.access.policy import parse_rules
 from wesher.common.access.rules import is_wide_open
 from wesher.common.config.changes import BY_VARIABLE, list_differences
 from wesher.common.mesh_file.inventory import Inventory
-from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.mesh_file.parser import GUESTS, MeshFile
 from wesher.common.output.messages import ProblemFound
 from wesher.common.rpc.protocol import Facts, GetHealth, Health, Member, Running
 from wesher.common.wording.text import Colour, Span, abbreviate_list
@@ -182,8 +182,9 @@ def list_drift(file: MeshFile, facts: Facts) -> list[str]:
 
 
 def list_setting_drift(file: MeshFile, facts: Facts) -> list[str]:
-    """Return the settings that differ from the file. For the access rules and the guests, those in force count."""
+    """Return the settings that differ from the file. For those that decide who has access, the ones in force count."""
     wanted = {
+        GUESTS: "",
         **dict.fromkeys((one for one in facts.from_file if one in BY_VARIABLE), ""),
         **file.select(facts.name.raw),
     }
@@ -237,7 +238,8 @@ def _attribute(
 
 
 def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str, str]:
-    """Return the differences that `apply` never touches, by the name of the setting. No text is the node's choice."""
+    """Return the differences that `apply` never touches, by the name of the setting. No text is the node's choice,
+    apart from the plain host names that a fix removes from its `unsigned`."""
     found = {}
     if differences := [*census.compare_owners({name: node}, inventory)]:
         found["owner"] = differences[0]
@@ -245,11 +247,20 @@ def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str,
         found["approval"] = f"{name} is not approved, and may have been revoked; check that your file is up to date"
     if node.unsigned == "all":
         found["unsigned"] = f"{name} admits anyone with the cluster key; to finish closing it, run: wesher-owner init"
+    elif node.unsigned and (fix := _make_unsigned_fix(inventory, node)):
+        found["unsigned"] = (
+            f"{name} admits anyone with the cluster key under a name that is not a Go node's; run: "
+            f"wesher-owner run {name} set {fix}"
+        )
     if inventory.net not in (None, node.net):
         found["overlay-net"] = f"{name} has the overlay net {node.net}, and the file has {inventory.net}"
     if (fixed := inventory.addresses.get(name.lower(), node.address)) != node.address:
         found["address"] = f"{name} is at {node.address}; to move it, run: wesher-owner address {name} {fixed}"
     return found
+
+
+def _make_unsigned_fix(inventory: Inventory, node: Running) -> str:
+    return census.make_unsigned_fix(node.unsigned.split(","), census.list_go_names([node], inventory))
 
 
 def _report_member(finding: Finding, *, is_unlisted: bool) -> NodeReport:

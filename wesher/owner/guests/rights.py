@@ -8,7 +8,7 @@ from typing import NamedTuple
 from privhelper.addressing import Address, Network
 from wesher.common.config.guests import parse_guests
 from wesher.common.mesh_file.inventory import Inventory
-from wesher.common.mesh_file.parser import ALLOW, GUESTS
+from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS
 from wesher.common.rpc.protocol import Facts, Guest
 from wesher.common.service.instance import Settings
 
@@ -49,9 +49,11 @@ class KnownGuests(NamedTuple):
 
 
 def read_settings_in_force(facts: Facts) -> dict[str, str]:
-    """Return a node's saved settings, but with the rules and guests that it runs with."""
-    node = facts.running
-    return dict(facts.settings) | ({ALLOW: node.allow, GUESTS: node.guests} if node else {})
+    """Return a node's saved settings, but with the rules, guests and accepted routes that it runs with."""
+    settings = dict(facts.settings)
+    if node := facts.running:
+        settings |= {ALLOW: node.allow, GUESTS: node.guests, ACCEPT_ROUTES: node.accept_routes}
+    return settings
 
 
 def list_served(facts: Mapping[str, Facts]) -> list[ServedGuest]:
