@@ -1,0 +1,97 @@
+"""The part of a change that only takes access away."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+from itertools import product
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from privhelper.rules import matches_name
+from wesher.common.access.narrowing import narrow, only_closes
+from wesher.common.access.policy import parse_rules
+from wesher.common.config.changes import check_changes
+from wesher.common.config.options import is_open_to
+
+OFFICE = {"WESHER_ROUTES": "192.168.7.0/24=192.168.7.1"}
+OWNER = {"WESHER_OWNER": "AAAAC3NzaC1lZDI1NTE5AAAAIBERERERERERERERERERERERERERERERERERERERERER"}
+GUESTS = {
+    "WESHER_ALLOW": "anna:22",
+    "WESHER_GUESTS": "anna=172.27.80.2,bob=172.27.80.3",
+    "WESHER_ACCEPT_ROUTES": "192.168.9.0/24,172.27.80.0/22=hub1",
+}
+
+rule = st.builds(
+    "{}{}{}".format,
+    st.sampled_from(["*", "anna", "anna*", "WEB1+db*", "web*"]),
+    st.sampled_from(["", "", ":192.168.7.0/25", ":192.168.7.0/24", ":192.168.7.200"]),
+    st.sampled_from(["", ":22", ":22+443", ":400-500"]),
+)
+rules = st.just("none") | st.lists(rule, max_size=3).map(",".join)
+
+
+def list_open(text: str) -> set[tuple[object, ...]]:
+    parsed = parse_rules(text)
+    names = ("anna", "anna-mac", "web1", "web2", "db1", "other")
+    targets = (None, ip_address("192.168.7.5"), ip_address("192.168.7.200"), ip_address("192.168.7.201"))
+    return {
+        (name, target, port)
+        for name, target, port in product(names, targets, (0, 22, 443, 500, 8080))
+        if not parsed or any(matches_name(one.names, name) and is_open_to(one, target, port) for one in parsed)
+    }
+
+
+@given(rules, rules)
+def test_the_narrowed_rules_allow_exactly_what_both_do_and_a_node_takes_them_as_closing(old: str, new: str) -> None:
+    present = {**OWNER, **OFFICE, "WESHER_ALLOW": old}
+    changes = narrow(present, {**present, "WESHER_ALLOW": new, "WESHER_MTU": "1380"})
+    narrowed = present | changes
+
+    assert list_open(narrowed["WESHER_ALLOW"]) == list_open(old) & list_open(new)
+    assert changes.keys() <= {"WESHER_ALLOW"}
+    assert only_closes(present, narrowed)
+    check_changes(present, changes)
+
+
+@given(rules, rules)
+def test_no_change_that_opens_anything_counts_as_closing(old: str, new: str) -> None:
+    if only_closes({"WESHER_ALLOW": old}, {"WESHER_ALLOW": new}):
+        assert list_open(new) <= list_open(old)
+
+
+@pytest.mark.parametrize(
+    ("guests", "routes", "expected"),
+    [
+        ("anna=172.27.80.2,carl=172.27.80.4", "172.27.80.0/21=hub1", {"WESHER_GUESTS": "anna=172.27.80.2"}),
+        ("bob=172.27.80.2,anna=172.27.80.3", "172.27.80.0/22=hub1", {"WESHER_GUESTS": ""}),
+        ("", "", {"WESHER_GUESTS": "", "WESHER_ACCEPT_ROUTES": "192.168.9.0/24"}),
+    ],
+)
+def test_a_guest_only_stays_under_its_name_and_address_and_its_network_goes_with_the_last(
+    guests: str, routes: str, expected: dict[str, str]
+) -> None:
+    changes = narrow(GUESTS, GUESTS | {"WESHER_GUESTS": guests, "WESHER_ACCEPT_ROUTES": routes})
+    assert changes == expected
+    assert only_closes(GUESTS, GUESTS | changes)
+
+
+def test_a_dropped_subnet_takes_its_rules_with_it_and_never_turns_filtering_off() -> None:
+    present = {**OWNER, **OFFICE, "WESHER_ALLOW": "anna:192.168.7.0/24"}
+    assert narrow(present, OWNER) == {"WESHER_ROUTES": "", "WESHER_ALLOW": "none"}
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"WESHER_MTU": "1380"},
+        {"WESHER_ALLOW": ""},
+        {"WESHER_GUESTS": "anna=172.27.80.3"},
+        {"WESHER_ACCEPT_ROUTES": "172.27.80.0/22=hub1"},
+        {"WESHER_ACCEPT_ROUTES": "192.168.9.0/24,172.27.80.0/22"},
+        OFFICE,
+    ],
+)
+def test_any_other_change_gets_an_ordinary_trial(change: dict[str, str]) -> None:
+    assert not only_closes(GUESTS, GUESTS | change)
