@@ -21,7 +21,18 @@ from tests.lab import Lab, Node, bound, until, wesher_command
 from tests.lab.datagrams import open_socket, stream_datagrams
 from wesher.common.admission.encoding import encode_key
 from wesher.common.rpc import protocol
-from wesher.common.rpc.protocol import Done, Facts, GetFacts, Guest, Refusal, RetireGuests, ServeGuests
+from wesher.common.rpc.protocol import (
+    CutOffGuests,
+    Done,
+    Facts,
+    GetFacts,
+    Guest,
+    KnownGuest,
+    Refusal,
+    RememberGuests,
+    RetireGuests,
+    ServeGuests,
+)
 from wesher.common.wording.text import Name
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
@@ -214,10 +225,24 @@ def test_the_interface_follows_the_requests_and_keeps_its_key(hub: Node) -> None
     assert str(NET) not in hub.wesher("leave", check=False).stderr
     hub.write("/etc/default/wesher", b"")
     facts = ask(hub, GetFacts())
-    assert (facts.guest_interface, facts.guests) == (replace(first, is_up=False), ())
+    assert (facts.guest_interface, facts.guests) == (replace(first, is_up=False, is_dormant=True), ())
     tell(hub, SERVE)
     tell(hub, ServeGuests(net=None))
     assert (LINK in hub.links(), hub.run("nft", "list", "ruleset").stdout) == (False, "")
+    tell(hub, SERVE)
+    assert ask(hub, GetFacts()).guest_interface == first
+
+
+def test_a_guest_that_is_cut_off_can_return_and_stays_on_record(hub: Node) -> None:
+    anna = KnownGuest(name=ANNA.name, public_key=RETIRE_ANNA.keys[0], address=NET[2])
+    tell(hub, RememberGuests(guests=(anna,)))
+    assert isinstance(ask(hub, RememberGuests(guests=(replace(anna, name=Name(f"x\n{NET[3]}")),))), Refusal)
+    tell(hub, SERVE)
+    tell(hub, CutOffGuests(keys=RETIRE_ANNA.keys))
+    facts = ask(hub, GetFacts(with_agent=False))
+    assert (count_peers(hub), facts.guests, facts.known_guests) == (1, (BOB,), (anna,))
+    tell(hub, SERVE)
+    assert count_peers(hub) == 2
 
 
 @pytest.mark.guards("T-97")

@@ -22,7 +22,6 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import InvitationData
 from wesher.admin.control.daemon import Daemon
 from wesher.common.config.guests import GUESTS_INTERFACE
@@ -167,10 +166,15 @@ def dismiss_guests_of(interface: str) -> bool:
         claim = read_claim(text)
         if claim is None or Instance.of_unit(claim.unit).read_settings().get_text("interface") != interface:
             return False
-        _stop_link()
-        save_file(remove_all_peers(text))
-        upkeep.apply(read_forwarding(None, None, []))  # its warning that the guests' network has no route is no news
+        make_dormant(text)
     return True
+
+
+def make_dormant(text: str) -> None:
+    """Stop the link, and keep only its key and settings from the file's `text`. Raises UserError."""
+    _stop_link()
+    save_file(remove_all_peers(text))
+    upkeep.apply(read_forwarding(None, None, []))  # its warning that the guests' network has no route is no news
 
 
 def is_dormant(text: str) -> bool:
@@ -378,7 +382,7 @@ def list_outer_addresses(daemon: Daemon, host: str, former: Collection[Network] 
     found, kept = set[Address](), set[Network]()
     try:
         found.add(daemon.get(NodeStatus).node.gossip_addr.ip)
-    except DaemonNotRunning:
+    except UserError:
         kept.update(former)
     try:
         found |= {ip_address(info[4][0]) for info in socket.getaddrinfo(host, None, socket.AF_INET)}

@@ -52,8 +52,9 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
     running = ingress = None
     with suppress(ValueError):  # a node with invalid settings must remain repairable
         ingress = read_configured_ingress(settings, request.net)
-    with suppress(DaemonNotRunning):
-        running = _describe_running(daemon, name, request)
+    if request.with_agent:
+        with suppress(DaemonNotRunning):
+            running = _describe_running(daemon, name, request)
     return Facts(
         version=VERSION,
         name=Name(name),
@@ -65,6 +66,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         guests=served.guests,
         guest_interface=served.interface,
         retired=served.retired,
+        known_guests=served.known,
         guests_problem=served.problem,
         ingress=ingress,
         running=running,

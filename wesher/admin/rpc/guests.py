@@ -1,4 +1,4 @@
-"""Serve the mesh file's guests on this node, and retire them.
+"""Serve the mesh file's guests on this node, cut them off, and keep the record of them.
 
 A host has one interface for guests. Once a mesh file has claimed it, the host's other meshes neither see nor change it.
 Nothing here is rolled back: access is withdrawn first and granted last, and repeating a request completes it.
@@ -6,7 +6,7 @@ Nothing here is rolled back: access is withdrawn first and granted last, and rep
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ from privhelper.addressing import Network
 from wesher.admin import guest_link
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
-from wesher.admin.retired_guests import add_retired, read_retired
+from wesher.admin.retired_guests import add_known, add_retired, read_guest_record
 from wesher.admin.settings.planning import get_daemon
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config.guests import MAX_GUESTS
@@ -24,7 +24,16 @@ from wesher.common.host.release import is_in_container
 from wesher.common.mesh_file.guests import check_guest_name, parse_guest_endpoint, parse_guest_net
 from wesher.common.output.messages import CommandError, UserError
 from wesher.common.rpc import protocol
-from wesher.common.rpc.protocol import Done, GuestInterface, Retired, RetireGuests, ServeGuests
+from wesher.common.rpc.protocol import (
+    CutOffGuests,
+    Done,
+    GuestInterface,
+    KnownGuest,
+    RememberGuests,
+    Retired,
+    RetireGuests,
+    ServeGuests,
+)
 from wesher.common.service.instance import Instance, Settings
 from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.common.service.systemd import has_systemd
@@ -48,14 +57,15 @@ class GuestFacts(NamedTuple):
     guests: tuple[protocol.Guest, ...] = ()
     interface: GuestInterface | None = None
     retired: Retired = Retired()
+    known: tuple[KnownGuest, ...] = ()
     problem: str = ""
 
 
 def gather_guest_facts(unit: str) -> GuestFacts:
     """Return whatever can be read, because revoking a node takes every other node's facts."""
     instance = Instance.of_unit(unit)
-    retired, problem = read_retired(instance)
-    facts = GuestFacts(retired=retired, problem=problem)
+    retired, known, problem = read_guest_record(instance)
+    facts = GuestFacts(retired=retired, known=known, problem=problem)
     try:
         if (text := read_text(GUESTS_FILE)) and not _is_foreign(text, instance):
             facts = facts._replace(guests=tuple(_describe_guests(text)))
@@ -94,35 +104,67 @@ def _describe_interface(text: str) -> GuestInterface:
         public_key=parse_public_key(guest_link.derive_public_key(link.private_key)),
         is_up=guest_link.is_up() and (claim is None or guest_link.is_in_force(text)),
         is_from_file=claim is not None,
+        is_dormant=guest_link.is_dormant(text),
         outer_addresses=tuple(dict.fromkeys(net[0] for one in read_guests(text) for net in one.excepted)),
     )
 
 
-def retire_guests(unit: str, request: RetireGuests) -> Done:
-    """Take each step even if another fails, as on a full disk. Raises UserError."""
+def remember_guests(unit: str, request: RememberGuests) -> Done:
+    """Add guests to this node's record. Raises UserError or ValueError."""
     _require_host()
-    instance, failures = Instance.of_unit(unit), list[UserError]()
+    with guest_link.lock_file():
+        add_known(Instance.of_unit(unit), request.guests)
+    return Done()
 
-    def attempt(step: Callable[[], object]) -> bool:
-        try:
-            step()
-        except UserError as error:
-            failures.append(error)
-            return False
-        return True
 
+def cut_off_guests(unit: str, request: CutOffGuests) -> Done:
+    """End these guests' tunnels, and take them out of the link's file. Raises UserError."""
+    _require_host()
     with guest_link.lock_file() as text:
-        is_saved = attempt(lambda: add_retired(instance, request))
-        if not _is_foreign(text, instance):
-            keys = {*map(encode_key, request.keys), *find_keys(text, request.addresses)}
-            if (rest := remove_peers(text, keys)) != text:
-                is_saved &= attempt(lambda: guest_link.save_file(rest))
-            guest_link.disconnect(keys)
-            if rest != text and is_saved:
-                attempt(guest_link.follow_removal)
-    if not is_saved:
-        raise CommandError(f"the removed guests cannot connect here now, but that may not last, because {failures[0]}")
-    return Done(warnings=tuple(filter(None, (*map(str, failures), read_retired(instance)[1]))))
+        return Done(warnings=_remove_guests(Instance.of_unit(unit), text, Retired(keys=request.keys)))
+
+
+def retire_guests(unit: str, request: RetireGuests) -> Done:
+    """Record a revocation, and cut off any guest that it hits, even if the disk is full. Raises UserError."""
+    _require_host()
+    instance = Instance.of_unit(unit)
+    with guest_link.lock_file() as text:
+        try:
+            add_retired(instance, request)
+        except UserError as error:
+            _remove_guests(instance, text, request)
+            raise _make_unsaved_error(error) from None
+        warnings = _remove_guests(instance, text, request)
+
+    problem = read_guest_record(instance).problem
+    return Done(warnings=(*warnings, problem) if problem else warnings)
+
+
+def _remove_guests(instance: Instance, text: str, unwanted: Retired) -> tuple[str, ...]:
+    """Remove the guests with these keys or addresses from the link, whose file has this `text`, and return any
+    warnings. They are disconnected even if the file can't be written. Raises UserError."""
+    if _is_foreign(text, instance):
+        return ()
+    keys = {*map(encode_key, unwanted.keys), *find_keys(text, unwanted.addresses)}
+    rest = remove_peers(text, keys)
+    try:
+        if rest != text:
+            guest_link.save_file(rest)
+    except UserError as error:
+        raise _make_unsaved_error(error) from None
+    finally:
+        guest_link.disconnect(keys)
+
+    try:
+        if rest != text:
+            guest_link.follow_removal()
+    except UserError as error:
+        return (str(error),)
+    return ()
+
+
+def _make_unsaved_error(cause: UserError) -> CommandError:
+    return CommandError(f"the removed guests cannot connect here now, but that may not last, because {cause}")
 
 
 def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
@@ -134,7 +176,7 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
         if request.net is None:
             if read_claim(text):
                 _check_adoption(read_guests(text), ())
-                guest_link.tear_down()
+                guest_link.make_dormant(text)
             return Done()
         if text != before:
             guest_link.require_unclaimed(before)
@@ -163,7 +205,7 @@ def _check_request(request: ServeGuests, instance: Instance) -> None:
     """wg-quick runs commands from the file as root, so rely on none of the sender's checks."""
     net, guests = parse_guest_net(str(request.net)), request.guests
     parse_guest_endpoint(str(Contact(request.host, parse_port(str(request.port)))))
-    retired, problem = read_retired(instance)
+    retired, _, problem = read_guest_record(instance)
     if problem:
         raise CommandError(problem)
     if len(guests) > MAX_GUESTS:

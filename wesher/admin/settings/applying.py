@@ -54,18 +54,29 @@ def apply_plan(
             fix = "systemd doesn't run wesher here, so restart it yourself with these variables"
             return Outcome(f"saved in {file.path}; {fix}", warnings)
         return Outcome(f"saved; {unit}.service is not running, and will use the settings when it starts", warnings)
-    has_new_routes, began, is_tested = "WESHER_ROUTES" in changed, time.time(), False
-    other_units = [GATEWAY_UNIT] if has_new_routes else []
+    began, is_tested = time.time(), False
     if force:
-        _force(unit, file, plan.text, other_units)
+        _force(unit, file, plan.text, list_other_units(plan))
     else:
-        is_tested = _try(unit, file, plan, other_units, note)
+        is_tested = _try(unit, file, plan, list_other_units(plan), note)
+    return describe_restart(unit, plan, began, warnings, is_tested=is_tested)
+
+
+def list_other_units(plan: SettingsPlan) -> list[str]:
+    """Return the units that have to start along with the agent's and the helper's."""
+    return [GATEWAY_UNIT] if "WESHER_ROUTES" in plan.changed else []
+
+
+def describe_restart(
+    unit: str, plan: SettingsPlan, began: float, warnings: Sequence[str], *, is_tested: bool
+) -> Outcome:
+    """Return the outcome of a restart that `began` at this Unix time."""
     # A service carries on without its metrics, for example.
     logged = ((name, line) for name in list_units(unit) for line in read_messages(name, "warning", began))
     return Outcome(
         f"restarted {unit}.service" + (", and other nodes still answer" if is_tested else ""),
         [*(f"{name} has logged a warning: {line}" for name, line in logged), *warnings],
-        has_new_routes or (ALLOW in changed and os.path.exists(GUESTS_FILE)),
+        "WESHER_ROUTES" in plan.changed or (ALLOW in plan.changed and os.path.exists(GUESTS_FILE)),
     )
 
 

@@ -31,6 +31,7 @@ from wesher.common.admission.own_certificate import has_token_certificate
 from wesher.common.config.changes import (
     SETTABLE,
     Change,
+    add_resets,
     apply_changes,
     check_changes,
     check_settings,
@@ -60,6 +61,10 @@ _DHCP_CLIENT_PORTS: Final = (68, 546)
 
 class CutsConnections(NeedsForce):
     pass
+
+
+class UnknownConnections(NeedsForce):
+    """The agent doesn't say which node has which address."""
 
 
 class SettingsPlan(NamedTuple):
@@ -105,7 +110,7 @@ def plan_changes(
     settings = read_settings(service, file)
     marked = now_marked = list_marked(previous)
     if from_mesh_file is not None:
-        changes = {**dict.fromkeys(marked, ""), **from_mesh_file, **changes}
+        changes = {**add_resets(from_mesh_file, marked), **changes}
         now_marked = [variable for variable, value in from_mesh_file.items() if value]
     if service is not None:
         refuse_overridden(service, file, changes)
@@ -127,6 +132,11 @@ def review(
     connection whose source isn't in `cut_off`, by name or address. `may_relay` is as in `find_relay_conflict`."""
     if plan.changed and plan.is_running and not force:
         _protect_dependents(plan, may_relay)
+    yield from review_rules(plan, cut_off, force=force)
+
+
+def review_rules(plan: SettingsPlan, cut_off: Collection[str], *, force: bool) -> Iterator[str]:
+    """Like `review`, for the access rules alone."""
     yield from review_first_rules(plan)
     if ALLOW in plan.changed and plan.options.allow:
         yield from map(str, find_untrusted_bridges(plan.options.overlay_net.version).values())
@@ -198,7 +208,7 @@ def _review_access_rules(plan: SettingsPlan, cut_off: Collection[str], *, force:
     except UserError as error:
         if force:
             return
-        raise NeedsForce(
+        raise UnknownConnections(
             f"cannot tell which connections these rules would cut off: {error}", "; to set them anyway, add --force"
         ) from None
     for rule in find_unmatched_rules(rules, members):
@@ -220,7 +230,9 @@ def _review_access_rules(plan: SettingsPlan, cut_off: Collection[str], *, force:
 
     def describe(ignored: Collection[str]) -> str:
         def select(found: Sequence[Client]) -> list[Client]:
-            return [one for one in found if names.get(one.address, str(one.address)) not in ignored]
+            # The address always counts, because the agent could give it a new name every time.
+            unnamed = [client for client in found if names.get(client.address) not in ignored]
+            return [client for client in unnamed if str(client.address) not in ignored]
 
         of_nodes = describe_forbidden(rules, members, select([*through_tunnels, *around_tunnels]), admitted)
         return ", ".join([*of_nodes, *describe_forbidden_guests(rules, guests, select(clients), overlay_addr)])

@@ -15,8 +15,9 @@ import click
 from wesher.admin.control.statements import send_statements
 from wesher.admin.rpc import identity
 from wesher.admin.rpc.facts import gather_facts, read_own_settings
-from wesher.admin.rpc.guests import retire_guests, serve_guests
-from wesher.admin.settings.applying import apply_plan
+from wesher.admin.rpc.guests import cut_off_guests, remember_guests, retire_guests, serve_guests
+from wesher.admin.settings.applying import Outcome, apply_plan
+from wesher.admin.settings.closing import apply_closing, is_closing, review_closing
 from wesher.admin.settings.container import require_settings
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import (
@@ -30,7 +31,7 @@ from wesher.admin.settings.planning import (
 from wesher.admin.settings.service import undo_abandoned_trial
 from wesher.cli.setup.set import update_forwarding
 from wesher.cli.troubleshooting.status import check_health
-from wesher.common.config.changes import BY_VARIABLE, check_changes, check_value, list_differences
+from wesher.common.config.changes import BY_VARIABLE, add_resets, check_changes, check_value, list_differences
 from wesher.common.host.reader import keep_root
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError, NeedsForce, NotPossibleInContainer, UserError
@@ -94,7 +95,7 @@ def _serve_guests(unit: str, request: protocol.ServeGuests) -> Done:
 
 def _plan(unit: str, request: GetPlan) -> protocol.Plan:
     if is_in_container():
-        present, values = read_own_settings(unit).variables, _read_values(request.values)
+        present, values = read_own_settings(unit).variables, add_resets(_read_values(request.values))
         check_changes(present, values)
         differences = list_differences(present, values)
         return protocol.Plan(present=tuple((one.option.env_var, one.old) for one in differences), digest=None)
@@ -112,6 +113,8 @@ def _apply(unit: str, request: Apply) -> Done:
         if plan.digest != request.digest:
             raise CommandError("its settings have changed since you saw the plan; run the command again")
         _review(plan, request)
+        if is_closing(plan):
+            return _conclude(plan, apply_closing(unit, file, plan))
         return _change(unit, file, plan, may_open=request.may_open, force=False)
 
 
@@ -127,6 +130,8 @@ def _enrol(unit: str, request: Enrol) -> Done:
 
 
 def _review(plan: SettingsPlan, request: GetPlan) -> tuple[str, ...]:
+    if is_closing(plan):
+        return tuple(review_closing(plan, request.cut_off))
     non_relays = {name.raw for name in request.non_relays}
     return tuple(review(plan, lambda name: name not in non_relays, force=False, cut_off=request.cut_off))
 
@@ -134,7 +139,10 @@ def _review(plan: SettingsPlan, request: GetPlan) -> tuple[str, ...]:
 def _change(unit: str, file: SettingsFile, plan: SettingsPlan, *, may_open: bool, force: bool) -> Done:
     if plan.turns_filtering_off and not may_open:
         raise CommandError("the file would let every node reach every port; if you want that, name this one in --open")
-    outcome = apply_plan(unit, file, plan, _ignore, force=force)
+    return _conclude(plan, apply_plan(unit, file, plan, _ignore, force=force))
+
+
+def _conclude(plan: SettingsPlan, outcome: Outcome) -> Done:
     if outcome.affects_forwarding:
         update_forwarding()
     return Done(warnings=(*outcome.warnings, *[outcome.text] * (plan.service is None and bool(plan.changed))))
@@ -173,6 +181,8 @@ _HANDLERS: Final[Mapping[type, _Handler]] = {
     GetPlan: _Handler(_plan, needs_root=True),
     Apply: _Handler(_apply, needs_root=True),
     Enrol: _Handler(_enrol, needs_root=True),
+    protocol.RememberGuests: _Handler(remember_guests),
+    protocol.CutOffGuests: _Handler(cut_off_guests),
     protocol.RetireGuests: _Handler(retire_guests),
     protocol.ServeGuests: _Handler(_serve_guests, needs_root=True),
     protocol.CheckRename: _Handler(identity.check_rename),

@@ -33,6 +33,7 @@ from wesher.cli.terminal import say, show
 from wesher.common.access.ingress import Severity
 from wesher.common.config.changes import (
     SETTABLE,
+    add_resets,
     check_changes,
     list_differences,
     list_marked,
@@ -99,7 +100,7 @@ def set(words: Sequence[str], source: BinaryIO | None, check: bool, force: bool,
                 click.echo(word)
         elif is_in_container():
             settings = read_container_settings()
-            changes = parse_changes(words, settings.variables) if mesh is None else _select(mesh, settings)
+            changes = parse_changes(words, settings.variables) if mesh is None else add_resets(_select(mesh, settings))
             check_changes(settings.variables, changes)
             require_settings(settings, changes)
             show(_UNCHANGED)

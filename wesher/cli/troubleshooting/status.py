@@ -262,9 +262,9 @@ def _find_damaged_retirements(service: str) -> list[str]:
     instance = Instance(service.partition("@")[2])
     if not os.access(instance.retired_guests_file, os.R_OK):
         return []
-    from wesher.admin.retired_guests import read_retired  # noqa: PLC0415 - most meshes have no guests
+    from wesher.admin.retired_guests import read_guest_record  # noqa: PLC0415 - most meshes have no guests
 
-    _, problem = read_retired(instance)
+    problem = read_guest_record(instance).problem
     return [problem] if problem else []
 
 

@@ -236,6 +236,15 @@ def list_marked(text: str) -> list[str]:
     return [option.env_var for option in SETTABLE.values() if option.env_var in marked]
 
 
+def add_resets(values: Mapping[str, str], marked: Collection[str] = ()) -> dict[str, str]:
+    """Return a node's `values` from a mesh file, with an empty one for each setting that its silence resets.
+
+    Those are the `marked` ones, and the guests, who can't come from anywhere else. A container has no marks, and
+    neither has a value that was pasted while the node had no login.
+    """
+    return {**dict.fromkeys((*marked, SETTABLE["guests"].env_var), ""), **values}
+
+
 def mark(text: str, variables: Collection[str]) -> str:
     """Return the settings file `text` with the comment that `list_marked` reads."""
     rest = re.sub(rf"(?m)^{_FILE_MARK}.*\n?", "", text)

@@ -83,6 +83,7 @@ class Done:
 class GetFacts:
     with_statements: bool = False
     with_members: bool = True
+    with_agent: bool = True  # if False, only root's files are read, and `Facts.running` is None
     net: Subnet | None = None  # the overlay net that the host is about to get, for `Facts.ingress`
 
 
@@ -150,6 +151,7 @@ class GuestInterface:
     public_key: Key
     is_up: bool  # also False after an interrupted ServeGuests
     is_from_file: bool
+    is_dormant: bool = False  # it is down, and only its key is kept, for the day when the file has guests again
     outer_addresses: tuple[Address, ...] = ()  # the host's public ones, to which its exit doesn't lead
 
 
@@ -162,6 +164,15 @@ class Retired:
 
 
 _NONE_RETIRED: Final = Retired()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KnownGuest:
+    """A guest that the mesh file has had at some time."""
+
+    name: MemberName
+    public_key: Key
+    address: Address
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -207,7 +218,8 @@ class Facts:
     guests: tuple[Guest, ...] = ()
     guest_interface: GuestInterface | None = None
     retired: Retired = _NONE_RETIRED
-    guests_problem: Text = ""  # why the last three fields may be incomplete, with the fix
+    known_guests: tuple[KnownGuest, ...] = ()
+    guests_problem: Text = ""  # why the last four fields may be incomplete, with the fix
     ingress: Ingress | None = None
     running: Running | None
 
@@ -284,13 +296,27 @@ class Enrol:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RememberGuests:
+    """Add these to `Facts.known_guests`."""
+
+    guests: tuple[KnownGuest, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CutOffGuests:
+    """Stop serving the guests with these keys, until a ServeGuests has them again."""
+
+    keys: tuple[Key, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RetireGuests(Retired):
     """Add these to `Facts.retired`, and cut off any guest that has one of them. Nothing rolls this back."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServeGuests:
-    """Serve exactly these guests, who connect to `host` and `port`. Without a `net`, remove their interface."""
+    """Serve exactly these guests, who connect to `host` and `port`. Without a `net`, take their interface down."""
 
     net: Subnet | None
     host: Text = ""

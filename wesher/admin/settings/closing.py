@@ -1,0 +1,77 @@
+"""Apply a change of wesher-owner's that only takes access away, without giving the agent or another node a veto.
+
+An ordinary change is rolled back unless the agent and the other nodes answer afterwards. Here that would let a hung or
+hostile agent, or a laptop that falls asleep, keep a stolen device in. It would also prove nothing, because no access
+rule applies to the packets that a trial sends. What protects the administrator is the review of the open connections,
+and that wesher-owner checks the paths of its own logins.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterator
+
+from wesher.admin.settings.applying import Outcome, describe_restart, list_other_units
+from wesher.admin.settings.clients import list_clients
+from wesher.admin.settings.file import SettingsFile
+from wesher.admin.settings.planning import SettingsPlan, UnknownConnections, get_daemon, review_rules
+from wesher.admin.settings.service import restart, start_guard
+from wesher.common.access.narrowing import only_closes
+from wesher.common.config.options import describe_value
+from wesher.common.host.signals import ignore_signals
+from wesher.common.output.messages import CommandError
+
+
+def is_closing(plan: SettingsPlan) -> bool:
+    """Return whether the plan restarts a running node, and only to take access away."""
+    if not plan.changed or not plan.is_running:
+        return False
+    try:
+        if not only_closes(plan.settings.variables, plan.new_settings.variables):
+            return False
+    except ValueError:  # the present settings are invalid, so this is a repair
+        return False
+
+    # Only a trial can tell whether a login to this host's address in a subnet depends on the route.
+    dropped = [route.network for route in plan.settings.parse("routes") or () if route not in plan.options.routes]
+    return not any(client.local in subnet for subnet in dropped for client in list_clients())
+
+
+def review_closing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str]:
+    """Yield warnings about the plan. Raises CommandError if it is known to cut off a connection that isn't in
+    `cut_off`."""
+    try:
+        yield from review_rules(plan, cut_off, force=False)
+    except UnknownConnections:
+        yield "its agent does not answer, so the new rules may cut off open connections"
+
+
+def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
+    """Restart with the new settings, and keep them unless the helper can't use them. Raises CommandError or OSError."""
+    began = time.time()
+    start_guard(unit)
+    ignore_signals()
+    file.begin_trial(plan.text)
+    fault = restart(unit, list_other_units(plan))
+
+    if fault and not _has_helper_started(plan):
+        file.restore()
+        remaining = restart(unit)
+        file.end_trial()
+        outcome = f", but {remaining}" if remaining else ""
+        raise CommandError(f"with these settings, {fault}. The previous ones are back{outcome}")
+
+    file.end_trial()
+    warnings = [f"the new settings are in force, but {fault}"] if fault else []
+    return describe_restart(unit, plan, began, warnings, is_tested=False)
+
+
+def _has_helper_started(plan: SettingsPlan) -> bool:
+    """Return whether a helper has published the new rules and guests, which it does once they are in the kernel."""
+    helper = get_daemon(plan.settings).settings
+    # An agent can end its helper. But a node's first rules may be too much for its kernel, so then it must be running.
+    read = helper.recall if plan.settings.get_explicit("allow") else helper.find
+    if read("interface") is None:
+        return False
+    has_rules = (read("allow") or "") == describe_value(plan.options.allow)
+    return has_rules and (read("guests") or "") == describe_value(plan.options.guests)
