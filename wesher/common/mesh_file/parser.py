@@ -14,7 +14,7 @@ import re
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -86,10 +86,17 @@ class MeshFile:
 
     @property
     def patterns(self) -> list[str]:
-        """The names and patterns that the file tells apart. Any node has the settings of the narrowest that matches."""
+        """The names and patterns that the file tells apart. Any node has the settings of the narrowest that matches.
+
+        A guest's name counts too, because a node that the file doesn't list may have the same.
+        """
         named = (pattern for one in self.sections if one.values for pattern in one.patterns)
-        found = dict.fromkeys(map(str.lower, (*self.inventory.nodes, *named, "*")))
-        return [one for one in found if one not in self.inventory.guests]
+        return [*dict.fromkeys(map(str.lower, (*self.inventory.nodes, *self.inventory.guest_nets, *named, "*")))]
+
+    def leave_out_guests(self, names: Collection[str]) -> MeshFile:
+        """Return the file as it would be without the sections of these guests."""
+        guests = {name: entry for name, entry in self.inventory.guests.items() if name not in names}
+        return replace(self, inventory=replace(self.inventory, guests=guests))
 
     def select(self, node_name: str) -> dict[str, str]:
         """Return the settings that the file has for this node, by variable. An empty value means the default."""
@@ -159,8 +166,9 @@ class MeshFile:
             ):
                 yield f'{source} in an assertion of ["{title}"] matches no device yet{suggest(source, known)}'
 
-    def list_idle_assertions(self, names: Collection[str]) -> Iterator[str]:
+    def list_idle_assertions(self, names: Collection[str], former_guests: Collection[str] = ()) -> Iterator[str]:
         """Yield an error for each assertion that can't fail, because its section or a name in it matches no node."""
+        guests = {*self.inventory.guests, *former_guests}
         known = [*self.inventory.nodes, *names]
 
         def is_known(patterns: Sequence[str]) -> bool:
@@ -170,7 +178,7 @@ class MeshFile:
             if not is_known(patterns):
                 yield f'the section ["{title}"] has assertions, but matches no node{suggest(title, known)}'
             for source in (name for _, rule in assertions for name in rule.names):
-                if "*" not in source and source not in self.inventory.guests and not is_known([source]):
+                if "*" not in source and source not in guests and not is_known([source]):
                     yield f'{source} in an assertion of ["{title}"] is not a node{suggest(source, known)}'
 
 
@@ -290,12 +298,15 @@ def _expand(rules: Sequence[str], inventory: Inventory) -> Iterator[str]:
 
 def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *, is_allowed: bool) -> None:
     """A pattern stands for every name that it matches, because a token may admit nodes that the file doesn't list.
-    Patterns nest, so it is enough to try the assertion's own, and the narrower ones of sections and rules."""
-    ruled = (pattern for one in file.sections if "allow" in one.values for pattern in one.patterns)
-    for node in (one for one in _narrow(section.patterns, ruled) if one not in file.inventory.guests):
+    Patterns nest, so it is enough to try the assertion's own, and the narrower ones of sections and rules. Such a node
+    may even have a guest's name, so that is no reason to skip it."""
+    sections = [one for one in file.sections if "allow" in one.values or "routes" in one.values]
+    for node in _narrow(section.patterns, (pattern for one in sections for pattern in one.patterns)):
         rules = file.select_rules(node)
         named = (name for rule in rules if rule != NOBODY for name in rule.names)
-        sources = [one for one in _narrow(assertion.names, named) if one != node or one.endswith("*")]
+        sources = _narrow(assertion.names, named)
+        if node in sources and not node.endswith("*") and node not in file.inventory.guests:
+            sources.remove(node)  # no rule applies to a node's connections to itself
         if is_allowed:
             _check_is_routed(file, node, assertion.destination)
             wrong = [source for source in sources if not allows_all(rules, source, assertion)]
@@ -306,6 +317,8 @@ def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *,
             target = target if is_allowed else target.replace("every port", "a port")
             cause = "" if rules else ", which has no access rules"
             hint = "; a pattern includes the nodes that may join later" if "*" in wrong[0] + node else ""
+            if node in file.inventory.guests:
+                hint = "; a node may have this guest's name, so give the name rules, or leave it out of this section"
             raise ValueError(f"the assertion fails: {wrong[0]} {verb} reach {target} on {node}{cause}{hint}")
 
 

@@ -6,13 +6,15 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from wesher.common.access.policy import describe_target, list_gains
+from wesher.common.config.changes import BY_VARIABLE
 from wesher.common.config.options import NOBODY
+from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.inventory import Inventory, matches
-from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.mesh_file.parser import ALLOW, MeshFile
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.owner import terminal
-from wesher.owner.commands.effects import Update, describe_changes
-from wesher.owner.guests.changes import list_reach
+from wesher.owner.commands.effects import WIDE_OPEN, Update, describe_changes
+from wesher.owner.guests.subnets import describe_new_subnets, list_reach
 from wesher.owner.local.project import Project
 from wesher.owner.local.trust import list_regrouped, list_untrusted
 
@@ -22,8 +24,10 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
     The old one's assertions may fail, since the change may be their fix."""
     new, old = project.read(), replace(project, path=old_path).read(check_assertions=False)
     inventory, names = new.inventory, [*new.inventory.nodes]
-    entries, updates = [*_compare_inventories(old.inventory, inventory)], dict(_list_updates(old, new))
+    entries, updates = [*_compare_inventories(old.inventory, inventory)], dict(list_updates(old, new))
+    entries += _list_resets(old, new)
     entries += _compare_guests_routes(old, new)
+    entries += _list_opened_subnets(old, new)
     assertions = [*dict.fromkeys(_list_deleted_assertions(old, new))]
     # Only the nodes know the tokens, so whatever a section or a rule names may exist.
     named = {name for pattern in new.patterns for rule in new.select_rules(pattern) for name in rule.names}
@@ -63,14 +67,57 @@ def _compare_guests_routes(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, 
             yield f"routes to edit on each guest of {node}", before, after
 
 
-def _list_updates(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, Update]]:
-    """A pattern stands for the nodes that neither file lists, such as those of a token."""
+def _list_opened_subnets(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str, str]]:
+    """Yield what the guests of both files gain by being routed to further subnets."""
+    gaining: dict[str, list[str]] = {}
+    for name in new.inventory.guests:
+        entry = _find_same_guest(old.inventory, name, new.inventory.guests[name].public_key)
+        if entry is not None:
+            for target in describe_new_subnets(new, name, list_reach(old, entry.via)):
+                gaining.setdefault(target, []).append(name)
+    for target, names in gaining.items():
+        yield f"access of {', '.join(names)}", "-", f"opens {target}"
+
+
+def _find_same_guest(inventory: Inventory, name: str, public_key: bytes) -> GuestEntry | None:
+    same_key = (entry for entry in inventory.guests.values() if entry.public_key == public_key)
+    return next(same_key, inventory.guests.get(name))
+
+
+def list_updates(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, Update]]:
+    """Yield the kinds of node whose settings differ between the files, each with a label."""
+    for label, pattern in _list_nodes(old, new):
+        update = Update.between(old.select(pattern), new.select(pattern))
+        if update.changes:
+            yield label, update
+
+
+def _list_resets(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str, str]]:
+    """Yield the keys that appear or disappear with an empty value. Such a key resets whatever has been set by hand,
+    whereas a setting that the file doesn't mention is left alone."""
+    nodes: dict[tuple[str, str, str], list[str]] = {}
+    for label, pattern in _list_nodes(old, new):
+        before, after = old.select_written(pattern), new.select_written(pattern)
+        for variable in sorted(before.keys() ^ after.keys()):
+            if before.get(variable) or after.get(variable):
+                continue
+            reset = f"reset, so {WIDE_OPEN}" if variable == ALLOW else "reset to its default"
+            states = ("left as it is", reset) if variable in after else (reset, "left as it is")
+            nodes.setdefault((BY_VARIABLE[variable].name, *states), []).append(label)
+    for (setting, now, then), labels in nodes.items():
+        yield f"{setting} of {', '.join(labels)}", now, then
+
+
+def _list_nodes(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str]]:
+    """Yield a label and a name for each kind of node that either file tells apart. A pattern stands for the nodes that
+    neither file lists, such as those of a token."""
     patterns = sorted(dict.fromkeys((*new.patterns, *old.patterns)), key=lambda one: (one.endswith("*"), one == "*"))
-    guests = {*old.inventory.guests, *new.inventory.guests}.difference(map(str.lower, new.inventory.nodes))
-    for pattern in (one for one in patterns if one not in guests):
-        if (update := Update.between(old.select(pattern), new.select(pattern))).changes:
-            has_narrower = pattern.endswith("*") and any(one != pattern and matches([pattern], one) for one in patterns)
-            yield f"other {'nodes' if pattern == '*' else pattern}" if has_narrower else pattern, update
+    for pattern in patterns:
+        has_narrower = pattern.endswith("*") and any(one != pattern and matches([pattern], one) for one in patterns)
+        if has_narrower:
+            yield f"other {'nodes' if pattern == '*' else pattern}", pattern
+        else:
+            yield pattern, pattern
 
 
 def _list_deleted_assertions(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str]]:

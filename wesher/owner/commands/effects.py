@@ -19,8 +19,8 @@ from wesher.common.output.messages import CommandError
 from wesher.common.service.instance import Settings
 from wesher.common.wording.text import Colour, Span, abbreviate_list, shorten
 from wesher.owner import terminal
-from wesher.owner.guests.changes import list_reach
 from wesher.owner.guests.rights import drop_guest_nets
+from wesher.owner.guests.subnets import list_reach
 
 WIDE_OPEN: Final = "every node can reach every port"
 

@@ -45,8 +45,12 @@ def test_a_node_learns_only_of_the_guests_that_it_admits() -> None:
     assert not [*file.list_doubts(["db1"]), *file.list_idle_assertions(["db1"])]
 
 
-def test_a_guest_is_no_destination_for_an_assertion() -> None:
-    parse_mesh_file(f'{FILE}["@mixed"]\nmembers = ["db1", "anna-mac"]\nmust-deny = ["bob*"]'.encode())
+@pytest.mark.guards("F-234")
+def test_a_guests_name_hides_no_node_from_an_assertion() -> None:
+    text = f'{FILE}["@mixed"]\nmembers = ["db1", "anna-mac"]\nmust-deny = ["bob*"]\n'
+    with pytest.raises(ValueError, match="anna-mac"):
+        parse_mesh_file(text.encode())
+    parse_mesh_file(f"{text}allow = []".encode())
 
 
 @pytest.mark.parametrize(
