@@ -1,22 +1,19 @@
 """Tell whether a login has failed because this computer is a guest whose exit is switched on.
 
 The app knows nothing of wesher, but while its tunnel carries a connection, the source address is the guest's.
-Connecting a UDP socket reveals that address on Linux and macOS alike, without root and without sending a packet.
 """
 
 from __future__ import annotations
 
-import socket
 from ipaddress import IPv4Address
 from typing import Final
 
 from wesher.common.mesh_file.inventory import Inventory
+from wesher.owner.remote import paths
 from wesher.owner.remote.ssh import Host
 
 _ON_THE_INTERNET: Final = IPv4Address("198.51.100.1")
 """It is reserved for documentation, so only a default route covers it."""
-
-_DISCARD_PORT: Final = 9
 
 
 def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> str:
@@ -49,23 +46,10 @@ def _find_own_guest(inventory: Inventory, target: IPv4Address) -> str | None:
     """Return the guest whose address this computer uses towards `target`."""
     if not inventory.guests:
         return None
-    source = find_source_address(target)
+    source = paths.find_source_address(target)
     return next((name for name, entry in inventory.guests.items() if entry.address == source), None)
 
 
-def find_source_address(target: IPv4Address) -> IPv4Address | None:
-    """Return this computer's address for packets to `target`, or None if there is no route. The function of this name
-    in common/host is in a module that needs Linux."""
-    try:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.connect((str(target), _DISCARD_PORT))
-            return IPv4Address(probe.getsockname()[0])
-    except OSError:
-        return None
-
-
 def _resolve(name: str) -> IPv4Address | None:
-    try:
-        return IPv4Address(socket.gethostbyname(name))
-    except (OSError, UnicodeError):
-        return None
+    """An exit only carries IPv4."""
+    return next((IPv4Address(text) for text in paths.look_up(name) if ":" not in text), None)

@@ -35,7 +35,8 @@ from wesher.owner.remote.login_errors import (
     may_need_terminal,
 )
 from wesher.owner.remote.passwords import Passwords, WrongPassword
-from wesher.owner.remote.ssh import Host, HostError, LeftOut, Root
+from wesher.owner.remote.paths import LoginPath
+from wesher.owner.remote.ssh import Host, HostError, LeftOut, Root, Unreachable
 from wesher.owner.remote.watchlist import Objection, Suspect, Watchlist
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -49,7 +50,7 @@ _BUSY_PAUSE_S: Final = 2.0  # for sshd's MaxStartups, which only counts the logi
 _TICKET_RENEWAL_INTERVAL_S: Final = 30.0
 
 _PASSING_WARNING: Final = (
-    "WARNING: this command needs these nodes, but whoever has that host would see you connect, and could interfere. "
+    "WARNING: this command needs these nodes, but is locking that host out, and a thief there could interfere. "
     "ssh will only offer it keys, forward nothing, and accept no new host key."
 )
 _SUDO_WARNING: Final = "WARNING: type a sudo password for {} only if you are sure that the thief is not on that host."
@@ -153,6 +154,7 @@ class Session:
         for name, probe in self._probe_patiently(names, any_will_do=any_will_do).items():
             try:
                 self._become_root(self.hosts[name], probe)
+                self.hosts[name].is_logged_in = True
             except HostError as error:
                 self.failures[name] = error
                 if isinstance(error, WrongPassword) and not any_will_do:
@@ -270,6 +272,22 @@ class Session:
             pool.shutdown(cancel_futures=True)
         return results, failures
 
+    def add_failure(self, name: str, error: HostError) -> None:
+        """Set a host aside, and keep any reason that it had already."""
+        if earlier := self.failures.get(name):
+            error = type(earlier)(*dict.fromkeys((*earlier.lines, *error.lines)))
+        self.failures[name] = error
+
+    @contextmanager
+    def forgiving(self) -> Iterator[None]:
+        """Only quote the hosts that fail within the block, and keep using them, unless they have become unreachable."""
+        earlier = set(self.failures)
+        yield
+        for name, error in list(self.failures.items()):
+            if name not in earlier and not isinstance(error, Unreachable):
+                terminal.quote(name, map(self.hosts[name].login.adapt_commands, error.lines))
+                del self.failures[name]
+
     def require(self, names: Iterable[str], consequence: str) -> None:
         """Raise CommandError if any of these hosts has failed."""
         if failed := [name for name in names if name in self.failures]:
@@ -277,6 +295,18 @@ class Session:
 
     def survey(self, names: Iterable[str] | None = None, *, with_statements: bool = False) -> dict[str, Facts]:
         return self.each("reading its state", lambda host: read_facts(host, with_statements=with_statements), names)
+
+    def survey_failed(self, names: Iterable[str]) -> dict[str, Facts]:
+        """Return what root can tell on those of the hosts that have failed since their login, as when an agent hangs.
+        They stay set aside, and are only good for taking access away."""
+        failed = [name for name in names if name in self.failures and self.hosts[name].is_logged_in]
+        facts, _ = self.try_each(read_roots_facts, failed)
+        return facts
+
+    def observe_paths(self) -> dict[str, LoginPath]:
+        """Return the paths of the logins, as far as this computer can see them."""
+        paths, _ = self.try_each(Host.observe_path, [name for name, host in self.hosts.items() if host.is_logged_in])
+        return {name: path for name, path in paths.items() if path}
 
 
 def _probe_quietly(host: Host) -> process.Outcome:
@@ -299,6 +329,11 @@ def _probe_on_terminal(host: Host) -> process.Outcome:
 def read_facts(host: Host, *, with_statements: bool = False) -> Facts:
     """A login that leads to another node must not get this one's settings or approval."""
     return check_name(host, host.ask(GetFacts(with_statements=with_statements), Facts))
+
+
+def read_roots_facts(host: Host) -> Facts:
+    """Like `read_facts`, without asking the agent."""
+    return check_name(host, host.ask(GetFacts(with_agent=False), Facts))
 
 
 def check_name(host: Host, facts: Facts) -> Facts:

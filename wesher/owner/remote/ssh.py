@@ -17,6 +17,7 @@ from wesher.common.mesh_file.inventory import Login
 from wesher.common.rpc import protocol
 from wesher.owner.process import Outcome, Unresponsive, exchange
 from wesher.owner.remote.connection import LOGIN_TIMEOUT_S, SSH_FAILED, Connection
+from wesher.owner.remote.paths import LoginPath, observe_path, parse_path
 
 ANSWER_TIMEOUT_S: Final = 20.0
 """For a request that changes and tests nothing."""
@@ -78,6 +79,8 @@ class Host:
     uses_ticket: bool = False  # sudo ties that to our terminal
     password: str = field(default="", repr=False)
     delay_s: float = 0  # what the probe took, since a slow shell or sudo holds up every command
+    is_logged_in: bool = False  # as root, whatever has failed since
+    reported_path: LoginPath | None = None  # of our login, by the host's own word
 
     def ask(self, request: object, kind: type[_T], timeout_s: float = ANSWER_TIMEOUT_S) -> _T:
         answer: _T = self.ask_for_any(request, (kind,), timeout_s)  # type: ignore[assignment]
@@ -144,11 +147,20 @@ class Host:
             if may_ask and (failed := self.connection.open(may_ask=True)):
                 return failed
             began = time.monotonic()
-            done = self.run_as_user(["sh", "-c", script], b"", LOGIN_TIMEOUT_S)
+            done = self.run_as_user(["sh", "-c", f"echo $SSH_CONNECTION; {script}"], b"", LOGIN_TIMEOUT_S)
         except (Unresponsive, Unreachable) as error:
             return Outcome(SSH_FAILED, b"", f"{self.connection.read_log()}\n{error}")
         self.delay_s = time.monotonic() - began
+        if not self.login.is_local:
+            self.reported_path = parse_path(done.output.decode("latin-1"))
         return done
+
+    def observe_path(self) -> LoginPath | None:
+        """Return the path from this computer to the host, or to its first jump host, unless a proxy hides that."""
+        if not self.route or self.route[-1].is_opaque:
+            return None
+        configuration = self.route[-1].configuration
+        return observe_path(configuration.get("hostname", ""), int(configuration.get("port", 22)))
 
     def run_as_user(
         self,

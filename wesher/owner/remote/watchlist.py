@@ -8,11 +8,8 @@ as two behind one router, which is why the user can overrule most verdicts.
 from __future__ import annotations
 
 import re
-import socket
-import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import IPv6Address, ip_address
 from typing import Final, NamedTuple
@@ -21,11 +18,9 @@ from privhelper.addressing import Address, Network
 from wesher.common.mesh_file.inventory import Login, matches
 from wesher.common.output.messages import CommandError
 from wesher.owner.process import Unresponsive
+from wesher.owner.remote import paths
 from wesher.owner.remote.connection import Connection, Target, find_jump_host
 from wesher.owner.remote.ssh import Host
-
-LOOKUP_TIMEOUT_S: Final = 6.0
-"""Long enough for a resolver to try its second server, which it does after five."""
 
 _MAX_LOOKUPS: Final = 32  # at a time
 _MAX_PROXY_TARGETS: Final = 64  # for one ProxyCommand, since `Host *` with `ProxyJump gate.%h` never ends
@@ -113,7 +108,7 @@ class Watchlist:
             return Objection(f"its login may lead to the host of {suspect.name}", can_be_overruled=True)
         for hop in host.route[1:]:
             if suspect := self._find_at(hop.target):
-                reason = f"its jump host {hop.target.destination} may be the host of {suspect.name}"
+                reason = f"its login may pass through the host of {suspect.name} (jump host {hop.target.destination})"
                 return Objection(reason, can_be_overruled=True)
         return None
 
@@ -198,24 +193,9 @@ class Watchlist:
             try:
                 addresses = [_parse_address(hostname)]
             except ValueError:
-                addresses = [_parse_address(text) for text in look_up(hostname)]
+                addresses = [_parse_address(text) for text in paths.look_up(hostname)]
             self._addresses[hostname] = frozenset(addresses)
         return self._addresses[hostname]
-
-
-def look_up(hostname: str) -> Sequence[str]:
-    """Return the addresses of a name, or none if the resolver fails or takes longer than LOOKUP_TIMEOUT_S."""
-    addresses: list[str] = []
-
-    def resolve() -> None:
-        with suppress(OSError, UnicodeError):
-            answers = socket.getaddrinfo(hostname, None, type=socket.SOCK_STREAM)
-            addresses.extend(str(socket_address[0]) for *_, socket_address in answers)
-
-    thread = threading.Thread(target=resolve, daemon=True)  # getaddrinfo can't be cancelled
-    thread.start()
-    thread.join(LOOKUP_TIMEOUT_S)
-    return addresses.copy()
 
 
 def _list_targets(suspect: Suspect) -> Iterator[Target]:
