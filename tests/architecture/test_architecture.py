@@ -157,7 +157,10 @@ def test_each_module_in_common_is_needed_by_two_programs() -> None:
 
 def test_the_folders_of_the_unit_tests_mirror_the_source() -> None:
     folders = {path.parent.relative_to(ROOT / "tests/unit") for path in ROOT.glob("tests/unit/**/*.py")}
-    assert {folder for folder in folders if not (ROOT / "wesher" / folder).is_dir()} == {Path("privhelper")}
+    assert {folder for folder in folders if not (ROOT / "wesher" / folder).is_dir()} == {
+        Path("privhelper"),
+        Path("owner/model"),
+    }
 
 
 def test_only_the_listed_modules_of_the_helper_do_io() -> None:

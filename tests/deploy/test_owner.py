@@ -222,8 +222,9 @@ def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
     for name in staying:
         assert "unsigned" not in site.servers[name].run_ok("wesher", "set")
         until(partial(cannot_reach, web1, name), 30, f"web1 has lost {name}")
-    refused = site.follow("cp mesh.toml kept.toml; wesher-owner --key thief/owner revoke db2; mv kept.toml mesh.toml")
-    assert "The revocation has reached web1." in refused.screen
+    refused = site.type("cp mesh.toml kept.toml; wesher-owner --key thief/owner revoke db2")
+    assert (refused.status, "The revocation has reached web1." in refused.screen) == (1, True)
+    site.follow("mv kept.toml mesh.toml")
 
     (bring_back,) = (line for line in screen.splitlines() if "set --force" in line)
     web1.run_ok(*bring_back.split()[1:])

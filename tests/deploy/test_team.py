@@ -13,6 +13,7 @@ import tomllib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import ip_network
 from itertools import product
 from pathlib import Path
@@ -57,6 +58,18 @@ OPEN: Final = {
     "tablet": {("db1", 443)},  # web1 doesn't accept the office's subnet
 }
 ONLY_WEB: Final = {("web1", 443)}
+
+_AGENT_FILE: Final = "file=$(find /opt/wesher/current/ -path '*/wesher/agent/process.py')"
+_RESTART_AGENT: Final = "rm -f ${file%/*}/__pycache__/process.*; systemctl restart wesher"
+_BREAK_AGENT: Final = f"{_AGENT_FILE}; cp $file /run/process.py; cat >>$file; {_RESTART_AGENT}"
+_MEND_AGENT: Final = f"{_AGENT_FILE}; cat /run/process.py >$file; {_RESTART_AGENT}"
+_SILENCE: Final = """
+import asyncio
+from wesher.agent.api import handlers
+async def _say_nothing(*_):
+    await asyncio.sleep(3600)
+next(one for one in vars(handlers).values() if hasattr(one, "get_status")).get_status = _say_nothing
+"""
 
 
 @dataclass
@@ -150,6 +163,10 @@ def _receives(receiver: socket.socket, timeout_s: float) -> bool:
     return False
 
 
+def _reaches_exactly(team: Team, source: str, ports: set[tuple[str, int]]) -> bool:
+    return team.scan(source) == ports
+
+
 def _paste(text: str, plan: str) -> str:
     """Add the sections in the output of `plan` to the file, or their lines to the sections that it has already."""
     for title, body in re.findall(r"(\[\S+\]).*\n((?: *[\w-]+ = .*\n)+)", plan.replace("HOST", "192.168.77.12")):
@@ -231,10 +248,84 @@ def _assert_that_checkout_fails(team: Team, old: str, *removed: str) -> None:
     """The attempt comes from a computer that remembers nothing, like CI's."""
     team.site.laptop.write("/run/ci/mesh.toml", old)
     done = team.attempt("cd /run/ci; export HOME=$(mktemp -d); wesher-owner trust --yes; wesher-owner apply --yes")
-    assert (done.status, any(name in done.out.splitlines()[-1] for name in removed)) == (1, True)
+    assert (done.status, any(name in done.out.partition("error: ")[2] for name in removed)) == (1, True)
     peers = team.site.servers["hub1"].run("wg", "show", LINK, "peers").out
     for name in removed:
         assert (tomllib.loads(old)[name]["public-key"] in peers, team.scan(name)) == (False, set())
+
+
+@pytest.mark.guards("F-235")
+def test_a_guest_on_a_branch_works_again_once_that_is_merged(team: Team) -> None:
+    main = team.read()
+    team.run(pages.PHONES.find("wesher-owner guest add bob-pad").strip().replace("~/", "/run/") + " --yes")
+    branch = team.read()
+    team.run("wesher-owner apply --yes")
+    team.connect("bob-pad", team.site.laptop.run_ok("cat", "/run/bob-pad.conf"))
+    team.run("rm /run/bob-pad.conf")
+    for text, reached in ((main, set()), (branch, ONLY_WEB)):
+        team.check_out(text)
+        team.run("wesher-owner apply --yes")
+        until(partial(_reaches_exactly, team, "bob-pad", reached), 30, "the file is in force")
+
+    team.check_out(main)
+    team.run("wesher-owner apply --yes; wesher-owner revoke bob-pad --yes")
+    _assert_that_checkout_fails(team, branch, "bob-pad")
+
+
+@pytest.mark.guards("F-233")
+def test_a_guest_and_a_port_are_closed_although_the_agents_hang(team: Team) -> None:
+    """The agents of hub1 and web1 never answer about their status, even after a restart."""
+    team.add("bob-tv")
+    before = team.read()
+    servers = [team.site.servers[name] for name in ("hub1", "web1")]
+    for server in servers:
+        server.run_ok("sh", "-ec", _BREAK_AGENT, stdin=_SILENCE)
+    try:
+        until(partial(_reaches_exactly, team, "bob-tv", ONLY_WEB), 30, "the guest is back")
+        team.run("wesher-owner revoke bob-tv --yes")
+        assert team.scan("bob-tv") == set()
+
+        team.check_out(before.replace(', "carl-*:443"', ""))  # with the section of the revoked guest
+        assert team.attempt("wesher-owner apply --yes").status == 1
+        assert (team.scan("carl-pc"), team.scan("anna-mac")) == ({("nas", 445)}, OPEN["anna-mac"])
+    finally:
+        for server in servers:
+            server.run_ok("sh", "-ec", _MEND_AGENT)
+    team.check_out(re.sub(r"\[bob-tv\]\n(\S.*\n)+", "", before))
+    team.site.await_mesh(*NODES)
+    team.run("wesher-owner apply --yes")
+    team.assert_settled()
+
+
+@pytest.mark.guards("F-236")
+def test_an_owner_who_logs_in_as_a_guest_is_not_locked_out(team: Team) -> None:
+    laptop, before = team.site.laptop, team.read()
+    team.check_out(before.replace('"hub1:5432"]', '"hub1:5432", "anna-pc:22"]'))
+    team.run("wesher-owner guest add anna-pc --via hub1 --yes --output /etc/wireguard/anna.conf")
+    team.run("WG_QUICK_USERSPACE_IMPLEMENTATION=/opt/wesher/current/bin/wireguard-go wg-quick up anna >/run/up 2>&1")
+    configuration = laptop.run_ok("cat", "/root/.ssh/config")
+    laptop.write("/root/.ssh/config", f"Host web1\nHostname {team.addresses['web1']}\n{configuration}")
+    good = team.read()
+    try:
+        for text in (
+            good.replace("anna-pc:22", "anna-pc:222"),
+            good.replace("anna-pc:22", "ana-pc:22").replace('"anna-*:443", ', ""),
+            re.sub(r"\[anna-pc\]\n(\S.*\n)+", "", good),
+            re.sub(r'(guest-endpoint = "192.168.77.11).*', r'\1:51999"', good),
+        ):
+            team.check_out(text)
+            assert team.attempt("wesher-owner apply --yes").status == 1
+            team.run("ssh -oConnectTimeout=10 web1 true")
+        team.check_out(good)
+        assert team.attempt("wesher-owner revoke anna-pc --yes").status == 1
+        team.run("wesher-owner apply --yes")
+    finally:
+        team.run("wg-quick down anna")
+        laptop.write("/root/.ssh/config", configuration)
+    team.run("wesher-owner revoke anna-pc --yes")
+    team.check_out(before)
+    team.run("wesher-owner apply --yes")
+    team.assert_settled()
 
 
 @pytest.mark.parametrize(("node", "path"), [("web1", "/etc/default/wesher"), ("hub1", FILE)])
@@ -299,9 +390,9 @@ def test_the_guests_move_to_another_network_and_port(team: Team) -> None:
 @pytest.mark.guards("T-97")
 def test_a_rebuilt_node_gets_its_guests_back_but_not_the_revoked_ones(team: Team) -> None:
     hub = team.site.servers["hub1"]
-    team.add("bob-pad")
+    team.add("bob-pc")
     old = team.read()
-    with team.open_connection("bob-pad") as connection:
+    with team.open_connection("bob-pc") as connection:
         team.run("wesher-owner revoke @bob --yes")
         assert not connection()
     hub.run_ok("wesher", "uninstall", "--purge")
@@ -309,7 +400,7 @@ def test_a_rebuilt_node_gets_its_guests_back_but_not_the_revoked_ones(team: Team
     assert RUN.install(hub).status == 0
     team.run("wesher-owner add hub1 --yes")
     until(lambda: "wesher-owner apply" in hub.run("wesher", "status", "--check").out, 30, "hub1 names the fix")
-    _assert_that_checkout_fails(team, old, "bob-pad")
+    _assert_that_checkout_fails(team, old, "bob-pc")
     team.run("wesher-owner apply --yes")
     _reconnect(team, "anna-mac", "carl-pc")
     team.assert_settled()

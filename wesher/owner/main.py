@@ -92,7 +92,10 @@ _names: Final = click.argument(
 _yes: Final = click.option("--yes", is_flag=True, help="Do not ask, unless there is a warning about a signature.")
 _json: Final = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 _cut_off: Final = click.option(
-    "--cut-off", multiple=True, metavar="SOURCE", help="Let the rules end open connections from this name or address."
+    "--cut-off",
+    multiple=True,
+    metavar="SOURCE",
+    help="Agree to end open connections from this name or address, even this command's own logins.",
 )
 _open: Final = click.option(
     "--open",
@@ -279,9 +282,11 @@ def apply(
 ) -> None:
     """Give the nodes their settings and access rules from the file.
 
-    One node goes first, and a node that loses a tunnel rolls back by itself, which stops the run. A node's owners,
-    name, address and overlay net never change. Exits with status 6 if a member without a login still differs from the
-    file, and prints its fix. Needs no owner key.
+    One node goes first, and a node that loses a tunnel rolls back by itself, which stops the run. Whatever stops it,
+    the other nodes still take away the access that the file doesn't give. A guest that the file lacks is cut off until
+    the file has it again. A node's owners, name, address and overlay net never change.
+
+    Exits with status 6 if a member without a login still differs from the file, and prints its fix. Needs no owner key.
     """
     rollout.apply(project, nodes, may_open, cut_off, waived, yes=yes, as_json=as_json)
 
@@ -420,27 +425,29 @@ def invite(
 @cli.command()
 @_names
 @_yes
+@_cut_off
 @click.pass_obj
-def remove(project: Project, names: Sequence[str], yes: bool) -> None:
+def remove(project: Project, names: Sequence[str], yes: bool, cut_off: Sequence[str]) -> None:
     """Retire nodes, guests or a group's devices, and delete their sections.
 
     A node is revoked along with its guests, and stopped if it answers. That takes a login, so use `revoke` for a stolen
     one. A guest is revoked, and taken out of its groups and the nodes' settings.
     """
-    removal.remove(project, names, yes=yes)
+    removal.remove(project, names, cut_off, yes=yes)
 
 
 @cli.command()
 @_names
 @_yes
+@_cut_off
 @click.pass_obj
-def revoke(project: Project, names: Sequence[str], yes: bool) -> None:
+def revoke(project: Project, names: Sequence[str], yes: bool, cut_off: Sequence[str]) -> None:
     """Lock nodes, guests or a group's devices out for good, without logging in to them.
 
     A NAME can also be a key, or the pattern of a token, such as 'web-*'. A node's login is removed from the file, and
     its settings stay. A guest's section is removed, and its place in groups and rules stays.
     """
-    removal.revoke(project, names, yes=yes)
+    removal.revoke(project, names, cut_off, yes=yes)
 
 
 @cli.command()
@@ -490,6 +497,7 @@ def guest() -> None:
     callback=_parsing(parse_guest_net),
     help="For a node's first guest: the network of their addresses. Defaults to an unused /22.",
 )
+@click.option("--no-apply", "is_file_only", is_flag=True, help="Only write the file, for your CI to apply.")
 @_yes
 @click.pass_obj
 def add_guest(project: Project, /, yes: bool, **arguments: Any) -> None:

@@ -10,7 +10,7 @@ from tests.unit.owner.desk import Desk
 from wesher.common.service.running_helper import RunningHelper
 from wesher.owner import process, terminal
 from wesher.owner.local import this_node
-from wesher.owner.remote import connection, session, ssh, watchlist
+from wesher.owner.remote import connection, paths, session, ssh
 
 
 @pytest.fixture
@@ -19,7 +19,8 @@ def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest
     desk = Desk(tmp_path, capsys)
     monkeypatch.setattr(ssh, "exchange", desk.network.exchange)
     monkeypatch.setattr(connection, "exchange", desk.network.exchange)
-    monkeypatch.setattr(watchlist, "look_up", lambda name: desk.network.addresses.get(name, ()))
+    monkeypatch.setattr(paths, "look_up", desk.network.look_up)
+    monkeypatch.setattr(paths, "find_source_address", lambda _: desk.network.source_address)
     monkeypatch.setattr(terminal, "ask", desk.ask)
     monkeypatch.setattr(terminal, "read_password", desk.read_password)
     monkeypatch.setattr(terminal, "has_terminal", lambda: desk.has_terminal)

@@ -27,7 +27,7 @@ from wesher.agent.mesh.rules_report import make_rules_report
 from wesher.common.access.ingress import Ingress
 from wesher.common.admission.statements import Certificate, Statements
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
-from wesher.common.config.changes import check_settings, parse_changes
+from wesher.common.config.changes import add_resets, check_settings, parse_changes
 from wesher.common.config.options import describe_value, parse_owners
 from wesher.common.config.start_options import build_pinned
 from wesher.common.parsing.bounded_json import parse_json
@@ -74,6 +74,7 @@ class FakeHost:
     token: str = ""
     root: int = 10
     password: str = ""
+    ssh_connection: str = ""
     release: str = "1.0.0-1"
     need: str = "amd64.run"
     settings: dict[str, str] = field(default_factory=lambda: {"WESHER_OVERLAY_NET": str(NET)})
@@ -85,6 +86,7 @@ class FakeHost:
     guests: Sequence[Guest] = ()
     guest_interface: protocol.GuestInterface | None = None
     retired: protocol.Retired = field(default_factory=protocol.Retired)
+    known_guests: tuple[protocol.KnownGuest, ...] = ()
     networks: Sequence[Network] = ()
     ingress: Ingress | None = None
     others: Sequence[Member] = ()
@@ -173,7 +175,9 @@ class FakeHost:
             return Outcome(127, b"", "env: wesher: No such file or directory\n")
         if request is not None:
             return Outcome(0, b"Welcome!\n" + protocol.encode(self.lie(self._answer(request))), "")
-        return Outcome(self.root, b"", "") if line == "probe" else self._run_command(words, data)
+        return (
+            Outcome(self.root, self.ssh_connection.encode(), "") if line == "probe" else self._run_command(words, data)
+        )
 
     def _run_command(self, words: list[str], data: bytes) -> Outcome:
         output = ""
@@ -229,7 +233,7 @@ class FakeHost:
     def _answer(self, request: Any) -> object:
         match request:
             case protocol.GetFacts():
-                return self._describe()
+                return self._describe() if request.with_agent else replace(self._describe(), running=None)
             case protocol.GetHealth():
                 return protocol.Health(problems=())
             case protocol.Deliver():
@@ -244,12 +248,11 @@ class FakeHost:
             case protocol.Apply() if request.digest != self._digest:
                 return Refusal(text="its settings have changed")
             case protocol.Apply() | protocol.Enrol():
-                self.settings |= dict.fromkeys(self.from_file, "") | dict(
-                    (*request.values, *getattr(request, "identity", ()))
-                )
+                self.settings |= add_resets(dict(request.values), self.from_file)
+                self.settings |= dict(getattr(request, "identity", ()))
                 self.from_file = {variable for variable, value in request.values if value}
             case protocol.GetPlan():
-                wanted = dict.fromkeys(self.from_file, "") | dict(request.values)
+                wanted = add_resets(dict(request.values), self.from_file)
                 present = (
                     (one, self.settings.get(one, "")) for one in wanted if self.settings.get(one, "") != wanted[one]
                 )
@@ -272,6 +275,10 @@ class FakeHost:
                 )
             case protocol.AskMembers():
                 return rules_reports.RulesReports(members=(*map(self._ask_member, request.names),))
+            case protocol.RememberGuests():
+                self.known_guests = (*self.known_guests, *request.guests)
+            case protocol.CutOffGuests():
+                self.guests = [guest for guest in self.guests if guest.public_key not in request.keys]
             case protocol.RetireGuests() | protocol.ServeGuests():
                 self._change_guests(request)
         return Done()
@@ -322,6 +329,7 @@ class FakeHost:
             guests=(*self.guests,),
             guest_interface=self.guest_interface,
             retired=self.retired,
+            known_guests=self.known_guests,
             networks=(*self.networks,),
             ingress=self.ingress,
             running=running if self.is_joined else None,
@@ -348,6 +356,10 @@ class FakeNetwork:
     log: list[tuple[str, str]] = field(default_factory=list)
     calls: list[tuple[Sequence[str], dict[str, Any]]] = field(default_factory=list)
     trial: str = ""
+    source_address: Address | None = None  # of this computer's connections
+
+    def look_up(self, name: str) -> Sequence[str]:
+        return [name] if name[:1].isdigit() else self.addresses.get(name, ())
 
     def exchange(self, command: Sequence[str], data: bytes = b"", _timeout_s: float = 0, **options: Any) -> Outcome:
         self.calls.append((command, options))

@@ -14,7 +14,7 @@ from wesher.common.admission.encoding import encode_key
 from wesher.common.rpc.protocol import Guest
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
-from wesher.owner.remote import own_tunnel
+from wesher.owner.remote import paths
 from wesher.owner.remote.connection import Connection
 
 HUB, WEB = "45.33.1.1", "45.33.2.2"
@@ -32,9 +32,7 @@ def _add_guests(desk: Desk) -> None:
 def switch_tunnel_on(desk: Desk, monkeypatch: pytest.MonkeyPatch, *, bypassed: str = "") -> None:
     """Have this computer send everything as anna-mac, except to a `bypassed` host."""
     address = IPv4Address(tomllib.loads(desk.file.read_text())["anna-mac"]["address"])
-    monkeypatch.setattr(
-        own_tunnel, "find_source_address", lambda target: AT_HOME if str(target) == bypassed else address
-    )
+    monkeypatch.setattr(paths, "find_source_address", lambda target: AT_HOME if str(target) == bypassed else address)
 
 
 def silence(desk: Desk, node: str, address: str) -> None:
@@ -111,7 +109,7 @@ def test_her_tunnel_is_not_blamed_for_what_its_exit_has_no_part_in(
     silence(desk, "hub1", HUB)
     match situation:
         case "tunnel off":
-            monkeypatch.setattr(own_tunnel, "find_source_address", lambda _: AT_HOME)
+            monkeypatch.setattr(paths, "find_source_address", lambda _: AT_HOME)
         case "route around it":
             switch_tunnel_on(desk, monkeypatch, bypassed=HUB)
         case "through the mesh":
@@ -123,5 +121,6 @@ def test_her_tunnel_is_not_blamed_for_what_its_exit_has_no_part_in(
     assert not find_tunnel_hints(done.screen)
 
 
-def test_the_source_address_is_the_one_that_the_system_chooses() -> None:
-    assert own_tunnel.find_source_address(IPv4Address("127.0.0.1")) == IPv4Address("127.0.0.1")
+def test_the_source_address_is_the_one_that_the_system_chooses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()
+    assert paths.find_source_address(IPv4Address("127.0.0.1")) == IPv4Address("127.0.0.1")

@@ -1,4 +1,5 @@
-"""Guests in the mesh file, from `guest add` to `remove`. tests/deploy sends their packets."""
+"""Guests in the mesh file, from `guest add` to `remove`. model/ has their histories, and tests/deploy
+sends their packets."""
 
 from __future__ import annotations
 
@@ -17,8 +18,9 @@ from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost, make_key
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.parser import parse_mesh_file
-from wesher.common.rpc.protocol import Done, Facts, Guest, GuestInterface
+from wesher.common.rpc.protocol import Done, Facts, Guest, GuestInterface, Member, Refusal, encode
 from wesher.common.wording.text import Name
+from wesher.owner.process import Outcome
 
 RULES = """
 ["@bob"]
@@ -74,7 +76,8 @@ class Team:
         before, done = self.desk.file.read_text(), self.desk.run(words)
         assert done.status in (1, 2), done.screen
         assert self.desk.file.read_text() == before
-        assert not {"Apply", "ServeGuests", "RetireGuests", "Deliver"} & {line for _, line in self.desk.network.log}
+        changes = {"Apply", "ServeGuests", "CutOffGuests", "RememberGuests", "RetireGuests", "Deliver"}
+        assert not changes & {line for _, line in self.desk.network.log}
         return done
 
 
@@ -153,23 +156,6 @@ def test_a_bad_argument_changes_nothing(team: Team, words: str) -> None:
     assert not (team.outside / "new").exists()
 
 
-@pytest.mark.parametrize("changes", range(1, 5))
-def test_an_interrupted_addition_can_be_repeated(team: Team, changes: int) -> None:
-    def fail_after_changes() -> object:
-        done = [line for _, line in team.desk.network.log[:-1] if line in ("Apply", "ServeGuests")]
-        return TIMED_OUT if len(done) >= changes else None
-
-    team.hub1.faults = team.web1.faults = {"": fail_after_changes}
-    assert team.try_add("bob-mac").status == 1
-    assert not team.read("bob-mac")
-    assert not any(team.outside.iterdir())
-    team.hub1.faults.clear()
-    net = team.hub1.guest_interface.net
-    team.add("bob-mac")
-    assert (team.served, team.hub1.guest_interface.net) == (["bob-mac"], net)
-    team.desk.succeed("plan")
-
-
 def test_a_node_that_is_offline_does_not_cost_the_configuration(team: Team) -> None:
     team.web1.faults[""] = lambda: TIMED_OUT
     assert team.try_add("bob-mac").status == 1
@@ -180,24 +166,171 @@ def test_a_node_that_is_offline_does_not_cost_the_configuration(team: Team) -> N
     assert team.list_reached("bob-mac") == {("web1", "443")}
 
 
-@pytest.mark.parametrize("command", ["remove bob-mac", "revoke bob-mac", "revoke @bob", "apply"])
-@pytest.mark.parametrize("is_rebuilt", [False, True])
-def test_an_old_checkout_brings_back_no_guest(team: Team, command: str, is_rebuilt: bool) -> None:
+@pytest.mark.guards("F-237")
+def test_a_guest_that_has_lost_its_tunnel_gets_it_back_only_after_the_new_rules(team: Team) -> None:
+    team.add("bob-mac")
+    team.hub1.guest_interface = replace(team.hub1.guest_interface, is_up=False)
+    team.commit(team.desk.file.read_text().replace(":443", ":8443"))
+    team.web1.faults["Apply"] = lambda: TIMED_OUT
+    assert (team.desk.run("apply").status, team.served) == (1, [])
+
+
+@pytest.mark.guards("F-235")
+def test_a_guest_that_the_file_lacks_is_said_to_be_cut_off_and_later_to_return(team: Team) -> None:
+    without = team.desk.file.read_text()
+    team.add("bob-mac")
+    with_guest = team.desk.file.read_text()
+    team.commit(without)
+    assert "wesher-owner revoke" in team.desk.succeed("apply").asked[0]
+    team.commit(with_guest)
+    assert re.search("bob-mac +RETURNS", team.desk.succeed("apply").asked[0])
+
+
+@pytest.mark.parametrize("is_on_record", ["web1", "this computer"])
+def test_a_revocation_that_the_hub_has_missed_becomes_final_there_at_the_next_apply(
+    team: Team, is_on_record: str
+) -> None:
+    team.add("bob-mac")
+    key = team.hub1.guests[0].public_key
+    for host in (team.hub1, team.db1, *[team.web1] * (is_on_record != "web1")):
+        host.faults[""] = lambda: TIMED_OUT
+    assert team.desk.run("revoke bob-mac").status == 1
+
+    for host in (team.hub1, team.db1, team.web1):
+        host.faults.clear()
+    if is_on_record == "web1":
+        team.desk.become("ci")
+    team.desk.succeed("apply")
+    assert (team.served, key in team.hub1.retired.keys) == ([], True)
+
+
+def test_a_guest_that_is_cut_off_is_revoked_without_an_owner_key_and_without_its_hub(team: Team) -> None:
     team.add("anna-mac")
     without = team.desk.file.read_text()
     team.add("bob-mac")
-    old, key = team.desk.file.read_text(), team.read("bob-mac")["public-key"]
-    if command == "apply":
-        team.commit(without)
-    team.desk.succeed(command)
-    assert (team.served, team.read("bob-mac")) == (["anna-mac"], {})
-    if is_rebuilt:
-        team.hub1 = team.desk.add_new_host("hub1")
-        assert "anna-mac" in team.desk.succeed("add hub1").screen.splitlines()[-2]
-    team.commit(old)
-    team.assert_refused("apply hub1")
-    team.change(key, encode_key(make_key()))  # nor does another device get its address
+    with_guest = team.desk.file.read_text()
+    team.desk.become("ci")
+    team.commit(without)
+    team.desk.succeed("apply")
+
+    team.hub1.faults[""] = lambda: TIMED_OUT
+    assert team.desk.run("revoke bob-mac").status == 1
+    team.hub1.faults.clear()
+    team.desk.user = "anna"
+    team.commit(with_guest)
     team.assert_refused("apply")
+
+
+def test_no_other_key_gets_the_address_of_a_guest_that_is_cut_off(team: Team) -> None:
+    team.add("anna-mac")
+    without = team.desk.file.read_text()
+    team.add("bob-mac")
+    with_another_key = team.desk.file.read_text().replace(team.read("bob-mac")["public-key"], encode_key(make_key()))
+    team.commit(without)
+    team.desk.succeed("apply")
+    team.commit(with_another_key)
+    team.assert_refused("apply")
+
+
+def test_a_node_that_cannot_record_a_guests_revocation_still_gets_that_of_a_node(team: Team) -> None:
+    team.add("bob-mac")
+    laptop = team.desk.add_member("bob", "anna*:22")
+    team.web1.faults["RetireGuests"] = lambda: Outcome(0, encode(Refusal(text="No space left on device")), "")
+    team.desk.succeed("revoke --yes @bob")
+    assert team.desk.is_revoked(laptop.key, team.web1)
+
+    team.web1.faults["Deliver"] = team.web1.faults["RetireGuests"]
+    assert team.desk.run("revoke --yes db1").status == 1
+
+
+@pytest.mark.parametrize("is_hub_listed", [True, False])
+def test_a_guest_that_a_colleague_has_moved_is_not_reported_as_cut_off(team: Team, is_hub_listed: bool) -> None:
+    team.add("bob-mac")
+    stale = team.desk.file.read_text()
+    team.change('ssh = "db1"', 'ssh = "db1"\nguest-net = "10.99.0.0/24"\nguest-endpoint = "45.33.1.2"')
+    moved = team.desk.file.read_text().replace(team.read("bob-mac")["address"], "10.99.0.7")
+    team.commit(moved.replace('guest-of = "hub1"', 'guest-of = "db1"'))
+    team.desk.succeed("apply")
+
+    team.commit(stale if is_hub_listed else stale.replace('ssh = "db1"', "ssh = false"))
+    team.db1.faults[""] = lambda: TIMED_OUT
+    team.web1.lie_about_itself(
+        members=(Member(name=Name("db1"), state="alive", subnets=(ip_network("10.99.0.0/24"),)),)
+    )
+    assert team.desk.run("revoke bob-mac").status == 1
+    assert not team.web1.settings["WESHER_GUESTS"]
+
+
+def test_a_guest_whose_rename_is_pending_is_revoked_everywhere_by_the_name_that_it_still_has(team: Team) -> None:
+    team.add("bob-mac")
+    key = team.hub1.guests[0].public_key
+    team.change("[bob-mac]", "[anna-old]")
+    team.desk.succeed("revoke bob-mac")
+    assert (key in team.db1.retired.keys, team.read("anna-old")) == (True, {})
+
+
+@pytest.mark.guards("F-210")
+def test_a_commit_cannot_quietly_put_a_guest_that_is_cut_off_into_a_group(team: Team) -> None:
+    team.add("bob-mac")
+    without = team.desk.file.read_text()
+    team.add("anna-mac")
+    key = team.hub1.guests[1].public_key
+    team.commit(without)
+    team.desk.succeed("apply")
+
+    team.desk.file.write_text(without.replace('"bob-phone"', '"anna-mac"'))
+    team.desk.has_terminal = False
+    team.desk.succeed("revoke @bob --yes")
+    assert (team.served, key in team.hub1.retired.keys) == ([], False)
+
+
+def test_a_former_name_spares_the_device_that_has_another_now(team: Team) -> None:
+    team.add("bob-mac", "bob-phone")
+    team.change("[bob-mac]", "[anna-mac]")
+    team.desk.succeed("apply")
+    assert "anna-mac" in team.desk.succeed("revoke @bob").screen
+    assert team.served == ["anna-mac"]
+
+
+def test_a_revoked_guest_in_an_assertion_is_no_typo(team: Team) -> None:
+    team.add("bob-mac")
+    team.change('["bob*"]', '["bob-mac"]')
+    team.desk.succeed("revoke bob-mac")
+    team.desk.succeed("apply")
+
+
+def test_no_guest_takes_the_name_and_so_the_rights_of_an_instance(team: Team) -> None:
+    team.add("bob-mac")
+    team.desk.succeed("invite --for 'ci-*'")
+    team.desk.add_member("ci-7", "anna*:22", token="ci-*")
+    address = ip_address(team.read("bob-mac")["address"]) + 1
+    team.desk.append(f'[ci-7]\nguest-of = "hub1"\npublic-key = "{encode_key(make_key())}"\naddress = "{address}"')
+    team.desk.succeed("trust")
+    team.assert_refused("apply")
+
+
+def test_a_guest_for_ci_to_apply_changes_no_node_and_its_configuration_works_afterwards(team: Team) -> None:
+    team.assert_refused(f"guest add anna-mac --via hub1 --no-apply --output {team.outside}/first")
+    assert (
+        team.desk.succeed(f"guest add anna-mac --via hub1 --no-apply --public-key {encode_key(make_key())}").out == ""
+    )
+    team.desk.succeed("apply")
+
+    done = team.try_add("bob-mac", "--no-apply")
+    assert {line for _, line in team.desk.network.log} == {"probe", "GetFacts"}
+    assert re.search("web1.* 443 .*bob-mac", done.asked[0])
+    team.desk.succeed("apply")
+    expected = team.desk.succeed("guest config bob-mac").out
+    assert (team.outside / "bob-mac").read_text().splitlines()[2:] == expected.splitlines()[2:]
+
+
+def test_a_plan_says_which_ports_of_a_new_subnet_a_guest_gains(team: Team) -> None:
+    team.add("anna-mac", "bob-mac")
+    team.change('must-deny = ["bob*"]', 'routes = ["192.168.7.0/24"]')
+    team.desk.succeed("apply")
+    team.desk.append('["hub*"]\naccept-routes = ["192.168.7.0/24"]')
+    changes = json.loads(team.desk.run("plan --json").out)["guests"]
+    assert [one["guest"] for one in changes if "port 22 of 192.168.7.0/24" in one["change"]] == ["anna-mac"]
 
 
 def test_removing_a_group_takes_all_its_devices_and_leaves_no_drift(team: Team) -> None:
@@ -252,19 +385,14 @@ def test_a_guest_is_revoked_despite_a_broken_file_and_without_an_owner_key(team:
     assert team.served == []
 
 
-def test_a_revocation_fails_while_the_serving_node_is_away_and_apply_completes_it(team: Team) -> None:
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_a_node_cannot_have_the_guest_of_another_revoked(team: Team, is_stale: bool) -> None:
     team.add("bob-mac")
-    team.hub1.faults[""] = lambda: TIMED_OUT
-    assert team.desk.run("revoke bob-mac").status == team.desk.run("apply").status == 1
-    assert not team.web1.settings["WESHER_GUESTS"]
-    team.hub1.faults.clear()
-    team.desk.succeed("apply")
-    assert team.served == []
-
-
-def test_a_node_cannot_have_the_guest_of_another_revoked(team: Team) -> None:
-    team.add("anna-mac", "bob-mac")
-    forged = replace(team.hub1.guests[0], name=Name("bob-mac"))
+    stale = team.desk.file.read_text()
+    team.add("anna-mac")
+    if is_stale:
+        team.commit(stale)
+    forged = replace(team.hub1.guests[1], name=Name("bob-mac"))
     team.db1.lie = lambda answer: replace(answer, guests=(forged,)) if isinstance(answer, Facts) else answer
     team.desk.succeed("revoke bob-mac")
     assert team.served == ["anna-mac"]

@@ -6,6 +6,8 @@ import json
 import re
 from dataclasses import replace
 from ipaddress import ip_network
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,6 +18,7 @@ from wesher.common.config.options import describe_value
 from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import Guest, Health, Member, Refusal
 from wesher.common.wording.text import Name
+from wesher.owner.commands import members
 from wesher.owner.process import Outcome
 
 MTU = '["*"]\nmtu = 1380'
@@ -60,6 +63,53 @@ def test_an_error_or_a_rollback_on_the_first_node_leaves_the_others_alone(
     desk.own("db1", "db2")[0].faults[request_kind] = refuse
     desk.append(MTU)
     assert (desk.run("apply").status, desk.network.list_hosts_that_ran("Apply")) == (1, applied)
+
+
+def test_a_run_that_cannot_go_on_asks_before_it_closes_and_changes_nothing_else(desk: Desk) -> None:
+    db1, db2 = desk.own("db1", "db2")
+    desk.append('["*"]\nallow = ["anna:22+80"]')
+    desk.succeed("apply")
+    db1.faults["GetPlan"] = refuse
+    desk.file.write_text(desk.file.read_text().replace('22+80"]', '22+443"]\nmtu = 1380'))
+    before = dict(db2.settings)
+
+    desk.refused = "."
+    assert (desk.run("apply").status, db2.settings) == (1, before)
+    done = desk.run("apply --yes")
+    assert (done.status, db2.settings) == (1, before | {"WESHER_ALLOW": "anna:22"})
+    assert "db1" in done.screen.splitlines()[-1]
+
+
+def test_a_run_that_cannot_go_on_does_not_offer_to_close_what_the_node_refuses(desk: Desk) -> None:
+    db1, _ = desk.own("db1", "db2")
+    desk.append('["db1*"]\nallow = ["anna:22+80"]')
+    desk.succeed("apply")
+    db1.faults["GetPlan"] = refuse
+    desk.file.write_text(desk.file.read_text().replace("22+80", "80"))
+    done = desk.run("apply")
+    assert (done.status, done.asked) == (1, [])
+
+
+def test_a_run_that_cannot_go_on_names_a_subnet_that_should_shrink_and_a_member_that_differs(desk: Desk) -> None:
+    db1, _ = desk.own("db1", "gw1")
+    desk.append('routes = ["192.168.7.0/24"]\n["*"]\nallow = ["anna:22+80"]')
+    desk.succeed("apply")
+    desk.add_member("pc1", "anna:22+80")
+    db1.faults["GetPlan"] = refuse
+    desk.file.write_text(desk.file.read_text().replace("/24", "/28").replace("22+80", "22"))
+    left = desk.run("apply --yes").screen.splitlines()[-1]
+    assert [name in left for name in ("db1", "gw1", "pc1")] == [True] * 3
+
+
+def test_a_node_that_invents_members_cannot_hold_up_a_change_for_long(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(members, "time", SimpleNamespace(monotonic=count(step=70).__next__))
+    (db1,) = desk.own("db1")
+    db1.others = [Member(name=Name(f"x{number}"), state="alive") for number in range(900)]
+    desk.append(MTU)
+    desk.run("apply --yes")
+    assert (db1.log.count("AskMembers") < 30, db1.settings["WESHER_MTU"]) == (True, "1380")
 
 
 def test_apply_stops_and_names_a_tunnel_that_another_node_has_lost(desk: Desk) -> None:

@@ -122,7 +122,7 @@ def test_a_statement_that_no_owner_has_signed_counts_for_nothing(desk: Desk) -> 
     db1.statements = {*desk.sign(certificate_statement("web1", db2.key, db2.gossip_key, web1.address))}
     db1.settings["WESHER_OWNER"] = describe_value((desk.key.read_public().key,))
     desk.user = "anna"
-    desk.succeed("revoke web1")
+    assert desk.run("revoke web1").status == 1  # db1 doesn't take it
     assert [desk.is_revoked(one.key, db2) for one in (web1, db2)] == [True, False]
 
 

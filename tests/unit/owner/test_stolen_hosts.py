@@ -17,10 +17,10 @@ import pytest
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
 from wesher.common.admission.encoding import encode_key
-from wesher.common.mesh_file.inventory import Login
+from wesher.common.mesh_file.inventory import Inventory, Login
 from wesher.owner import process
 from wesher.owner.process import Outcome, Unresponsive
-from wesher.owner.remote import connection, watchlist
+from wesher.owner.remote import connection, paths
 from wesher.owner.remote.connection import Connection
 from wesher.owner.remote.session import open_session
 from wesher.owner.remote.watchlist import Suspect
@@ -362,7 +362,7 @@ def test_the_connection_itself_refuses_a_caller_that_ignores_the_session(
 ) -> None:
     site.arrange(Shape("app1", "ProxyJump thief; Host *; ControlPath /nonexistent/%C"))
     site.desk.network.calls.clear()
-    with open_session(str(site.desk.directory / "passwords")) as session:
+    with open_session(str(site.desk.directory / "passwords"), Inventory()) as session:
         session.avoid([Suspect("web1", Login("root@thief"))])
         session.log_in({"web1": Login("root@thief"), "app1": Login("app1")})
         assert list(session.hosts) == ["app1"]
@@ -374,12 +374,12 @@ def test_the_connection_itself_refuses_a_caller_that_ignores_the_session(
 
 
 def test_a_dead_resolver_does_not_hold_up_a_revocation(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "127.0.0.1" in watchlist.look_up("localhost")
+    assert "127.0.0.1" in paths.look_up("localhost")
 
     has_ended = threading.Event()
-    monkeypatch.setattr(watchlist, "LOOKUP_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(paths, "LOOKUP_TIMEOUT_S", 0.01)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: has_ended.wait() and [])
     try:
-        assert watchlist.look_up("thief.example.com") == []
+        assert paths.look_up("thief.example.com") == []
     finally:
         has_ended.set()

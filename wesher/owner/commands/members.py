@@ -7,6 +7,7 @@ of the two could lie, so this finds a machine that was forgotten, and not one th
 from __future__ import annotations
 
 import shlex
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -32,7 +33,7 @@ from wesher.owner.commands import census
 from wesher.owner.commands.signing import pool_statements
 from wesher.owner.local.project import Selection, list_logins
 from wesher.owner.remote.session import Session, retry
-from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
 
 SILENCE_TIMEOUT_S: Final = 30.0
 """Long enough for gossip to notice that a member which doesn't answer has gone offline."""
@@ -42,6 +43,9 @@ _DRIFT_NOTES: Final = {
     "unsigned": "admits names without approval",
     "accept-routes": "other routes for the guests",
 }
+
+MAX_ASKING_S: Final = 180.0
+"""For all the members that one node asks. It could otherwise invent thousands, and hold up a change for hours."""
 
 
 class NotInForce(CommandError):
@@ -289,7 +293,10 @@ def _ask(
 
         def ask(host: Host) -> None:
             own = [name for name, witness in turns.items() if witness == host.name]
+            deadline = time.monotonic() + MAX_ASKING_S
             for start in range(0, len(own), MAX_ASKED_MEMBERS):
+                if time.monotonic() > deadline:
+                    raise HostError("it takes too long to ask the members that it lists")
                 request = AskMembers(names=tuple(own[start : start + MAX_ASKED_MEMBERS]))
                 found = host.ask(request, RulesReports, TEST_TIMEOUT_S).members
                 answers.update({one.name: one for one in found if one.name in own and (one.rules or not one.is_live)})

@@ -9,28 +9,32 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from privhelper.addressing import Address, Network
 from wesher.common.admission.encoding import parse_public_key
-from wesher.common.mesh_file.inventory import Inventory, matches, suggest
+from wesher.common.mesh_file.inventory import Inventory, Login, matches, suggest
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
-from wesher.owner.commands.guests.revoking import find_guests, require_cut_off, revoke_guests
+from wesher.owner.commands.guests.revoking import GuestRevocation, describe_renamed, find_guests, require_cut_off
 from wesher.owner.commands.members import list_ignoring
 from wesher.owner.commands.rollout import Rollout
 from wesher.owner.commands.signing import Signing, check_is_owner, require_net
 from wesher.owner.commands.suspects import list_suspects
+from wesher.owner.guests.conflicts import list_routes
 from wesher.owner.guests.rights import ServedGuest, list_served
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, expand_word, list_logins
 from wesher.owner.local.trust import list_regrouped
-from wesher.owner.remote.session import Session, check_name, read_facts
+from wesher.owner.remote.session import Session, check_name, read_facts, read_roots_facts
 from wesher.owner.remote.ssh import Host, HostError, Unreachable
+from wesher.owner.remote.watchlist import Suspect
 from wesher.owner.signing.record import OwnerRecord
 
 _TIDY_UP_HINT: Final = "To take the revoked guests out of the nodes' settings, run: wesher-owner apply"
+_NOBODY_TO_TELL: Final = "no other node answers, so nothing was signed"
 
 
 class Targets(NamedTuple):
@@ -38,6 +42,7 @@ class Targets(NamedTuple):
 
     words: Sequence[str]
     guests: Sequence[str]
+    reviewed: Sequence[str] = ()  # like `guests`, with the groups as the user has trusted them
 
 
 class Revoked(NamedTuple):
@@ -45,10 +50,30 @@ class Revoked(NamedTuple):
     nodes: Sequence[str]  # of the file, which have lost all their keys
     has_guests: bool = False
     unconfirmed: Sequence[ServedGuest] = ()
+    deaf: Sequence[str] = ()  # the nodes that are up but don't take a signature, so gossip won't help either
+    spared: Sequence[ServedGuest] = ()  # because this command's own logins come from them
+
+    def require_complete(self) -> None:
+        """Raise CommandError if a device may still have access somewhere."""
+        require_cut_off(self.unconfirmed)
+        if self.spared:
+            guest = self.spared[0].guest
+            raise CommandError(
+                f"{guest.name} is NOT revoked, because your own logins come from it; log in another way or, if you "
+                f"mean it, add: --cut-off {guest.address}"
+            )
+        if self.deaf:
+            raise CommandError(
+                f"{abbreviate_list(self.deaf)} is up, but has not taken the revocation, and may STILL have its "
+                "tunnel; fix the error there, and it learns of the revocation from the other nodes"
+            )
 
 
-def revoke(project: Project, words: Sequence[str], *, yes: bool) -> None:
-    """This goes by what the user has trusted, so that a broken or hostile mesh file can't hold up a revocation."""
+def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, yes: bool) -> None:
+    """Lock devices out for good, without logging in to them. Raises CommandError.
+
+    This goes by what the user has trusted, so that a broken or hostile mesh file can't hold up a revocation.
+    """
     inventory = project.trust_file.read()
     if not inventory.owners:
         inventory = project.read_trusted().inventory
@@ -58,7 +83,7 @@ def revoke(project: Project, words: Sequence[str], *, yes: bool) -> None:
         )
     targets = _sort_out(project, inventory, words)
     with project.open_session() as session:
-        revoked = _revoke(project, session, inventory, targets, yes=yes, is_stolen=True)
+        revoked = _revoke(project, session, inventory, targets, cut_off, yes=yes, is_stolen=True)
     for name in revoked.nodes:
         with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
             project.edit(partial(Editor.drop_login, name=name))
@@ -68,16 +93,19 @@ def revoke(project: Project, words: Sequence[str], *, yes: bool) -> None:
                 f"The guests of {name} stay in the file, but reach no other node until you rebuild it: "
                 f"{abbreviate_list(stranded)}. Switch their tunnels off, since {name} can read what they send to it."
             )
-    require_cut_off(revoked.unconfirmed)
+    revoked.require_complete()
     if revoked.has_guests:
         terminal.show(_TIDY_UP_HINT)
 
 
-def remove(project: Project, words: Sequence[str], *, yes: bool) -> None:
-    """The revocation comes first. It may cut off the login to a node, but unlike the rest, it must happen."""
+def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, yes: bool) -> None:
+    """Revoke devices, stop wesher on those that are nodes, and take them out of the file. Raises CommandError.
+
+    The revocation comes first. It may cut off the login to a node, but unlike the rest, it must happen.
+    """
     file = project.read_trusted()
     inventory = file.inventory
-    names, patterns = _sort_out(project, inventory, words)
+    names, patterns, reviewed = _sort_out(project, inventory, words)
     if stranded := [guest for name in names for guest in inventory.list_guests_of(name)]:
         terminal.say(
             f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first give each another guest-of and "
@@ -88,7 +116,8 @@ def remove(project: Project, words: Sequence[str], *, yes: bool) -> None:
         session.log_in(logins, any_will_do=True)
         session.survey(logins)
         if inventory.owners:
-            revoked = _revoke(project, session, inventory, Targets(names, [*patterns, *stranded]), yes=yes)
+            targets = Targets(names, [*patterns, *stranded], [*reviewed, *stranded])
+            revoked = _revoke(project, session, inventory, targets, cut_off, yes=yes)
         else:
             question = f"Remove {abbreviate_list([*map(Name, names)]) or 'nothing'} from the mesh?"
             terminal.confirm(question, is_given=yes, no="nothing was changed")
@@ -98,11 +127,11 @@ def remove(project: Project, words: Sequence[str], *, yes: bool) -> None:
         session.dismiss(revoked.words)
         try:
             if guests := [name for name in inventory.guests if matches([*patterns, *stranded], name)]:
-                _tidy_up(project, session, file, guests, is_final=not revoked.unconfirmed, yes=yes)
+                _tidy_up(project, session, file, guests, cut_off, is_final=not revoked.unconfirmed, yes=yes)
             elif revoked.has_guests:
                 terminal.show(_TIDY_UP_HINT)
         finally:  # this error matters more
-            require_cut_off(revoked.unconfirmed)
+            revoked.require_complete()
 
 
 def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> Targets:
@@ -117,7 +146,10 @@ def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> T
     members = [member for own in groups.values() for member in own]
     grouped = [name for name in inventory.nodes if matches(members, name) and name not in plain]
     guests = [word for word in plain if word not in inventory.nodes and not word.endswith("*")]
-    return Targets([*(word for word in plain if word.lower() not in inventory.guests), *grouped], [*guests, *members])
+    nodes = [word for word in plain if word.lower() not in inventory.guests]
+    trusted = project.trust_file.read().groups
+    reviewed = [member for group in groups for member in trusted.get(group, ())]
+    return Targets([*nodes, *grouped], [*guests, *members], [*guests, *reviewed])
 
 
 def _retire_node(project: Project, session: Session, inventory: Inventory, name: str) -> None:
@@ -134,7 +166,14 @@ def _retire_node(project: Project, session: Session, inventory: Inventory, name:
 
 
 def _tidy_up(
-    project: Project, session: Session, before: MeshFile, guests: Collection[str], *, is_final: bool, yes: bool
+    project: Project,
+    session: Session,
+    before: MeshFile,
+    guests: Collection[str],
+    cut_off: Sequence[str],
+    *,
+    is_final: bool,
+    yes: bool,
 ) -> None:
     """Take revoked guests out of the settings of the nodes that admitted them. They stay in their groups until the
     revocation `is_final`, so that the command can be repeated."""
@@ -143,7 +182,7 @@ def _tidy_up(
             project.edit(partial(Editor.drop_from_groups, names=guests))
             for name in guests:
                 project.point_out_mentions(name)
-        rollout = Rollout.of_edit(session, before, project.read_trusted())
+        rollout = Rollout.of_edit(project, session, before, project.read_trusted(), cut_off)
         rollout.prepare()
         rollout.carry_out(rollout.confirm((), yes=yes))
         rollout.show_members(on_stderr=False)
@@ -160,54 +199,196 @@ def _forget(session: Session, inventory: Inventory, name: str) -> None:
 
 
 def _revoke(
-    project: Project, session: Session, inventory: Inventory, targets: Targets, *, yes: bool, is_stolen: bool = False
+    project: Project,
+    session: Session,
+    inventory: Inventory,
+    targets: Targets,
+    cut_off: Sequence[str],
+    *,
+    yes: bool,
+    is_stolen: bool = False,
 ) -> Revoked:
     """No node that is revoked is logged in to, or it would get a password. If it `is_stolen`, neither is its host."""
-    words, others = targets.words, list_logins(inventory)
-    record = OwnerRecord()
-    if words:
+    if any(word in inventory.nodes for word in targets.words):
         check_is_owner(project.key, inventory)
-        if project.key.successor.exists:
-            terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
-        record = project.key.read_record(require_net(inventory))
-    names = _find_targets(record, inventory, words)
+    record = project.key.read_record(require_net(inventory)) if targets.words else OwnerRecord()
+    names = _find_targets(record, inventory, targets.words)
+    others = list_logins(inventory)
     for name in names.intersection(others):
         session.passwords.stop_sharing(others.pop(name).destination)
     if is_stolen:
         session.avoid(list_suspects(inventory, record, names, targets.guests))
-    session.log_in(others, any_will_do=True)
-    facts = session.each("reading its state", _read_facts, others)
+    facts = _survey(project, session, inventory, targets, others)
+
+    found = _confirm_unreviewed(find_guests(inventory, facts, targets.guests), inventory, targets)
+    own = _list_own_tunnels(session, inventory, found, cut_off)
+    guests = GuestRevocation(project, session, inventory, facts, [served for served in found if served not in own])
+    for warning in describe_renamed(inventory, facts, targets.guests):
+        terminal.warn(warning)
+    signing, words = _prepare_signing(project, inventory, facts, targets.words, found)
+    if not words and not found:
+        raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
+    _warn_of_omissions(facts, inventory, Targets(words, targets.guests))
+    _protect_own_logins(project, session, inventory, list_suspects(inventory, record, names), guests, cut_off)
+
+    unconfirmed = []
+    if guests.guests:
+        with session.forgiving():  # a node with a full disk can still take a signature
+            unconfirmed = guests.carry_out(cut_off, yes=yes)
+    if signing is None:
+        return Revoked((), (), bool(guests.guests), unconfirmed, spared=own)
+    if not signing.nodes:
+        raise CommandError(_NOBODY_TO_TELL)
+    nodes = _revoke_keys(project, session, signing, words, yes=yes)
+    terminal.show(*_remind_of_guests(facts, targets.guests))
+    unconfirmed = [served for served in unconfirmed if served.via not in nodes]
+    deaf = [name for name in others if name in facts and _is_deaf(facts[name], session.failures.get(name))]
+    return Revoked(words, nodes, bool(guests.guests), unconfirmed, deaf, own)
+
+
+def _is_deaf(node: Facts, failure: HostError | None) -> bool:
+    """Return whether the node's agent has failed, and not just its login, in which case gossip still reaches it."""
+    if failure is None:
+        return False
+    return node.running is None or not isinstance(failure, Unreachable)
+
+
+def _survey(
+    project: Project, session: Session, inventory: Inventory, targets: Targets, logins: Mapping[str, Login]
+) -> dict[str, Facts]:
+    """Log in, and return the nodes' facts. Where the agent fails, or the node is being removed, those are root's."""
+    leaving = list(session.hosts)
+    session.log_in(logins, any_will_do=True)
+    facts = session.each("reading its state", _read_facts, logins)
+    facts |= session.survey_failed(logins)
+
     admitted = session.ask_for_left_out(_list_needed(project, inventory, targets, facts), any_will_do=True)
     facts |= session.each("reading its state", _read_facts, admitted)
-    guests, signing = find_guests(inventory, facts, targets.guests), None
-    if words:
-        signing = Signing.open(project.key, inventory, census.list_running(facts))
-        if not signing.nodes:
-            raise CommandError("no other node answers, so nothing was signed")
-        found = {one.guest.name.raw.lower() for one in guests}
-        words = [word for word in words if word.lower() not in found or _is_key(word) or signing.ledger.find_keys(word)]
-        for word in words:
-            _find_keys(signing, word)  # a typo must change nothing
-    elif not guests:
-        raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
-    _warn_of_omissions(facts, inventory, targets)
-    unconfirmed = revoke_guests(project, session, inventory, guests, yes=yes) if guests else []
-    nodes = _revoke_keys(session, signing, words, yes=yes) if signing and words else []
-    if words:
-        terminal.show(*_remind_of_guests(facts, targets.guests))
-    return Revoked(
-        words, nodes, bool(guests), [one for one in unconfirmed if one.via in inventory.nodes and one.via not in nodes]
+    facts |= session.survey_failed(admitted)
+
+    leaving_facts, _ = session.try_each(
+        read_roots_facts, [name for name in leaving if session.hosts[name].is_logged_in]
     )
+    return leaving_facts | facts
 
 
 def _list_needed(project: Project, inventory: Inventory, targets: Targets, facts: Mapping[str, Facts]) -> list[str]:
     """Return the nodes that are worth a risky login, given the `facts` of those that took none. Gossip spreads a
     signature from any node that accepts it, but a guest is only cut off by the node that serves it."""
-    if targets.words:
+    if targets.words and project.key.exists:
         signer = project.key.read_public().key
         if not any(signer in node.owners for node in census.list_running(facts).values()):
             return list(inventory.nodes)
     return [served.via for served in find_guests(inventory, facts, targets.guests)]
+
+
+def _prepare_signing(
+    project: Project,
+    inventory: Inventory,
+    facts: Mapping[str, Facts],
+    words: Sequence[str],
+    guests: Sequence[ServedGuest],
+) -> tuple[Signing | None, list[str]]:
+    """Return what signs the revocations, if any are needed, and those of the `words` that aren't just guests' names.
+    Raises CommandError for a word that stands for nothing, because a typo must change nothing."""
+    guest_names = {served.guest.name.raw.lower() for served in guests}
+    unexplained = [word for word in words if word.lower() not in guest_names or _is_key(word)]
+    is_owner = project.key.exists and project.key.read_public().key in inventory.owner_keys
+    if not words or not (unexplained or is_owner):
+        return None, []
+
+    signing = Signing.open(project.key, inventory, census.list_running(facts))
+    words = [word for word in words if word in unexplained or signing.ledger.find_keys(word)]
+    if not words:
+        return None, []
+    if not signing.nodes and not guests:
+        raise CommandError(_NOBODY_TO_TELL)
+    if signing.nodes:
+        for word in words:
+            _find_keys(signing, word)
+    return signing, words
+
+
+def _confirm_unreviewed(guests: Sequence[ServedGuest], inventory: Inventory, targets: Targets) -> list[ServedGuest]:
+    """Return the guests to revoke. A commit may have put one into a group that only the nodes know, which `_sort_out`
+    can't have asked about (F-210)."""
+
+    def is_reviewed(served: ServedGuest) -> bool:
+        name = served.guest.name.raw
+        return name in inventory.guests or matches(targets.reviewed, name)
+
+    names = abbreviate_list([served.guest.name for served in guests if not is_reviewed(served)], 20)
+    warning = f"WARNING: the file lacks these guests, and you have not reviewed their place in the group: {names}"
+    if not names or (terminal.has_terminal() and terminal.ask("Revoke them too?", warning)):
+        return list(guests)
+    terminal.warn(f"these guests match too, but are NOT revoked: {names}; revoke them by name")
+    return [served for served in guests if is_reviewed(served)]
+
+
+def _list_own_tunnels(
+    session: Session, inventory: Inventory, guests: Sequence[ServedGuest], cut_off: Collection[str]
+) -> list[ServedGuest]:
+    """Return the guests that were added by hand, and carry one of our logins. Only their node vouches for their
+    addresses, so they are merely spared, and don't stop the command."""
+    sources = {path.source for path in session.observe_paths().values()}
+    own = []
+    for served in guests:
+        is_named = not {served.guest.name.raw, str(served.guest.address)}.isdisjoint(cut_off)
+        if served.guest.address in sources and served.via not in inventory.guest_nets and not is_named:
+            own.append(served)
+    return own
+
+
+def _protect_own_logins(
+    project: Project,
+    session: Session,
+    inventory: Inventory,
+    nodes: Sequence[Suspect],
+    guests: GuestRevocation,
+    cut_off: Collection[str],
+) -> None:
+    """Raise CommandError if the login to a node that stays depends on a device that goes, unless its source is named
+    in `cut_off`. No node is asked, because its word must not hold up a revocation."""
+    names = {node.name for node in nodes}
+    own_names: dict[Address, str] = {entry.address: name for name, entry in inventory.guests.items()}
+    lost_sources = set(guests.list_addresses())
+    lost_sources.update(entry.address for entry in inventory.guests.values() if entry.via in names)
+    lost_subnets = _list_lost_subnets(project, names)
+
+    def is_in_mesh(address: Address) -> bool:
+        return inventory.net is not None and address in inventory.net
+
+    def is_lost_node(address: Address) -> bool:
+        return is_in_mesh(address) and any(_has_address(node, address) for node in nodes)
+
+    for host, path in session.observe_paths().items():
+        is_through_mesh = path.source in own_names or is_in_mesh(path.source)
+        is_cut = path.source in lost_sources or is_lost_node(path.source) or is_lost_node(path.target)
+        if is_through_mesh and any(path.target in subnet for subnet in lost_subnets):
+            is_cut = True
+
+        source = own_names.get(path.source, str(path.source))
+        is_named = not {source, str(path.source)}.isdisjoint(cut_off)
+        if is_cut and host not in names and not is_named:
+            raise CommandError(
+                f"nothing was changed, because that would cut off your own login to {host}, from {source}; log in "
+                f"another way or, if you mean it, add: --cut-off {source}"
+            )
+
+
+def _list_lost_subnets(project: Project, names: Collection[str]) -> set[Network]:
+    """Return the subnets whose only gateways in the file are these nodes, or none if the file can't be read."""
+    try:
+        file = project.read(check_assertions=False)
+    except (CommandError, OSError):
+        return set()
+    subnets = {node: list_routes(file.select_written(node), "routes") for node in file.inventory.nodes}
+    kept = {subnet for node in subnets if node not in names for subnet in subnets[node]}
+    return {subnet for node in names for subnet in subnets.get(node, ())} - kept
+
+
+def _has_address(node: Suspect, address: Address) -> bool:
+    return str(address) in node.hosts or any(address in net for net in node.ranges)
 
 
 def _warn_of_omissions(facts: Mapping[str, Facts], inventory: Inventory, targets: Targets) -> None:
@@ -221,8 +402,10 @@ def _warn_of_omissions(facts: Mapping[str, Facts], inventory: Inventory, targets
         )
 
 
-def _revoke_keys(session: Session, signing: Signing, words: Sequence[str], *, yes: bool) -> list[str]:
+def _revoke_keys(project: Project, session: Session, signing: Signing, words: Sequence[str], *, yes: bool) -> list[str]:
     """Return the nodes of the file that have lost all their keys."""
+    if project.key.successor.exists:
+        terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
     inventory = signing.inventory
     keys = [key for word in words for key in sorted(_find_keys(signing, word))]
     related = {one for key in keys for one in _list_other_keys(signing.ledger.record, inventory, key)}
@@ -274,8 +457,9 @@ def _find_targets(record: OwnerRecord, inventory: Inventory, words: Sequence[str
         is_placed = found or any(one.endswith("*") for one in patterns) or (keys and keys <= record.revoked)
         if not is_placed:
             terminal.warn(
-                f"{Name(word)} is not a node in the file that you have trusted, so it may have one of the logins, and "
-                "ask for a sudo password; if the file is out of date, first update it and run: wesher-owner trust"
+                f"{Name(word)} is not in the file that you have trusted. If it is a node, it may have one of the "
+                "logins, and ask for a sudo password; if the file is out of date, first update it and run: "
+                "wesher-owner trust"
             )
         targets |= found
         targets |= {name for name in patterns if not _is_key(name) and not inventory.find_node(name)}

@@ -1,25 +1,32 @@
-"""`plan` and `apply`. Each node gets only its own settings, tries them, and rolls back by itself if they cut it off."""
+"""`plan` and `apply`. Each node gets only its own settings, tries them, and rolls back by itself if they cut it off.
+
+A mistake that one node finds, or a node that fails, stops the change everywhere. But that must never leave open what
+the file closes, so the run then falls back on that part of the change alone (closing.py), and fails.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 from wesher.common.config.changes import BY_VARIABLE, Change
 from wesher.common.config.mistakes import NAME_PATTERN
-from wesher.common.mesh_file.parser import GUESTS, MeshFile
+from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.rpc.protocol import Apply, Done, Facts, GetPlan, Plan, Running
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census, effects, firewalls
+from wesher.owner.commands.closing import Closing, describe_outcome
 from wesher.owner.commands.guests.serving import Serving
+from wesher.owner.commands.lockout import LockoutGuard
 from wesher.owner.commands.members import MemberCheck, check_members, list_tokens
-from wesher.owner.commands.status import find_deviations, list_setting_drift
+from wesher.owner.commands.status import find_deviations, list_setting_drift, select_changes
 from wesher.owner.commands.tunnels import TunnelWatch, quote_losses
-from wesher.owner.guests.changes import ServingPlan
+from wesher.owner.guests.changes import ServingPlan, make_request
+from wesher.owner.guests.history import GuestHistory
 from wesher.owner.guests.rights import drop_guest_nets
 from wesher.owner.local.project import Project, Selection, list_logins
 from wesher.owner.remote.session import Session
@@ -37,22 +44,31 @@ class NodePlan(NamedTuple):
 
 @dataclass(eq=False)
 class Rollout:
+    """Once it has been planned, `file` lacks the sections of any guests that are revoked."""
+
+    project: Project
     session: Session
     file: MeshFile
     selection: Selection
     cut_off: Sequence[str]
     edited_guests: Collection[str] = ()  # those that the command itself adds or removes
-    facts: dict[str, Facts] = field(default_factory=dict)
+    may_fall_back: bool = True  # on closing alone
+    facts: dict[str, Facts] = field(default_factory=dict)  # of a node that has failed, only what root can tell
     plans: Mapping[str, NodePlan] = field(default_factory=dict)  # of the nodes that differ from the file
+    obstacles: list[str] = field(default_factory=list)  # errors that only allow closing
     applied: list[str] = field(default_factory=list)
     members: MemberCheck = field(init=False)
     serving: Serving = field(init=False)
+    guard: LockoutGuard = field(init=False)
 
     def __post_init__(self) -> None:
-        self.members, self.serving = MemberCheck(self.file), Serving(self.session, self.file)
+        self.members = MemberCheck(self.file)
+        self.serving = Serving(self.session, self.file)
 
     @classmethod
-    def of_edit(cls, session: Session, old: MeshFile, new: MeshFile) -> Rollout:
+    def of_edit(
+        cls, project: Project, session: Session, old: MeshFile, new: MeshFile, cut_off: Sequence[str] = ()
+    ) -> Rollout:
         """Return a rollout to those nodes only that adding or removing guests affects."""
         before, after = old.inventory.guests, new.inventory.guests
         edited = {name: one.via for name, one in {**before, **after}.items() if before.get(name) != after.get(name)}
@@ -61,7 +77,9 @@ class Rollout:
             return name in edited.values() or old.select(name) != new.select(name)
 
         logins = {name: login for name, login in list_logins(new.inventory).items() if is_affected(name)}
-        return cls(session, new, Selection({"*": ["*"]}, [*logins], logins, (), is_affected), (), edited)
+        selection = Selection({"*": ["*"]}, [*logins], logins, (), is_affected)
+        is_addition = bool(after.keys() - before.keys())
+        return cls(project, session, new, selection, cut_off, edited, may_fall_back=not is_addition)
 
     @property
     def nodes(self) -> dict[str, Running]:
@@ -81,12 +99,20 @@ class Rollout:
 
     def plan(self, chosen: Collection[str]) -> None:
         """Ask the `chosen` nodes what would change. Raises CommandError if an assertion matches no node."""
-        asked = self.session.hosts if self.file.inventory.guest_nets else self.selection.logins
+        asked = list(self.session.hosts if self.file.inventory.guest_nets else self.selection.logins)
         self.facts = self.session.survey(asked, with_statements=True)
-        self.serving.plan(self.facts, chosen)
+        self.facts |= self.session.survey_failed(asked)
+        history = GuestHistory.pool(self.facts, self.project.list_revoked_guests(self.file.inventory))
         names, tokens = self.names, list_tokens(self.nodes.values(), self.file.inventory)
-        for mistake in self.file.list_idle_assertions([*names, *tokens]) if not self.edited_guests else ():
-            raise CommandError(mistake)
+        if not self.edited_guests:
+            self._check_assertions([*names, *tokens], history)
+
+        self.guard = LockoutGuard.observe(self.session, self.file.inventory, self.facts, self.cut_off)
+        self._leave_out_revoked(history)
+        self.serving = Serving(self.session, self.file, self.facts, history)
+        self.serving.plan(chosen, self.guard)
+        self.obstacles += self.serving.obstacles
+
         # Before any change, because a node that has just restarted may take a member for offline.
         self.members = check_members(self.session, self.file, self.facts, self.selection)
         plain = filter(NAME_PATTERN.fullmatch, names)  # no node may choose what the others have to parse
@@ -101,6 +127,29 @@ class Rollout:
         for name in self.containers:
             variables = " ".join(f"{one.option.env_var}={one.new}" for one in self.plans[name].update.changes)
             terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")
+
+    def _check_assertions(self, names: Collection[str], history: GuestHistory) -> None:
+        """Raise CommandError if one can't fail. Revoking a device doesn't turn its name into a typo."""
+        members = (member for node in self.nodes.values() for member in node.members)
+        revoked = [str(member.name) for member in members if member.state == "revoked"]
+        former_guests = [guest.name.raw for guest in history.known]
+        mistakes = list(self.file.list_idle_assertions([*names, *revoked], former_guests))
+        if mistakes and not self.session.failures:
+            raise CommandError(mistakes[0])
+        if mistakes:  # a node that has failed may be the one that knows the name
+            self.obstacles.append(mistakes[0])
+
+    def _leave_out_revoked(self, history: GuestHistory) -> None:
+        """Go on as if the file lacked the guests that are revoked, which cuts off any that still has its tunnel."""
+        revoked = []
+        for name, entry in self.file.inventory.guests.items():
+            if witness := history.find_witness(entry):
+                revoked.append(name)
+                self.obstacles.append(
+                    f"according to {witness}, the guest {name} has a key or an address that was revoked for good; "
+                    "update your copy of the file, or delete that section"
+                )
+        self.file = self.file.leave_out_guests(revoked)
 
     def show_members(self, *, on_stderr: bool) -> None:
         (terminal.say if on_stderr else terminal.show)(*self.members.describe())
@@ -138,14 +187,20 @@ class Rollout:
 
     def _ask_for_plan(self, host: Host, non_relays: tuple[Name, ...]) -> NodePlan:
         """The new values that are shown are those in the file, whatever the node says."""
-        values = {GUESTS: "", **self.file.select(host.name)}  # a guest that was set by hand would hold a name's rights
+        values = self.file.select(host.name)
         request = GetPlan(values=tuple(values.items()), non_relays=non_relays, cut_off=tuple(self.cut_off))
-        answer = host.ask(request, Plan, TEST_TIMEOUT_S)
+        facts = self.facts[host.name]
         try:
+            self.guard.check_settings(facts, self._select_wanted(facts), make_request(self.file, host.name).guests)
+            answer = host.ask(request, Plan, TEST_TIMEOUT_S)
             changes = [Change(BY_VARIABLE[one], old, values.get(one, "")) for one, old in dict(answer.present).items()]
-            return NodePlan(request, answer, effects.Update.of(dict(self.facts[host.name].settings), changes))
+            return NodePlan(request, answer, effects.Update.of(dict(facts.settings), changes))
         except (KeyError, ValueError):
             raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
+
+    def _select_wanted(self, facts: Facts) -> dict[str, str]:
+        """Return all the settings that the node would have with the file applied."""
+        return dict(facts.settings) | select_changes(self.file, facts)
 
     def describe(self) -> list[terminal.Shown]:
         updates = {name: plan.update for name, plan in self.plans.items()}
@@ -157,32 +212,98 @@ class Rollout:
         session, chosen, inventory = self.session, self.selection.chosen, self.file.inventory
         session.log_in(list_logins(inventory))  # the others' tunnels are at stake too
         reached = [name for name in chosen if name in session.working]
+        if self.may_fall_back:  # an earlier step of the command may have failed there
+            reached = [name for name in chosen if session.hosts[name].is_logged_in]
         if missed := [name for name in chosen if name not in reached]:
             terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
+
         self.plan(reached)
-        session.require(reached, "nothing was changed")
+        if failed := [name for name in reached if name in session.failures]:
+            self.obstacles.append(f"the file cannot be applied, because of the error on {abbreviate_list(failed)}")
         if self.edited_guests:
-            self.serving.refuse_to_revoke_others(self.edited_guests)
+            self.serving.refuse_to_cut_off_others(self.edited_guests)
         if unlisted := census.list_unlisted(self.nodes.values(), inventory):
             terminal.warn(census.describe_unlisted(unlisted))
         terminal.show_remarks()
 
     def confirm(self, may_open: Collection[str], *, yes: bool) -> list[str]:
-        """Show the plan, and return the nodes whose filtering it turns off. Raises CommandError."""
+        """Show the plan, and return the nodes whose filtering it turns off.
+
+        Raises CommandError if the user declines. If the plan can't be carried out, this offers to do its closing part,
+        and raises CommandError after that.
+        """
+        opened = [name for name in self.settable if self.plans[name].update.turns_filtering_off]
+        unconfirmed = [name for name in opened if name not in may_open]
+        if opened and self.edited_guests:
+            self.obstacles.append(f"the file also turns off the filtering of {opened[0]}; first see: wesher-owner plan")
+        elif unconfirmed and (yes or not terminal.has_terminal()):
+            terminal.say(*self.describe())
+            option = " ".join(f"--open {name}" for name in unconfirmed)
+            self.obstacles.append(
+                f"this would turn off the filtering of {', '.join(unconfirmed)}; if you want that, pass {option}"
+            )
+        if self.obstacles:
+            self._close_instead(CommandError(self.obstacles[0]), yes=yes)
+
         if changing := [*dict.fromkeys((*self.settable, *self.serving.plans))]:
             question = f"Apply this to {abbreviate_list(changing)}?"
             terminal.confirm(question, *self.describe(), is_given=yes, no="nothing was changed")
-        opened = [name for name in self.settable if self.plans[name].update.turns_filtering_off]
-        if opened and self.edited_guests:
-            raise CommandError(f"the file also turns off the filtering of {opened[0]}; first see: wesher-owner plan")
         effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
         return opened
 
+    def _close_instead(self, error: CommandError, *, yes: bool) -> NoReturn:
+        """Raise the `error`, but first take away whatever the file does, if there is anything and the user agrees."""
+        if not self.may_fall_back:
+            error.add_note("Nothing was changed.")
+            raise error
+
+        closing = self._plan_closing()
+        withdrawal = self.serving.describe_withdrawal()
+        if closing.updates or withdrawal.rows:
+            settings = effects.describe_changes(closing.updates, self.file, self.names)
+            preface = "The whole file cannot be applied, for the reason given at the end, but this takes access away:"
+            try:
+                terminal.confirm(
+                    "Do only this?", preface, *settings, withdrawal, is_given=yes, no="nothing was changed"
+                )
+            except CommandError as refusal:
+                error.add_note(str(refusal))
+                raise error from None
+        else:
+            error.add_note("Nothing was changed.")
+        self._close(error, closing, self.serving.withdraw())
+
+    def _plan_closing(self) -> Closing:
+        closing = Closing(self.session, self.guard, self._select_wanted)
+        pending = [name for name in self.selection.chosen if name in self.facts and name not in self.applied]
+        closing.plan(self.facts[name] for name in pending)
+        return closing
+
+    def _close(self, error: CommandError, closing: Closing, withdrawn: Sequence[str]) -> NoReturn:
+        """Close the nodes' settings, and raise the `error` with a note of what is left."""
+        closed = [*withdrawn, *closing.carry_out()]
+        unknown = [name for name in self.selection.chosen if name not in self.facts]
+        members = [finding.label for finding in self.members.findings if finding.is_failure]
+        if members:
+            self.show_members(on_stderr=True)
+        left = [*dict.fromkeys((*self.serving.list_unfinished(withdrawn), *closing.left, *unknown, *members))]
+        error.add_note(describe_outcome([name for name in dict.fromkeys(closed) if name not in left], left))
+        raise error
+
     def carry_out(self, opened: Collection[str]) -> None:
-        """Raises CommandError."""
-        self.serving.begin()
-        if self.settable:
-            self._roll_out(sorted(self.settable, key=self._rank), opened)
+        """Make the change. If it has to stop, the remaining nodes still close what they should. Raises CommandError."""
+        self.serving.record()
+        withdrawn = self.serving.withdraw()
+        try:
+            self.session.require(self.serving.plans, "a guest may still have its tunnel")
+            self.serving.prepare()
+            if self.settable:
+                self._roll_out(sorted(self.settable, key=self._rank), opened)
+        except CommandError as error:
+            if self.may_fall_back:
+                self._close(error, self._plan_closing(), withdrawn)
+            raise
+
         self.serving.finish()
         self.facts |= self.session.survey(dict.fromkeys((*self.settable, *self.serving.plans)), with_statements=True)
         self.serving.require_done(self.facts)
@@ -272,7 +393,7 @@ def plan(
     selection = Selection.parse(file.inventory, words, waived)
     with (
         project.open_session() as session,
-        (rollout := Rollout(session, file, selection, cut_off)).reporting(as_json=as_json),
+        (rollout := Rollout(project, session, file, selection, cut_off)).reporting(as_json=as_json),
     ):
         session.log_in(list_logins(file.inventory) if file.inventory.guests else selection.logins)
         rollout.plan(selection.chosen)
@@ -280,6 +401,8 @@ def plan(
             terminal.show(*rollout.describe())
         rollout.show_members(on_stderr=as_json)
         deviating = rollout.warn_of_deviations()
+        if rollout.obstacles:
+            raise CommandError(rollout.obstacles[0])
         session.require(selection.logins, "the plan is incomplete")
         if not words:
             census.require_all_listed(rollout.nodes.values(), file.inventory)
@@ -304,7 +427,7 @@ def apply(
     selection = Selection.parse(file.inventory, words, waived)
     with (
         project.open_session() as session,
-        (rollout := Rollout(session, file, selection, cut_off)).reporting(as_json=as_json),
+        (rollout := Rollout(project, session, file, selection, cut_off)).reporting(as_json=as_json),
     ):
         rollout.prepare()
         rollout.carry_out(rollout.confirm(may_open, yes=yes))

@@ -9,9 +9,9 @@ from typing import Final
 
 from wesher.common.access.policy import parse_rules
 from wesher.common.access.rules import is_wide_open
-from wesher.common.config.changes import BY_VARIABLE, list_differences
+from wesher.common.config.changes import BY_VARIABLE, add_resets, list_differences
 from wesher.common.mesh_file.inventory import Inventory
-from wesher.common.mesh_file.parser import GUESTS, MeshFile
+from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import ProblemFound
 from wesher.common.rpc.protocol import Facts, GetHealth, Health, Member, Running
 from wesher.common.wording.text import Colour, Span, abbreviate_list
@@ -183,12 +183,14 @@ def list_drift(file: MeshFile, facts: Facts) -> list[str]:
 
 def list_setting_drift(file: MeshFile, facts: Facts) -> list[str]:
     """Return the settings that differ from the file. For those that decide who has access, the ones in force count."""
-    wanted = {
-        GUESTS: "",
-        **dict.fromkeys((one for one in facts.from_file if one in BY_VARIABLE), ""),
-        **file.select(facts.name.raw),
-    }
+    wanted = select_changes(file, facts)
     return [one.option.name for one in list_differences(read_settings_in_force(facts), wanted)]
+
+
+def select_changes(file: MeshFile, facts: Facts) -> dict[str, str]:
+    """Return the values that the file gives the node, including the empty ones of the settings that it resets."""
+    marked = [variable for variable in facts.from_file if variable in BY_VARIABLE]
+    return add_resets(file.select(facts.name.raw), marked)
 
 
 def _report_stopped(file: MeshFile, facts: Facts, nodes: Mapping[str, Running]) -> NodeReport:

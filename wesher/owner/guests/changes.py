@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address
 from typing import NamedTuple
@@ -13,11 +13,12 @@ import tomlkit
 from privhelper.addressing import Network
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.guests import GuestEntry
-from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import MeshFile
-from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, RetireGuests, ServeGuests
+from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, ServeGuests
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner.guests.subnets import describe_new_subnets, list_reach
 
 
 class GuestChange(NamedTuple):
@@ -27,13 +28,6 @@ class GuestChange(NamedTuple):
     guest: str
     change: str
     needs_new_config: bool = False
-
-
-def list_reach(file: MeshFile, node: str) -> tuple[Network, ...]:
-    """Return the networks that the node's guests route to it. They only come from the file, or a hostile node could
-    draw a device's other traffic."""
-    net = file.inventory.net
-    return () if net is None else (net, *(one for one in file.select_subnets(node) if one[0] not in net))
 
 
 def make_request(file: MeshFile, node: str) -> ServeGuests:
@@ -58,15 +52,6 @@ def to_guest(name: str, entry: GuestEntry) -> Guest:
     )
 
 
-def make_retirement(guests: Sequence[Guest], kept: Iterable[GuestEntry] = ()) -> RetireGuests:
-    """Return the keys and addresses of `guests`, apart from those that the `kept` entries have."""
-    in_use = {value for one in kept for value in (one.public_key, one.address)}
-    return RetireGuests(
-        keys=tuple(one.public_key for one in guests if one.public_key and one.public_key not in in_use),
-        addresses=tuple(one.address for one in guests if one.address and one.address not in in_use),
-    )
-
-
 def can_have_guests(inventory: Inventory) -> bool:
     return bool(inventory.owners) and inventory.net is not None and inventory.net.version == 4
 
@@ -75,26 +60,63 @@ def can_have_guests(inventory: Inventory) -> bool:
 class ServingPlan:
     """One node's guests as they are, and as the file has them."""
 
-    inventory: Inventory
+    file: MeshFile
     facts: Facts
     wanted: ServeGuests
 
     @classmethod
     def of(cls, file: MeshFile, facts: Facts) -> ServingPlan:
-        return cls(file.inventory, facts, make_request(file, facts.name.raw))
+        return cls(file, facts, make_request(file, facts.name.raw))
+
+    @property
+    def inventory(self) -> Inventory:
+        return self.file.inventory
 
     @property
     def node(self) -> str:
         return self.facts.name.raw
 
     @property
-    def retirement(self) -> RetireGuests:
-        return make_retirement([one for one in self.facts.guests if one.is_from_file], self.inventory.guests.values())
+    def missing(self) -> list[Guest]:
+        """The guests that the node serves for the file, and whose keys are no longer in it."""
+        keys = {entry.public_key for entry in self.inventory.guests.values()}
+        return [guest for guest in self.facts.guests if guest.is_from_file and guest.public_key not in keys]
 
     @property
-    def revoked(self) -> list[Guest]:
-        keys = {*self.retirement.keys}
-        return [one for one in self.facts.guests if one.public_key in keys]
+    def staying(self) -> list[Guest]:
+        """The guests that keep their tunnels while the settings change, with only what they have before and after.
+
+        The node's firewall knows a guest by its old name until the end. If the new rules treat that name differently,
+        the guest has to wait, or it would meanwhile have another's rights.
+        """
+        wanted = {(guest.public_key, guest.address): guest for guest in self.wanted.guests}
+        staying = []
+        for old in self.facts.guests:
+            new = wanted.get((old.public_key, old.address))
+            if not old.is_from_file or new is None or not self._has_same_rights(old.name, new.name):
+                continue
+            shared = replace(
+                old,
+                reach=_intersect(old.reach, new.reach),
+                has_names=old.has_names and (new.has_names or new.has_exit),
+                has_exit=old.has_exit and new.has_exit,
+            )
+            staying.append(shared)
+        return staying
+
+    @property
+    def connected(self) -> list[Guest]:
+        """Those of the `staying` guests that can connect now. Serving another early would give it the old rights."""
+        interface = self.facts.guest_interface
+        if interface and interface.is_up:
+            return self.staying
+        return [guest for guest in self.staying if guest.last_handshake_s is not None]
+
+    def _has_same_rights(self, name: Name, other: Name) -> bool:
+        if name == other:
+            return True
+        rules = self.file.select_rules(self.node)
+        return all(matches(rule.names, name.raw) == matches(rule.names, other.raw) for rule in rules)
 
     @property
     def unlisted(self) -> list[Guest]:
@@ -103,24 +125,35 @@ class ServingPlan:
         found = self.facts.guests if can_have_guests(self.inventory) else ()
         return [one for one in found if not one.is_from_file and (one.public_key, one.address) not in adopted]
 
-    def list_changes(self) -> Iterator[GuestChange]:
-        """Yield what `apply` would do."""
+    def list_changes(self, known_keys: Collection[bytes] = ()) -> Iterator[GuestChange]:
+        """Yield what `apply` would do. A guest with one of the `known_keys` has been in the file before."""
         yield from self._list_interface_changes()
-        for guest in self.revoked:
-            yield GuestChange(self.node, str(guest.name), f"is REVOKED for good, with the key {_show_key(guest)}")
+        for guest in self.missing:
+            yield GuestChange(self.node, str(guest.name), f"is cut off, with the key {_show_key(guest)}")
+
         present = {one.public_key: one for one in self.facts.guests}
         for name, entry in self.inventory.guests.items():
             if entry.via != self.node and entry.public_key in present and present[entry.public_key].is_from_file:
                 yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=True)
+
         for new in self.wanted.guests:
-            for text, needs_new_config in _compare(present.get(new.public_key), new):
-                yield GuestChange(self.node, new.name.raw, text, needs_new_config)
+            name = new.name.raw
+            old = present.get(new.public_key)
+            if old is None:
+                verb = "RETURNS" if new.public_key in known_keys else "is admitted"
+                text = f"{verb} at {new.address} with {_describe_extras(new)}, and the key {_show_key(new)}"
+                yield GuestChange(self.node, name, text)
+                continue
+            for text, needs_new_config in _compare(old, new):
+                yield GuestChange(self.node, name, text, needs_new_config)
+            for target in describe_new_subnets(self.file, name, old.reach):
+                yield GuestChange(self.node, name, f"gains {target}")
 
     def _list_interface_changes(self) -> Iterator[GuestChange]:
         present, wanted = self.facts.guest_interface, self.wanted
         place = f"{wanted.net} on UDP port {wanted.port}"
         if wanted.net is None:
-            if present and present.is_from_file:
+            if present and present.is_from_file and not present.is_dormant:
                 yield GuestChange(self.node, "", "stops serving guests")
         elif present is None:
             yield GuestChange(self.node, "", f"starts serving {place}, with a new key", needs_new_config=True)
@@ -158,11 +191,13 @@ def _is_new_outer_address(host: str, interface: GuestInterface) -> bool:
     return not is_private(address) and address not in interface.outer_addresses
 
 
-def _compare(old: Guest | None, new: Guest) -> Iterator[tuple[str, bool]]:
+def _intersect(first: Sequence[Network], second: Sequence[Network]) -> tuple[Network, ...]:
+    pairs = [(network, other) for network in first for other in second if network.overlaps(other)]
+    return tuple(dict.fromkeys(max(pair, key=lambda network: network.prefixlen) for pair in pairs))
+
+
+def _compare(old: Guest, new: Guest) -> Iterator[tuple[str, bool]]:
     """Yield each change to one device, and whether its configuration must follow."""
-    if old is None:
-        yield f"is admitted at {new.address} with {_describe_extras(new)}, and the key {_show_key(new)}", False
-        return
     if not old.is_from_file:
         yield "is adopted, and loses the rights of its serving node", False
     if old.name != new.name:

@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from privhelper.addressing import Network
 from wesher.common.config.changes import SETTABLE
+from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.parser import ROUTE_SETTINGS, MeshFile
-from wesher.common.rpc.protocol import Facts
+from wesher.common.rpc.protocol import Facts, Guest
 from wesher.common.service.instance import Settings
+from wesher.common.wording.text import Name
+from wesher.owner.guests.history import GuestHistory
 
 
-def list_conflicts(file: MeshFile, facts: Mapping[str, Facts]) -> Iterator[str]:
-    """Yield an error for each. All nodes remember the revoked guests, since a serving node may be rebuilt."""
-    for node, own in facts.items():
-        yield from _list_reused(file, node, own)
-        yield from _list_route_conflicts(file, node, own)
+def list_conflicts(file: MeshFile, facts: Mapping[str, Facts], history: GuestHistory) -> Iterator[str]:
+    """Yield an error for each, apart from the guests that are revoked."""
+    for name, entry in file.inventory.guests.items():
+        served = facts[entry.via].guests if entry.via in facts else ()
+        holder = _find_other_holder(name, entry, served, history)
+        if holder:
+            yield f"another guest called {holder} has had {entry.address}; give {name} an address that was never used"
+        if all(guest.public_key != entry.public_key for guest in served) and _is_nodes_name(name, facts):
+            yield f"the guest {name} would take the rights of the node of that name; rename the guest"
+
+    for node, report in facts.items():
+        yield from _list_route_conflicts(file, node, report, history)
 
 
 def list_routes(settings: Mapping[str, str], name: str) -> list[Network]:
@@ -23,28 +33,34 @@ def list_routes(settings: Mapping[str, str], name: str) -> list[Network]:
     return [one.network for one in Settings(settings).parse_if_valid(name) or ()]
 
 
-def _list_reused(file: MeshFile, node: str, facts: Facts) -> Iterator[str]:
-    """A node that is offline still gives an address the rights of the guest that had it."""
-    keys, addresses = {*facts.retired.keys}, {*facts.retired.addresses}
-    holders = {one.address: one for one in facts.guests}
-    for name, entry in file.inventory.guests.items():
-        holder = holders.get(entry.address) if entry.via == node else None
-        if entry.public_key in keys:
-            yield f"{node} says that the guest {name} was revoked; update your copy of the file, or delete that section"
-        elif entry.address in addresses or (
-            holder and holder.name.raw != name and holder.public_key != entry.public_key
-        ):
-            yield f"{node} says that another guest has had {entry.address}; give {name} an address that was never used"
+def _find_other_holder(name: str, entry: GuestEntry, served: Sequence[Guest], history: GuestHistory) -> Name | None:
+    """Return who else has had the guest's address. A node that is offline still gives it that one's rights.
+
+    A guest that is being served can get a new name or a new key, but not both at once.
+    """
+    for guest in served:
+        if guest.address == entry.address:
+            is_same = guest.name.raw == name or guest.public_key == entry.public_key
+            return None if is_same else guest.name
+    former = history.find_holder(entry)
+    return former.name if former else None
 
 
-def _list_route_conflicts(file: MeshFile, node: str, facts: Facts) -> Iterator[str]:
+def _is_nodes_name(name: str, facts: Mapping[str, Facts]) -> bool:
+    members = (member for report in facts.values() if report.running for member in report.running.members)
+    return any(member.is_expected and member.name.raw.lower() == name for member in members)
+
+
+def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: GuestHistory) -> Iterator[str]:
     if not file.inventory.guest_nets:
         return
     selected, written = file.select(node), file.select_written(node)
     for setting in ROUTE_SETTINGS:
         variable = SETTABLE[setting].env_var
         present, wanted = list_routes(dict(facts.settings), setting), list_routes(selected, setting)
-        if wanted and variable not in (*written, *facts.from_file) and {*present} - {*wanted}:
+        # A container can't tell where a setting has come from, but a former network of guests is no loss.
+        replaced = [net for net in present if net not in wanted and not history.has_guest_in(net)]
+        if wanted and replaced and variable not in (*written, *facts.from_file):
             yield (
                 f"{setting} was set by hand on {node}, and the guests' network would replace that; first copy it into "
                 f"the file, from: wesher-owner run {node} set"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import os
 import re
 import shlex
@@ -93,6 +94,12 @@ class Project:
             self.trust_file.save(follow_edit(self.trust_file.read() if text else before, before, file.inventory))
         rest = ", and have your colleagues run: wesher-owner trust" * any(list_untrusted(before, file.inventory))
         terminal.say(f"updated {self.path}; commit it{rest}")
+
+    def list_revoked_guests(self, inventory: Inventory) -> list[bytes]:
+        """Return the keys of the guests that the user has revoked in this mesh."""
+        if inventory.net is None:
+            return []
+        return [base64.b64decode(key) for key in sorted(self.key.read_record(inventory.net).revoked_guests)]
 
     def forget_login(self, name: str) -> None:
         """Stop trusting it, even if the file can't be changed."""

@@ -6,6 +6,7 @@ The nodes know this too, but they may be compromised. Each line is one decision:
     signed NAME ADDRESS KEY
     signed PREFIX* RANGE KEY   a token
     revoked KEY
+    revoked-guest KEY          no signature goes with this, and the guest's node may have missed it
     replacing KEY KEY          a node that tries a new name or address is going to revoke one of these
 
 The file is append-only, so an interrupted command can't damage it, and lines that don't parse are ignored. The key
@@ -44,6 +45,7 @@ class OwnerRecord:
     keys: dict[Address, str] = field(default_factory=dict)  # by address, likewise
     ranges: dict[str, Network] = field(default_factory=dict)  # by the key of a token, including the revoked ones
     replacements: list[tuple[str, str]] = field(default_factory=list)  # an old key and a new one
+    revoked_guests: set[str] = field(default_factory=set)
 
     def find_related_keys(self, key: str) -> set[str]:
         """Return all keys that one node has been given for new names or addresses, including this one."""
@@ -53,6 +55,8 @@ class OwnerRecord:
         return found
 
     def add(self, line: str) -> None:
+        if guest := re.fullmatch(f"revoked-guest ({_KEY})", line):
+            self.revoked_guests.add(guest[1])
         if (found := _LINE.fullmatch(line)) is None:
             return
         key, address = found["key"], found["address"] or ""

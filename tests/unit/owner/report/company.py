@@ -10,7 +10,7 @@ from typing import Final
 
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.inventory import OwnerEntry
-from wesher.common.mesh_file.parser import ALLOW, GUESTS, MeshFile, list_subnets, parse_mesh_file
+from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS, MeshFile, list_subnets, parse_mesh_file
 from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, Health, Member, Route, Running
 from wesher.common.wording.text import Name
 from wesher.owner.commands.members import Finding, MemberCheck, Verdict
@@ -62,6 +62,7 @@ def describe_node(file: MeshFile, name: str, names: list[str]) -> Facts:
         unsigned="",
         allow=settings[ALLOW],
         guests=settings.get(GUESTS, ""),
+        accept_routes=settings.get(ACCEPT_ROUTES, ""),
         public_key=OWNER.key,
         gossip_key=OWNER.key,
         address=NET[names.index(name) + 1],

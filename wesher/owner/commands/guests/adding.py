@@ -1,7 +1,7 @@
 """`guest add` and `guest config`.
 
 The private key only exists in this process, so the mesh file gets the new section last, together with the output.
-An interrupted run leaves at most a public key that nobody can use, and the next one revokes that.
+An interrupted run leaves at most a public key that nobody can use, and the next one cuts that off.
 """
 
 from __future__ import annotations
@@ -32,12 +32,16 @@ from wesher.common.rpc.protocol import Facts
 from wesher.common.wire.endpoint import is_private
 from wesher.owner import terminal
 from wesher.owner.commands import census
+from wesher.owner.commands.comparison import list_updates
+from wesher.owner.commands.effects import describe_changes
 from wesher.owner.commands.invitations import find_public_address
 from wesher.owner.commands.rollout import Rollout
 from wesher.owner.commands.signing import require_net
-from wesher.owner.guests.changes import can_have_guests, list_reach
+from wesher.owner.guests.changes import can_have_guests
 from wesher.owner.guests.conflicts import list_routes
-from wesher.owner.local.editor import Editor
+from wesher.owner.guests.history import GuestHistory
+from wesher.owner.guests.subnets import list_reach
+from wesher.owner.local.editor import Edit, Editor
 from wesher.owner.local.project import Project, list_logins, select_logins
 from wesher.owner.local.repository import is_in_repository
 from wesher.owner.remote.session import read_facts, uninterrupted
@@ -62,17 +66,21 @@ class NewGuest:
     has_exit: bool
     public_key: bytes | None
     output: str
+    is_file_only: bool
 
 
 def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
-    """Raises CommandError."""
+    """Add a guest to the mesh file and, unless it `is_file_only`, to the nodes, and show its configuration once.
+
+    Raises CommandError.
+    """
     before = project.read_trusted()
     via = _check_arguments(before, new)
     _check_output(project, new)
     key = PrivateKey.generate()
-    public_key, private_key = (
-        (new.public_key, "") if new.public_key else (bytes(key.public_key), encode_key(bytes(key)))
-    )
+    public_key = new.public_key or bytes(key.public_key)
+    private_key = "" if new.public_key else encode_key(bytes(key))
+
     with project.open_session() as session:
         session.log_in(list_logins(before.inventory))
         facts = session.survey()
@@ -85,27 +93,64 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
         entry = GuestEntry(via, public_key, address, new.has_names, new.has_exit)
         edit = partial(Editor.add_guest, name=new.name, entry=entry, served=served)
         file = project.read_trusted(edit)
+
+        def format_configuration(hub: Facts) -> str:
+            return _format(new, _make_settings(file, new.name, private_key, _get_key(hub)))
+
         _format(new, _make_settings(file, new.name, private_key, public_key))  # the terminal may be too narrow
-        rollout = Rollout.of_edit(session, before, file)
-        rollout.prepare()
-        if not any(new.name == one.name for node in rollout.names for one in file.select_guests(node)):
+        names = census.list_names(census.list_running(facts).values(), file.inventory)
+        if not any(new.name == guest.name for node in names for guest in file.select_guests(node)):
             terminal.warn(f"no node admits {new.name}, so it reaches no port until you add it to a rule or a group")
+
+        if new.is_file_only:
+            _confirm_for_file(project, new, before, file, facts, yes=yes)
+            has_key = facts[via].guest_interface is not None
+            _save(project, new, edit, format_configuration(facts[via]) if has_key else "")
+            _say_next_steps(new, via, served, has_configuration=has_key)
+            return
+
+        rollout = Rollout.of_edit(project, session, before, file)
+        rollout.prepare()
         opened = rollout.confirm((), yes=yes)
         with noting(f"{new.name} is not in {project.path} yet. Run the same command again."):
             rollout.carry_out(opened)
             session.require([via], "stopped")
-            text = _format(new, _make_settings(file, new.name, private_key, _get_key(rollout.facts[via])))
+            text = format_configuration(rollout.facts[via])
         terminal.show_remarks()
         rollout.show_members(on_stderr=True)
-        with uninterrupted():
-            if new.output:
-                write_file(os.path.abspath(new.output), text.encode(), overwrite=False)
-            project.edit(edit)
-            if not new.output:
-                print(text, flush=True)
-        _say_next_steps(new, via, served)
+        _save(project, new, edit, text)
+        _say_next_steps(new, via, served, has_configuration=True)
         with noting(f"{new.name} has been added all the same, and its configuration stays valid."):
             rollout.require_match()
+
+
+def _confirm_for_file(
+    project: Project, new: NewGuest, before: MeshFile, after: MeshFile, facts: Mapping[str, Facts], *, yes: bool
+) -> None:
+    """Show what the guest will reach once the file is applied. Raises CommandError unless it can be added that way,
+    and the user agrees."""
+    entry = after.inventory.guests[new.name]
+    if facts[entry.via].guest_interface is None and (new.output or not new.public_key):
+        raise CommandError(
+            f"{entry.via} only gets its key with its first guest, so there is no configuration yet; add this one "
+            "without --no-apply, or with --public-key and no --output"
+        )
+    if witness := GuestHistory.pool(facts, project.list_revoked_guests(after.inventory)).find_witness(entry):
+        raise CommandError(f"according to {witness}, this key was revoked for good; have the device make a new one")
+
+    names = census.list_names(census.list_running(facts).values(), after.inventory)
+    shown = describe_changes(dict(list_updates(before, after)), after, names)
+    terminal.confirm(f"Add {new.name} to {project.path}?", *shown, is_given=yes, no="nothing was changed")
+
+
+def _save(project: Project, new: NewGuest, edit: Edit, configuration: str) -> None:
+    """Write the guest's section, and hand out its configuration."""
+    with uninterrupted():
+        if new.output:
+            write_file(os.path.abspath(new.output), configuration.encode(), overwrite=False)
+        project.edit(edit)
+        if configuration and not new.output:
+            print(configuration, flush=True)
 
 
 def show_config(project: Project, name: str) -> None:
@@ -195,6 +240,7 @@ def _choose_address(net: IPv4Network, inventory: Inventory, facts: Mapping[str, 
     taken: set[object] = {net[1], *(one.address for one in inventory.guests.values())}
     for own in facts.values():
         taken.update(own.retired.addresses, (one.address for one in own.guests))
+        taken.update(guest.address for guest in own.known_guests)
         taken.update(one.address for one in parse_guests(own.running.guests if own.running else ""))
     if not (free := [address for address in net.hosts() if address not in taken]):
         raise CommandError(f"every address in {net} has been used; widen the guest-net in the file, and apply that")
@@ -222,8 +268,10 @@ def _format(new: NewGuest, settings: AppSettings) -> str:
     return text if new.output or new.public_key else f"\n{text}{draw_qr_code_for_terminal(text)}"
 
 
-def _say_next_steps(new: NewGuest, via: str, served: GuestNet) -> None:
-    if new.public_key:
+def _say_next_steps(new: NewGuest, via: str, served: GuestNet, *, has_configuration: bool) -> None:
+    if not has_configuration:
+        first = f"Once the file is applied, get the device's configuration with: wesher-owner guest config {new.name}"
+    elif new.public_key:
         first = f"Copy {new.output or 'this'} into the device's tunnel, and keep its private key."
     elif new.output:
         first = (
@@ -235,5 +283,8 @@ def _say_next_steps(new: NewGuest, via: str, served: GuestNet) -> None:
         first,
         f"The device connects to {served.endpoint}, so that UDP port must be open on {via}.",
         *[f"It knows each node as NAME.{DOMAIN}."] * (new.has_names or new.has_exit),
-        f"To see what it can reach, run: wesher-owner access --from {new.name}",
     )
+    if new.is_file_only:
+        terminal.say(f"No node was changed, so {new.name} can only connect once the file has been applied.")
+    else:
+        terminal.say(f"To see what it can reach, run: wesher-owner access --from {new.name}")

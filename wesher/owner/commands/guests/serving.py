@@ -1,7 +1,7 @@
 """The steps of `plan` and `apply` that concern the serving nodes.
 
-A guest that goes is cut off before any setting changes, and a new one gets its tunnel after all of them. So wherever
-a run is interrupted, no device has more rights than it had before or will have afterwards.
+Whatever a guest loses is withdrawn before any setting changes, and whatever it gains comes after all of them. So
+wherever a run is interrupted, no device has more rights than it had before or will have afterwards.
 """
 
 from __future__ import annotations
@@ -10,49 +10,72 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from wesher.common.config.guests import MAX_GUESTS
-from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Done, Facts, Retired, RetireGuests, ServeGuests
+from wesher.common.rpc.protocol import CutOffGuests, Done, Facts, Guest, RememberGuests, ServeGuests
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
+from wesher.owner.commands.lockout import LockoutGuard
 from wesher.owner.guests.changes import GuestChange, ServingPlan
 from wesher.owner.guests.conflicts import list_conflicts
+from wesher.owner.guests.history import GuestHistory
 from wesher.owner.local.project import list_logins
 from wesher.owner.remote.session import Session
-from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S
+from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host
 
 NEW_CONFIG_HINT: Final = "to see it, run: wesher-owner guest config NAME"
 
 
 @dataclass(eq=False)
 class Serving:
-    """The methods raise CommandError."""
+    """`obstacles` are the reasons why no guest may be admitted. They don't keep any from being cut off."""
 
     session: Session
     file: MeshFile
+    facts: Mapping[str, Facts] = field(default_factory=dict)
+    history: GuestHistory = field(default_factory=GuestHistory)
     plans: Mapping[str, ServingPlan] = field(default_factory=dict)  # of the nodes that would change
     changes: Sequence[GuestChange] = ()
-    remembered: Sequence[Retired] = ()  # by each node
+    obstacles: list[str] = field(default_factory=list)
+    _spared: dict[str, Collection[Guest]] = field(default_factory=dict)  # each node's guests that carry our logins
 
-    def plan(self, facts: Mapping[str, Facts], chosen: Collection[str]) -> None:
-        """Compare the `chosen` nodes with the file. Raises CommandError if it can't be applied."""
+    def plan(self, chosen: Collection[str], guard: LockoutGuard) -> None:
+        """Compare the `chosen` nodes with the file. One whose change would cut off a login is set aside."""
         inventory = self.file.inventory
-        for conflict in list_conflicts(self.file, facts):
-            raise CommandError(conflict)
         for via in sorted({one.via for one in inventory.guests.values()}.difference(list_logins(inventory))):
             terminal.warn(f"you have no login for {via}, so its guests were neither checked nor changed")
-        plans = {name: ServingPlan.of(self.file, facts[name]) for name in chosen if name in facts}
-        for plan in (one for one in plans.values() if one.unlisted):
+        plans = {name: ServingPlan.of(self.file, self.facts[name]) for name in chosen if name in self.facts}
+
+        self.obstacles += list_conflicts(self.file, self.facts, self.history)
+        self._check_unlisted(plans.values())
+        self._check_records(plans.values())
+
+        known_keys = {guest.public_key for guest in self.history.known}
+        self.changes = [change for plan in plans.values() for change in plan.list_changes(known_keys)]
+        self.plans = {change.node: plans[change.node] for change in self.changes}
+        for name, plan in self.plans.items():
+            self._spared[name] = endangered = guard.list_endangered(plan)
+            for error in endangered.values():
+                self.session.add_failure(name, error)
+
+    def _check_unlisted(self, plans: Collection[ServingPlan]) -> None:
+        for plan in plans:
+            if not plan.unlisted:
+                continue
             explanation, *lines = plan.describe_adoption()
             terminal.say(explanation, terminal.Verbatim([*lines, ""]))
             if plan.wanted.net is not None:
-                raise CommandError(f"{plan.node} cannot serve guests from the file while it has others")
-        _require_memory(facts, plans.values())
-        self.remembered = [own.retired for own in facts.values()]
-        self.changes = [change for plan in plans.values() for change in plan.list_changes()]
-        self.plans = {one.node: plans[one.node] for one in self.changes}
+                self.obstacles.append(f"{plan.node} cannot serve guests from the file while it has others")
+
+    def _check_records(self, plans: Collection[ServingPlan]) -> None:
+        """No guest is admitted while a node can't tell whether it was revoked."""
+        served = {guest.public_key for plan in plans for guest in plan.facts.guests}
+        if all(guest.public_key in served for plan in plans for guest in plan.wanted.guests):
+            return
+        for node, facts in self.facts.items():
+            if facts.guests_problem:
+                terminal.quote(node, [facts.guests_problem])
+                self.obstacles.append(f"{node} cannot tell which guests it serves or has revoked, so none is admitted")
 
     def describe(self, newcomers: Collection[str] = ()) -> Iterator[terminal.Shown]:
         """The `newcomers` are about to get their first configuration."""
@@ -61,45 +84,126 @@ class Serving:
             names.setdefault((one.node, one.change), []).append(one.guest)
         rows = [(node, ", ".join(own), text) for (node, text), own in names.items()]
         yield terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
+
+        missing = [guest for plan in self.plans.values() for guest in plan.missing]
+        if cut_off := [guest.name for guest in missing if guest.public_key not in self.history.revoked_keys]:
+            yield (
+                f"Putting its section back lets {abbreviate_list(cut_off)} return. To lock a device out for good, "
+                "run: wesher-owner revoke NAME"
+            )
         affected = {one.guest or one.node for one in self.changes if one.needs_new_config}
         guests = self.file.inventory.guests.items()
         if outdated := [name for name, one in guests if affected & {name, one.via} and name not in newcomers]:
             yield f"Afterwards, the configuration on {abbreviate_list(outdated)} must be edited; {NEW_CONFIG_HINT}"
 
-    def refuse_to_revoke_others(self, names: Collection[str]) -> None:
-        """Raise CommandError if adding or removing these would revoke a guest that a colleague may have just added."""
-        for node, guest in ((node, one) for node, plan in self.plans.items() for one in plan.revoked):
-            if guest.name.raw not in names or guest.last_handshake_s is not None:
-                raise CommandError(
-                    f"{node} serves a guest {guest.name} that the mesh file lacks; update your copy or, if it should "
-                    f"go, run: wesher-owner revoke {guest.name.argument}"
-                )
+    def describe_withdrawal(self) -> terminal.Table:
+        """Return what `withdraw` would do."""
+        rows = []
+        for name, plan in self.plans.items():
+            if leaving := self._list_leaving(plan):
+                rows.append((name, abbreviate_list([guest.name for guest in leaving], 20), "is cut off"))
+            if self._make_withdrawal(plan):
+                rows.append((name, "", "loses the subnets, names and exits that the file takes away"))
+        return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
 
-    def begin(self) -> None:
-        """Revoke the guests that go, and create the interfaces whose networks are about to be advertised."""
-        retirements = {name: plan.retirement for name, plan in self.plans.items()}
-        retire(
-            self.session,
-            self.file.inventory,
-            {name: one for name, one in retirements.items() if one.keys or one.addresses},
-        )
-        self.session.require(self.plans, "a guest may still have its tunnel")
-        self._remind([name for name, plan in self.plans.items() if plan.facts.guest_interface is None])
-        self._serve(
-            "preparing for guests", {name: one for name, plan in self.plans.items() if (one := _make_interim(plan))}
-        )
+    def refuse_to_cut_off_others(self, names: Collection[str]) -> None:
+        """Raise CommandError if adding or removing these would cut off a guest that a colleague may have just added."""
+        for node, plan in self.plans.items():
+            for guest in plan.missing:
+                is_leftover = guest.name.raw in names and guest.last_handshake_s is None
+                if not is_leftover and guest.public_key not in self.history.revoked_keys:
+                    raise CommandError(
+                        f"{node} serves a guest {guest.name} that the mesh file lacks; update your copy or, if it "
+                        f"should go, run: wesher-owner revoke {guest.name.argument}"
+                    )
 
-    def _remind(self, nodes: Collection[str]) -> None:
-        """Tell new or rebuilt serving nodes of earlier revocations, which then hold even if no other node is asked."""
-        keys = {key for one in self.remembered for key in one.keys[-MAX_GUESTS:]}
-        addresses = {address for one in self.remembered for address in one.addresses[-MAX_GUESTS:]}
-        if nodes and (keys or addresses):
-            request = RetireGuests(keys=tuple(keys), addresses=tuple(addresses))
-            self.session.each("recording revocations", lambda host: host.ask(request, Done, CHANGE_TIMEOUT_S), nodes)
-            self.session.require(nodes, "stopped")
+    def record(self) -> None:
+        """Have the nodes record the file's guests, and the revocations that they have missed.
+
+        This comes first, so that a guest which gets a new key still has its address if the run is interrupted. A node
+        that fails is only named, because the others have the same record.
+        """
+        requests: dict[str, list[object]] = {}
+        for name in self.session.working:
+            if name not in self.facts or self.facts[name].is_container:
+                continue
+            guests = self.history.list_unrecorded(self.facts[name], self.file.inventory)
+            retirement = self.history.find_missed_revocations(self.facts[name], self.file.inventory)
+            if retirement.keys or retirement.addresses:
+                requests.setdefault(name, []).append(retirement)
+            if guests:
+                requests.setdefault(name, []).append(RememberGuests(guests=tuple(guests)))
+
+        def send(host: Host) -> None:
+            for request in requests[host.name]:
+                host.ask(request, Done)
+
+        _, failures = self.session.try_each(send, requests)
+        for name, error in failures.items():
+            terminal.quote(name, error.lines)
+
+    def withdraw(self) -> list[str]:
+        """Take from the guests whatever the file doesn't give them, even on a node that has failed otherwise. Return
+        the nodes that have done that. The others that should have are set aside."""
+        requests: dict[str, list[object]] = {}
+        for name, plan in self.plans.items():
+            if leaving := self._list_leaving(plan):  # this request needs the least, not even room on the disk
+                keys = tuple(guest.public_key for guest in leaving if guest.public_key)
+                requests.setdefault(name, []).append(CutOffGuests(keys=keys))
+            if withdrawal := self._make_withdrawal(plan):
+                requests.setdefault(name, []).append(withdrawal)
+
+        def send(host: Host) -> None:
+            with terminal.track(host.name, "cutting off guests"):
+                for request in requests[host.name]:
+                    host.ask(request, Done, CHANGE_TIMEOUT_S)
+
+        terminal.announce(list(requests), "cutting off guests")
+        done, failures = self.session.try_each(send, requests)
+        for name, error in failures.items():
+            self.session.add_failure(name, error)
+        return list(done)
+
+    def list_unfinished(self, withdrawn: Collection[str]) -> list[str]:
+        """Return the nodes on which a guest keeps something that it should lose, given the result of `withdraw`."""
+        unfinished = []
+        for name, plan in self.plans.items():
+            has_work = self._list_leaving(plan) or self._make_withdrawal(plan)
+            if self._spared[name] or (has_work and name not in withdrawn):
+                unfinished.append(name)
+        return unfinished
+
+    def _list_leaving(self, plan: ServingPlan) -> list[Guest]:
+        kept = {guest.public_key for guest in (*plan.staying, *self._spared[plan.node])}
+        return [guest for guest in plan.facts.guests if guest.is_from_file and guest.public_key not in kept]
+
+    def _make_withdrawal(self, plan: ServingPlan) -> ServeGuests | None:
+        """Return the request, if any, that takes a subnet, names or an exit from guests which keep their tunnels."""
+        interface = plan.facts.guest_interface
+        if interface is None or interface.is_dormant:
+            return None
+        spared = {guest.public_key: guest for guest in self._spared[plan.node]}
+        if all(guest in plan.facts.guests or guest.public_key in spared for guest in plan.staying):
+            return None
+        guests = {guest.public_key: guest for guest in plan.connected} | spared
+        return replace(plan.wanted, net=interface.net, port=interface.port, guests=tuple(guests.values()))
+
+    def prepare(self) -> None:
+        """Create the interfaces whose networks are about to be advertised. Raises CommandError."""
+        requests = {}
+        for name, plan in self.plans.items():
+            interface = plan.facts.guest_interface
+            if plan.wanted.net is None or (interface and not interface.is_from_file):
+                continue
+            if interface is None or not interface.is_up or interface.net != plan.wanted.net:
+                requests[name] = replace(plan.wanted, guests=tuple(plan.connected))
+        self._serve("preparing for guests", requests)
 
     def finish(self) -> None:
-        """Only these warnings are shown, because those of `begin` may be about settings that have changed since."""
+        """Have the nodes serve the file's guests. Raises CommandError.
+
+        Only these warnings are shown, because earlier ones may be about settings that have changed since.
+        """
         done = self._serve("updating its guests", {name: plan.wanted for name, plan in self.plans.items()})
         for name, answer in done.items():
             terminal.quote(name, answer.warnings)
@@ -115,54 +219,3 @@ class Serving:
         done = self.session.each(activity, lambda host: host.ask(requests[host.name], Done, CHANGE_TIMEOUT_S), requests)
         self.session.require(requests, "stopped")
         return done
-
-
-def _require_memory(facts: Mapping[str, Facts], plans: Collection[ServingPlan]) -> None:
-    """Raise CommandError if a guest would be admitted while a node can't tell whether it was revoked."""
-    served = {one.public_key for plan in plans for one in plan.facts.guests}
-    if any(one.public_key not in served for plan in plans for one in plan.wanted.guests):
-        for node, own in facts.items():
-            if own.guests_problem:
-                terminal.quote(node, [own.guests_problem])
-                raise CommandError(f"{node} cannot tell which guests it serves or has revoked, so none is admitted")
-
-
-def _make_interim(plan: ServingPlan) -> ServeGuests | None:
-    """Return what the node must serve while the settings change, unless it does already. A device whose address goes
-    to another key waits, or it would meanwhile have that one's new rights."""
-    interface, wanted = plan.facts.guest_interface, plan.wanted
-    if wanted.net is None or (interface and not interface.is_from_file):
-        return None
-    present = {one.address: one.public_key for one in plan.facts.guests}
-    is_reassigned = any(present.get(one.address, one.public_key) != one.public_key for one in wanted.guests)
-    if interface and interface.is_up and interface.net == wanted.net and not is_reassigned:
-        return None
-    return replace(wanted, guests=tuple(one for one in wanted.guests if present.get(one.address) == one.public_key))
-
-
-def retire(session: Session, inventory: Inventory, requests: Mapping[str, RetireGuests]) -> list[str]:
-    """Have each node cut off its guests in `requests`, and then the others remember that. Return those that have done
-    the former.
-
-    A request may come from what its node has reported. So the others hear nothing that belongs to a guest in the
-    `inventory`, and no address outside that node's own network.
-    """
-    reached = [name for name in requests if name in session.hosts]
-    done = session.each("revoking guests", lambda host: host.ask(requests[host.name], Done, CHANGE_TIMEOUT_S), reached)
-    for name, answer in done.items():
-        terminal.quote(name, answer.warnings)
-    in_use = {value for one in inventory.guests.values() for value in (one.public_key, one.address)}
-    nets = {name: inventory.guest_nets[name].net for name in requests if name in inventory.guest_nets}
-    keys = (key for request in requests.values() for key in request.keys[:MAX_GUESTS])
-    addresses = (one for name, net in nets.items() for one in requests[name].addresses[:MAX_GUESTS] if one in net)
-    shared = RetireGuests(
-        keys=tuple(one for one in keys if one not in in_use),
-        addresses=tuple(one for one in addresses if one not in in_use),
-    )
-    others = [name for name in session.working if [name] != [*requests] and not session.hosts[name].login.wrapper]
-    if requests and others:
-        with terminal.step(abbreviate_list(others), "recording the revocation"):
-            _, failures = session.try_each(lambda host: host.ask(shared, Done, TEST_TIMEOUT_S), others)
-        for name, error in failures.items():
-            terminal.quote(name, error.lines)
-    return [*done]

@@ -1,0 +1,120 @@
+"""Take access away on each node that root can reach, whatever is wrong with the others.
+
+This is what `apply` falls back on when it can't make its whole change, and `revoke` when a serving node doesn't answer.
+Each node gets only the part of its change that closes something (common/access/narrowing.py), and no node waits for
+another, or for its agent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from wesher.common.access.narrowing import leaves_open, narrow
+from wesher.common.config.changes import BY_VARIABLE, list_changes
+from wesher.common.rpc.protocol import Apply, Done, Facts, GetPlan, Plan
+from wesher.common.wording.text import abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.commands.effects import Update
+from wesher.owner.commands.lockout import LockoutGuard
+from wesher.owner.remote.session import Session, read_roots_facts
+from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, InContainer
+
+_MAX_RESTARTS: Final = 8  # at a time
+
+
+@dataclass(eq=False)
+class Closing:
+    """`select_wanted` returns all the settings that a node should have."""
+
+    session: Session
+    guard: LockoutGuard
+    select_wanted: Callable[[Facts], Mapping[str, str]]
+    updates: dict[str, Update] = field(default_factory=dict)
+    left: list[str] = field(default_factory=list)  # the nodes on which something remains open
+
+    def plan(self, nodes: Iterable[Facts]) -> None:
+        """Work out what these nodes would close. One that can't is set aside in the session."""
+        for node in nodes:
+            try:
+                changes = self._narrow(node)
+            except HostError as error:
+                self._give_up(node.name.raw, error)
+                continue
+
+            settings = dict(node.settings)
+            wanted = self.select_wanted(node)
+            if leaves_open(settings | changes, wanted) or self.guard.keep_guests(node, wanted) != wanted:
+                self.left.append(node.name.raw)
+            if changes:
+                self.updates[node.name.raw] = Update.of(settings, list_changes(settings, changes))
+
+        # The user must not be offered what a node will refuse, such as a rule that cuts off an open connection.
+        _, refusals = self.session.try_each(self._ask_for_plan, self.updates)
+        for name, refusal in refusals.items():
+            del self.updates[name]
+            self._give_up(name, refusal)
+
+    def carry_out(self) -> list[str]:
+        """Return the nodes that have closed something."""
+        activity = "taking access away"
+        terminal.announce(list(self.updates), activity)
+
+        def close(host: Host) -> Done:
+            with terminal.track(host.name, activity):
+                order, warnings = self._ask_for_plan(host)
+                terminal.quote(host.name, warnings)
+                return host.ask(order, Done, CHANGE_TIMEOUT_S)
+
+        answers, failures = self.session.try_each(close, self.updates, _MAX_RESTARTS)
+        for name, answer in answers.items():
+            terminal.quote(name, answer.warnings)
+        for name, error in failures.items():
+            self._give_up(name, error)
+        return list(answers)
+
+    def _give_up(self, name: str, error: HostError) -> None:
+        self.session.add_failure(name, error)
+        self.left.append(name)
+
+    def _ask_for_plan(self, host: Host) -> tuple[Apply, Sequence[str]]:
+        """Return the request that closes the node, and its warnings. Raises HostError if it refuses.
+
+        The settings are read afresh, because older ones could reopen what a colleague has just closed.
+        """
+        node = read_roots_facts(host)
+        changes = self._narrow(node)
+        from_file = {variable: value for variable, value in node.settings if variable in node.from_file}
+        values = tuple((from_file | changes).items())
+        cut_off = tuple(self.guard.cut_off)
+
+        plan = host.ask(GetPlan(values=values, cut_off=cut_off), Plan, TEST_TIMEOUT_S)
+        return Apply(values=values, cut_off=cut_off, digest=plan.digest or ""), plan.warnings
+
+    def _narrow(self, node: Facts) -> dict[str, str]:
+        """Return the node's changes. Raises HostError if it can't have them."""
+        present = {variable: value for variable, value in node.settings if variable in BY_VARIABLE}
+        try:
+            changes = narrow(present, self.guard.keep_guests(node, self.select_wanted(node)))
+            if changes:
+                self.guard.check_settings(node, present | changes, node.guests)
+        except ValueError:
+            raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
+
+        if changes and node.is_container:
+            variables = " ".join(f"{variable}={value}" for variable, value in changes.items())
+            raise InContainer(
+                f"it runs in containers; to take access away, recreate both of wesher's with: {variables}"
+            )
+        return changes
+
+
+def describe_outcome(closed: Sequence[str], left: Sequence[str]) -> str:
+    """Return the lines that follow the error of a command which could only close things, or not even that."""
+    lines = []
+    if closed:
+        lines.append(f"Access has been taken away on {abbreviate_list(closed, 20)} all the same.")
+    if left:
+        lines.append(f"Whatever should be closed on {abbreviate_list(left, 20)} may STILL be open.")
+    return "\n".join(lines)

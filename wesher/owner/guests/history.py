@@ -1,0 +1,93 @@
+"""The guests that the mesh has had, pooled from the nodes' records (wesher/admin/retired_guests.py) and the user's own.
+
+A guest that the file lacks is only cut off, and may return. One that `revoke` or `remove` has locked out may not. Any
+one node's word is enough to keep a guest out, since the others may have missed its revocation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+from privhelper.addressing import Address, Network
+from wesher.common.config.guests import GUEST_NAME, MAX_GUESTS
+from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.rpc.protocol import Facts, KnownGuest, RetireGuests
+from wesher.common.wording.text import Name
+
+_MAX_ENTRIES: Final = 4 * MAX_GUESTS
+"""A hostile node must not make our work, or the requests to the others, too large."""
+
+
+@dataclass(frozen=True, slots=True)
+class GuestHistory:
+    """`revoked_keys` and `revoked_addresses` say who knows of each revocation. `own_keys` are the user's own."""
+
+    known: Sequence[KnownGuest] = ()
+    revoked_keys: Mapping[bytes, str] = field(default_factory=dict)
+    revoked_addresses: Mapping[Address, str] = field(default_factory=dict)
+    own_keys: Collection[bytes] = ()
+
+    @classmethod
+    def pool(cls, facts: Mapping[str, Facts], own_keys: Collection[bytes] = ()) -> GuestHistory:
+        known: dict[KnownGuest, None] = {}
+        keys = dict.fromkeys(own_keys, "your own record")
+        addresses: dict[Address, str] = {}
+        for node, report in facts.items():
+            for guest in report.known_guests[-_MAX_ENTRIES:]:
+                if GUEST_NAME.fullmatch(guest.name.raw):
+                    known[guest] = None
+            for key in report.retired.keys:
+                keys.setdefault(key, node)
+            for address in report.retired.addresses:
+                addresses.setdefault(address, node)
+        return cls(list(known), keys, addresses, own_keys)
+
+    def find_witness(self, entry: GuestEntry) -> str:
+        """Return who says that the guest's key or address is revoked, or "" if nobody does."""
+        return self.revoked_keys.get(entry.public_key) or self.revoked_addresses.get(entry.address, "")
+
+    def find_holder(self, entry: GuestEntry) -> KnownGuest | None:
+        """Return a guest with another key that has had this one's address, unless this one has had it too."""
+        holders = [guest for guest in self.known if guest.address == entry.address]
+        if any(guest.public_key == entry.public_key for guest in holders):
+            return None
+        return next(iter(holders), None)
+
+    def has_guest_in(self, net: Network) -> bool:
+        return any(guest.address in net for guest in self.known)
+
+    def list_unrecorded(self, node: Facts, inventory: Inventory) -> list[KnownGuest]:
+        """Return the file's guests that a node has yet to record, and for a new or rebuilt serving node, all others."""
+        guests = set()
+        for name, entry in inventory.guests.items():
+            guests.add(KnownGuest(name=Name(name), public_key=entry.public_key, address=entry.address))
+        if node.name.raw in inventory.guest_nets and node.guest_interface is None:
+            guests.update(self.known[:_MAX_ENTRIES])
+        return list(guests.difference(node.known_guests))
+
+    def find_missed_revocations(self, node: Facts, inventory: Inventory) -> RetireGuests:
+        """Return the revocations that a node has yet to record.
+
+        Every node gets the user's own. What other nodes say only goes to a serving node, and never concerns a guest in
+        the file, because a hostile node could otherwise revoke that for good. A new or rebuilt one gets all the rest,
+        and any other only the revocations of guests that it knows.
+        """
+        keys = set(self.own_keys)
+        addresses: set[Address] = set()
+        if node.name.raw in inventory.guest_nets:
+            listed = inventory.guests.values()
+            reported_keys = self.revoked_keys.keys() - {entry.public_key for entry in listed}
+            reported_addresses = self.revoked_addresses.keys() - {entry.address for entry in listed}
+            if node.guest_interface is None:
+                keys.update(islice(reported_keys, _MAX_ENTRIES))
+                addresses.update(islice(reported_addresses, _MAX_ENTRIES))
+            else:
+                keys.update(guest.public_key for guest in node.known_guests if guest.public_key in reported_keys)
+
+        keys.difference_update(node.retired.keys)
+        addresses.difference_update(node.retired.addresses)
+        return RetireGuests(keys=tuple(keys), addresses=tuple(addresses))
