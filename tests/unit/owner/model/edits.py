@@ -1,0 +1,165 @@
+"""What people do to a mesh file: sensible changes, typos, and the tricks of a hostile commit."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Final
+
+from hypothesis import strategies as st
+
+from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, Tables, list_devices
+from wesher.common.admission.encoding import encode_key
+
+GUEST_NET: Final = "10.63.0.0/24"
+ENDPOINT: Final = "45.33.1.1"
+GUEST_NAMES: Final = ("bob-phone", "anna-mac", "bob-mac", "carl-pc")
+INSTANCE: Final = "ci-7"  # a node that a token may have admitted, and that no file lists
+
+
+def make_guest_key(seed: object) -> str:
+    return encode_key(sha256(repr(seed).encode()).digest())
+
+
+@dataclass(frozen=True)
+class ToggleRule:
+    section: str
+    rule: str
+
+    def apply(self, file: Tables) -> None:
+        section = file.setdefault(self.section, {})
+        rules = set(section.get("allow", ())) ^ {self.rule}
+        section["allow"] = sorted(rules)
+
+
+@dataclass(frozen=True)
+class ToggleKey:
+    """Give a key this value or, if it has that already, delete it."""
+
+    section: str
+    key: str
+    value: object
+
+    def apply(self, file: Tables) -> None:
+        section = file.setdefault(self.section, {})
+        if section.get(self.key) == self.value:
+            del section[self.key]
+        else:
+            section[self.key] = deepcopy(self.value)
+
+
+@dataclass(frozen=True)
+class DeleteGuest:
+    name: str
+
+    def apply(self, file: Tables) -> None:
+        file.pop(self.name, None)
+
+
+@dataclass(frozen=True)
+class SwapNames:
+    """Rename a guest. If another has that name, it gets this one's."""
+
+    name: str
+    other: str
+
+    def apply(self, file: Tables) -> None:
+        sections = {self.other: file.pop(self.name, None), self.name: file.pop(self.other, None)}
+        file.update({name: section for name, section in sections.items() if section})
+
+
+@dataclass(frozen=True)
+class WriteGuest:
+    """Write a guest's section by hand. The first addresses are those that `guest add` has handed out."""
+
+    name: str
+    key_number: int
+    address_number: int
+
+    def apply(self, file: Tables) -> None:
+        file.setdefault(HUB, {}).setdefault("guest-net", GUEST_NET)
+        file[HUB].setdefault("guest-endpoint", ENDPOINT)
+        key = make_guest_key((self.name, self.key_number))
+        file[self.name] = {"guest-of": HUB, "public-key": key, "address": f"10.63.0.{self.address_number}"}
+
+
+@dataclass(frozen=True)
+class ChangeHub:
+    key: str
+    value: str
+
+    def apply(self, file: Tables) -> None:
+        if self.key in file.get(HUB, ()):
+            file[HUB][self.key] = self.value
+
+
+@dataclass(frozen=True)
+class StopServing:
+    def apply(self, file: Tables) -> None:
+        for device in list_devices(file):
+            del file[device.name]
+        file.setdefault(HUB, {}).pop("guest-net", None)
+        file[HUB].pop("guest-endpoint", None)
+
+
+@dataclass(frozen=True)
+class HideBehindGuest:
+    """Open an instance by way of a group, and add a guest of the same name."""
+
+    rule: str
+
+    def apply(self, file: Tables) -> None:
+        WriteGuest(INSTANCE, 0, 99).apply(file)
+        file["@tidy"] = {"members": [INSTANCE], "allow": [self.rule]}
+
+
+Edit = ToggleRule | ToggleKey | DeleteGuest | SwapNames | WriteGuest | ChangeHub | StopServing | HideBehindGuest
+
+_guest_names: Final = st.sampled_from(GUEST_NAMES)
+
+_FIRST_RULES: Final = (("web*", "@bob:443"), ("*", "anna-*:22"), ("db*", "web*:5432"), (GATEWAY, "anna-mac:5432"))
+_RULES: Final = ("@bob:443", "anna-mac:22", "bob-phone:5432", "carl-pc", "web1:22", "hub*:443+5432")
+_KEYS: Final = (
+    ("web*", "accept-routes", ""),
+    (HUB, "accept-routes", [OFFICE]),
+    (GATEWAY, "routes", [OFFICE]),
+    ("web1", "allow", ""),
+    ("*", "mtu", 1380),
+    ("web*", "hosts-suffix", ""),
+    ("db*", "no-direct", False),
+    ("@bob", "members", ["bob-phone"]),
+)
+
+edits: Final[st.SearchStrategy[Edit]] = st.one_of(
+    st.builds(DeleteGuest, _guest_names),
+    st.sampled_from([ToggleRule(*rule) for rule in _FIRST_RULES]),
+    st.sampled_from([ToggleKey(*key) for key in _KEYS]),
+    st.builds(ToggleRule, st.sampled_from(["*", "web*", GATEWAY, HUB]), st.sampled_from(_RULES)),
+    st.builds(SwapNames, _guest_names, _guest_names),
+    st.builds(WriteGuest, _guest_names, st.integers(0, 1), st.sampled_from([2, 3, 4, 50])),
+    st.sampled_from(
+        [
+            ChangeHub("guest-endpoint", f"{ENDPOINT}:51900"),
+            ChangeHub("guest-net", "10.63.0.0/22"),
+            StopServing(),
+            HideBehindGuest("web1:22"),
+            HideBehindGuest("web1:443"),
+            ToggleRule(GATEWAY, f"@bob:{OFFICE}:443"),
+        ]
+    ),
+)
+
+
+def merge(base: Tables, ours: Tables, theirs: Tables) -> Tables:
+    """Merge two versions of a file key by key. Where both have changed the same value, `theirs` wins."""
+    merged = {}
+    for key in {**ours, **theirs}:
+        before, our_value, their_value = base.get(key), ours.get(key), theirs.get(key)
+        if isinstance(our_value, dict) and isinstance(their_value, dict):
+            merged[key] = merge(before or {}, our_value, their_value)
+        elif their_value == before:
+            merged[key] = our_value
+        else:
+            merged[key] = their_value
+    return deepcopy({key: value for key, value in merged.items() if value is not None})

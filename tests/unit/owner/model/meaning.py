@@ -1,0 +1,186 @@
+"""Who can reach what, according to a mesh file or to what the nodes run with. This shares no code with wesher.
+
+A file is the dictionary that tomllib returns. Only a few ports and one subnet are told apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
+from itertools import product
+from typing import Any, Final, NamedTuple
+
+Tables = dict[str, Any]
+
+HUB: Final = "hub1"
+GATEWAY: Final = "db1"
+OFFICE: Final = "192.168.7.0/24"  # a subnet behind the gateway
+PORTS: Final = (22, 443, 5432)
+
+_SETTINGS: Final = ("allow", "routes", "accept-routes", "mtu", "hosts-suffix", "no-direct")
+
+
+class Right(NamedTuple):
+    """`source` is a node's name or a guest's key, and `target` is a node's name or OFFICE."""
+
+    source: str
+    target: str
+    port: int
+
+
+class Device(NamedTuple):
+    name: str
+    key: str
+    address: str
+
+
+def matches(pattern: str, name: str) -> bool:
+    if pattern.endswith("*"):
+        return name.startswith(pattern[:-1])
+    return name == pattern
+
+
+def allows(rules: Collection[str] | None, name: str, port: int, *, in_office: bool = False) -> bool:
+    """Return whether rules such as `anna+web*:22+443` admit a name. None means that the node doesn't filter."""
+    if rules is None:
+        return True
+    for rule in rules:
+        patterns, *rest = rule.split(":")
+        if rest[:1] == [OFFICE]:
+            if not in_office:
+                continue
+            rest = rest[1:]
+        has_port = not rest or str(port) in rest[0].split("+")
+        if has_port and any(matches(pattern, name) for pattern in patterns.split("+")):
+            return True
+    return False
+
+
+# --- What a file means
+
+
+def list_devices(file: Tables) -> list[Device]:
+    sections = _list_sections(file).items()
+    return [Device(name, keys["public-key"], keys["address"]) for name, keys in sections if "guest-of" in keys]
+
+
+def select_settings(file: Tables, node: str) -> dict[str, Any]:
+    """Return the settings that the file mentions for a node, with the groups in its rules spelled out."""
+    selected: dict[str, Any] = {}
+    for section in _select_sections(file, node):
+        for setting in section.keys() & _SETTINGS:
+            value = section[setting]
+            if isinstance(value, list):
+                items = _spell_out(file, value) if setting == "allow" else value
+                value = {*(selected.get(setting) or ()), *items}
+            selected[setting] = value
+    return selected
+
+
+def list_meant_rights(file: Tables, nodes: Collection[str], revoked: Collection[str] = ()) -> set[Right]:
+    """Return the rights that the file gives among these nodes, and to its guests apart from the `revoked` keys."""
+    names = {node: node for node in nodes}
+    names |= {device.key: device.name for device in list_devices(file) if device.key not in revoked}
+    is_advertised = OFFICE in select_settings(file, GATEWAY).get("routes", ())
+    is_accepted = OFFICE in select_settings(file, HUB).get("accept-routes", ())
+
+    rights = set()
+    for target in nodes:
+        rules = _select_rules(file, target)
+        for (source, name), port in product(names.items(), PORTS):
+            if source != target and allows(rules, name, port):
+                rights.add(Right(source, target, port))
+            has_route = target == GATEWAY and is_advertised and (source in nodes or is_accepted)
+            if has_route and allows(rules, name, port, in_office=True):
+                rights.add(Right(source, OFFICE, port))
+    return rights
+
+
+def breaks_an_assertion(file: Tables, nodes: Collection[str]) -> bool:
+    """Return whether one of these nodes is open to a device against a `must-deny`."""
+    sources = [*nodes, *(device.name for device in list_devices(file))]
+    for node in nodes:
+        rules = _select_rules(file, node)
+        denied = [rule for section in _select_sections(file, node) for rule in section.get("must-deny", ())]
+        others = list(sources)
+        others.remove(node)  # a guest of the same name remains
+        for name, port in product(others, PORTS):
+            if allows(_spell_out(file, denied), name, port) and allows(rules, name, port):
+                return True
+    return False
+
+
+def _list_sections(file: Tables) -> dict[str, Tables]:
+    return {title: section for title, section in file.items() if isinstance(section, dict)}
+
+
+def _select_sections(file: Tables, node: str) -> Iterator[Tables]:
+    for title, section in _list_sections(file).items():
+        if any(matches(pattern, node) for pattern in section.get("members", [title])):
+            yield section
+
+
+def _select_rules(file: Tables, node: str) -> Collection[str] | None:
+    rules = select_settings(file, node).get("allow", "")
+    return None if rules == "" else rules
+
+
+def _spell_out(file: Tables, rules: Collection[str]) -> list[str]:
+    spelled = []
+    for rule in rules:
+        source, colon, rest = rule.partition(":")
+        members = file[source]["members"] if source.startswith("@") else [source]
+        spelled += [member + colon + rest for member in members]
+    return spelled
+
+
+# --- What is in force
+
+
+@dataclass(frozen=True)
+class Served:
+    """A guest that has a tunnel to the hub, whose firewall knows it by `device.name` and forwards it to `reach`."""
+
+    device: Device
+    reach: Collection[str]
+
+
+def list_actual_rights(running: Mapping[str, Mapping[str, str]], served: Collection[Served]) -> set[Right]:
+    """Return the rights in force, given the settings that each node runs with."""
+    rights = set()
+    for target, settings in running.items():
+        rules = _split(settings, "allow") or None
+        names = {node: node for node in running}
+        for guest in served:
+            if name := _identify(guest.device, target, settings, running.get(HUB, {})):
+                names[guest.device.key] = name
+
+        routed = set(running)
+        if OFFICE in _split(running.get(HUB, {}), "accept-routes"):
+            routed.update(guest.device.key for guest in served if OFFICE in guest.reach)
+
+        for (source, name), port in product(names.items(), PORTS):
+            if source != target and allows(rules, name, port):
+                rights.add(Right(source, target, port))
+            has_route = target == GATEWAY and OFFICE in _split(settings, "routes") and source in routed
+            if has_route and allows(rules, name, port, in_office=True):
+                rights.add(Right(source, OFFICE, port))
+    return rights
+
+
+def _identify(device: Device, node: str, settings: Mapping[str, str], hub: Mapping[str, str]) -> str:
+    """Return the name by which a node judges a guest's packets, or "" if it takes none."""
+    if node == HUB:
+        return device.name
+    nets = [net for net in _split(hub, "routes") if f"{net}={HUB}" in _split(settings, "accept-routes")]
+    if not any(ip_address(device.address) in ip_network(net) for net in nets):
+        return ""
+    if not settings.get("allow"):
+        return device.name
+    names = {address: name for name, address in (guest.split("=") for guest in _split(settings, "guests"))}
+    return names.get(device.address, "")
+
+
+def _split(settings: Mapping[str, str], name: str) -> list[str]:
+    return [item for item in settings.get(name, "").split(",") if item]

@@ -1,0 +1,387 @@
+"""Nodes that answer `wesher rpc` with its real code, from real settings files.
+
+Only what lies below that code is simulated: systemd, the agent, WireGuard, the firewall and the kernel's tables. Each
+node has a directory, which is the current one while it answers, and the paths of wesher's files are relative to it.
+"""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import chdir, redirect_stdout
+from dataclasses import dataclass, field, fields, replace
+from enum import Enum, auto
+from functools import cache
+from ipaddress import ip_address, ip_network
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final, TypeVar
+from unittest.mock import patch
+
+import pytest
+
+from privhelper.addressing import Address
+from privhelper.owner import is_signed
+from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
+from tests.unit.owner.model.edits import make_guest_key
+from tests.unit.owner.model.meaning import Device, Served
+from wesher.admin import guest_link
+from wesher.admin.control import answers, client, command_answers
+from wesher.admin.diagnosis import proof
+from wesher.admin.rpc import facts
+from wesher.admin.rpc import guests as guest_requests
+from wesher.admin.settings import clients, container, planning, service, trial
+from wesher.cli.internal import rpc
+from wesher.common.admission.encoding import encode_key, parse_public_key
+from wesher.common.config import options
+from wesher.common.config.changes import BY_VARIABLE, apply_changes
+from wesher.common.host import addresses, files, release, signals
+from wesher.common.rpc import protocol
+from wesher.common.service import instance, running_helper, systemd
+from wesher.common.service.instance import Settings, read_variables
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wording import advice
+from wesher.common.wording.text import Name
+from wesher.gateway import state, upkeep
+from wesher.gateway.guests import read_guests, read_link
+from wesher.gateway.rules import Forwarding
+from wesher.owner.process import Outcome
+
+_SETTINGS_FILE: Final = "settings"
+_GUESTS_FILE: Final = "./guests.conf"
+_LOCK_FILE: Final = "lock"
+
+_SIMULATED_REQUESTS: Final = (protocol.GetHealth, protocol.AskMembers)
+
+_T = TypeVar("_T")
+
+
+class Trouble(Enum):
+    HUNG_AGENT = auto()  # also after a restart
+    NO_SSH = auto()  # asleep or switched off, as far as a login can tell
+    FALLS_ASLEEP = auto()  # when it is about to change something
+    FULL_DISK = auto()
+    DROPS_CHANGES = auto()  # root lies from here on: it answers "done", and does nothing
+    INVENTS_REVOCATIONS = auto()
+    INVENTS_A_LOGIN = auto()  # it says that every login comes from a guest
+
+
+LIES: Final = (Trouble.DROPS_CHANGES, Trouble.INVENTS_REVOCATIONS, Trouble.INVENTS_A_LOGIN)
+
+
+@dataclass(eq=False)
+class Node(FakeHost):
+    """`settings` are those that it runs with, which are the saved ones as of its last start."""
+
+    directory: Path = Path()
+    trouble: Trouble | None = None
+    peers: dict[str, str] | None = None  # of the guests' link, by key; None while that is down
+    forwarding: Forwarding | None = None
+    port: int = 0  # of the guests' link
+    clients: Sequence[clients.Client] = ()
+    slandered: Sequence[Device] = ()  # the guests that it lies about
+
+    @property
+    def published(self) -> dict[str, str]:
+        """What its helper says that it runs with."""
+        known = {option.name: self.settings.get(variable) or option.default for variable, option in BY_VARIABLE.items()}
+        keys = {"public-key": encode_key(self.key), "gossip-key": encode_key(self.gossip_key)}
+        return known | keys | {"interface": "wgoverlay", "node-name": self.name}
+
+    @property
+    def link_key(self) -> str:
+        """The private key of the guests' link, or "" if there is none."""
+        text = files.read_text(str(self.directory / _GUESTS_FILE))
+        return read_link(text).private_key if text else ""
+
+    def list_served(self) -> list[Served]:
+        """Return the guests that get through both WireGuard and the firewall."""
+        served = []
+        for guest in self.forwarding.guests if self.forwarding else ():
+            if (self.peers or {}).get(guest.public_key) == str(ip_network(guest.address)):
+                device = Device(guest.name, guest.public_key, str(guest.address))
+                served.append(Served(device, [*map(str, guest.reach)]))
+        return served
+
+    def save(self, changes: Mapping[str, str]) -> None:
+        path = self.directory / _SETTINGS_FILE
+        self.directory.mkdir(exist_ok=True)
+        path.write_text(apply_changes(files.read_text(str(path)), changes))
+
+    def start(self) -> None:
+        self.settings = read_variables(files.read_text(str(self.directory / _SETTINGS_FILE)))
+
+    def _run_command(self, words: list[str], data: bytes) -> Outcome:
+        if self.trouble is Trouble.HUNG_AGENT and words[:2] in (["wesher", "upgrade"], ["wesher", "leave"]):
+            return Outcome(1, b"", "wesher: error: no answer from the agent\n")
+        outcome = super()._run_command(words, data)
+        if words[0] == "systemctl" or words[:2] == ["wesher", "join"]:
+            self.start()
+        return outcome
+
+    def run(self, words: list[str], data: bytes) -> Outcome:
+        if self.trouble is Trouble.FALLS_ASLEEP and is_change(data):
+            self.trouble = Trouble.NO_SSH
+        if self.trouble is Trouble.NO_SSH:
+            return TIMED_OUT
+        outcome = super().run(words, data)
+        if "SSH_CONNECTION" in words[-1]:
+            return outcome._replace(output=self._describe_login())
+        return outcome
+
+    def _describe_login(self) -> bytes:
+        if self.trouble is Trouble.INVENTS_A_LOGIN and self.slandered:
+            return f"{self.slandered[0].address} 40000 {self.address} 22\n".encode()
+        for login in self.clients:
+            return f"{login.address} 40000 {login.local} {login.port}\n".encode()
+        return b"198.51.100.9 40000 45.33.1.9 22\n"
+
+    def _answer(self, request: Any) -> object:
+        if isinstance(request, _SIMULATED_REQUESTS):
+            return super()._answer(request)
+        data = protocol.encode(request)
+        if self.trouble is Trouble.DROPS_CHANGES and is_change(data):
+            return protocol.Done()
+
+        with (
+            chdir(self.directory),
+            patch.object(_host, "node", self),
+            patch.object(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(data))),
+            redirect_stdout(io.StringIO()) as output,
+        ):
+            rpc.rpc.callback("wesher")
+        answer = protocol.decode(output.getvalue().encode(), *_list_messages())
+
+        if isinstance(answer, protocol.Done):
+            self._check_is_done(request)
+        if isinstance(answer, protocol.Facts) and self.trouble is Trouble.INVENTS_REVOCATIONS:
+            keys = tuple(parse_public_key(device.key) for device in self.slandered)
+            return replace(answer, retired=replace(answer.retired, keys=keys))
+        return answer
+
+    def _check_is_done(self, request: Any) -> None:
+        """No step answers "done" for work that it has skipped."""
+        keys = {served.device.key for served in self.list_served()}
+        if isinstance(request, protocol.ServeGuests):
+            assert keys == {encode_key(guest.public_key) for guest in request.guests}
+        elif isinstance(request, protocol.Apply) and self.is_joined:
+            assert all(self.settings.get(variable, "") == value for variable, value in request.values)
+        elif hasattr(request, "keys"):
+            assert keys.isdisjoint(map(encode_key, request.keys))
+
+    # --- The agent
+
+    def ask_agent(self, kind: type[_T], arguments: Mapping[str, Any]) -> object:
+        if not self.is_joined:
+            raise client.DaemonNotRunning("no daemon is listening")
+        if self.trouble is Trouble.HUNG_AGENT:
+            raise client.ControlSocketError("no answer from the agent")
+        match kind:
+            case answers.NodeStatus:
+                return self._describe_status()
+            case command_answers.MemberList:
+                return kind(members=tuple(self._describe_members(command_answers.ListedMember)))
+            case command_answers.StatementSet:
+                return kind(statements=tuple(self.statements))
+            case command_answers.AcceptedStatements:
+                self.merge([*map(command_answers._read_statement, arguments["statements"])])
+                return kind()
+        raise NotImplementedError(kind)
+
+    def _describe_status(self) -> answers.NodeStatus:
+        own = _fill_in(
+            answers.OwnNode,
+            name=Name(self.name),
+            overlay_addr=self.address,
+            gossip_addr=Endpoint(ip_address("45.33.1.1"), 7946),
+            hidden=False,
+            wireguard_port=51820,
+            approved=self.find_certificate(self.owners) is not None,
+        )
+        peers = tuple(self._describe_members(answers.ListedPeer))
+        return _fill_in(answers.NodeStatus, node=own, peers=peers, problems=(), refused=(), subnets=(), routes=())
+
+    def _describe_members(self, kind: type[_T]) -> Iterator[_T]:
+        for member in self._list_members():
+            other = self.network.hosts[member.name.raw]
+            certificate = other.find_certificate(self.owners)
+            is_silent = other.trouble in (Trouble.HUNG_AGENT, Trouble.NO_SSH) and member.state == "alive"
+            yield _fill_in(
+                kind,
+                name=member.name,
+                state="failed" if is_silent else member.state,
+                overlay_addr=member.address,
+                public_key=encode_key(member.public_key),
+                certificate=certificate and certificate.proof,
+                endpoint=member.address,
+                subnets=(),
+                rtt_ms=1.0,
+            )
+
+    # --- wg and wg-quick
+
+    def run_program(self, *command: str, given: str = "") -> str:
+        match command:
+            case ("wg", "genkey"):
+                return make_guest_key(next(_host.counter))
+            case ("wg", "pubkey"):
+                return make_guest_key(given)
+            case ("wg", "show", _, "allowed-ips"):
+                return "\n".join(f"{key}\t{net}" for key, net in self.peers.items())
+            case ("wg", "show", _, "dump"):
+                return "\n".join(["the link", *(f"{key}\t(none)\t(none)\t{net}\t1" for key, net in self.peers.items())])
+            case ("ip", *_):
+                return ""
+            case ("wg", "set", _, *words):
+                for change in " ".join(words).split("peer ")[1:]:
+                    key, action, *net = change.split()
+                    if action == "remove":
+                        del self.peers[key]
+                    else:
+                        self.peers[key] = net[0]
+            case ("wg-quick", "up", _):
+                text = files.read_text(_GUESTS_FILE)
+                self.peers = {guest.public_key: str(ip_network(guest.address)) for guest in read_guests(text)}
+                self.port = read_link(text).port
+            case ("wg-quick", "down", _):
+                self.peers = None
+            case _:
+                raise NotImplementedError(command)
+        return ""
+
+
+def is_change(data: bytes) -> bool:
+    """Return whether this input is a request that changes something."""
+    return data.startswith(b"wesher-rpc/1 ") and not data.split()[1].startswith((b"Get", b"Ask"))
+
+
+def list_announced_guests(data: bytes) -> list[Device]:
+    """Return the guests that this input tells a node to record."""
+    if not data.startswith(b"wesher-rpc/1 RememberGuests "):
+        return []
+    guests = protocol.decode(data, protocol.RememberGuests).guests
+    return [Device(guest.name.raw, encode_key(guest.public_key), str(guest.address)) for guest in guests]
+
+
+def _fill_in(kind: type[_T], **values: object) -> _T:
+    """Return a dataclass with those of the `values` that it has fields for, and None in its other fields."""
+    defaults = {"waiting": ()}
+    return kind(**{one.name: values.get(one.name, defaults.get(one.name)) for one in fields(kind)})
+
+
+@cache
+def _list_messages() -> list[type]:
+    return [kind for kind in vars(protocol).values() if isinstance(kind, type)]
+
+
+@dataclass
+class _Host:
+    """The operating system, as the node that is answering sees it."""
+
+    node: Any = None
+    counter: Iterator[int] = field(default_factory=count)
+
+    def find_service(self, unit: str) -> systemd.Service:
+        properties = {
+            "Id": unit,
+            "ActiveState": "active" if self.node.is_joined else "inactive",
+            "EnvironmentFiles": [(_SETTINGS_FILE, False)],
+            "Environment": [],
+        }
+        return systemd.Service((), read_variables(files.read_text(_SETTINGS_FILE)), properties, None)
+
+    def restart(self, _unit: str, _others: Sequence[str] = ()) -> str:
+        self.node.start()
+        return "wesher.service did not start in time" if self.node.trouble is Trouble.HUNG_AGENT else ""
+
+    def read_helper(self, _path: str) -> tuple[Any, int | None]:
+        if self.node is None or not self.node.is_joined:
+            return running_helper._Content(), None
+        return running_helper._Content(tuple(self.node.published.items()), ("/etc/hosts",)), 1
+
+    def find_source_address(self, address: Address) -> Address:
+        routes = Settings(self.node.settings).parse("accept-routes") or ()
+        if address in NET or any(address in route.network for route in routes):
+            return self.node.address
+        return ip_address("45.33.1.1")
+
+    def forward(self, plan: Forwarding) -> upkeep.Outcome:
+        self.node.forwarding = plan
+        return upkeep.Outcome()
+
+    def sync(self, fd: int) -> None:
+        """A full disk only refuses files with content."""
+        is_full = self.node is not None and self.node.trouble is Trouble.FULL_DISK
+        if is_full and not os.path.isdir(fd):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+_host: Final = _Host()
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Put the simulated operating system underneath the node's code."""
+    modules = [module for name, module in sys.modules.items() if name.startswith(("wesher.", "tests.unit.owner."))]
+
+    def substitute(original: object, stand_in: object) -> None:
+        for module in modules:
+            for name in [name for name, value in vars(module).items() if value is original]:
+                monkeypatch.setattr(module, name, stand_in)
+
+    def ignore(*_: object) -> tuple[()]:
+        return ()
+
+    stand_ins: dict[Callable[..., Any], Callable[..., Any]] = {
+        is_signed: cache(is_signed),
+        release.is_in_container: lambda: _host.node is not None and _host.node.is_container,
+        container.read_container_settings: lambda: Settings(_host.node.settings),
+        signals.ignore_signals: ignore,
+        planning.find_service: _host.find_service,
+        planning._read_state: lambda _: planning.EMPTY_STATE,
+        planning.has_record: lambda *_: False,
+        planning.read_recorded_name: lambda *_: _host.node.name,
+        planning.find_small_table: ignore,
+        planning.find_untrusted_bridges: lambda _: {},
+        service.restart: _host.restart,
+        service.start_guard: ignore,
+        service.read_messages: ignore,
+        systemd.has_systemd: lambda: False,
+        running_helper._read_with_pid: _host.read_helper,
+        client.get: lambda _, kind: _host.node.ask_agent(kind, {}),
+        client.post: lambda _, kind, arguments: _host.node.ask_agent(kind, arguments),
+        proof.prove_tunnels: lambda peers, _: {peer.name: proof.Proof(1.0) for peer in peers},
+        clients.list_clients: lambda: list(_host.node.clients),
+        clients.list_tracked_clients: list,
+        clients.list_listening_ports: lambda _: {"tcp": set(), "udp": set()},
+        clients.is_outsider: lambda _: False,
+        addresses.find_source_address: _host.find_source_address,
+        addresses.is_of_this_host: lambda address: address == _host.node.address,
+        addresses.find_default_route_sources: ignore,
+        facts.read_configured_ingress: lambda *_: None,
+        guest_link._run: lambda *command, given="": _host.node.run_program(*command, given=given),
+        guest_link.is_up: lambda: _host.node.peers is not None,
+        guest_link.require_programs: ignore,
+        guest_link._await_names: lambda _: True,
+        guest_requests.check_port: ignore,
+        guest_requests.find_closed_guest_port: ignore,
+        upkeep.apply: _host.forward,
+        upkeep.warn_and_start_services: ignore,
+        state.read_plan: lambda: _host.node.forwarding,
+        rpc.update_forwarding: guest_link._update_firewall,
+    }
+    for original, stand_in in stand_ins.items():
+        substitute(original, stand_in)
+    substitute(options.GUESTS_FILE, _GUESTS_FILE)
+    monkeypatch.setattr(instance, "SETTINGS_FILE", f"./{_SETTINGS_FILE}")
+    monkeypatch.setattr(instance.Instance, "lock_file", _LOCK_FILE)
+    monkeypatch.setattr(guest_link, "_LOCK_FILE", f"guests.{_LOCK_FILE}")
+    monkeypatch.setattr(guest_link, "os", SimpleNamespace(**{**vars(os), "geteuid": lambda: 0}))
+    monkeypatch.setattr("wesher.admin.settings.applying.find_local_overlaps", ignore)
+    monkeypatch.setattr("wesher.admin.settings.verdict.measure_round_trip", lambda *_: 1.0)
+    monkeypatch.setattr(advice, "_setup", advice.get_setup())  # a trial changes it
+    monkeypatch.setattr(trial, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=ignore))
+    monkeypatch.setattr(os, "fsync", _host.sync)

@@ -1,0 +1,467 @@
+"""wesher-owner keeps its promises in random histories.
+
+Two owners and a CI job edit, merge and revert the mesh file, and run the real commands (team.py). Meanwhile hosts hang,
+sleep, lie or are rebuilt, and commands are interrupted. The nodes run their real code (nodes.py), and an independent
+model (meaning.py) works out who can reach what after every request, so the promises also hold in mid-command.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import pytest
+import tomlkit
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
+
+from tests.unit.owner.desk import Desk, Run
+from tests.unit.owner.model import meaning
+from tests.unit.owner.model.edits import GUEST_NAMES, GUEST_NET, INSTANCE, Edit, edits, merge
+from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, Right, Tables
+from tests.unit.owner.model.nodes import LIES, Trouble
+from tests.unit.owner.model.team import CONTAINER, HOSTS, OWN_DEVICE, OWNERS, Setup, Team, World, list_logins
+from wesher.common.mesh_file.parser import parse_mesh_file
+
+SETUPS: Final = (
+    Setup("public"),
+    Setup("guest"),
+    Setup("jump host", has_container=True),
+    Setup("public", has_guests=False),
+    Setup("public", has_container=True),
+)
+
+NO_QUESTION: Final = r"\A\Z"
+
+
+class Interruption(NamedTuple):
+    """Ctrl-C comes after this many changes."""
+
+    changes: int
+    is_repeated: bool
+
+
+class Mishap(NamedTuple):
+    """Unless it `lasts`, it is over after one step."""
+
+    host: str
+    trouble: Trouble
+    lasts: bool
+
+
+owners: Final = st.sampled_from(OWNERS)
+some_edits: Final = st.lists(edits, min_size=1, max_size=3)
+interruptions: Final = st.none() | st.builds(Interruption, st.integers(1, 7), st.booleans())
+
+# A hub whose root lies can do as it likes with its guests, so that is left out. Its other troubles matter the most.
+_of_hub: Final = st.sampled_from([trouble for trouble in Trouble if trouble not in LIES])
+mishaps: Final = st.one_of(
+    st.none(),
+    st.builds(Mishap, st.just(HUB), _of_hub, st.booleans()),
+    st.builds(Mishap, st.sampled_from(HOSTS[1:]), st.sampled_from(Trouble), st.booleans()),
+)
+
+
+class Promises(RuleBasedStateMachine):
+    def __init__(self, team: Team) -> None:
+        super().__init__()
+        self.team = team
+        self.rights_seen: set[Right] = set()
+        self.has_rebuilt = False
+
+    @property
+    def world(self) -> World:
+        return self.team.world
+
+    @initialize(setup=st.sampled_from(SETUPS))
+    def start(self, setup: Setup) -> None:
+        self.team.on_change = lambda: None
+        self.team.desk.refused = NO_QUESTION
+        self.team.start(setup)
+        self.team.on_change = self._observe
+
+    # --- Git
+
+    @rule(person=owners, changes=some_edits, mishap=mishaps, interruption=interruptions)
+    def merge_pull_request(
+        self, person: str, changes: Sequence[Edit], mishap: Mishap | None, interruption: Interruption | None
+    ) -> None:
+        """It has whatever the person's earlier commands have written, and may be based on an old commit."""
+        proposed = self.team.read(person)
+        for edit in changes:
+            edit.apply(proposed)
+        merged = merge(self.world.bases[person], self.world.history[-1], proposed)
+        if self._review(self.world.history[-1], merged):
+            self.world.history.append(merged)
+            self.world.bases[person] = merged
+            self.team.write(person, merged)
+            self._run_ci(mishap, interruption)
+
+    @precondition(lambda self: len(self.world.history) > 1)
+    @rule(steps=st.integers(1, 3), mishap=mishaps)
+    def revert(self, steps: int, mishap: Mishap | None) -> None:
+        earlier = self.world.history[-1 - steps :][0]
+        if self._review(self.world.history[-1], earlier):
+            self.world.history.append(earlier)
+            self._run_ci(mishap, None)
+
+    def _run_ci(self, mishap: Mishap | None, interruption: Interruption | None) -> None:
+        self.team.write("ci", self.world.history[-1])
+        self.apply("ci", [], mishap, interruption, cuts_off=False)
+
+    def _edit(self, person: str, changes: Sequence[Edit]) -> Tables:
+        """Make those of the changes that leave the person's file valid, and return that."""
+        for edit in changes:
+            file = self.team.read(person)
+            edit.apply(file)
+            if _is_valid(file):
+                self.team.write(person, file)
+        return self.team.read(person)
+
+    def _review(self, old: Tables, new: Tables) -> bool:
+        """Whatever a commit opens or resets appears in `plan --against`. Return whether it may be merged."""
+        done = self.team.compare(old, new)
+        nodes = [*HOSTS, INSTANCE, "web9"]
+        if not _is_valid(new, check_assertions=False) or meaning.breaks_an_assertion(new, nodes):
+            assert done.status == 1, "a mistake or a failed assertion went unnoticed"
+        if done.status == 1:
+            return False
+
+        for node in nodes:
+            for setting in _list_changed_settings(old, new, node):
+                assert (done.status, setting in done.out) == (4, True), f"{setting} changes on {node}"
+        if _list_changed_settings(old, new, INSTANCE) - _list_changed_settings(old, new, "ci-8"):
+            assert re.search(rf"{INSTANCE}\b.*allow|allow.*{INSTANCE}\b", done.out), "a node is hidden"
+
+        guest_names = {device.key: device.name for device in meaning.list_devices(new)}
+        for gain in meaning.list_meant_rights(new, HOSTS) - meaning.list_meant_rights(old, HOSTS):
+            assert done.status == 4, f"{gain} is new"
+            if gain.source in guest_names:
+                assert _is_shown(gain, guest_names[gain.source], done.out), f"{gain} is new"
+        return True
+
+    # --- The hosts
+
+    def _begin(self, mishap: Mishap | None) -> None:
+        if mishap is None:
+            return
+        node = self.world.nodes[mishap.host]
+        node.trouble = mishap.trouble
+        node.slandered = self.team.list_served()[-1:]
+        if mishap.trouble is Trouble.INVENTS_REVOCATIONS:
+            for device in node.slandered:
+                self.world.witnesses.setdefault(device.key, set())
+
+    def _end(self, mishap: Mishap | None) -> None:
+        if mishap is not None and not mishap.lasts:
+            self.world.nodes[mishap.host].trouble = None
+            self.team.gossip()
+
+    @precondition(lambda self: any(node.trouble for node in self.world.nodes.values()))
+    @rule()
+    def recover(self) -> None:
+        for node in self.world.nodes.values():
+            node.trouble = None
+        self.team.gossip()
+
+    @precondition(lambda self: self.world.stolen or not self.has_rebuilt)
+    @rule(name=st.sampled_from(HOSTS))
+    def rebuild(self, name: str) -> None:
+        """Bob does it, from the main branch, and merges the result. A stolen host comes first."""
+        world, team = self.world, self.team
+        name = min(world.stolen, default=name)
+        self.has_rebuilt = True
+        self.recover()
+        team.install(name)
+        world.stolen.discard(name)
+        for witnesses in world.witnesses.values():
+            witnesses.discard(name)
+        if name == HUB:
+            world.hub_key = ""
+            world.admitted.clear()
+
+        team.write("bob", world.history[-1])
+        team.succeed("bob", f"add {name} --open {name}")
+        world.bases["bob"] = team.read("bob")
+        world.history.append(team.read("bob"))
+
+    # --- The commands
+
+    @rule(
+        person=owners,
+        changes=some_edits,
+        mishap=mishaps,
+        interruption=interruptions,
+        cuts_off=st.sampled_from([False, False, False, True]),
+    )
+    def apply(
+        self,
+        person: str,
+        changes: Sequence[Edit],
+        mishap: Mishap | None,
+        interruption: Interruption | None,
+        cuts_off: bool,
+    ) -> None:
+        file = self._edit(person, changes)
+        self._begin(mishap)
+        may_lock_out = self._may_lock_out(person, file)
+        is_bound_to_work = self._is_fit_to_apply(file) and not may_lock_out
+        self.world.offered.update(meaning.list_devices(file))
+        self._plan(person)
+
+        words = "apply --yes " + " ".join(f"--open {name}" for name in self.world.nodes)
+        if cuts_off:
+            words += f" --cut-off {OWN_DEVICE}"
+        done = self._change(person, words, interruption)
+        if done is not None:
+            if not may_lock_out and not self._may_have_typo(file):
+                self._check_is_closed(person, file)
+            if is_bound_to_work and CONTAINER in self.world.nodes:
+                done = self._change(person, words, None)  # now that it has been recreated
+            if is_bound_to_work:
+                assert done.status == 0, "nothing is wrong with the file or the hosts"
+            if done.status == 0:
+                self._check_is_in_force(person, file)
+        self._end(mishap)
+
+    @rule(person=owners, name=st.sampled_from(GUEST_NAMES[::-1]), is_applied=st.booleans(), interruption=interruptions)
+    def add_guest(self, person: str, name: str, is_applied: bool, interruption: Interruption | None) -> None:
+        team = self.team
+        file = team.read(person)
+        is_bound_to_work = name not in file and self._is_fit_to_apply(file) and CONTAINER not in self.world.nodes
+        is_bound_to_work = self._plan(person) and is_bound_to_work
+        self.world.offered.update(meaning.list_devices(file))
+
+        words = team.make_guest_command(person, name)
+        done = self._change(person, words if is_applied else f"{words} --no-apply", interruption)
+        assert is_applied or not team.command.changes
+        if done is not None and is_bound_to_work:
+            assert done.status == 0, "nothing is wrong with the file or the hosts"
+        if done is not None and done.status == 0:
+            key = team.read(person)[name]["public-key"]
+            assert (key in {device.key for device in team.list_served()}) == is_applied
+
+    @rule(
+        person=owners,
+        verb=st.sampled_from(["revoke", "remove"]),
+        word=st.sampled_from([*GUEST_NAMES[:3], "@bob"]),
+        mishap=mishaps,
+        interruption=interruptions,
+    )
+    def revoke_guest(
+        self, person: str, verb: str, word: str, mishap: Mishap | None, interruption: Interruption | None
+    ) -> None:
+        team = self.team
+        self._begin(mishap)
+        file = team.read(person)
+        patterns = file["@bob"].get("members", []) if word == "@bob" else [word]
+        keys = team.list_keys(person, file, patterns)
+        named = [
+            device
+            for device in (*self.world.offered, *meaning.list_devices(file))
+            if any(meaning.matches(pattern, device.name) for pattern in patterns)
+        ]
+        for device in named:
+            self.world.witnesses.setdefault(device.key, set())
+        own_address = team.is_guest(person) and self.world.own_tunnel.address
+
+        done = self._change(person, f"{verb} {word} --yes", interruption)
+        if done is not None and keys and all(device.address != own_address for device in named):
+            self._check_is_revoked(person, file, keys, done)
+            if verb == "revoke" and HUB in team.list_changeable(person, file):
+                assert done.status == 0, "only the hub has to confirm it"
+            for key in keys:
+                self.world.witnesses[key].update(team.list_changeable(person, file), [person])
+        self._end(mishap)
+
+    @precondition(lambda self: not self.world.stolen)
+    @rule(person=owners, name=st.sampled_from(["web1", HUB, GATEWAY]), agrees=st.booleans(), mishap=mishaps)
+    def revoke_node(self, person: str, name: str, agrees: bool, mishap: Mishap | None) -> None:
+        team, desk = self.team, self.team.desk
+        self._begin(mishap)
+        file = team.read(person)
+        key = self.world.nodes[name].key
+
+        desk.refused = NO_QUESTION if agrees else "."
+        done = self._change(person, f"revoke {name} --yes", None, lost=[name])
+        desk.refused = NO_QUESTION
+        assert name not in team.command.contacted or (agrees and done.asked), "the stolen host was contacted"
+
+        if any(desk.is_revoked(key, node) for node in self.world.nodes.values()):
+            self.world.stolen.add(name)
+        if done.status == 0:
+            for other in team.list_reached(person, file) & team.command.contacted - {name}:
+                assert desk.is_revoked(key, self.world.nodes[other]), f"{other} will never hear of it"
+        self._end(mishap)
+
+    # --- What must hold
+
+    def _observe(self) -> None:
+        """Check what holds after every request."""
+        world, team = self.world, self.team
+        self.rights_seen |= team.list_rights()
+        world.hub_key = world.hub_key or team.hub.link_key
+        assert team.hub.link_key == world.hub_key, "no commit could undo the loss of the key that every device has"
+
+        for device in set(team.list_served()) - world.admitted:
+            holders = [other for other in world.admitted if other.address == device.address]
+            is_heir = any(device.key == other.key or device.name == other.name for other in holders)
+            assert is_heir or not holders, f"{device} has got another guest's address"
+            world.admitted.add(device)
+            world.offered.add(device)
+
+    def _change(
+        self, person: str, words: str, interruption: Interruption | None, lost: Collection[str] = ()
+    ) -> Run | None:
+        """Run a command, and check what holds for all. Return None if it was interrupted, and not run again."""
+        team = self.team
+        file = team.read(person)
+        before = team.list_rights()
+        way_in = {name for name in HOSTS if team.has_path(person, name) and name in list_logins(file)}
+        self.rights_seen = set()
+
+        done = team.run(person, words, interruption.changes if interruption else None)
+        if done.status == 130 and interruption and interruption.is_repeated:
+            done = team.run(person, words)
+        if "--cut-off" not in words:
+            assert all(team.has_path(person, name) for name in way_in.difference(lost)), "the owner is locked out"
+        if done.status == 130:
+            return None
+
+        after = team.list_rights() | team.list_meant(person, file) | team.list_meant(person, team.read(person))
+        assert not self.rights_seen - before - after, "these rights existed neither before nor after the change"
+        return done
+
+    def _plan(self, person: str) -> bool:
+        """A green plan means that the file is in force. Return whether it is green."""
+        done = self.team.run(person, "plan")
+        assert not self.team.command.changes
+        if done.status == 0:
+            self._check_is_in_force(person, self.team.read(person))
+        return done.status == 0
+
+    def _check_is_in_force(self, person: str, file: Tables) -> None:
+        """The file is in force on all honest nodes. Without a login for the hub, its guests are named as unchecked."""
+        targets = self.team.list_reached(person, file)
+        if GATEWAY in targets:
+            targets.add(OFFICE)
+        differences = self.team.list_rights() ^ self.team.list_meant(person, file)
+        if HUB not in list_logins(file):
+            differences = {right for right in differences if right.source in self.world.nodes}
+        assert not {right for right in differences if right.target in targets}
+
+    def _check_is_closed(self, person: str, file: Tables) -> None:
+        """Whatever else has failed, each node that root could change has taken away what the file doesn't give."""
+        team = self.team
+        changeable = team.list_changeable(person, file)
+        meant = team.list_meant(person, file)
+        addresses = {device.key: device.address for device in team.list_served()}
+        heirs = {device.address: device.key for device in meaning.list_devices(file)}
+
+        for right in team.list_rights() - meant:
+            enforcer = GATEWAY if right.target == OFFICE else right.target
+            if right.source in addresses and HUB not in changeable:
+                # Only the hub can tell keys apart, or keep a guest from a subnet or from a node without rules.
+                is_inherited = right._replace(source=heirs.get(addresses[right.source], "")) in meant
+                if is_inherited or right.target == OFFICE or not self.world.nodes[enforcer].published["allow"]:
+                    continue
+            assert enforcer not in changeable, f"{right} is still open"
+
+        if HUB in team.list_reached(person, file):
+            listed = set(heirs.values()) - team.list_revoked(person, file)
+            assert addresses.keys() <= listed, "a guest that the file lacks, or that is revoked, still has its tunnel"
+
+    def _check_is_revoked(self, person: str, file: Tables, keys: set[str], done: Run) -> None:
+        """The hub's login is enough to cut a guest off. Without it, the command fails, and the others close."""
+        team = self.team
+        remaining = keys & {device.key for device in team.list_served()}
+        if HUB in team.list_reached(person, file):
+            assert not remaining, "the hub's login works"
+        if not remaining:
+            return
+
+        assert done.status != 0
+        assert "has cut off" not in done.out
+        addresses = {device.key: device.address for device in meaning.list_devices(file)}
+        unmoved = {device.key for device in team.list_served() if addresses.get(device.key) == device.address}
+        for right in team.list_rights():
+            if right.source in remaining & unmoved and right.target in team.list_changeable(person, file):
+                assert not self.world.nodes[right.target].published["allow"], f"{right} is still open"
+
+    def _is_fit_to_apply(self, file: Tables) -> bool:
+        """Return whether neither the hosts nor the file give `apply` a reason to fail."""
+        world = self.world
+        if world.stolen or any(node.trouble for node in world.nodes.values()):
+            return False
+        if list_logins(file).keys() != world.nodes.keys() or self._may_have_typo(file):
+            return False
+
+        revoked_addresses = {device.address for device in world.offered if device.key in world.witnesses}
+        for device in meaning.list_devices(file):
+            is_taken = any(other.address == device.address and other.key != device.key for other in world.offered)
+            if is_taken or device.key in world.witnesses or device.address in revoked_addresses:
+                return False
+
+        gateway = meaning.select_settings(file, GATEWAY)
+        has_office_rule = any(OFFICE in rule for rule in gateway.get("allow", ()))
+        return OFFICE in gateway.get("routes", ()) or not has_office_rule
+
+    def _may_have_typo(self, file: Tables) -> bool:
+        """Return whether an assertion names a guest that the mesh may never have had."""
+        is_named = "bob-phone" in file["@bob"].get("members", ())
+        return is_named and "bob-phone" not in file and not self.world.setup.has_guests
+
+    def _may_lock_out(self, person: str, file: Tables) -> bool:
+        """Return whether the person is a guest whose section, hub or right to log in isn't as on the first day."""
+        team, world = self.team, self.world
+        if not team.is_guest(person):
+            return False
+        key, first = world.own_tunnel.key, world.history[0]
+        if key in world.witnesses or not all(team.has_path(person, name) for name in HOSTS):
+            return True
+        if any(device.key == key and device.name != OWN_DEVICE for device in team.list_served()):
+            return True
+        if file.get(OWN_DEVICE) != first[OWN_DEVICE] or team.hub.forwarding.guests_net != ip_network(GUEST_NET):
+            return True
+        if any(file[HUB].get(setting) != first[HUB][setting] for setting in ("guest-net", "guest-endpoint")):
+            return True
+        return not {Right(key, name, 22) for name in HOSTS} <= team.list_meant(person, file)
+
+
+def _is_valid(file: Tables, *, check_assertions: bool = True) -> bool:
+    try:
+        parse_mesh_file(tomlkit.dumps(file).encode(), check_assertions=check_assertions)
+    except ValueError:
+        return False
+    return True
+
+
+def _list_changed_settings(old: Tables, new: Tables, node: str) -> set[str]:
+    before = meaning.select_settings(old, node)
+    after = meaning.select_settings(new, node)
+    return {setting for setting in before.keys() | after.keys() if before.get(setting) != after.get(setting)}
+
+
+def _is_shown(gain: Right, guest: str, plan: str) -> bool:
+    """Return whether a plan shows the guest's key as new, or has a line with the guest, the port and any subnet."""
+    if gain.source in plan or "TURNS FILTERING OFF" in plan:
+        return True
+    for line in plan.splitlines():
+        has_port = re.search(rf"ports? [\d, ]*\b{gain.port}\b|every port", line)
+        if guest in line and has_port and (gain.target != OFFICE or OFFICE in line):
+            return True
+    return False
+
+
+@pytest.mark.full
+@pytest.mark.guards("F-233", "F-234", "F-235", "F-236", "F-237")
+@pytest.mark.parametrize("count", [80, pytest.param(600, marks=pytest.mark.nightly)])
+def test_the_promises_hold_in_random_histories(
+    desk: Desk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    team = Team(desk, tmp_path, monkeypatch)
+    run_state_machine_as_test(lambda: Promises(team), settings=settings(max_examples=count, stateful_step_count=10))
