@@ -45,7 +45,10 @@ def _shard(level: str, directory: str, *, count: int, workers_per_cpu: int) -> d
 
 def _repeat_as(who: str) -> str:
     """Return the README's test command and the slow unit tests, without what can't depend on privileges."""
-    pure = "unit/common/wire unit/common/metadata unit/agent/swim unit/agent/mesh golden sim architecture/test_arch"
+    pure = (
+        "unit/common/wire unit/common/metadata unit/agent/swim unit/agent/mesh unit/owner/model "
+        "golden sim architecture/test_arch"
+    )
     options = " ".join(f"--ignore-glob=tests/{name}*" for name in pure.split())  # --ignore misses `testpaths`
     script = f"dist/test.sh && dist/test.sh tests/unit --level full -n {2 * _CPUS}"
     return f".ci/run-as {who} env WESHER_TEST_LINT=no PYTEST_ADDOPTS='{options}' sh -c '{script}'"
