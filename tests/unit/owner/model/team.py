@@ -91,6 +91,7 @@ class Command:
     max_changes: int | None = None
     changes: int = 0
     contacted: set[str] = field(default_factory=set)
+    final_rights: set[Right] = field(default_factory=set)  # when it exits, and so before any container is recreated
 
 
 class Team:
@@ -208,7 +209,7 @@ class Team:
         return words
 
     def run(self, person: str, words: str, max_changes: int | None = None) -> Run:
-        """Run a command. If it says to recreate the container, that is done afterwards."""
+        """Run a command. If it ends by itself, and says to recreate the container, that is done afterwards."""
         self.command = Command(person, max_changes)
         self._configure_ssh(person)
         done = self._sit_down(person).run(words, has_key=False)
@@ -216,8 +217,9 @@ class Team:
         self.gossip()
         note(f"{person}$ wesher-owner {words}\n{done.screen}(status {done.status})")
 
+        self.command.final_rights = self.list_rights()
         variables = re.findall(r"recreate both of wesher's with:? (.*)", done.screen)
-        if variables and not words.startswith("plan"):
+        if variables and not words.startswith("plan") and done.status != 130:
             assignments = (word.split("=", 1) for word in shlex.split(variables[-1]))
             self.world.nodes[CONTAINER].settings.update(assignments)
         return done

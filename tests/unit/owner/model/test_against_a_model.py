@@ -332,7 +332,7 @@ class Promises(RuleBasedStateMachine):
         if done.status == 130:
             return None
 
-        after = team.list_rights() | team.list_meant(person, file) | team.list_meant(person, team.read(person))
+        after = team.command.final_rights | team.list_meant(person, file) | team.list_meant(person, team.read(person))
         assert not self.rights_seen - before - after, "these rights existed neither before nor after the change"
         return done
 
