@@ -272,7 +272,8 @@ class Promises(RuleBasedStateMachine):
         done = self._change(person, f"{verb} {word} --yes", interruption)
         if done is not None and keys and all(device.address != own_address for device in named):
             self._check_is_revoked(person, file, keys, done)
-            if verb == "revoke" and HUB in team.list_changeable(person, file):
+            knows_hub = "guest-net" in file.get(HUB, ())  # otherwise any node could be serving the guest
+            if verb == "revoke" and knows_hub and HUB in team.list_changeable(person, file):
                 assert done.status == 0, "only the hub has to confirm it"
             for key in keys:
                 self.world.witnesses[key].update(team.list_changeable(person, file), [person])
