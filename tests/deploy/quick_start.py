@@ -25,12 +25,12 @@ needs the README's step for that."""
 SUDO: Final = '#!/bin/sh\nexec "$@"\n'
 
 
-def read_quick_start() -> tuple[str, str, str]:
+def read_quick_start(first_address: str = "192.168.77.11") -> tuple[str, str, str]:
     """Return the commands that install wesher, start the first node, and add another."""
     return (
         pages.README.find("sudo sh wesher-"),
         pages.README.find("sudo wesher set overlay-net="),
-        pages.README.find("sudo wesher invite --installer"),
+        pages.README.find("ssh db1 sudo wesher invite --installer").replace("db1.example.com", first_address),
     )
 
 

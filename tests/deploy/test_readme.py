@@ -7,14 +7,16 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.deploy.lan import BRIDGE
+from tests.deploy.lan import BRIDGE, Port
 from tests.deploy.machine import Machine, MachineFactory, differences
-from tests.deploy.quick_start import NETWORKS, has_members, pings, read_quick_start, run
+from tests.deploy.quick_start import NETWORKS, SUDO, has_members, pings, read_quick_start, run
 from tests.deploy.releases import LATER, RUN, on_each_debian
-from tests.lab import Lab, until
+from tests.deploy.test_owner import Site
+from tests.lab import Cloud, Lab, Router, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -22,6 +24,7 @@ NAMES = ("db1", "web1", "web2")
 CLIENT = """
 ssh-keygen -q -N '' -t ed25519 -f /root/.ssh/id_ed25519
 printf 'Host web1\\nHostname 192.168.77.12\\nHost web2\\nHostname 192.168.77.13\\n' >/root/.ssh/config
+printf 'Host db1\\nHostname 127.0.0.1\\n' >>/root/.ssh/config
 printf 'Host *\\nUser admin\\nStrictHostKeyChecking accept-new\\nLogLevel ERROR\\n' >>/root/.ssh/config
 cat /root/.ssh/id_ed25519.pub
 """
@@ -35,7 +38,8 @@ systemctl start ssh
 
 @pytest.fixture
 def machines(factory: MachineFactory, releases: Path) -> Iterator[list[Machine]]:
-    """Machines that also have Docker's bridge. Only the first one has the release file, and can log in to the rest."""
+    """Machines that also have Docker's bridge. Only the first has the release file. It also stands in for the user's
+    computer, and can log in to all three."""
     empty = releases / "nothing"
     empty.mkdir(exist_ok=True)
     with Lab(1) as lan, ExitStack() as stack:
@@ -46,7 +50,7 @@ def machines(factory: MachineFactory, releases: Path) -> Iterator[list[Machine]]
             )
             machine.run_ok("sh", "-ec", NETWORKS.format(name=name, number=number) + BRIDGE)
         key = made[0].run_ok("sh", "-ec", f"mkdir -p /root/.ssh{CLIENT}")
-        for machine in made[1:]:
+        for machine in made:
             machine.run_ok("sh", "-ec", SERVER, stdin=key)
         yield made
 
@@ -68,6 +72,27 @@ def test_the_quick_start_of_the_readme_makes_a_mesh(machines: list[Machine]) -> 
         for peer in json.loads(machine.run_ok("wesher", "status", "--json"))["peers"]:
             assert peer["gossip_addr"].startswith("192.168.77.")
     assert {} == differences(*(snapshot_release(machine) for machine in machines[:2]))
+
+
+def test_the_quick_start_works_if_the_first_server_is_in_a_cloud(factory: MachineFactory, releases: Path) -> None:
+    """db1 doesn't know its public address, and has no login on web1, which is in the user's home."""
+    with Lab(0) as lab, ExitStack() as stack:
+        machines = {name: stack.enter_context(factory.machine(releases)) for name in ("laptop", "web1", "db1")}
+        ports: dict[str, Any] = {
+            name: Port(lab, machine, name, number) for number, (name, machine) in enumerate(machines.items(), 1)
+        }
+        Cloud(lab, [ports["db1"]]).router.nft("add rule ip cloud group tcp dport 22 accept")
+        Router(lab, [ports["laptop"], ports["web1"]])
+        site = Site(lab, machines["laptop"])
+        site.open_laptop()
+        site.add_server("web1", machines["web1"], "Hostname 192.168.1.11")
+        site.add_server("db1", machines["db1"], f"Hostname {ports['db1'].address}")
+        machines["db1"].write("/usr/local/bin/sudo", SUDO, "755")
+
+        *start, add = read_quick_start(ports["db1"].address)
+        run(machines["db1"], "".join(start))
+        site.follow(add)
+        site.await_mesh("db1", "web1")
 
 
 def snapshot_release(machine: Machine) -> dict[str, list[object]]:
@@ -117,12 +142,12 @@ def test_root_needs_no_sudo_for_the_quick_start_or_for_the_printed_commands(mach
     first, second, _ = machines
     for machine in (first, second):
         machine.run_ok("rm", "/usr/bin/sudo")
-    second.run_ok("install", "-D", "/home/admin/.ssh/authorized_keys", "/root/.ssh/authorized_keys")
+        machine.run_ok("install", "-D", "/home/admin/.ssh/authorized_keys", "/root/.ssh/authorized_keys")
     install, _, add = (block.replace("sudo ", "") for block in read_quick_start())
 
     next_steps = run(first, install)
     first.run_ok("sh", "-ec", next_steps.partition("To start a new one:")[2])
-    assert "web1 is in the mesh" in first.run_ok("sh", "-ec", add.replace("web1", "root@web1"))
+    assert "web1 is in the mesh" in first.run_ok("sh", "-ec", add.replace("ssh ", "ssh -l root "))
 
     second.run_ok("sh", "-ec", second.run_ok("wesher", "leave").partition("to rejoin, run: ")[2])
     until(partial(pings, first, "web1"), 30, "web1 is back")

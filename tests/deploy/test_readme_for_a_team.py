@@ -14,6 +14,7 @@ import pytest
 
 from tests.deploy.lan import Port
 from tests.deploy.machine import MachineFactory
+from tests.deploy.mesh import status
 from tests.deploy.releases import RUN, Layers, Way
 from tests.deploy.test_owner import ANSWERS, Site
 from tests.e2e.guests import connect
@@ -71,9 +72,10 @@ def test_a_colleague_reaches_only_the_web_server_until_he_leaves(site: Site, tmp
         until(partial(connects, device, "web1", 443), 30, "Bob reaches the web server")
         assert not connects(device, "db1", 5432)
 
-    follow(site, """sed -i 's/^allow = \\[\\]/allow = ["anna:22"]/' mesh.toml; wesher-owner apply""")
-    follow(site, "wesher-owner add local nas")
+    follow(site, pages.README.find("wesher-owner add anna") + " nas")
     site.await_no_complaint(*site.servers)
+    for name, server in site.servers.items():
+        follow(site, f"ssh -o Hostname={status(server)['node']['overlay_addr']} {name} true")
     assert re.search(r"web1 +443 .*bob-mac", follow(site, pages.README.find("wesher-owner access")))
     (tmp_path / "mesh.html").write_text(site.laptop.run_ok("cat", "/root/mesh.html"))
     with open_browser() as browser:
