@@ -79,7 +79,8 @@ def test_a_team_runs_the_mesh_from_one_file(make_site: MakeSite) -> None:  # noq
     planned = site.type(pages.MANAGE.find("wesher-owner plan"))
     assert (planned.status, "port 5432 from web* (web1)" in planned.screen) == (4, True)
     assert (run_in_ci(site, "wesher-owner apply --yes"), connects(web1, "db1", 6000)) == (1, True)
-    secrets = "SSH_KEY=$(cat .ssh/id_ed25519) KNOWN_HOSTS=$(cat .ssh/known_hosts); rm .ssh/id_ed25519 .ssh/known_hosts"
+    secrets = "SSH_KEY=$(cat .ssh/id_ed25519) SSH_CONFIG=$(cat .ssh/config) KNOWN_HOSTS=$(cat .ssh/known_hosts)"
+    secrets += "; rm .ssh/id_ed25519 .ssh/config .ssh/known_hosts"
     assert run_in_ci(site, f"{secrets}\n{list_commands('apply')[-1]}wesher-owner plan") == 0
     assert [connects(web1, "db1", port) for port in (5432, 6000)] == [True, False]
     assert "5432" not in web1.run_ok("cat", "/etc/default/wesher")

@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 
 from tests.deploy.lan import Port
-from tests.deploy.machine import MachineFactory
+from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import status
 from tests.deploy.releases import RUN, Layers, Way
 from tests.deploy.test_owner import ANSWERS, Site
+from tests.deploy.workflow import list_commands
 from tests.e2e.guests import connect
 from tests.lab import Lab, Node, Router, pages, until
 from tests.lab.browser import open_browser
@@ -45,6 +46,15 @@ def site(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers
             ports[name].ip(f"address add {address}/24 dev eth0", "route add default dev eth0")
             site.add_server(name, machines[name], f"Hostname {address}")
         yield site
+
+
+@pytest.fixture
+def runner(site: Site, factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Machine]:
+    """A CI runner somewhere on the Internet, which has wesher-owner and nothing else."""
+    with factory.machine(releases, layers(RUN)) as machine:
+        port: Any = Port(site.lan, machine, "runner", 20)
+        Router(site.lan, [port])
+        yield machine
 
 
 def follow(site: Site, commands: str) -> str:
@@ -89,3 +99,45 @@ def test_a_colleague_reaches_only_the_web_server_until_he_leaves(site: Site, tmp
     follow(site, pages.README.find("wesher-owner remove"))
     assert not any(connects(device, "web1", 443) for device in (phone, mac))
     follow(site, "wesher-owner plan")
+
+
+def run_apply_job(site: Site, runner: Machine) -> int:
+    """Run the guide's job on Anna's file, with an environment that is filled in as the guide says."""
+    host_names = {"hub1": "45.33.13.10", "web1": "45.33.14.10", "nas": "nas"}
+    (example,) = pages.MANAGE.list_blocks("sshconfig")
+    configuration = f"Host web1\nHostName {host_names['web1']}\n{example}"
+    known_hosts = [
+        f"{host_name} {site.servers[name].run_ok('cat', '/etc/ssh/ssh_host_ed25519_key.pub')}"
+        for name, host_name in host_names.items()
+    ]
+    variables = [
+        f"SSH_KEY={site.laptop.run_ok('cat', '/root/.ssh/id_ed25519')}",
+        f"SSH_CONFIG={configuration.replace('hub1.example.com', host_names['hub1'])}",
+        f"KNOWN_HOSTS={''.join(known_hosts)}",
+    ]
+
+    runner.write("/root/checkout/mesh.toml", site.laptop.run_ok("cat", "/root/mesh/mesh.toml"))
+    script = f"rm -rf ~/.ssh; cd ~/checkout\n{list_commands('apply')[-1]}"
+    done = runner.run("env", *variables, "setsid", "--wait", "bash", "-ec", script, seconds=600)
+    print(done.out, done.err)
+    return done.status
+
+
+def test_ci_applies_the_file_behind_nat_without_being_in_the_mesh(site: Site, runner: Machine) -> None:
+    (rules,) = pages.README.list_blocks("toml")
+    site.laptop.write("/root/mesh/mesh.toml", rules.partition('["@db"]')[0])
+    follow(site, "wesher-owner init hub1 web1 anna=local nas")
+    jump_rule = pages.MANAGE.find("allow = ")
+    follow(site, f"sed -i '/^.nas.$/a {jump_rule}' mesh.toml; wesher-owner apply")
+
+    follow(site, "sed -i 's/@admins:22/&+8080/' mesh.toml")
+    assert run_apply_job(site, runner) == 6, "only Anna can change her own computer"
+    for name in ("hub1", "web1", "nas"):
+        assert "8080" in site.servers[name].run_ok("wesher", "set")
+
+    follow(site, "wesher-owner apply")
+    assert run_apply_job(site, runner) == 0
+
+    follow(site, "sed -i /hub1:22/d mesh.toml")
+    assert run_apply_job(site, runner) == 1, "the job would cut off its own login"
+    assert "hub1:22" in site.servers["nas"].run_ok("wesher", "set")

@@ -1,4 +1,4 @@
-"""The guide's workflow, with the real git and pipx. test_manage.py runs the job that applies the file."""
+"""The guide's workflow, with the real git and pipx. test_readme_for_a_team.py runs the job that applies it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ from tests.lab import pages
 
 pytestmark = pytest.mark.timeout(600)
 
-FIRST_COMMIT = "git init -qb main; git config user.name x; git config user.email x@y; git add .; git commit -qm mesh"
+FIRST_PULL_REQUEST = """
+git init -qb main; git config user.name x; git config user.email x@y
+git commit -qm start --allow-empty
+git checkout -qb first; git add .; git commit -qm mesh
+git checkout -q main; git merge -q --no-ff -m merge first
+"""
 MERGE_AS_GITHUB_DOES = """
 git checkout -q --detach main
 sed -i "$1" mesh.toml
@@ -52,7 +57,9 @@ def test_a_pull_request_gets_its_plan_and_fails_only_for_a_bad_file(tmp_path: Pa
     assert run(install) == 0
     (checkout / "mesh.toml").write_text(*pages.MANAGE.list_blocks("toml"))
     (checkout / "click.py").write_text("raise SystemExit('a committed module has run')")
-    assert run(FIRST_COMMIT) == 0
+    assert run(FIRST_PULL_REQUEST) == 0
+    assert run(plan) == 0
+    assert "port 5432 from web*" in summary.read_text()
     for change, status, shown in (
         (r"s/web\*:5432/&+443/", 0, "opens port 443 to web*"),
         (r"s/web\*:5432/&+22/", 1, "the assertion fails"),
