@@ -92,8 +92,18 @@ class Project:
         with uninterrupted():
             write_file(path, new_text.encode(), mode=os.stat(path).st_mode & 0o777 if os.path.exists(path) else 0o644)
             self.trust_file.save(follow_edit(self.trust_file.read() if text else before, before, file.inventory))
-        rest = ", and have your colleagues run: wesher-owner trust" * any(list_untrusted(before, file.inventory))
-        terminal.say(f"updated {self.path}; commit it{rest}")
+
+        message = f"updated {self.path}; commit it"
+        if self._has_other_owners(file.inventory) and any(list_untrusted(before, file.inventory)):
+            message += ", and have your colleagues run: wesher-owner trust"
+        terminal.say(message)
+
+    def _has_other_owners(self, inventory: Inventory) -> bool:
+        try:
+            own_key = self.key.read_public().key
+        except (CommandError, OSError):  # some commands need no key
+            own_key = None
+        return any(key != own_key for key in inventory.owner_keys)
 
     def list_revoked_guests(self, inventory: Inventory) -> list[bytes]:
         """Return the keys of the guests that the user has revoked in this mesh."""
