@@ -51,6 +51,17 @@ class Verbatim(NamedTuple):
 Shown = Table | Verbatim | str
 
 
+def join_paragraphs(*paragraphs: Iterable[Shown]) -> list[Shown]:
+    """Return the parts of all paragraphs, with a blank line between those that have anything to show."""
+    joined: list[Shown] = []
+    for paragraph in paragraphs:
+        parts = [part for part in paragraph if not isinstance(part, Table) or part.rows]
+        if joined and parts:
+            joined.append("")
+        joined += parts
+    return joined
+
+
 def show(*parts: Shown) -> None:
     """Print a command's result."""
     _write(sys.stdout, parts)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.lab import pages
@@ -35,3 +37,31 @@ def test_only_somebody_with_colleagues_is_told_to_have_them_run_trust(company: D
     company.become("anna")
     company.add_owner("erin")
     assert "wesher-owner trust" in add_guest(company, "bob-pad").screen
+
+
+def plan_both_ways(desk: Desk, old_text: str) -> list[str]:
+    """Return the plan against the nodes, and the one against the earlier file."""
+    old_file = desk.directory / "old.toml"
+    old_file.write_text(old_text)
+    return [desk.run("plan").out, desk.run(f"plan --against {old_file}").out]
+
+
+def test_a_plan_leads_with_its_effects_and_only_names_what_follows_from_the_guests(company: Desk) -> None:
+    old_text = company.file.read_text()
+    company.succeed(f"guest add bob-mac --via hub1 --net 10.99.0.0/24 --no-apply --public-key {make_guest_key(1)}")
+
+    for plan in plan_both_ways(company, old_text):
+        assert "opens port 443 to bob-mac" in plan.splitlines()[1]
+        assert make_guest_key(1) in plan
+        assert re.search(r"accept-routes.* web1", plan)
+        assert not re.search("bob-mac=|=hub1", plan)
+
+
+@pytest.mark.parametrize("route", ["192.168.7.0/24", "192.168.7.0/24=hub1"])
+def test_a_route_that_a_commit_adds_along_with_a_guest_is_shown_in_full(company: Desk, route: str) -> None:
+    old_text = company.file.read_text()
+    company.succeed(f"guest add bob-mac --via hub1 --no-apply --public-key {make_guest_key(1)}")
+    company.append(f'["web*"]\naccept-routes = ["{route}"]')
+
+    for plan in plan_both_ways(company, old_text):
+        assert re.search(f"accept-routes .*{route}", plan)

@@ -13,7 +13,7 @@ from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import ALLOW, MeshFile
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.owner import terminal
-from wesher.owner.commands.effects import WIDE_OPEN, Update, describe_changes
+from wesher.owner.commands.effects import WIDE_OPEN, Update, describe_effects, describe_settings
 from wesher.owner.guests.subnets import describe_new_subnets, list_reach
 from wesher.owner.local.project import Project
 from wesher.owner.local.trust import list_regrouped, list_untrusted
@@ -24,10 +24,11 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
     The old one's assertions may fail, since the change may be their fix."""
     new, old = project.read(), replace(project, path=old_path).read(check_assertions=False)
     inventory, names = new.inventory, [*new.inventory.nodes]
-    entries, updates = [*_compare_inventories(old.inventory, inventory)], dict(list_updates(old, new))
-    entries += _list_resets(old, new)
+    updates = dict(list_updates(old, new))
+    entries = list(_list_resets(old, new))
     entries += _compare_guests_routes(old, new)
     entries += _list_opened_subnets(old, new)
+    entries += _compare_inventories(old.inventory, inventory)  # last, because it has a key for each new guest
     assertions = [*dict.fromkeys(_list_deleted_assertions(old, new))]
     # Only the nodes know the tokens, so whatever a section or a rule names may exist.
     named = {name for pattern in new.patterns for rule in new.select_rules(pattern) for name in rule.names}
@@ -44,9 +45,13 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
         }
         terminal.show_json(result)
     else:
-        terminal.show(terminal.Table(("WHAT", "NOW", "NEW"), entries), *[""] * bool(entries and updates))
-        terminal.show(*describe_changes(updates, new, names), *[""] * bool(assertions and (entries or updates)))
-        terminal.show(terminal.Table(("NODES", "DELETED ASSERTION"), assertions))
+        shown = terminal.join_paragraphs(
+            describe_effects(updates, new, names),
+            [terminal.Table(("NODES", "DELETED ASSERTION"), assertions)],
+            [terminal.Table(("WHAT", "NOW", "NEW"), entries)],
+            describe_settings(updates, inventory),
+        )
+        terminal.show(*shown)
     if entries or updates or assertions:
         raise ProblemFound
     terminal.say(f"{project.path} is valid, its assertions hold, and it changes nothing from {old_path}.")

@@ -157,8 +157,6 @@ def describe_sources(rule: AccessRule, inventory: Inventory) -> str:
 
 
 def _describe_value(change: Change, text: str, inventory: Inventory) -> str:
-    if change.option.name == "guests" and (same := {*change.old.split(",")} & {*change.new.split(",")} - {""}):
-        return ", ".join([*(one for one in text.split(",") if one not in same), f"{len(same)} unchanged"])
     if change.option.name != "allow" or not text:
         return change.describe(text).replace(",", ", ")
     rules = (rule._replace(pattern=describe_sources(rule, inventory)) for rule in parse_rules(text))
@@ -166,23 +164,68 @@ def _describe_value(change: Change, text: str, inventory: Inventory) -> str:
 
 
 def describe_changes(updates: Mapping[str, Update], file: MeshFile, names: Collection[str]) -> list[terminal.Shown]:
-    """Return a table of the settings, and one of their effects. Nodes share a row if they have the same."""
+    """Return the effects of the updates, followed by their settings."""
+    return terminal.join_paragraphs(describe_effects(updates, file, names), describe_settings(updates, file.inventory))
 
-    def list_rows(own: Sequence[Change]) -> Iterator[tuple[str, str, str]]:
-        for one in own:
-            old, new = (_describe_value(one, text, file.inventory) for text in (one.old, one.new))
-            kept = "the same, but from the file" if one.new else "the same, but no longer from the file"
-            yield one.option.name, shorten(old, _MAX_PRESENT_CHARS), new if one.old != one.new else kept
 
-    rows = _group({name: list_rows(own.changes) for name, own in updates.items()})
-    effects = _group({name: [tuple(list_effects(own, file, names))] for name, own in updates.items()})
-    lines = [
-        (nodes if number == 0 else "", Span(text, Colour.WRONG if text.startswith("TURNS") else None))
-        for texts, nodes in effects.items()
-        for number, text in enumerate(texts)
-    ]
-    settings = terminal.Table(("NODES", "SETTING", "NOW", "NEW"), [(nodes, *row) for row, nodes in rows.items()])
-    return [settings, *([""] if lines else []), terminal.Table(("NODES", "EFFECT"), lines)]
+def describe_effects(updates: Mapping[str, Update], file: MeshFile, names: Collection[str]) -> list[terminal.Shown]:
+    """Return a table of what the updates open and close. Nodes share their rows if they have the same effects."""
+    effects = _group({name: [tuple(list_effects(update, file, names))] for name, update in updates.items()})
+    rows = []
+    for texts, nodes in effects.items():
+        for number, text in enumerate(texts):
+            colour = Colour.WRONG if text.startswith("TURNS") else None
+            rows.append((nodes if number == 0 else "", Span(text, colour)))
+    return [terminal.Table(("NODES", "EFFECT"), rows)]
+
+
+def describe_settings(updates: Mapping[str, Update], inventory: Inventory) -> list[terminal.Shown]:
+    """Return a table of the settings that change. Those that merely follow from the guests are only named, because
+    their effects say the same in words."""
+    rows_by_node: dict[str, list[tuple[str, str, str]]] = {}
+    derived_by_node: dict[str, list[str]] = {}
+    for node, update in updates.items():
+        for change in update.changes:
+            if _follows_from_guests(change, inventory):
+                derived_by_node.setdefault(node, []).append(change.option.name)
+            else:
+                rows_by_node.setdefault(node, []).append(_describe_change(change, inventory))
+
+    rows = [(nodes, *row) for row, nodes in _group(rows_by_node).items()]
+    shown: list[terminal.Shown] = [terminal.Table(("NODES", "SETTING", "NOW", "NEW"), rows)]
+    if derived_by_node:
+        settings = _group({node: [" and ".join(names)] for node, names in derived_by_node.items()})
+        places = [f"{names} on {nodes}" for names, nodes in settings.items()]
+        shown.append(f"Settings that change to match the guests: {'; '.join(places)}")
+    return shown
+
+
+def _follows_from_guests(change: Change, inventory: Inventory) -> bool:
+    """Return whether all that is added or removed is something that the mesh file derives from its guests."""
+    if change.option.name == "guests":
+        return True
+    if change.option.name == "routes":
+        derived = {str(served.net) for served in inventory.guest_nets.values()}
+    elif change.option.name == "accept-routes":
+        derived = {f"{served.net}={via}" for via, served in inventory.guest_nets.items()}
+    else:
+        return False
+
+    differing = set(change.old.split(",")) ^ set(change.new.split(","))
+    differing.discard("")
+    return bool(differing) and differing <= derived
+
+
+def _describe_change(change: Change, inventory: Inventory) -> tuple[str, str, str]:
+    """Return the setting's name, its present value and its new one."""
+    old = shorten(_describe_value(change, change.old, inventory), _MAX_PRESENT_CHARS)
+    if change.old != change.new:
+        new = _describe_value(change, change.new, inventory)
+    elif change.new:
+        new = "the same, but from the file"
+    else:
+        new = "the same, but no longer from the file"
+    return change.option.name, old, new
 
 
 def _group(items: Mapping[str, Iterable[_T]]) -> dict[_T, str]:

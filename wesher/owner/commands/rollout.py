@@ -204,8 +204,11 @@ class Rollout:
 
     def describe(self) -> list[terminal.Shown]:
         updates = {name: plan.update for name, plan in self.plans.items()}
-        settings = effects.describe_changes(updates, self.file, self.names)
-        return [*settings, *[""] * bool(updates and self.serving.changes), *self.serving.describe(self.edited_guests)]
+        return terminal.join_paragraphs(
+            effects.describe_effects(updates, self.file, self.names),
+            self.serving.describe(self.edited_guests),
+            effects.describe_settings(updates, self.file.inventory),
+        )
 
     def prepare(self) -> None:
         """Plan for the chosen nodes that can be reached. Raises CommandError."""
