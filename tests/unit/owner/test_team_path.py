@@ -6,8 +6,10 @@ import re
 
 import pytest
 
+from privhelper.owner import certificate_statement
 from tests.lab import pages
 from tests.unit.owner.desk import Desk, Run
+from tests.unit.owner.fake_hosts import FakeHost
 from tests.unit.owner.model.edits import make_guest_key
 
 CAROL = '["@carol"]\nmembers = ["carol-*"]\n["web1*"]\nallow = ["@carol:8443"]'
@@ -65,3 +67,74 @@ def test_a_route_that_a_commit_adds_along_with_a_guest_is_shown_in_full(company:
 
     for plan in plan_both_ways(company, old_text):
         assert re.search(f"accept-routes .*{route}", plan)
+
+
+@pytest.fixture
+def laptop(company: Desk) -> FakeHost:
+    """Carol's Linux laptop. She also has two guests, and Bob has one."""
+    for name in ("carol-mac", "carol-phone", "bob-mac"):
+        add_guest(company, name)
+    return company.add_member("carol-laptop", "anna+anna-*:22")
+
+
+def list_served(desk: Desk) -> set[str]:
+    return {guest.name.raw for guest in desk.network.hosts["hub1"].guests}
+
+
+@pytest.mark.parametrize("words", ["@carol", "carol-mac carol-phone carol-laptop", "@leavers"])
+def test_remove_lists_all_of_a_colleagues_devices_and_asks_once(company: Desk, laptop: FakeHost, words: str) -> None:
+    """The group @leavers is newer than the devices, and Anna has not reviewed it."""
+    web1 = company.network.hosts["web1"]
+    company.append('["@leavers"]\nmembers = ["carol-mac", "carol-phone", "carol-laptop"]')
+    company.append('["hub*"]\nallow = ["@leavers:53"]')
+    company.succeed("apply hub1")
+
+    (question,) = company.succeed(f"remove {words}").asked
+    assert re.findall(r"(?m)^revoke +(\S+)", question) == ["carol-mac", "carol-phone", "carol-laptop"]
+    assert ("WARNING" in question) == (words == "@leavers")
+    assert list_served(company) == {"bob-mac"}
+    assert company.is_revoked(laptop.key, web1)
+    assert "carol" not in web1.settings["WESHER_GUESTS"]
+    company.succeed("plan")
+
+
+def test_declining_that_question_changes_nothing(company: Desk, laptop: FakeHost) -> None:
+    text = company.file.read_text()
+    company.refused = "."
+    assert company.run("remove @carol").status == 1
+    assert company.file.read_text() == text
+    assert len(list_served(company)) == 3
+    assert not company.is_revoked(laptop.key, company.network.hosts["web1"])
+
+
+@pytest.mark.parametrize("is_pulled_meanwhile", [False, True])
+def test_agreeing_to_a_removal_applies_no_other_commit(
+    company: Desk, laptop: FakeHost, is_pulled_meanwhile: bool
+) -> None:
+    def pull() -> None:
+        company.file.write_text(company.file.read_text().replace('"@bob:443"', '"@bob:443+9000"'))
+
+    if is_pulled_meanwhile:
+        company.on_question = pull
+    else:
+        pull()
+    company.refused = "Apply"
+
+    done = company.run("remove @carol")
+    web1 = company.network.hosts["web1"]
+    assert done.status == 1
+    assert "opens port 9000" in done.asked[1]
+    assert "9000" not in web1.settings["WESHER_ALLOW"]
+    assert list_served(company) == {"bob-mac"}
+    assert company.is_revoked(laptop.key, web1)
+
+
+def test_a_warning_about_a_signature_keeps_no_guest_in_the_mesh(company: Desk, laptop: FakeHost) -> None:
+    web1 = company.network.hosts["web1"]
+    alias = certificate_statement("carol-laptop", web1.key, web1.gossip_key, laptop.address)
+    web1.merge(company.sign(alias))
+    company.has_terminal = False
+
+    assert company.run("remove @carol --yes").status == 1
+    assert list_served(company) == {"bob-mac"}
+    assert not company.is_revoked(web1.key, company.network.hosts["db1"])

@@ -18,6 +18,7 @@ from wesher.common.rpc.protocol import Facts, GetFacts
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
+from wesher.owner.commands.consent import Consent
 from wesher.owner.commands.guests.revoking import GuestRevocation, describe_renamed, find_guests, require_cut_off
 from wesher.owner.commands.members import list_ignoring
 from wesher.owner.commands.rollout import Rollout
@@ -82,8 +83,10 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
             inventory, groups={**inventory.groups, **project.read(check_assertions=False).inventory.groups}
         )
     targets = _sort_out(project, inventory, words)
+    if regrouped := _list_regrouped(project, inventory, words):  # now, since it decides which hosts to stay away from
+        Consent(yes=yes, regrouped=regrouped).require("Lock out the present ones, and only those?")
     with project.open_session() as session:
-        revoked = _revoke(project, session, inventory, targets, cut_off, yes=yes, is_stolen=True)
+        revoked = _revoke(project, session, inventory, targets, cut_off, Consent(yes=yes), is_stolen=True)
     for name in revoked.nodes:
         with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
             project.edit(partial(Editor.drop_login, name=name))
@@ -111,23 +114,29 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
             f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first give each another guest-of and "
             "address in the file, and apply that."
         )
+    guests = [name for name in inventory.guests if matches([*patterns, *stranded], name)]
+    expected = _predict_file(project, names, guests)
+    note = f"This also updates {project.path}"
+    if guests:
+        note += ", and the settings of the nodes that admit these guests"
+    consent = Consent(yes=yes, regrouped=_list_regrouped(project, inventory, words), note=f"{note}.")
+
     logins = {name: login for name, login in list_logins(inventory).items() if name in names}
     with project.open_session() as session:
         session.log_in(logins, any_will_do=True)
         session.survey(logins)
         if inventory.owners:
             targets = Targets(names, [*patterns, *stranded], [*reviewed, *stranded])
-            revoked = _revoke(project, session, inventory, targets, cut_off, yes=yes)
+            revoked = _revoke(project, session, inventory, targets, cut_off, consent)
         else:
-            question = f"Remove {abbreviate_list([*map(Name, names)]) or 'nothing'} from the mesh?"
-            terminal.confirm(question, is_given=yes, no="nothing was changed")
+            consent.require(f"Remove {abbreviate_list([*map(Name, names)]) or 'nothing'} from the mesh?")
             revoked = Revoked(names, names)
         for name in revoked.words:
             _retire_node(project, session, inventory, name)
         session.dismiss(revoked.words)
         try:
-            if guests := [name for name in inventory.guests if matches([*patterns, *stranded], name)]:
-                _tidy_up(project, session, file, guests, cut_off, is_final=not revoked.unconfirmed, yes=yes)
+            if guests:
+                _tidy_up(project, session, file, expected, guests, cut_off, is_final=not revoked.unconfirmed, yes=yes)
             elif revoked.has_guests:
                 terminal.show(_TIDY_UP_HINT)
         finally:  # this error matters more
@@ -136,12 +145,6 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
 
 def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> Targets:
     groups = {word: expand_word(inventory, word) for word in words if word.startswith("@")}
-    if groups and (rows := [*list_regrouped(project.trust_file.read(), inventory, groups)]):
-        table = terminal.Table(("WHAT", "REVIEWED", "NOW"), rows)
-        warning = "these are not the devices that you have added, or reviewed with `wesher-owner trust`"
-        terminal.confirm(
-            "Lock out the present ones, and only those?", table, warnings=[warning], no="nothing was changed"
-        )
     plain = [inventory.find_node(word) or word for word in words if word not in groups]
     members = [member for own in groups.values() for member in own]
     grouped = [name for name in inventory.nodes if matches(members, name) and name not in plain]
@@ -150,6 +153,29 @@ def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> T
     trusted = project.trust_file.read().groups
     reviewed = [member for group in groups for member in trusted.get(group, ())]
     return Targets([*nodes, *grouped], [*guests, *members], [*guests, *reviewed])
+
+
+def _list_regrouped(project: Project, inventory: Inventory, words: Sequence[str]) -> list[tuple[str, str, str]]:
+    """Return a row for each group among the `words` that stands for other devices than the user has reviewed."""
+    groups = [word for word in words if word.startswith("@")]
+    if not groups:
+        return []
+    return list(list_regrouped(project.trust_file.read(), inventory, groups))
+
+
+def _predict_file(project: Project, nodes: Collection[str], guests: Collection[str]) -> MeshFile | None:
+    """Return the file as the removal will leave it, or None if that edit fails, which must not hold up a revocation."""
+
+    def drop_devices(editor: Editor) -> None:
+        editor.drop_guests(guests)
+        for name in nodes:
+            editor.drop_node(name)
+        editor.drop_from_groups(guests)
+
+    try:
+        return project.read_trusted(drop_devices)
+    except (CommandError, OSError):
+        return None
 
 
 def _retire_node(project: Project, session: Session, inventory: Inventory, name: str) -> None:
@@ -169,6 +195,7 @@ def _tidy_up(
     project: Project,
     session: Session,
     before: MeshFile,
+    expected: MeshFile | None,
     guests: Collection[str],
     cut_off: Sequence[str],
     *,
@@ -176,7 +203,10 @@ def _tidy_up(
     yes: bool,
 ) -> None:
     """Take revoked guests out of the settings of the nodes that admitted them. They stay in their groups until the
-    revocation `is_final`, so that the command can be repeated."""
+    revocation `is_final`, so that the command can be repeated.
+
+    The user has agreed to the step from the file `before` to the `expected` one, and is asked about anything more.
+    """
     with terminal.noting(_TIDY_UP_HINT):
         if is_final:
             project.edit(partial(Editor.drop_from_groups, names=guests))
@@ -184,7 +214,8 @@ def _tidy_up(
                 project.point_out_mentions(name)
         rollout = Rollout.of_edit(project, session, before, project.read_trusted(), cut_off)
         rollout.prepare()
-        rollout.carry_out(rollout.confirm((), yes=yes))
+        is_agreed = expected is not None and rollout.is_limited_to(before, expected)
+        rollout.carry_out(rollout.confirm((), yes=yes, is_agreed=is_agreed))
         rollout.show_members(on_stderr=False)
         rollout.require_match()
     terminal.show(f"No node admits {abbreviate_list([*guests], 20)} any more. Delete any rules that are now unused.")
@@ -204,8 +235,8 @@ def _revoke(
     inventory: Inventory,
     targets: Targets,
     cut_off: Sequence[str],
+    consent: Consent,
     *,
-    yes: bool,
     is_stolen: bool = False,
 ) -> Revoked:
     """No node that is revoked is logged in to, or it would get a password. If it `is_stolen`, neither is its host."""
@@ -231,19 +262,35 @@ def _revoke(
     _warn_of_omissions(facts, inventory, Targets(words, targets.guests))
     _protect_own_logins(project, session, inventory, list_suspects(inventory, record, names), guests, cut_off)
 
+    keys = _decide_on_keys(project, signing, words) if signing and signing.nodes else []
+    is_signing_agreed = _ask(consent, guests, signing if keys else None)
+
     unconfirmed = []
     if guests.guests:
         with session.forgiving():  # a node with a full disk can still take a signature
-            unconfirmed = guests.carry_out(cut_off, yes=yes)
+            unconfirmed = guests.carry_out(cut_off)
     if signing is None:
         return Revoked((), (), bool(guests.guests), unconfirmed, spared=own)
     if not signing.nodes:
         raise CommandError(_NOBODY_TO_TELL)
-    nodes = _revoke_keys(project, session, signing, words, yes=yes)
+    nodes = _revoke_keys(session, signing, keys, is_agreed=is_signing_agreed)
     terminal.show(*_remind_of_guests(facts, targets.guests))
     unconfirmed = [served for served in unconfirmed if served.via not in nodes]
     deaf = [name for name in others if name in facts and _is_deaf(facts[name], session.failures.get(name))]
     return Revoked(words, nodes, bool(guests.guests), unconfirmed, deaf, own)
+
+
+def _ask(consent: Consent, guests: GuestRevocation, signing: Signing | None) -> bool:
+    """Ask about all devices at once, and return whether that has covered the signatures. Raises CommandError.
+
+    --yes never accepts a warning about a signature. The guests must not wait for that, so it is left for later.
+    """
+    if signing is not None and not guests.guests:
+        signing.check_is_obeyed(signing.nodes.values())
+    elif signing is not None and signing.warnings and consent.yes:
+        signing = None
+    consent.require_for_devices(guests, signing)
+    return signing is not None
 
 
 def _is_deaf(node: Facts, failure: HostError | None) -> bool:
@@ -310,8 +357,8 @@ def _prepare_signing(
 
 
 def _confirm_unreviewed(guests: Sequence[ServedGuest], inventory: Inventory, targets: Targets) -> list[ServedGuest]:
-    """Return the guests to revoke. A commit may have put one into a group that only the nodes know, which `_sort_out`
-    can't have asked about (F-210)."""
+    """Return the guests to revoke. A commit may have put one into a group that only the nodes know, which
+    `_list_regrouped` can't see (F-210)."""
 
     def is_reviewed(served: ServedGuest) -> bool:
         name = served.guest.name.raw
@@ -402,8 +449,8 @@ def _warn_of_omissions(facts: Mapping[str, Facts], inventory: Inventory, targets
         )
 
 
-def _revoke_keys(project: Project, session: Session, signing: Signing, words: Sequence[str], *, yes: bool) -> list[str]:
-    """Return the nodes of the file that have lost all their keys."""
+def _decide_on_keys(project: Project, signing: Signing, words: Sequence[str]) -> list[str]:
+    """Prepare the revocations for the `words`, without signing them, and return their keys."""
     if project.key.successor.exists:
         terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
     inventory = signing.inventory
@@ -413,7 +460,15 @@ def _revoke_keys(project: Project, session: Session, signing: Signing, words: Se
     for key in keys:
         signing.revoke(key)
     signing.warnings += _warn_of_aliases(signing, words)
-    told = signing.deliver(session, signing.sign(yes=yes))
+    return keys
+
+
+def _revoke_keys(session: Session, signing: Signing, keys: Sequence[str], *, is_agreed: bool) -> list[str]:
+    """Sign and deliver the revocations, and return the nodes of the file that have lost all their keys."""
+    inventory = signing.inventory
+    signing.check_is_obeyed(signing.nodes.values())
+    signed = signing.sign_as_agreed() if is_agreed else signing.sign(yes=False)
+    told = signing.deliver(session, signed)
     terminal.show(f"The revocation has reached {abbreviate_list(told)}. Other nodes learn of it from them.")
     revoked = {*keys, *signing.ledger.find_revoked()}
     ledger = signing.ledger

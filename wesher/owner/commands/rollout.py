@@ -229,8 +229,19 @@ class Rollout:
             terminal.warn(census.describe_unlisted(unlisted))
         terminal.show_remarks()
 
-    def confirm(self, may_open: Collection[str], *, yes: bool) -> list[str]:
-        """Show the plan, and return the nodes whose filtering it turns off.
+    def is_limited_to(self, old: MeshFile, new: MeshFile) -> bool:
+        """Return whether the plan only takes settings from their values in the `old` file to those in the `new` one."""
+        for name, plan in self.plans.items():
+            before = old.select(name)
+            after = new.select(name)
+            for change in plan.update.changes:
+                variable = change.option.env_var
+                if change.old != before.get(variable, "") or change.new != after.get(variable, ""):
+                    return False
+        return not self.serving.plans
+
+    def confirm(self, may_open: Collection[str], *, yes: bool, is_agreed: bool = False) -> list[str]:
+        """Show the plan and ask, unless it `is_agreed` already. Return the nodes whose filtering it turns off.
 
         Raises CommandError if the user declines. If the plan can't be carried out, this offers to do its closing part,
         and raises CommandError after that.
@@ -248,7 +259,8 @@ class Rollout:
         if self.obstacles:
             self._close_instead(CommandError(self.obstacles[0]), yes=yes)
 
-        if changing := [*dict.fromkeys((*self.settable, *self.serving.plans))]:
+        changing = [*dict.fromkeys((*self.settable, *self.serving.plans))]
+        if changing and not is_agreed:
             question = f"Apply this to {abbreviate_list(changing)}?"
             terminal.confirm(question, *self.describe(), is_given=yes, no="nothing was changed")
         effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)

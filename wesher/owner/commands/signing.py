@@ -217,6 +217,11 @@ class Signing:
         table = terminal.Table(("ACTION", "NODE", "ADDRESS", "FINGERPRINT"), [one.row for one in self.decisions])
         shown = [*reach, table, *notes]
         terminal.confirm(f"Sign this for {net}?", *shown, warnings=self.warnings, is_given=yes, no="nothing was signed")
+        return self.sign_as_agreed(lines)
+
+    def sign_as_agreed(self, lines: Sequence[str] = ()) -> list[SignedStatement]:
+        """Sign and record without asking. The user must have agreed to the decisions, and seen the warnings."""
+        net = self.ledger.net
         signed = self.key.sign(net, [one.statement for one in self.decisions])
         self.key.add_to_record(net, filter(None, (*(one.line for one in self.decisions), *lines)))
         return signed

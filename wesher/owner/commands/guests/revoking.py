@@ -125,14 +125,8 @@ class GuestRevocation:
         """Return the addresses in the file's networks that stop working."""
         return self._make_shared().addresses
 
-    def carry_out(self, cut_off: Collection[str], *, yes: bool) -> list[ServedGuest]:
-        """Cut the guests off, and delete their sections. Return those whose serving nodes have not confirmed that.
-        Raises CommandError if the user declines."""
-        rows = [(guest.name, via, guest.address or "") for via, guest in self.guests]
-        table = terminal.Table(("GUEST", "VIA", "ADDRESS"), rows)
-        warnings = self._warn_of_own_login()
-        terminal.confirm("Revoke these guests for good?", table, *warnings, is_given=yes, no="nothing was changed")
-
+    def carry_out(self, cut_off: Collection[str]) -> list[ServedGuest]:
+        """Cut the guests off, and delete their sections. Return those whose serving nodes have not confirmed that."""
         shared = self._make_shared()
         with terminal.noting("The guests may still have access. Run the same command again."):
             self._record(shared)
@@ -148,7 +142,7 @@ class GuestRevocation:
             self.project.edit(partial(Editor.drop_guests, names=names))
         return unconfirmed
 
-    def _warn_of_own_login(self) -> list[str]:
+    def warn_of_own_login(self) -> list[str]:
         """This is only a node's word, which must not hold up a revocation."""
         warnings = []
         for via, guest in self.guests:
