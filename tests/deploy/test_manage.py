@@ -203,3 +203,30 @@ def test_a_host_joins_only_with_rules_or_open_on_purpose(make_site: MakeSite) ->
         ("matching", []),
         ("wide open", ["allow"]),
     ]
+
+
+def test_a_colleagues_laptop_gets_the_name_and_the_rules_that_the_owner_has_chosen(make_site: MakeSite) -> None:  # noqa: F811
+    """Its host name would give it a web server's rules. Its user reads the file first, and follows the printed fix."""
+    site = make_site(("db1", "weber"), [])
+    db1, laptop = site.servers.values()
+    append(site, '["*"]\nallow = ["carol-*:5432"]\n["web*"]\nallow = ["db1:6000"]')
+    for machine in (db1, laptop):
+        machine.run_ok("systemd-run", "/opt/wesher/current/bin/python", "-c", LISTEN)
+    site.follow("wesher-owner init db1")
+    invited = site.follow(pages.OWNER.find("wesher-owner invite").replace("laptop1", "carol-laptop")).screen
+    (token,) = re.findall(r"wesher1_\S+", invited)
+
+    laptop.write("/root/mesh.toml", site.laptop.run_ok("cat", "/root/mesh.toml"))
+    laptop.run_ok("wesher", "set", "--file", "/root/mesh.toml")
+    refused = join(laptop, token)
+    assert refused.status == 1
+    fixes = re.findall("`sudo (.*?)`", refused.err)
+    assert fixes == re.findall(r"sudo (wesher set .*)", invited)
+    laptop.run_ok("sh", "-ec", "\n".join(["cd", *fixes]))
+
+    (approval,) = re.findall(r"wesher-owner approve carol-laptop .*", join(laptop, token).out)
+    assert not connects(laptop, status(db1)["node"]["overlay_addr"], 5432)
+    site.follow(approval)
+    until(lambda: connects(laptop, "db1", 5432), 30, "the laptop has Carol's rights")
+    assert not connects(db1, "carol-laptop", 6000)
+    assert "matching" in site.follow("wesher-owner plan").screen

@@ -52,6 +52,29 @@ def test_the_printed_command_joins_the_mesh_now_and_after_a_restart(make_lab: Ca
         daemon.kill()
 
 
+def test_a_host_takes_its_name_from_the_token_but_no_later_token_renames_it(make_lab: Callable[[int], Lab]) -> None:
+    first, second = make_lab(2).nodes
+    start(first)
+    until(lambda: status(first), 10, "the first node is up")
+    second.write(SETTINGS, f"WESHER_USER={USERS}\n".encode())
+    invitation = decode_token(make_token(first))
+
+    def join_as(name: str) -> CompletedProcess[str]:
+        return join(second, encode_token(replace(invitation, node_name=name)))
+
+    done = join_as("carol-laptop")
+    assert done.returncode == 0, done
+    second.start_program(*shlex.split(done.stdout.splitlines()[-1])[1:])
+    until(lambda: "carol-laptop" in first.wesher("members").stdout, 30, "it has joined under that name")
+    until(lambda: status(second), 10, "the second node is up")
+
+    settings = second.read(SETTINGS)
+    for name in ("carol-laptop", ""):
+        assert "carol-laptop is in the mesh" in join_as(name).stdout
+    assert join_as("anna").returncode == 1
+    assert second.read(SETTINGS) == settings
+
+
 def start_with_saved_key(node: Node) -> None:
     node.start_program(wesher_command(), "--user", USERS)
     until(lambda: status(node), 10, f"{node.name} is up")

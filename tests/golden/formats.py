@@ -80,6 +80,7 @@ _TOKENS: Final = {
     "with a port": replace(_INVITATION, contacts=(TokenContact("db1", str(IPV4), 443),)),
     "owned": _OWNED,
     "needs rules": replace(_OWNED, needs_rules=True),
+    "named": replace(_OWNED, needs_rules=True, node_name="carol-laptop"),
     "autoscaling": replace(_OWNED, grant=Grant("web-", RANGE, TOKEN_SEED, GRANT.signature)),
     "expiring": replace(_OWNED, grant=Grant("web-", RANGE, TOKEN_SEED, EXPIRING_GRANT.signature, EXPIRES_AT)),
 }

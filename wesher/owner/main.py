@@ -16,6 +16,7 @@ from privhelper.addressing import Address, Network
 from wesher.common.admission.grants import parse_expiry, parse_pattern
 from wesher.common.config.options import parse_address_range, parse_name_pattern, parse_overlay_addr, parse_overlay_net
 from wesher.common.mesh_file.guests import check_guest_name, parse_guest_endpoint, parse_guest_key, parse_guest_net
+from wesher.common.mesh_file.inventory import check_node_name
 from wesher.common.output.messages import UserError
 from wesher.owner import terminal
 from wesher.owner.commands import access as auditing
@@ -385,6 +386,9 @@ def approve(project: Project, name: str, fingerprint: str, address: Address | No
 
 
 @cli.command()
+@click.option(
+    "--name", metavar="NAME", callback=_parsing(check_node_name), help="The new node's name, instead of its host name."
+)
 @click.option("--for", "prefix", metavar="PREFIX*", callback=_parsing(parse_pattern), help="Admit such names unasked.")
 @click.option(
     "--range", "addresses", metavar="ADDR/MASK", callback=_parsing(parse_address_range), help="At these addresses."
@@ -397,6 +401,7 @@ def approve(project: Project, name: str, fingerprint: str, address: Address | No
 @click.pass_obj
 def invite(
     project: Project,
+    name: str | None,
     prefix: str | None,
     addresses: Network | None,
     expires: int | None,
@@ -407,15 +412,19 @@ def invite(
 ) -> None:
     """Print a token for `wesher join`.
 
-    A node that joins with a plain token waits for `approve`. With --for 'web-*', any number of machines with such names
-    admit themselves, until the token expires or you revoke 'web-*'.
+    A node that joins with a plain token waits for `approve`, even if you have chosen its --name. With --for 'web-*',
+    any number of machines with such names admit themselves, until the token expires or you revoke 'web-*'.
     """
     if prefix is None and (addresses or expires):
         raise click.UsageError("--range and --expires belong to a token that admits machines; add --for 'PREFIX*'")
-    if is_list and (prefix or at):
+    if name and prefix:
+        raise click.UsageError("--name is for one machine, and --for is for many; pass only one of them")
+    if is_list and (name or prefix or at):
         raise click.UsageError("--list creates no token; leave out the other options")
     if is_list:
         invitations.list_tokens(project)
+    elif name:
+        invitations.invite_by_name(project, invitations.Inviter(via, at), name)
     elif prefix is None:
         invitations.invite(project, invitations.Inviter(via, at))
     else:

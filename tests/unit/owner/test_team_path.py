@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -11,6 +12,8 @@ from tests.lab import pages
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import FakeHost
 from tests.unit.owner.model.edits import make_guest_key
+from wesher.common.admission.token import decode_token, encode_token
+from wesher.owner.process import Outcome
 
 CAROL = '["@carol"]\nmembers = ["carol-*"]\n["web1*"]\nallow = ["@carol:8443"]'
 
@@ -138,3 +141,28 @@ def test_a_warning_about_a_signature_keeps_no_guest_in_the_mesh(company: Desk, l
     assert company.run("remove @carol --yes").status == 1
     assert list_served(company) == {"bob-mac"}
     assert not company.is_revoked(web1.key, company.network.hosts["db1"])
+
+
+def test_an_invitation_has_the_owners_name_for_the_machine_but_admits_nobody(company: Desk) -> None:
+    signed = company.read_record()
+    done = company.succeed("invite --name carol-laptop")
+    invitation = decode_token(done.out)
+    assert invitation.node_name == "carol-laptop"
+    assert "opens port 8443 to carol-laptop" in done.screen
+    assert invitation.grant is None
+    assert company.read_record() == signed
+
+
+@pytest.mark.parametrize(("options", "name"), [("", ""), ("--name carol-laptop", "carol-laptop"), ("--for 'ci-*'", "")])
+def test_the_node_that_supplies_a_token_cannot_put_a_name_into_it(company: Desk, options: str, name: str) -> None:
+    forged = encode_token(replace(decode_token(company.succeed("invite").out), node_name="anna"))
+    company.network.hosts["hub1"].faults["wesher invite"] = lambda: Outcome(0, forged.encode(), "")
+    assert decode_token(company.succeed(f"invite --via hub1 {options}").out).node_name == name
+
+
+@pytest.mark.parametrize("options", ["--name Bob-Mac", "--name 'carol-*'", "--name ''", "--name ci-1 --for 'ci-*'"])
+def test_a_name_that_no_node_can_have_gets_no_token(company: Desk, options: str) -> None:
+    add_guest(company, "bob-mac")
+    done = company.run(f"invite {options}")
+    assert done.status in (1, 2)
+    assert not done.out

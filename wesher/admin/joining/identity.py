@@ -14,8 +14,13 @@ from typing import Final, NamedTuple
 
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.joining.service import InstalledService
+from wesher.admin.settings.planning import find_own_name, is_member
+from wesher.common.admission.token import Invitation
+from wesher.common.config.changes import list_marked
 from wesher.common.config.options import parse_overlay_net, parse_owners
+from wesher.common.host.files import read_text
 from wesher.common.output.messages import CommandError
+from wesher.common.service.instance import Settings
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.text import Name
 from wesher.launcher.approved_name import find_kept_name
@@ -50,13 +55,52 @@ def list_faults(status: NodeStatus | None) -> set[Fault]:
     return set() if status is None else {problem.fault for problem in status.problems}
 
 
+def check_invited_name(service: InstalledService, invited: str) -> None:
+    """Raise CommandError unless this host can simply take the name from a token.
+
+    A token renames no member, and overrides no setting. Nor may a host keep what a mesh file has given it under
+    another name, because those would be the wrong access rules.
+    """
+    text = read_text(service.settings_file)
+    configured = service.find_setting("WESHER_NODE_NAME", text)
+    settings = Settings({**service.unit.options.variables, "WESHER_NODE_NAME": configured})
+    present = find_own_name(settings)
+    has_file_settings = bool(list_marked(text))
+    if present == invited or not (configured or has_file_settings or is_member(settings)):
+        return
+
+    command = make_set_command(service)
+    fix = f"run `{command} node-name={invited}`"
+    if has_file_settings:
+        fix += f", then `{command} --file mesh.toml` to get the settings for that name"
+    raise CommandError(
+        f"the token is for a node called {invited}, but this host is set up as {Name(present)}, so nothing was "
+        f"changed; {fix}, and try again"
+    )
+
+
+def make_set_command(service: InstalledService) -> str:
+    """Return the start of the command that changes this service's settings."""
+    if service.name == "wesher":
+        return "sudo wesher set"
+    return f"sudo wesher set --unit {service.name}"
+
+
 def choose_node(
-    service: InstalledService, settings: str, status: NodeStatus | None, prefix: str, *, has_joined: bool
+    service: InstalledService,
+    settings: str,
+    status: NodeStatus | None,
+    invitation: Invitation | None,
+    *,
+    has_joined: bool,
 ) -> NodeChoice:
-    """`settings` is the text of the service's file, `prefix` is what a token requires of the name, and `has_joined`
-    says whether the saved state belongs to the mesh in question. Raises CommandError or ValueError."""
+    """Return the node that this host becomes. `settings` is the text of the service's file, and `has_joined` says
+    whether the saved state belongs to the mesh in question. Raises CommandError or ValueError."""
     options, faults = service.unit.options, list_faults(status)
-    key_dir, configured = options.get_text("key-dir"), service.get_option("WESHER_NODE_NAME")
+    key_dir = options.get_text("key-dir")
+    prefix = invitation.grant.prefix if invitation and invitation.grant else ""
+    invited = invitation.node_name if invitation else ""
+    configured = invited or service.find_setting("WESHER_NODE_NAME", settings)
     name = configured or os.uname().nodename
     if not has_joined:
         return NodeChoice(name, read_recorded_name(key_dir, service.interface) not in ("", name))

@@ -47,6 +47,8 @@ def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
     }
     if invitation.grant is not None:
         settings["WESHER_ADDRESS_RANGE"] = str(invitation.grant.addresses)
+    if invitation.node_name:
+        settings["WESHER_NODE_NAME"] = invitation.node_name
     return settings
 
 

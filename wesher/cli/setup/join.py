@@ -31,9 +31,11 @@ from wesher.admin.diagnosis.remedies import complete_remedies
 from wesher.admin.joining.containers import write_container_files
 from wesher.admin.joining.identity import (
     FOREIGN_KEY_FAULTS,
+    check_invited_name,
     choose_node,
     delete_node_key,
     list_faults,
+    make_set_command,
     read_settled_status,
 )
 from wesher.admin.joining.pod import admit_pod, write_pod_files
@@ -111,6 +113,9 @@ def join(target: str | None, unit: str, files: str | None, pod: bool, owner: str
     If the token is for a mesh with access rules, first give the host its own with `sudo wesher set`, or leave it open
     on purpose with `sudo wesher set allow=`.
 
+    If the token has a name for the node, that replaces the host name. A mesh file's settings go by the name, so run
+    `sudo wesher set node-name=NAME` before you take them from the file.
+
     An approved node keeps its name and key, even if its host has been renamed. But if `wesher status` reports that this
     host is a copy of another node, it gets a new key and joins under its own name.
 
@@ -172,6 +177,8 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
         original = _read_invitation(token)
         invitation = _add_configured_owners(service, settle_owners(original, owners))
         _require_access_rules(service, invitation)
+        if invitation.node_name:
+            check_invited_name(service, invitation.node_name)
         if not {*invitation.owners} <= {*original.owners}:
             warn("this host has an owner that the token lacks; if they have left the mesh, its mesh file is too old")
         contacts = MeshContacts.from_token(invitation)
@@ -192,11 +199,12 @@ def _add_configured_owners(service: InstalledService, invitation: Invitation) ->
 def _require_access_rules(service: InstalledService, invitation: Invitation) -> None:
     """An empty variable says that the node is meant to be open. Rules can't be set without an owner."""
     if invitation.needs_rules and "WESHER_ALLOW" not in service.unit.options.variables:
-        command = "sudo wesher set" + ("" if service.name == "wesher" else f" --unit {service.name}")
+        command = make_set_command(service)
+        naming = f"`{command} node-name={invitation.node_name}`, and then " if invitation.node_name else ""
         raise CommandError(
-            f"this mesh uses access rules, and this host has none, so nothing was changed; first run `{command} --file "
-            f"mesh.toml` with the mesh file, or `{command} owner={describe_value(invitation.owners)} allow=none` to "
-            f"accept no connections, or `{command} allow=` to accept all"
+            f"this mesh uses access rules, and this host has none, so nothing was changed; first run {naming}"
+            f"`{command} --file mesh.toml` with the mesh file, or `{command} owner={describe_value(invitation.owners)} "
+            f"allow=none` to accept no connections, or `{command} allow=` to accept all"
         )
 
 
@@ -218,8 +226,7 @@ def _join_mesh(
 
     is_same_mesh = has_held_key(saved, key)
     status = read_settled_status(service) if is_same_mesh else None
-    prefix = "" if invitation is None or invitation.grant is None else invitation.grant.prefix
-    name, needs_new_key = choose_node(service, former, status, prefix, has_joined=is_same_mesh)
+    name, needs_new_key = choose_node(service, former, status, invitation, has_joined=is_same_mesh)
     signing = None if invitation is None else SelfSigning.prepare(service, invitation, name)
     if needs_new_key and status is not None and isinstance(service, ManualService):
         delete_node_key(service)

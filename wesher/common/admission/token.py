@@ -5,9 +5,9 @@ array holds the version, name prefix, seed, cluster key, owner's signature, owne
 overlay net, cluster port, WireGuard port and hosts suffix.
 
 Prefix, seed and signature are empty, except in a token with which machines admit themselves (grants.py). Such a
-token also has its range of addresses at the end of the array, followed by the time at which it expires, if it does. A
-contact is an array of a name, an address and, unless it is the cluster port, a port. If the mesh file has access
-rules, the last item of all is `true`.
+token also has its range of addresses at the end of the array, followed by the time at which it expires, if it does.
+Any other token may have the new node's name there. A contact is an array of a name, an address and, unless it is the
+cluster port, a port. If the mesh file has access rules, the last item of all is `true`.
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ class Invitation:
     owners: tuple[bytes, ...] = ()
     grant: Grant | None = None
     needs_rules: bool = False
+    node_name: str = ""  # what the new node is to call itself, which still needs an approval; never with a `grant`
 
     @property
     def lasting_contacts(self) -> list[Contact]:
@@ -89,8 +90,9 @@ def encode_token(invitation: Invitation) -> str:
     prefix, seed, signature = ("", b"", b"") if grant is None else (grant.prefix, grant.seed, grant.signature)
     keys = [prefix, seed, invitation.cluster_key, signature, list(invitation.owners)]
     ranges = [] if grant is None else [str(grant.addresses), *([grant.expires_at] if grant.expires_at else [])]
+    names = [invitation.node_name] if invitation.node_name else []
     flags = [True] if invitation.needs_rules else []
-    content: bytes = msgpack.packb([VERSION, *keys, contacts, *shared, *ranges, *flags])
+    content: bytes = msgpack.packb([VERSION, *keys, contacts, *shared, *ranges, *names, *flags])
     return _PREFIX + base64.urlsafe_b64encode(content + _checksum(content)).decode("ascii").rstrip("=")
 
 
@@ -135,14 +137,16 @@ def _checksum(content: bytes) -> bytes:
 
 
 def _parse_invitation(fields: Any) -> Invitation:
-    _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix, *ranges = fields
+    _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix, *rest = fields
     if not contacts:
         raise ValueError
     if needs_rules := fields[-1] is True:
-        ranges = ranges[:-1]
+        rest = rest[:-1]
+
     grant = None
-    if prefix or ranges:
-        addresses, *expiry = ranges
+    node_name = ""
+    if prefix:
+        addresses, *expiry = rest
         grant = Grant(
             parse_pattern(prefix + "*"),
             _parse_text(addresses, parse_address_range),
@@ -150,6 +154,10 @@ def _parse_invitation(fields: Any) -> Invitation:
             _parse_bytes(signature, SIGNATURE_SIZE),
             _parse_expiry(*expiry),
         )
+    elif rest:
+        (name,) = rest
+        node_name = _parse_text(name, _parse_invited_name)
+
     return Invitation(
         cluster_key=_parse_bytes(key, CLUSTER_KEY_SIZE),
         contacts=tuple(_parse_contact(*contact) for contact in contacts),
@@ -160,12 +168,20 @@ def _parse_invitation(fields: Any) -> Invitation:
         owners=parse_owners(describe_value(tuple(owners))) if owners else (),
         grant=grant,
         needs_rules=needs_rules,
+        node_name=node_name,
     )
 
 
 def _parse_contact(name: Any, address: object, port: object = None) -> TokenContact:
     number = 0 if port is None else parse_port(str(port))
     return TokenContact(parse_node_name(name), _parse_address(str(address)), number)
+
+
+def _parse_invited_name(text: str) -> str:
+    """Accept only what means nothing to a shell, which may read the file that `wesher join` writes."""
+    if not re.fullmatch(r"\w[\w.-]*", text, re.ASCII):
+        raise ValueError
+    return parse_node_name(text)
 
 
 def _parse_expiry(value: object = 0) -> int:

@@ -47,7 +47,7 @@ class Inviter:
 
     def fetch(self, session: Session, file: MeshFile, nodes: Mapping[str, Running]) -> Invitation:
         """Get the cluster key and the contacts from a node, or raise CommandError. It has no say about the owners, the
-        net, or the ports, which no access rule filters."""
+        net, the new node's name, or the ports, which no access rule filters."""
         inventory = file.inventory
         census.require_current_owners(nodes, inventory)
         names = sorted(nodes, key=lambda name: (not nodes[name].is_approved, nodes[name].is_hidden))
@@ -56,7 +56,9 @@ class Inviter:
                 "creating a token", partial(self._ask, values=file.select(name)), [name]
             ).values():
                 net = str(inventory.net or found.overlay_net)
-                return replace(found, overlay_net=net, owners=inventory.owner_keys, grant=None, needs_rules=False)
+                return replace(
+                    found, overlay_net=net, owners=inventory.owner_keys, grant=None, needs_rules=False, node_name=""
+                )
         raise CommandError(f"cannot get a token from {self.via or 'any node'}; see: wesher-owner status")
 
     def _ask(self, host: Host, values: Mapping[str, str]) -> Invitation:
@@ -98,6 +100,32 @@ def invite(project: Project, inviter: Inviter) -> None:
     terminal.say(
         "On the new host, run `sudo wesher set --file` with the mesh file, then `sudo wesher join` with the token.",
         "It prints the fingerprint for `wesher-owner approve`. Treat the token like a password.",
+    )
+
+
+def invite_by_name(project: Project, inviter: Inviter, name: str) -> None:
+    """Print a token with which a machine joins under this name, and then waits for `approve` like any other. Raises
+    CommandError."""
+    file = project.read_trusted()
+    inventory = file.inventory
+    require_net(inventory)
+    if name.lower() in inventory.guests:
+        raise CommandError(f"{name} is already the name of a guest; choose another")
+    if listed := inventory.find_node(name):
+        name = listed
+        terminal.warn(f"the file already has a node called {name}, and approving another machine would lock it out")
+
+    with project.open_session() as session:
+        facts = survey_mesh(session, inventory)
+        invitation = inviter.fetch(session, file, census.list_running(facts))
+    terminal.say(*describe_reach([name], file, facts))
+    _show_token(replace(invitation, node_name=name), file)
+
+    commands = [f"sudo wesher set node-name={name}", "sudo wesher set --file mesh.toml", "sudo wesher join"]
+    terminal.say(
+        "Send this token and the mesh file to the machine's user, who installs wesher and runs:",
+        terminal.Verbatim([f"    {command}" for command in commands]),
+        f"The last command prints the fingerprint for `wesher-owner approve {name}`. Treat the token like a password.",
     )
 
 

@@ -135,6 +135,14 @@ def test_wrong_content_is_refused_although_its_checksum_is_right(field, value):
         decode_token(seal(changed))
 
 
+@pytest.mark.parametrize("name", ["", "two words", "web*", "$(reboot)", "a\nWESHER_SANDBOX=off", b"web1", 7])
+def test_an_invalid_name_for_the_new_node_is_refused(name):
+    """It becomes a line of a file that a shell may read."""
+    assert decode_token(seal([*VALID, "web1"])).node_name == "web1"
+    with pytest.raises(ValueError, match="the token is incomplete"):
+        decode_token(seal([*VALID, name]))
+
+
 @given(
     st.recursive(
         st.none() | st.integers(-(1 << 63), (1 << 64) - 1) | st.binary(max_size=40) | st.text(max_size=9),
