@@ -13,7 +13,7 @@ import pytest
 from tests.e2e.diagnosis import why
 from tests.e2e.guests import FILE, LINK, connect
 from tests.e2e.mesh import await_mesh, managed_names, overlay_addresses, start, start_mesh, status
-from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until
+from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until, wesher_command
 from tests.lab.faults import expect_cause
 from wesher.common.wording.faults import Fault
 
@@ -158,6 +158,22 @@ def test_a_guest_that_cannot_be_added_changes_nothing(guests: Guests) -> None:
     assert "the guest interface cannot be changed; " in server.wesher(*add, "tablet", check=False).stderr
     assert server.run("nft", "list", "ruleset").stdout == rules
     assert server.run("ls", "/etc/wireguard").stdout == ""
+
+
+def test_a_file_that_wg_quick_refuses_comes_with_a_name_that_it_takes(make_lab: Callable[[int], Lab]) -> None:
+    server, laptop = make_lab(2).nodes
+    start_mesh([server])
+
+    def add(name: str) -> list[str]:
+        """Return the file names that the command suggests."""
+        command = f"{wesher_command()} guest add {name} --endpoint {server.address} >/run/{name}.conf"
+        return re.findall(r"(\S+\.conf),", server.run("sh", "-ec", command).stderr)
+
+    assert add("phone") == []
+    (suggested,) = add("christina-laptop")
+    for name, status_code in (("christina-laptop.conf", 1), (suggested, 0)):
+        laptop.write(f"/run/{name}", server.read("/run/christina-laptop.conf"))
+        assert laptop.run("wg-quick", "up", f"/run/{name}", check=False).returncode == status_code
 
 
 def test_guests_of_an_ipv6_mesh_have_ipv6_addresses(make_lab: Callable[[int], Lab]) -> None:

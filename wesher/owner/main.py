@@ -490,7 +490,13 @@ def guest() -> None:
 )
 @click.option("--names", "has_names", is_flag=True, help="Answer its DNS queries, so it knows the nodes as NAME.mesh.")
 @click.option("--exit", "has_exit", is_flag=True, help="Route its Internet traffic through that node. Implies --names.")
-@click.option("--output", metavar="FILE", default="", type=click.Path(), help="Write a file instead of a QR code.")
+@click.option(
+    "--output",
+    metavar="FILE",
+    default="",
+    type=click.Path(),
+    help="Write a file instead of a QR code. The apps need NAME.conf, with a NAME of up to 15 characters.",
+)
 @click.option(
     "--public-key", metavar="KEY", callback=_parsing(parse_guest_key), help="Use a key that the device has made itself."
 )

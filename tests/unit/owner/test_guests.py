@@ -44,7 +44,7 @@ class Team:
     db1: FakeHost
 
     def try_add(self, name: str, options: str = "") -> Run:
-        return self.desk.run(f"guest add {name} --via hub1 --output {self.outside / name} {options}")
+        return self.desk.run(f"guest add {name} --via hub1 --output {self.outside / name}.conf {options}")
 
     def add(self, *names: str) -> Run:
         for name in names:
@@ -126,7 +126,7 @@ def test_an_exit_is_closed_to_the_new_address_of_its_node(team: Team) -> None:
 
 
 def test_the_private_key_is_only_in_the_output(team: Team) -> None:
-    screen, path = team.add("bob-mac").screen, team.outside / "bob-mac"
+    screen, path = team.add("bob-mac").screen, team.outside / "bob-mac.conf"
     (key,) = re.findall("PrivateKey = (.*)", path.read_text())
     assert bytes(PrivateKey(base64.b64decode(key)).public_key) == team.hub1.guests[0].public_key
     assert path.stat().st_mode & 0o077 == 0
@@ -152,14 +152,33 @@ def test_a_private_key_goes_neither_into_the_repository_nor_into_a_log(team: Tea
 def test_a_bad_argument_changes_nothing(team: Team, words: str) -> None:
     team.add("bob-mac")
     team.desk.network.configurations["db1"] = "hostname 192.168.1.1\n"
-    team.assert_refused(f"guest add {words} --output {team.outside}/new")
-    assert not (team.outside / "new").exists()
+    team.assert_refused(f"guest add {words} --output {team.outside}/new.conf")
+    assert not (team.outside / "new.conf").exists()
+
+
+@pytest.mark.parametrize(
+    ("guest", "file"),
+    [
+        ("christina-laptop", "christina-laptop.conf"),
+        ("bob-mac", "Company VPN.conf"),
+        ("bob-mac", "büro.conf"),
+        ("bob-mac", "bob-mac.txt"),
+        ("aux", "aux.conf"),
+    ],
+)
+def test_a_file_name_that_an_app_would_not_import_is_refused_with_one_that_works(
+    team: Team, guest: str, file: str
+) -> None:
+    command = f"guest add {guest} --via hub1 --output"
+    (suggested,) = re.findall(r"--output ~/(\S+)", team.assert_refused(f"{command} '{team.outside / file}'").screen)
+    assert not any(team.outside.iterdir())
+    team.desk.succeed(f"{command} {team.outside / suggested}")
 
 
 def test_a_node_that_is_offline_does_not_cost_the_configuration(team: Team) -> None:
     team.web1.faults[""] = lambda: TIMED_OUT
     assert team.try_add("bob-mac").status == 1
-    assert (team.outside / "bob-mac").exists()
+    assert (team.outside / "bob-mac.conf").exists()
     team.web1.faults.clear()
     assert team.list_reached("bob-mac") == set()
     team.desk.succeed("apply")
@@ -310,7 +329,7 @@ def test_no_guest_takes_the_name_and_so_the_rights_of_an_instance(team: Team) ->
 
 
 def test_a_guest_for_ci_to_apply_changes_no_node_and_its_configuration_works_afterwards(team: Team) -> None:
-    team.assert_refused(f"guest add anna-mac --via hub1 --no-apply --output {team.outside}/first")
+    team.assert_refused(f"guest add anna-mac --via hub1 --no-apply --output {team.outside}/first.conf")
     assert (
         team.desk.succeed(f"guest add anna-mac --via hub1 --no-apply --public-key {encode_key(make_key())}").out == ""
     )
@@ -321,7 +340,7 @@ def test_a_guest_for_ci_to_apply_changes_no_node_and_its_configuration_works_aft
     assert re.search("web1.* 443 .*bob-mac", done.asked[0])
     team.desk.succeed("apply")
     expected = team.desk.succeed("guest config bob-mac").out
-    assert (team.outside / "bob-mac").read_text().splitlines()[2:] == expected.splitlines()[2:]
+    assert (team.outside / "bob-mac.conf").read_text().splitlines()[2:] == expected.splitlines()[2:]
 
 
 def test_a_plan_says_which_ports_of_a_new_subnet_a_guest_gains(team: Team) -> None:
@@ -403,7 +422,7 @@ def test_adding_a_guest_from_an_old_checkout_revokes_nobody(team: Team) -> None:
     old = team.desk.file.read_text()
     team.add("anna-mac")
     team.commit(old)
-    team.assert_refused(f"guest add bob-phone --yes --output {team.outside}/new")
+    team.assert_refused(f"guest add bob-phone --yes --output {team.outside}/new.conf")
     team.desk.succeed("revoke anna-mac")
     assert team.served == ["bob-mac"]
 
@@ -440,7 +459,7 @@ def test_a_guest_that_was_added_by_hand_is_drift_until_the_printed_section_adopt
     team.hub1.guest_interface = GuestInterface(net=net, port=500, public_key=make_key(), is_up=True, is_from_file=False)
     team.hub1.guests = [Guest(name=Name("Bob@Mac"), reach=(NET,), address=net[9], public_key=make_key())]
     assert team.list_reached("bob*") == {("db1", "5432")}
-    team.assert_refused(f"guest add anna-mac --via hub1 --output {team.outside}/new")
+    team.assert_refused(f"guest add anna-mac --via hub1 --output {team.outside}/new.conf")
     done = team.desk.run("plan")
     assert done.status == team.desk.run("status").status == 4
     lines = "\n".join(re.findall(r"(?m)^    (.*)", done.screen)).replace("HOST", "vpn.example.com")
@@ -464,14 +483,14 @@ def test_a_member_without_a_login_is_named_until_it_knows_the_guests(team: Team,
 
 def test_the_guests_network_avoids_those_of_the_hosts(team: Team) -> None:
     team.web1.networks = [ip_network("10.63.0.0/16")]
-    team.assert_refused(f"guest add bob-mac --via hub1 --net 10.63.4.0/24 --output {team.outside}/new")
+    team.assert_refused(f"guest add bob-mac --via hub1 --net 10.63.4.0/24 --output {team.outside}/new.conf")
     team.add("bob-mac")
     assert ip_address(team.read("bob-mac")["address"]) not in team.web1.networks[0]
 
 
 def test_the_guests_network_replaces_no_route_that_was_set_by_hand(team: Team) -> None:
     team.web1.settings["WESHER_ACCEPT_ROUTES"] = "192.168.7.0/24"
-    team.assert_refused(f"guest add bob-mac --via hub1 --output {team.outside}/new")
+    team.assert_refused(f"guest add bob-mac --via hub1 --output {team.outside}/new.conf")
     team.change("[web1]", '[web1]\naccept-routes = ["192.168.7.0/24"]')
     team.add("bob-mac")
     assert team.web1.settings["WESHER_ACCEPT_ROUTES"].startswith("192.168.7.0/24,")
@@ -512,7 +531,7 @@ def test_the_example_in_a_new_file_works_once_it_is_uncommented(desk: Desk) -> N
 def test_a_damaged_list_of_revoked_guests_keeps_new_ones_out_but_lets_others_go(team: Team) -> None:
     team.add("bob-mac")
     team.db1.lie = lambda answer: replace(answer, guests_problem="damaged") if isinstance(answer, Facts) else answer
-    assert "damaged" in team.assert_refused(f"guest add bob-phone --output {team.outside / 'phone'}").screen
+    assert "damaged" in team.assert_refused(f"guest add bob-phone --output {team.outside}/phone.conf").screen
     assert team.desk.run("plan").status == 4
     team.desk.succeed("revoke bob-mac")
     assert team.served == []

@@ -24,9 +24,15 @@ from wesher.cli.options import complete_guest, pass_daemon
 from wesher.cli.terminal import say, show, show_table
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import describe_value, parse_overlay_net, parse_port, parse_subnet
-from wesher.common.host.files import is_output_exposed
+from wesher.common.host.files import find_output_file, is_output_exposed
 from wesher.common.output import messages
-from wesher.common.output.guest_app import AppSettings, draw_qr_code_for_terminal
+from wesher.common.output.guest_app import (
+    FILE_NAME_RULE,
+    AppSettings,
+    draw_qr_code_for_terminal,
+    is_importable,
+    suggest_file_name,
+)
 from wesher.common.output.messages import CommandError
 from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.common.service.systemd import has_systemd
@@ -265,6 +271,9 @@ def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bo
         yield "Scan this with the WireGuard app. It is shown only once."
     elif is_output_exposed():
         yield "Other users can read this file, which contains the guest's private key. Run `chmod 600` on it."
+    output = find_output_file()
+    if output and not is_importable(output):
+        yield f"Rename the file to {suggest_file_name(new.name)}, because some apps only import {FILE_NAME_RULE}."
     yield f"Open UDP port {link.port} on this host" + (
         "." if port == link.port else f", and have the router forward its port {port} to it."
     )

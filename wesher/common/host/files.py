@@ -158,6 +158,15 @@ def umask(mask: int) -> Iterator[None]:
         os.umask(before)
 
 
+def find_output_file() -> str | None:
+    """Return the path of the file to which the standard output is redirected, if it is."""
+    with suppress(OSError):
+        path = os.readlink("/proc/self/fd/1")
+        if os.path.isfile(path):
+            return path
+    return None
+
+
 def is_output_exposed() -> bool:
     """Return whether the standard output is redirected to a file whose mode lets other users read it."""
     mode = os.fstat(1).st_mode

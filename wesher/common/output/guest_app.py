@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import sys
 from collections.abc import Sequence
 from ipaddress import ip_network
@@ -19,6 +20,13 @@ _KEEPALIVE_S: Final = 25
 """NAT in routers and mobile networks may forget an idle phone after as little as 30 s, and then nothing reaches it."""
 
 _QR_BORDER_MODULES: Final = 2  # half of what the standard asks for, which phones still manage
+
+FILE_NAME_RULE: Final = "up to 15 letters, digits and dashes, followed by .conf"
+
+# The apps name the tunnel after its file. wg-quick and Android set the length, and Windows refuses its device names.
+_MAX_TUNNEL_NAME_LENGTH: Final = 15
+_FILE_NAME: Final = re.compile(rf"[A-Za-z0-9_=+.-]{{1,{_MAX_TUNNEL_NAME_LENGTH}}}\.conf")
+_WINDOWS_DEVICE: Final = re.compile(r"(con|prn|aux|nul|com[1-9]|lpt[1-9])\.", re.IGNORECASE)
 
 
 class AppSettings(NamedTuple):
@@ -44,6 +52,18 @@ class AppSettings(NamedTuple):
             f"[Peer]\nPublicKey = {self.peer_key}\nEndpoint = {self.endpoint}\n"
             f"AllowedIPs = {', '.join(map(str, routed))}\nPersistentKeepalive = {_KEEPALIVE_S}\n"
         )
+
+
+def is_importable(path: str) -> bool:
+    """Return whether wg-quick and all the official apps accept a file of this name."""
+    name = os.path.basename(path)
+    return bool(_FILE_NAME.fullmatch(name)) and not _WINDOWS_DEVICE.match(name)
+
+
+def suggest_file_name(guest: str) -> str:
+    """Return a name for the guest's file that every app accepts."""
+    name = f"{guest[:_MAX_TUNNEL_NAME_LENGTH]}.conf"
+    return name if is_importable(name) else "mesh.conf"
 
 
 def draw_qr_code(text: str) -> str:

@@ -26,7 +26,13 @@ from wesher.common.host.files import write_file
 from wesher.common.mesh_file.guests import DEFAULT_GUEST_PORT, GuestEntry, GuestNet
 from wesher.common.mesh_file.inventory import Inventory, suggest
 from wesher.common.mesh_file.parser import ROUTE_SETTINGS, MeshFile
-from wesher.common.output.guest_app import AppSettings, draw_qr_code_for_terminal
+from wesher.common.output.guest_app import (
+    FILE_NAME_RULE,
+    AppSettings,
+    draw_qr_code_for_terminal,
+    is_importable,
+    suggest_file_name,
+)
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wire.endpoint import is_private
@@ -188,13 +194,15 @@ def _check_arguments(file: MeshFile, new: NewGuest) -> str:
 
 def _check_output(project: Project, new: NewGuest) -> None:
     """Redirected output could end up in the repository, or in the log of a CI job."""
-    fix = f"pass --output ~/{new.name[:15]}.conf"  # wg-quick names its interface after the file
+    fix = f"pass --output ~/{suggest_file_name(new.name)}"
     if not new.output:
         if not new.public_key and not sys.stdout.isatty():
             raise CommandError(f"the configuration has a private key, so it is only shown on a terminal; {fix}")
         return
     if not new.public_key and is_in_repository(new.output, project.path):
         raise CommandError(f"{new.output} would put a private key into the repository of {project.path}; {fix}")
+    if not new.public_key and not is_importable(new.output):  # a file without a key is only copied from
+        raise CommandError(f"not every WireGuard app imports {new.output}, as its name must be {FILE_NAME_RULE}; {fix}")
     directory = os.path.dirname(os.path.abspath(new.output))
     if os.path.lexists(new.output):
         raise CommandError(f"{new.output} exists already; choose another --output")
