@@ -328,3 +328,9 @@ def test_another_mesh_on_the_host_neither_sees_nor_meets_the_guests(served: Scen
     tell(hub, SERVE)
     served.connect(served.anna, 2)
     assert (send(served.anna, hub, "10.71.0.1"), send(served.anna, stranger, "10.71.0.2")) == (None, None)
+
+
+def test_a_node_reports_that_it_lacks_wireguard_tools_before_it_is_asked_to_serve(hub: Node) -> None:
+    assert not ask(hub, GetFacts()).missing_guest_programs
+    hub.run("sh", "-ec", 'mount --bind /dev/null "$(command -v wg-quick)"')
+    assert "wireguard-tools" in ask(hub, GetFacts()).missing_guest_programs

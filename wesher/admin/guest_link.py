@@ -455,6 +455,15 @@ def require_programs() -> None:
         raise _make_missing_error(*missing)
 
 
+def describe_missing_programs() -> str:
+    """Return the error of `require_programs`, or "" if nothing is missing."""
+    try:
+        require_programs()
+    except CommandError as error:
+        return str(error)
+    return ""
+
+
 def _make_missing_error(*programs: str) -> CommandError:
     packages = " ".join(dict.fromkeys(_PACKAGES.get(program, program) for program in programs))
     fix = next((f"run: sudo {one}" for one in _INSTALLERS if find_program(one.split()[0])), "install")

@@ -175,6 +175,24 @@ def test_a_file_name_that_an_app_would_not_import_is_refused_with_one_that_works
     team.desk.succeed(f"{command} {team.outside / suggested}")
 
 
+def test_a_hub_without_wireguard_tools_is_named_before_any_question(team: Team) -> None:
+    def lack_tools(answer: object) -> object:
+        return replace(answer, missing_guest_programs="no wg here") if isinstance(answer, Facts) else answer
+
+    team.hub1.lie = team.web1.lie = lack_tools
+    refused = team.assert_refused(f"guest add bob-mac --via hub1 --output {team.outside}/new.conf")
+    assert (refused.asked, refused.screen.count("no wg here")) == ([], 1)
+
+    for_ci = team.desk.succeed(f"guest add bob-mac --via hub1 --no-apply --public-key {encode_key(make_key())}")
+    assert "no wg here" in for_ci.screen
+    team.assert_refused("plan")
+    assert team.assert_refused("apply").asked == []
+
+    team.hub1.lie = lambda answer: answer
+    team.desk.succeed("apply")
+    assert team.served == ["bob-mac"]
+
+
 def test_a_node_that_is_offline_does_not_cost_the_configuration(team: Team) -> None:
     team.web1.faults[""] = lambda: TIMED_OUT
     assert team.try_add("bob-mac").status == 1

@@ -12,6 +12,7 @@ from wesher.admin.control.client import DaemonNotRunning
 from wesher.admin.control.command_answers import ListedMember, MemberList, StatementSet
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
+from wesher.admin.guest_link import describe_missing_programs
 from wesher.admin.rpc.guests import GuestFacts, gather_guest_facts
 from wesher.admin.rpc.signers import is_signed_by, read_token_key
 from wesher.admin.settings.container import read_container_settings
@@ -49,6 +50,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
     name, has_joined, daemon = find_own_name(settings), is_container or is_member(settings), get_daemon(settings)
     marked = [] if is_container else list_marked(SettingsFile.of_service(unit).read())
     served = GuestFacts() if is_container else gather_guest_facts(unit)
+    missing_guest_programs = "" if is_container else describe_missing_programs()
     running = ingress = None
     with suppress(ValueError):  # a node with invalid settings must remain repairable
         ingress = read_configured_ingress(settings, request.net)
@@ -68,6 +70,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         retired=served.retired,
         known_guests=served.known,
         guests_problem=served.problem,
+        missing_guest_programs=missing_guest_programs,
         ingress=ingress,
         running=running,
     )

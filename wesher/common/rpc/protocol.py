@@ -220,6 +220,7 @@ class Facts:
     retired: Retired = _NONE_RETIRED
     known_guests: tuple[KnownGuest, ...] = ()
     guests_problem: Text = ""  # why the last four fields may be incomplete, with the fix
+    missing_guest_programs: Text = ""  # what has to be installed before it can serve guests, with the command
     ingress: Ingress | None = None
     running: Running | None
 

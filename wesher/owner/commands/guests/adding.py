@@ -143,6 +143,8 @@ def _confirm_for_file(
         )
     if witness := GuestHistory.pool(facts, project.list_revoked_guests(after.inventory)).find_witness(entry):
         raise CommandError(f"according to {witness}, this key was revoked for good; have the device make a new one")
+    if missing := facts[entry.via].missing_guest_programs:
+        terminal.quote(entry.via, [missing])
 
     names = census.list_names(census.list_running(facts).values(), after.inventory)
     shown = describe_changes(dict(list_updates(before, after)), after, names)

@@ -57,6 +57,14 @@ class Serving:
             self._spared[name] = endangered = guard.list_endangered(plan)
             for error in endangered.values():
                 self.session.add_failure(name, error)
+        self._check_programs()
+
+    def _check_programs(self) -> None:
+        """A node that is about to serve guests needs wireguard-tools and nftables."""
+        for name, plan in self.plans.items():
+            if plan.wanted.net is not None and plan.facts.missing_guest_programs:
+                terminal.quote(name, [plan.facts.missing_guest_programs])
+                self.obstacles.append(f"{name} cannot serve guests yet; install what it lacks, and try again")
 
     def _check_unlisted(self, plans: Collection[ServingPlan]) -> None:
         for plan in plans:
