@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.e2e.guests import connect
+from tests.e2e.guests import LINK, connect, look_up
 from tests.e2e.mesh import overlay_addresses, start_mesh
-from tests.lab import Cloud, Lab, Node, make_public, until
+from tests.lab import Cloud, Lab, Node, datagrams, make_public, until
 from tests.lab.namespaces import inside
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
@@ -184,6 +184,33 @@ def test_the_last_guest_takes_the_routing_rule_along(scene: Scene) -> None:
     server.wesher("guest", "remove", "laptop")
     server.wesher("guest", "remove", "tablet")
     assert "5787" not in server.run("sh", "-c", "ip rule; ip route show table all").stdout
+
+
+@pytest.mark.parametrize("port", [53, 443])
+def test_the_port_of_the_guests_stays_usable_in_their_tunnel_for_all_but_wireguard(
+    make_lab: Callable[[int], Lab], port: int
+) -> None:
+    server, laptop, website = make_lab(3).nodes
+    for node in (server, laptop, website):
+        make_public(node)
+    start_mesh([server])
+    connect(laptop, server.wesher("guest", "add", "laptop", "--exit", "--endpoint", f"{server.address}:{port}").stdout)
+    (own,) = overlay_addresses(server)
+    until(lambda: look_up(laptop, f"{server.name}.mesh") == own, 10, "the laptop has names")
+
+    with datagrams.open_socket(laptop.inside.pid) as sender, datagrams.open_socket(website.inside.pid) as receiver:
+        receiver.bind(("", port))
+        receiver.settimeout(10)
+        sender.sendto(b"\xc0\0\0\0\1 as QUIC begins", (website.address, port))
+        assert receiver.recv(100)
+
+    # A second tunnel with the same key would move the laptop's endpoint into the first, which would then loop.
+    copy_tunnel = f"wg showconf office | sed '/ListenPort/d; /FwMark/d; s/{server.address}/{own}/' >/run/inner.conf"
+    laptop.run("sh", "-ec", f"{copy_tunnel}; sed -i '1a Table = off' /run/inner.conf; wg-quick up /run/inner.conf")
+    until(lambda: laptop.run("wg", "show", "inner", "transfer").stdout.split()[2] != "0", 10, "it sends a handshake")
+    assert laptop.ping(own), "the handshake has passed the tunnel"
+    assert laptop.run("wg", "show", "inner", "transfer").stdout.split()[1] == "0"
+    assert laptop.address in server.run("wg", "show", LINK, "endpoints").stdout
 
 
 PUBLISHED_PORT = """

@@ -61,6 +61,11 @@ WEB_PORTS: Final = (80, 443)
 _QUERY_LIMIT: Final = "limit rate over 100/second burst 150 packets"
 """For each guest. All share the name server's socket, which has room for a few hundred queries."""
 
+_IS_WIREGUARD: Final = "@th,64,32 { 0x1000000, 0x2000000, 0x3000000, 0x4000000 }"
+"""Matches a UDP payload that begins like a WireGuard message, with a type from 1 to 4 and three zero bytes. The port
+doesn't tell, because it may be that of DNS or HTTP/3. Nor does the address, because a router may send the packet back
+to this node."""
+
 _MASQUERADE: Final = (
     ("tcp sport 665-1023 tcp dport { 111, 635, 892, 2049, 20048 } ", ""),
     ("meta l4proto tcp ", " to :61000-65535"),
@@ -194,7 +199,7 @@ def _list_arriving_rules(
         yield f"iifname {_quote(GUESTS_INTERFACE)} meta mark set meta mark | {mark}"
         yield f"ct direction reply ct original {family} saddr {addresses} meta mark set meta mark | {mark}"
         # A WireGuard packet sent through its own tunnel would make that tunnel loop.
-        yield f"iifname {_quote(GUESTS_INTERFACE)} udp dport {forwarding.guests_port} drop"
+        yield f"iifname {_quote(GUESTS_INTERFACE)} udp dport {forwarding.guests_port} {_IS_WIREGUARD} drop"
         # An ICMP error about another host's connection would pass as a reply, and an untracked packet skips all NAT.
         yield f"iifname {_quote(GUESTS_INTERFACE)} ct state invalid,related,untracked drop"
         if family == "ip":  # with a source route among the options, the destination is only the first hop
