@@ -25,6 +25,7 @@ from wesher.common.dns.messages import encode_query
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
 WEBSITE, WEBSITE_ADDRESS = "www.example.org", "45.33.80.80"
+IPV6_SITE, IPV6_ADDRESS = "ipv6.example.org", "2a01:4f8:99::22"
 SERVER = "172.31.87.1"
 TO_REAL_PORT = f"""
 table ip sly {{
@@ -44,7 +45,7 @@ def nodes(make_lab: Callable[[int], Lab]) -> Iterator[list[Node]]:
     for machine in machines:
         make_public(machine)
     resolver = Resolver(lab)
-    resolver.records |= {WEBSITE: WEBSITE_ADDRESS, "gone.mesh": WEBSITE_ADDRESS}
+    resolver.records |= {WEBSITE: WEBSITE_ADDRESS, IPV6_SITE: IPV6_ADDRESS, "gone.mesh": WEBSITE_ADDRESS}
     machines[0].write("/etc/resolv.conf", f"nameserver {RESOLVER_ADDRESS}\n".encode(), 0o644)
     with resolver.serving():
         yield machines
@@ -168,6 +169,19 @@ def test_names_work_with_another_interface_a_suffix_and_ipv6(nodes: list[Node]) 
         address = json.loads(node.wesher("status", "--interface", "lab", "--json").stdout)["node"]["overlay_addr"]
         assert {look_up(laptop, node.name + domain) for domain in ("", ".mesh", ".corp.example")} == {address}
         assert laptop.ping(address)
+
+
+def test_a_guest_gets_no_ipv6_address_that_its_exit_would_swallow(nodes: list[Node]) -> None:
+    server, _, laptop, phone = nodes
+    start_mesh([server])
+    connect(laptop, server.wesher("guest", "add", "laptop", "--exit").stdout)
+    connect(phone, server.wesher("guest", "add", "phone", "--names").stdout)
+
+    def look_up_ipv6(device: Node) -> list[str]:
+        return device.run("getent", "--service=dns", "hosts", IPV6_SITE, check=False).stdout.split()[:1]
+
+    until(lambda: look_up(laptop, WEBSITE) and look_up(phone, WEBSITE), 10, "both have names")
+    assert (look_up_ipv6(laptop), look_up_ipv6(phone)) == ([], [IPV6_ADDRESS])
 
 
 def test_the_printed_fixes_bring_the_names_back(nodes: list[Node]) -> None:

@@ -8,6 +8,7 @@ import struct
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from ipaddress import ip_address
 from typing import Final
 
 from tests.lab.internet import attach
@@ -17,15 +18,15 @@ from tests.lab.namespaces import inside
 RESOLVER_ADDRESS: Final = "45.33.53.53"
 
 _HEADER: Final = struct.Struct("!6H")  # id, flags, and the number of records in each section
-_A_RECORD: Final = struct.Struct("!3HIH4s")  # name, type, class, TTL, length, address
+_RECORD: Final = struct.Struct("!3HIH")  # name, type, class, TTL, and the length of the address that follows
 _RESPONSE: Final = 0x8180
 _NXDOMAIN: Final = 3
 _NAME_IN_QUESTION: Final = 0xC000 | _HEADER.size
-_TYPE_A_CLASS_IN: Final = b"\0\1\0\1"
+_ADDRESS_TYPES: Final = {4: 1, 6: 28}  # A and AAAA, by IP version
 
 
 class Resolver:
-    """Answers queries for the IPv4 addresses in `records`. Call `serve` whenever `socket` is readable."""
+    """Answers queries for the addresses in `records`. Call `serve` whenever `socket` is readable."""
 
     def __init__(self, lab: Lab) -> None:
         self.records: dict[str, str] = {}
@@ -68,8 +69,10 @@ class Resolver:
         question = query[_HEADER.size : at + 5]
         address = self.records.get(".".join(labels).lower())
         answers = []
-        if address and question.endswith(_TYPE_A_CLASS_IN):
-            answers.append(_A_RECORD.pack(_NAME_IN_QUESTION, 1, 1, 0, 4, socket.inet_aton(address)))
+        kind = int.from_bytes(question[-4:-2])
+        if address and kind == _ADDRESS_TYPES[ip_address(address).version]:
+            packed = ip_address(address).packed
+            answers.append(_RECORD.pack(_NAME_IN_QUESTION, kind, 1, 0, len(packed)) + packed)
         flags = _RESPONSE if address else _RESPONSE | _NXDOMAIN
         header = _HEADER.pack(_HEADER.unpack_from(query)[0], flags, 1, len(answers), 0, 0)
         return b"".join((header, question, *answers))

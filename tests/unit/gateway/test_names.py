@@ -20,11 +20,11 @@ NAMES = add_aliases({"db1": DB})
 QUERY = encode_query("db1.mesh")
 
 
-def ask(name: str, version: int = 4) -> tuple[int, int] | None:
+def ask(name: str, version: int = 4, *, has_exit: bool = False) -> tuple[int, int] | None:
     """Return the response code and the number of records, or None if the query is for the resolvers."""
     query = parse_query(encode_query(name, version))
     assert query is not None
-    response = answer(query, NAMES)
+    response = answer(query, NAMES, has_exit=has_exit)
     return None if response is None else (response[3] & 0xF, response[7])
 
 
@@ -58,6 +58,11 @@ def test_only_foreign_names_with_a_domain_go_to_the_resolvers() -> None:
     assert (ask("db1"), ask("db1.mesh"), ask("db1.mesh", 6), ask("mesh")) == ((0, 1), (0, 1), (0, 0), (0, 0))
     assert ask("web1") == ask("web1.mesh") == ask("www.db1.mesh") == (3, 0)
     assert ask("example.org") is ask("db1.mesh.example.org") is ask("db1.notmesh") is None
+
+
+def test_only_a_guest_with_an_exit_hears_that_a_server_has_no_ipv6_address() -> None:
+    assert ask("example.org", 6, has_exit=True) == (0, 0)
+    assert ask("example.org", 4, has_exit=True) is ask("example.org", 6) is None
 
 
 @pytest.mark.guards("F-144")

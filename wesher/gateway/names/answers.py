@@ -39,12 +39,15 @@ def select_names(names: Names, reach: Collection[Network]) -> Names:
     }
 
 
-def answer(query: Query, names: Names) -> bytes | None:
+def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | None:
     """Return the response, or None if the query is for the resolvers.
 
     They get no name under `mesh`, which would tell strangers about the nodes. Nor are they asked for the address of a
     name without a domain, or for the name of a private address, which systemd-resolved and dnsmasq would look up in the
     operator's own hosts lines. They take our queries for this host's, so they might even allow a zone transfer.
+
+    A guest that `has_exit` gets no IPv6 addresses. Its tunnel swallows IPv6 without an error, so a program that tries
+    addresses in turn would wait two minutes for each.
     """
     if query.class_ != rdataclass.IN or query.type in _BULK_TYPES:
         return encode_response(query, rcode.REFUSED)
@@ -61,6 +64,8 @@ def answer(query: Query, names: Names) -> bytes | None:
         return encode_response(query, flags.AA)
     if query.name.endswith(f".{DOMAIN}") or ("." not in query.name and query.type in ADDRESS_TYPES.values()):
         return encode_response(query, flags.AA | rcode.NXDOMAIN)
+    if has_exit and query.type == rdatatype.AAAA:
+        return encode_addresses(query, [])
     return None
 
 

@@ -123,7 +123,7 @@ def _respond(message: bytes, client: Client, kind: socket.SocketKind) -> bytes |
     if (query := parse_query(message)) is None:
         return None
     names = _read_names_once_a_second(client, int(time.monotonic()))
-    return answer(query, names) or resolve(query, message, kind, client.reach)
+    return answer(query, names, has_exit=client.has_exit) or resolve(query, message, kind, client.reach)
 
 
 @lru_cache(maxsize=32)

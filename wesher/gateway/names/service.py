@@ -1,11 +1,12 @@
 """Root's side of the guests' name server: configure it, start it, and check that it answers.
 
 The server may not read the guests' file, which has a private key. `wesher gateway` writes what it needs to a file that
-everyone can read: the address to listen on, and then each guest that may ask, with the interface of its mesh and the
-networks in its reach. The server exits when that file is gone.
+everyone can read: the address to listen on, and then each guest that may ask, with the interface of its mesh, the
+word `exit` if it has one, and the networks in its reach. The server exits when that file is gone.
 
     172.31.87.1
     172.31.87.2 wgoverlay 10.70.0.0/16 192.168.7.0/24
+    172.31.87.3 wgoverlay exit 10.70.0.0/16
 """
 
 from __future__ import annotations
@@ -24,11 +25,13 @@ from wesher.common.host.programs import run_program, start_detached
 from wesher.common.ipc.verdicts import GATEWAY_DIR
 from wesher.common.service.systemd import has_systemd
 from wesher.gateway import state
+from wesher.gateway.guests import Guest
 from wesher.gateway.rules import NAMES_PORT, Forwarding
 
 SERVICE: Final = "wesher-names"
 
 _CLIENTS_FILE: Final = f"{GATEWAY_DIR}/names"
+_EXIT: Final = "exit"
 _PROBE: Final = bytes.fromhex("0000 0100 0001 0000 0000 0000  00 0001 0001")
 """A query for the address of `.`, which the server answers itself. It is spelled out to keep dnspython from root."""
 
@@ -38,6 +41,7 @@ class Client(NamedTuple):
 
     interface: str = ""
     reach: tuple[Network, ...] = ()
+    has_exit: bool = False
 
 
 class Clients(NamedTuple):
@@ -49,11 +53,18 @@ class Clients(NamedTuple):
 
 def write_clients(plan: Forwarding) -> None:
     """Write the server's file, or remove it if no guest has names. The caller holds the lock. Raises UserError."""
-    if rows := [(guest.address, guest.names, *guest.reach) for guest in plan.guests if guest.names]:
-        lines = [str(plan.guests_address), *(" ".join(map(str, row)) for row in rows)]
-        state.write(_CLIENTS_FILE, "\n".join([*lines, ""]))
+    if lines := [_format_client(guest) for guest in plan.guests if guest.names]:
+        state.write(_CLIENTS_FILE, "\n".join([str(plan.guests_address), *lines, ""]))
     else:
         state.remove(_CLIENTS_FILE)
+
+
+def _format_client(guest: Guest) -> str:
+    words = [str(guest.address), guest.names]
+    if guest.has_exit:
+        words.append(_EXIT)
+    words += map(str, guest.reach)
+    return " ".join(words)
 
 
 def read_clients() -> Clients | None:
@@ -63,8 +74,11 @@ def read_clients() -> Clients | None:
 @lru_cache(maxsize=1)  # the server reads the file for each query, and it may list hundreds of guests
 def _parse_clients(text: str) -> Clients:
     server, *lines = text.splitlines()
-    rows = map(str.split, lines)
-    guests = {ip_address(guest): Client(interface, (*map(ip_network, reach),)) for guest, interface, *reach in rows}
+    guests = {}
+    for line in lines:
+        address, interface, *words = line.split()
+        reach = tuple(ip_network(word) for word in words if word != _EXIT)
+        guests[ip_address(address)] = Client(interface, reach, has_exit=_EXIT in words)
     return Clients(ip_address(server), guests)
 
 
