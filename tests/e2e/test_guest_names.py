@@ -15,7 +15,7 @@ import pytest
 
 from tests.e2e.firewall import ONLY_ANSWERS, rules
 from tests.e2e.guests import FILE, LINK, connect, look_up
-from tests.e2e.mesh import await_mesh, overlay_addresses, start, start_mesh, status
+from tests.e2e.mesh import await_mesh, overlay_addresses, rename, start, start_mesh, status
 from tests.lab import Lab, Node, make_public, until
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import inside
@@ -169,6 +169,20 @@ def test_names_work_with_another_interface_a_suffix_and_ipv6(nodes: list[Node]) 
         address = json.loads(node.wesher("status", "--interface", "lab", "--json").stdout)["node"]["overlay_addr"]
         assert {look_up(laptop, node.name + domain) for domain in ("", ".mesh", ".corp.example")} == {address}
         assert laptop.ping(address)
+
+
+def test_the_public_name_of_a_node_does_not_lead_into_the_mesh(nodes: list[Node]) -> None:
+    server, website, laptop, _ = nodes
+    rename(server, "hub.example.org")
+    rename(website, WEBSITE)
+    start(server)
+    start(website, "--join", server.address)
+    until(lambda: WEBSITE.encode() in server.hosts(), 20, "they have met")
+    connect(laptop, server.wesher("guest", "add", "laptop", "--names").stdout)
+    (own,), (other,) = overlay_addresses(server), overlay_addresses(website)
+
+    wanted = {"www.mesh": other, WEBSITE: WEBSITE_ADDRESS, "hub.example.org": own}
+    assert {name: look_up(laptop, name) for name in wanted} == wanted
 
 
 def test_a_guest_gets_no_ipv6_address_that_its_exit_would_swallow(nodes: list[Node]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address
 
 import pytest
 from hypothesis import given
@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from privhelper.hosts import BANNER
 from wesher.common.dns.files import parse_hosts
 from wesher.common.dns.messages import encode_query, parse_query, parse_response
-from wesher.gateway.names.answers import add_aliases, answer, encode_failure, select_names
+from wesher.gateway.names.answers import add_aliases, answer, encode_failure
 
 DB, WEB = ip_address("10.0.0.1"), ip_address("10.0.0.2")
-NAMES = add_aliases({"db1": DB})
+NAMES = add_aliases({"db1": DB, "mail.example.org": WEB})
 QUERY = encode_query("db1.mesh")
 
 
@@ -115,9 +115,9 @@ def test_any_bytes_are_ignored_or_get_a_response_that_fits_into_512_bytes(head: 
         assert (response[:2], len(response) <= 512, parse_query(response)) == (message[:2], True, None)
 
 
-def test_the_full_name_of_a_node_outside_the_reach_is_left_to_public_dns() -> None:
-    names = add_aliases({"db1.example.org": DB, "www.example.org": WEB})
-    assert names.keys() - select_names(names, [ip_network(DB)]).keys() == {"www.example.org"}
+def test_only_the_full_name_of_a_node_is_left_to_the_resolvers() -> None:
+    assert ask("mail") == ask("mail.mesh") == (0, 1)
+    assert ask("mail.example.org") is None
 
 
 def test_a_truncated_response_stays_truncated_and_has_no_address() -> None:

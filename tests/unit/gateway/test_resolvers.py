@@ -22,18 +22,21 @@ from wesher.gateway.names import resolvers, sources
 
 PUBLIC, PRIVATE, OVERLAY = "45.33.80.80", "172.31.16.10", "10.70.0.1"
 HOSTS = "127.0.1.1 Site.example.org # ads.example.org\n127.0.0.1 short\n"
+MAIL, MAIL_OVERLAY = "mail.example.org", "44.70.0.2"  # an overlay net may have public addresses
 SERVFAIL, NXDOMAIN = 2, 3
 
 Behaviour = Callable[[bytes], bytes | None]
 
 
-def responding(*addresses: str, flags: int = 0x8180, delay_s: float = 0) -> Behaviour:
+def responding(*addresses: str, flags: int = 0x8180, delay_s: float = 0, is_alias: bool = False) -> Behaviour:
     def respond(query: bytes) -> bytes:
         time.sleep(delay_s)
         packed = [ip_address(address).packed for address in addresses]
         records = [
             struct.pack("!3HIH", 0xC00C, 1 if len(data) == 4 else 28, 1, 60, len(data)) + data for data in packed
         ]
+        if is_alias:
+            records.insert(0, struct.pack("!3HIHH", 0xC00C, 5, 1, 60, 2, 0xC00C))
         return b"".join([query[:2], struct.pack("!5H", flags, 1, len(records), 0, 0), query[12:], *records])
 
     return respond
@@ -70,7 +73,8 @@ class Host:
         """Return the addresses that the guest gets, or the code of the error."""
         query = parse_query(message := encode_query(name, version))
         assert query is not None
-        response = parse_response(query, resolvers.resolve(query, message, self._kind, [ip_network("10.70.0.0/16")]))
+        reach, nodes = [ip_network("10.70.0.0/16")], {MAIL: ip_address(MAIL_OVERLAY)}
+        response = parse_response(query, resolvers.resolve(query, message, self._kind, reach, nodes))
         assert response is not None
         return response.message[3] & 0xF or [*map(str, response.addresses)]
 
@@ -140,6 +144,31 @@ def test_a_name_of_this_host_has_its_public_address(host: Host, name: str, local
 def test_a_name_of_this_host_keeps_an_address_that_the_guest_reaches(host: Host) -> None:
     host.resolvers, host.upstreams = [host.start(responding(OVERLAY))], [host.start(responding(PUBLIC))]
     assert host.ask("site.example.org") == [OVERLAY]
+
+
+def test_the_public_name_of_a_node_keeps_its_public_address(host: Host) -> None:
+    host.resolvers = [host.start(responding(PUBLIC))]
+    assert host.ask(MAIL) == [PUBLIC]
+
+
+@pytest.mark.parametrize(("name", "is_alias"), [(MAIL, False), ("imap.example.org", True)])
+@pytest.mark.parametrize(
+    ("upstream", "addresses"),
+    [
+        (responding(PUBLIC), [PUBLIC]),
+        (responding(), []),
+        (responding(flags=0x8183), [MAIL_OVERLAY]),
+        (responding(PRIVATE), [MAIL_OVERLAY]),
+        (FAILURES["fails"], [MAIL_OVERLAY]),
+    ],
+    ids=["public", "public with another type", "unknown", "private", "no answer"],
+)
+def test_a_name_from_the_hosts_file_leads_into_the_mesh_only_if_it_is_not_public(
+    host: Host, name: str, is_alias: bool, upstream: Behaviour, addresses: list[str]
+) -> None:
+    host.resolvers = [host.start(responding(MAIL_OVERLAY, is_alias=is_alias))]
+    host.upstreams = [host.start(upstream)]
+    assert host.ask(name) == addresses
 
 
 def test_without_a_better_answer_the_guest_gets_only_what_it_can_use(host: Host) -> None:

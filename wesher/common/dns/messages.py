@@ -43,6 +43,7 @@ class Response(NamedTuple):
     is_failure: bool = False
     addresses: Sequence[Address] = ()
     has_alias: bool = False
+    is_unknown_name: bool = False
 
 
 def parse_query(message: bytes) -> Query | None:
@@ -80,7 +81,8 @@ def parse_response(query: Query, message: bytes) -> Response | None:
     code = rcode.from_flags(bits, 0)
     is_referral = not records and not bits & (flags.AA | flags.RA)  # "ask somebody else"
     is_failure = is_referral if code == rcode.NOERROR else code != rcode.NXDOMAIN
-    return Response(message, is_failure, addresses, any(kind == rdatatype.CNAME for kind, _ in records))
+    has_alias = any(kind == rdatatype.CNAME for kind, _ in records)
+    return Response(message, is_failure, addresses, has_alias, is_unknown_name=code == rcode.NXDOMAIN)
 
 
 def _read_answers(parser: Parser, questions: int, answers: int) -> Iterator[tuple[int, bytes]]:

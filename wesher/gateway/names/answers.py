@@ -8,7 +8,7 @@ from typing import Final
 
 from dns import flags, rcode, rdataclass, rdatatype
 
-from privhelper.addressing import Address, Network
+from privhelper.addressing import Address
 from wesher.common.config.guests import DOMAIN
 from wesher.common.dns.messages import ADDRESS_TYPES, Query, encode_response
 
@@ -30,21 +30,14 @@ def add_aliases(nodes: Names) -> Names:
     return names
 
 
-def select_names(names: Names, reach: Collection[Network]) -> Names:
-    """Leave out the full names of nodes outside a guest's `reach`. In public DNS, these may lead to a website."""
-    return {
-        name: address
-        for name, address in names.items()
-        if name.partition(".")[2] in ("", DOMAIN) or any(address in network for network in reach)
-    }
-
-
 def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | None:
     """Return the response, or None if the query is for the resolvers.
 
     They get no name under `mesh`, which would tell strangers about the nodes. Nor are they asked for the address of a
     name without a domain, or for the name of a private address, which systemd-resolved and dnsmasq would look up in the
     operator's own hosts lines. They take our queries for this host's, so they might even allow a zone transfer.
+
+    They do get a node's full name, such as `mail.example.com`, because the public may know it too.
 
     A guest that `has_exit` gets no IPv6 addresses. Its tunnel swallows IPv6 without an error, so a program that tries
     addresses in turn would wait two minutes for each.
@@ -57,12 +50,13 @@ def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | Non
         and not _is_public_pointer(query.name)
     ):
         return encode_response(query, flags.AA | rcode.NXDOMAIN)
-    address = names.get(query.name)
-    if address is not None:
-        return encode_addresses(query, [address])
+    is_in_our_domain = query.name.endswith(f".{DOMAIN}")
+    is_short = "." not in query.name
+    if query.name in names and (is_in_our_domain or is_short):
+        return encode_addresses(query, [names[query.name]])
     if query.name == DOMAIN:
         return encode_response(query, flags.AA)
-    if query.name.endswith(f".{DOMAIN}") or ("." not in query.name and query.type in ADDRESS_TYPES.values()):
+    if is_in_our_domain or (is_short and query.type in ADDRESS_TYPES.values()):
         return encode_response(query, flags.AA | rcode.NXDOMAIN)
     if has_exit and query.type == rdatatype.AAAA:
         return encode_addresses(query, [])

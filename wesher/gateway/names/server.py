@@ -23,7 +23,7 @@ from wesher.common.dns.messages import parse_query
 from wesher.common.dns.transport import MAX_MESSAGE_BYTES, receive, send
 from wesher.common.host.users import drop_all_privileges
 from wesher.common.output.messages import UserError
-from wesher.gateway.names.answers import Names, answer, select_names
+from wesher.gateway.names.answers import Names, answer
 from wesher.gateway.names.resolvers import resolve
 from wesher.gateway.names.service import Client, read_clients
 from wesher.gateway.names.sources import read_names
@@ -122,10 +122,10 @@ def _respond(message: bytes, client: Client, kind: socket.SocketKind) -> bytes |
     """Return the response, or None for a malformed query. Raises OSError."""
     if (query := parse_query(message)) is None:
         return None
-    names = _read_names_once_a_second(client, int(time.monotonic()))
-    return answer(query, names, has_exit=client.has_exit) or resolve(query, message, kind, client.reach)
+    names = _read_names_once_a_second(client.interface, int(time.monotonic()))
+    return answer(query, names, has_exit=client.has_exit) or resolve(query, message, kind, client.reach, names)
 
 
 @lru_cache(maxsize=32)
-def _read_names_once_a_second(client: Client, _second: int) -> Names:
-    return select_names(read_names(client.interface), client.reach) if client.interface else {}
+def _read_names_once_a_second(interface: str, _second: int) -> Names:
+    return read_names(interface) if interface else {}
