@@ -33,6 +33,8 @@ allow = ["@bob:443"]
 allow = ["hub1:5432"]
 must-deny = ["bob*"]
 """
+SERVES = 'routes = ["192.168.7.0/24"]'
+ACCEPTS = 'accept-routes = ["192.168.7.0/24"]'
 
 
 @dataclass
@@ -71,6 +73,10 @@ class Team:
         rules = json.loads(self.desk.succeed(f"access --json --from {source}").out)["rules"]
         assert not any(one["subnets"] for one in rules)
         return {(one["node"], one["ports"]) for one in rules}
+
+    def list_routes(self, guest: str) -> list[str]:
+        (routes,) = re.findall("AllowedIPs = (.*)", self.desk.succeed(f"guest config {guest}").out)
+        return routes.split(", ")
 
     def assert_refused(self, words: str) -> Run:
         before, done = self.desk.file.read_text(), self.desk.run(words)
@@ -465,11 +471,66 @@ def test_plans_say_what_a_pattern_opens_to_a_new_guest(team: Team) -> None:
 
 
 def test_a_new_subnet_means_a_new_configuration(team: Team) -> None:
-    team.add("bob-mac")
+    team.add("anna-mac", "bob-mac")
     team.change("[hub1]", '[hub1]\nroutes = ["192.168.7.0/24"]')
-    (change,) = json.loads(team.desk.succeed("apply --json").out)["guests"]
-    assert (change["guest"], change["needs_new_config"]) == ("bob-mac", True)
-    assert "192.168.7.0/24" in team.desk.succeed("guest config bob-mac").out
+    changes = json.loads(team.desk.succeed("apply --json").out)["guests"]
+    assert [change["guest"] for change in changes if change["needs_new_config"]] == ["anna-mac"]
+    assert team.list_routes("anna-mac") == [str(NET), "192.168.7.0/24"]
+
+
+@pytest.mark.parametrize(
+    ("hub", "gateway", "is_routed"),
+    [
+        (SERVES, "", False),
+        (f'{SERVES}\nallow = ["@bob:445"]', "", True),
+        (f'{SERVES}\nallow = ["bob-*:192.168.7.50:445"]', "", True),
+        (f'{SERVES}\nallow = ["bob-*:192.168.8.0/24"]', "", False),
+        (f'{SERVES}\nallow = ""', "", True),
+        (SERVES, f'{SERVES}\nallow = ["@bob:445"]', False),
+        (f'{ACCEPTS}\nallow = ["@bob:445"]', SERVES, False),
+        (ACCEPTS, f'{SERVES}\nallow = ["@bob:445"]', True),
+        (ACCEPTS, "", True),
+    ],
+    ids=[
+        "no right",
+        "a port",
+        "one host",
+        "another subnet",
+        "no rules",
+        "a right at a gateway that the hub does not use",
+        "a right only on the hub",
+        "a right at the gateway",
+        "a gateway that was set up by hand",
+    ],
+)
+def test_a_guest_routes_a_subnet_only_if_it_may_have_a_right_there(
+    team: Team, hub: str, gateway: str, is_routed: bool
+) -> None:
+    team.desk.append(f'["hub*"]\n{hub}\n["gate*"]\n{gateway}\n')
+    team.desk.succeed("apply --open hub1")
+    team.add("bob-mac")
+    routes = [str(NET), "192.168.7.0/24"] if is_routed else [str(NET)]
+    assert f"AllowedIPs = {', '.join(routes)}\n" in (team.outside / "bob-mac.conf").read_text()
+    assert [str(network) for network in team.hub1.guests[0].reach] == routes
+
+
+def test_both_plans_name_the_device_to_edit_when_a_rule_gives_it_a_subnet(team: Team) -> None:
+    team.desk.append(f'["hub*"]\n{ACCEPTS}\n["web1*"]\n{SERVES}\n')
+    team.desk.succeed("apply")
+    team.add("anna-mac", "bob-mac")
+    assert team.try_add("bob-phone", "--exit").status == 0
+    team.change('"@bob:443"', '"@bob:192.168.9.9"')
+    team.desk.succeed("apply")
+    assert team.list_routes("bob-mac") == [str(NET)]
+
+    (old := team.outside / "old.toml").write_text(team.desk.file.read_text())
+    team.change("192.168.9.9", "192.168.7.9")
+    for words in ("plan", f"plan --against {old}"):
+        (line,) = (line for line in team.desk.run(words).screen.splitlines() if re.search(r"\bedit", line))
+        assert re.findall(r"\w+-(?:mac|phone)", line) == ["bob-mac"]
+    team.desk.succeed("apply")
+    assert team.list_routes("bob-mac") == [str(NET), "192.168.7.0/24"]
+    team.desk.succeed("plan")
 
 
 def test_a_guest_that_was_added_by_hand_is_drift_until_the_printed_section_adopts_it(team: Team) -> None:

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from privhelper.addressing import Network
 from wesher.common.access.policy import describe_target, list_gains
 from wesher.common.config.changes import BY_VARIABLE
 from wesher.common.config.options import NOBODY
-from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import ALLOW, MeshFile
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.owner import terminal
 from wesher.owner.commands.effects import WIDE_OPEN, Update, describe_effects, describe_settings
-from wesher.owner.guests.subnets import describe_new_subnets, list_reach
+from wesher.owner.guests.subnets import describe_new_subnets, select_guest_routes
 from wesher.owner.local.project import Project
 from wesher.owner.local.trust import list_regrouped, list_untrusted
 
@@ -27,7 +27,6 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
     updates = dict(list_updates(old, new))
     entries = list(_list_resets(old, new))
     entries += _compare_guests_routes(old, new)
-    entries += _list_opened_subnets(old, new)
     entries += _compare_inventories(old.inventory, inventory)  # last, because it has a key for each new guest
     assertions = [*dict.fromkeys(_list_deleted_assertions(old, new))]
     # Only the nodes know the tokens, so whatever a section or a rule names may exist.
@@ -66,27 +65,43 @@ def _compare_inventories(old: Inventory, new: Inventory) -> Iterator[tuple[str, 
 
 
 def _compare_guests_routes(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str, str]]:
-    for node in (one for one in new.inventory.guest_nets if old.inventory.list_guests_of(one)):
-        before, after = (", ".join(sorted(map(str, list_reach(file, node)))) for file in (old, new))
-        if before != after:
-            yield f"routes to edit on each guest of {node}", before, after
-
-
-def _list_opened_subnets(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str, str]]:
-    """Yield what the guests of both files gain by being routed to further subnets."""
+    """Yield how the routes change on the devices that are in both files, and what those gain by that."""
+    old_routes, new_routes = _select_all_routes(old), _select_all_routes(new)
+    rerouted: dict[tuple[str, str], list[str]] = {}
     gaining: dict[str, list[str]] = {}
-    for name in new.inventory.guests:
-        entry = _find_same_guest(old.inventory, name, new.inventory.guests[name].public_key)
-        if entry is not None:
-            for target in describe_new_subnets(new, name, list_reach(old, entry.via)):
-                gaining.setdefault(target, []).append(name)
+    for name, entry in new.inventory.guests.items():
+        old_name = _find_old_name(old.inventory, name, entry.public_key)
+        if old_name is None:
+            continue
+        before, after = old_routes[old_name], new_routes[name]
+        if set(before) != set(after) and not entry.has_exit:  # a device with an exit routes everything anyway
+            rerouted.setdefault((_format_networks(before), _format_networks(after)), []).append(name)
+        for target in describe_new_subnets(new, name, before, after):
+            gaining.setdefault(target, []).append(name)
+
+    for (now, then), names in rerouted.items():
+        yield f"routes to edit on {', '.join(names)}", now, then
     for target, names in gaining.items():
         yield f"access of {', '.join(names)}", "-", f"opens {target}"
 
 
-def _find_same_guest(inventory: Inventory, name: str, public_key: bytes) -> GuestEntry | None:
-    same_key = (entry for entry in inventory.guests.values() if entry.public_key == public_key)
-    return next(same_key, inventory.guests.get(name))
+def _select_all_routes(file: MeshFile) -> dict[str, tuple[Network, ...]]:
+    routes: dict[str, tuple[Network, ...]] = {}
+    for node in file.inventory.guest_nets:
+        routes |= select_guest_routes(file, node)
+    return routes
+
+
+def _format_networks(networks: Sequence[Network]) -> str:
+    return ", ".join(sorted(map(str, networks)))
+
+
+def _find_old_name(old: Inventory, name: str, public_key: bytes) -> str | None:
+    """Return what the old file calls the guest that has this key or, failing that, this name."""
+    for old_name, entry in old.guests.items():
+        if entry.public_key == public_key:
+            return old_name
+    return name if name in old.guests else None
 
 
 def list_updates(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, Update]]:

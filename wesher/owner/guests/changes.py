@@ -18,7 +18,7 @@ from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, ServeGuests
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name, abbreviate_list
-from wesher.owner.guests.subnets import describe_new_subnets, list_reach
+from wesher.owner.guests.subnets import describe_new_subnets, select_guest_routes
 
 
 class GuestChange(NamedTuple):
@@ -35,8 +35,8 @@ def make_request(file: MeshFile, node: str) -> ServeGuests:
     inventory = file.inventory
     if node not in inventory.guest_nets:
         return ServeGuests(net=None)
-    (net, (host, port)), reach = inventory.guest_nets[node], list_reach(file, node)
-    guests = (replace(to_guest(name, one), reach=reach) for name, one in inventory.list_guests_of(node).items())
+    (net, (host, port)), routes = inventory.guest_nets[node], select_guest_routes(file, node)
+    guests = (replace(to_guest(name, one), reach=routes[name]) for name, one in inventory.list_guests_of(node).items())
     return ServeGuests(net=net, host=host, port=port, guests=tuple(guests))
 
 
@@ -146,7 +146,7 @@ class ServingPlan:
                 continue
             for text, needs_new_config in _compare(old, new):
                 yield GuestChange(self.node, name, text, needs_new_config)
-            for target in describe_new_subnets(self.file, name, old.reach):
+            for target in describe_new_subnets(self.file, name, old.reach, new.reach):
                 yield GuestChange(self.node, name, f"gains {target}")
 
     def _list_interface_changes(self) -> Iterator[GuestChange]:

@@ -1,40 +1,73 @@
-"""What guests gain when their serving node routes them to further subnets, although no access rule has changed."""
+"""The subnets that guests route into their tunnels, and what a guest gains with a further one."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
 from privhelper.addressing import Network
+from privhelper.options import AccessRule
 from wesher.common.access.policy import describe_target, restrict_to_subnet
+from wesher.common.config.guests import list_admitted
 from wesher.common.mesh_file.inventory import matches
 from wesher.common.mesh_file.parser import MeshFile, list_subnets
 
 
 def list_reach(file: MeshFile, node: str) -> tuple[Network, ...]:
-    """Return the networks that the node's guests route to it. They only come from the file, or a hostile node could
-    draw a device's other traffic."""
+    """Return the overlay net, and the subnets to which the node can take its guests. They only come from the file, or
+    a hostile node could draw a device's other traffic."""
     net = file.inventory.net
-    return () if net is None else (net, *(one for one in file.select_subnets(node) if one[0] not in net))
+    return () if net is None else (net, *(subnet for subnet in file.select_subnets(node) if subnet[0] not in net))
 
 
-def describe_new_subnets(file: MeshFile, guest: str, old_reach: Sequence[Network]) -> Iterator[str]:
-    """Yield what a guest of the file can reach in subnets outside its `old_reach`, such as `port 22 of 10.1.0.0/24`."""
-    _, *subnets = list_reach(file, file.inventory.guests[guest].via)
+def select_guest_routes(file: MeshFile, node: str) -> dict[str, tuple[Network, ...]]:
+    """Return the networks that each of the node's guests routes to it, by name.
+
+    They are the whole overlay net, and the subnets in which the guest has any right. Routing another would gain the
+    device nothing, and cut it off from a home network with the same addresses.
+    """
+    net, *subnets = list_reach(file, node)
+    routes = {name: [net] for name in file.inventory.list_guests_of(node)}
+    guests = [guest for guest in file.inventory.guest_addresses if guest.name in routes]
+
     for subnet in subnets:
-        if not any(subnet[0] in old and subnet[-1] in old for old in old_reach):
-            yield from dict.fromkeys(_describe_rights(file, guest, subnet))
+        rules = _list_subnet_rules(file, node, subnet)
+        if rules is None:
+            entitled = guests
+        elif rules:
+            entitled = list_admitted(rules, guests)
+        else:
+            entitled = []
+        for guest in entitled:
+            routes[guest.name].append(subnet)
+    return {name: tuple(networks) for name, networks in routes.items()}
 
 
-def _describe_rights(file: MeshFile, guest: str, subnet: Network) -> Iterator[str]:
-    gateways = []
-    for pattern in file.patterns:
-        advertised = list_subnets(file.select_written(pattern).get("WESHER_ROUTES", ""))
-        if any(map(subnet.overlaps, advertised)):
-            gateways.append(pattern)
-    if not gateways:  # its routes were set by hand
-        yield f"whatever the gateway of {subnet} allows"
+def describe_new_subnets(
+    file: MeshFile, guest: str, old_routes: Sequence[Network], new_routes: Sequence[Network]
+) -> Iterator[str]:
+    """Yield what a guest of the file can reach in the subnets that it gains, such as `port 22 of 10.1.0.0/24`."""
+    _, *subnets = new_routes
+    for subnet in subnets:
+        if any(subnet[0] in old and subnet[-1] in old for old in old_routes):
+            continue
+        rules = _list_subnet_rules(file, file.inventory.guests[guest].via, subnet)
+        if rules is None:
+            yield f"whatever the gateway of {subnet} allows"
+        else:
+            yield from dict.fromkeys(describe_target(rule) for rule in rules if matches(rule.names, guest))
 
-    for gateway in gateways:
-        for rule in restrict_to_subnet(file.select_rules(gateway), subnet):
-            if matches(rule.names, guest):
-                yield describe_target(rule)
+
+def _list_subnet_rules(file: MeshFile, via: str, subnet: Network) -> list[AccessRule] | None:
+    """Return what the gateways of `subnet` let into it, for the guests of `via`. That is None if the file has no
+    gateway for it, whose routes may have been set by hand."""
+    if subnet in _list_advertised(file, via):  # the node then asks no other gateway
+        gateways = [via]
+    else:
+        gateways = [pattern for pattern in file.patterns if any(map(subnet.overlaps, _list_advertised(file, pattern)))]
+    if not gateways:
+        return None
+    return [rule for gateway in gateways for rule in restrict_to_subnet(file.select_rules(gateway), subnet)]
+
+
+def _list_advertised(file: MeshFile, node: str) -> list[Network]:
+    return list_subnets(file.select_written(node).get("WESHER_ROUTES", ""))

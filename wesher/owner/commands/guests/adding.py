@@ -46,7 +46,7 @@ from wesher.owner.commands.signing import require_net
 from wesher.owner.guests.changes import can_have_guests
 from wesher.owner.guests.conflicts import list_routes
 from wesher.owner.guests.history import GuestHistory
-from wesher.owner.guests.subnets import list_reach
+from wesher.owner.guests.subnets import select_guest_routes
 from wesher.owner.local.editor import Edit, Editor
 from wesher.owner.local.project import Project, list_logins, select_logins
 from wesher.owner.local.repository import is_in_repository
@@ -267,7 +267,7 @@ def _make_settings(file: MeshFile, name: str, private_key: str, peer_key: bytes)
     """wg-quick runs commands from this file, so the serving node contributes nothing but its key."""
     entry = file.inventory.guests[name]
     net, endpoint = file.inventory.guest_nets[entry.via]
-    reach, name_server = list_reach(file, entry.via), net[1] if entry.has_names else None
+    reach, name_server = select_guest_routes(file, entry.via)[name], net[1] if entry.has_names else None
     return AppSettings(
         private_key, entry.address, encode_key(peer_key), str(endpoint), reach, name_server, entry.has_exit
     )
