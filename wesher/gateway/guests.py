@@ -10,6 +10,7 @@ what only wesher needs:
     # Exit = yes
     # Except = 203.0.113.7/32
     # Origin = mesh file
+    # Expires = 2027-01-11T17:00:00Z
     PublicKey = …
     AllowedIPs = 172.31.87.2/32
 
@@ -21,6 +22,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from datetime import datetime
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface, ip_network
 from itertools import islice
 from typing import Final, NamedTuple
@@ -28,6 +30,7 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
+from wesher.common.config import expiry
 from wesher.common.config.guests import GUEST_MTU_BYTES
 from wesher.common.config.options import GUESTS_FILE
 
@@ -36,7 +39,8 @@ _MAX_CANDIDATES: Final = 4096
 
 _SECTION_START: Final = re.compile(r"^(?=[ \t]*\[)", re.MULTILINE)
 _SETTING: Final = re.compile(
-    r"^[ \t]*(?:#[ \t]*(?=name|reach|exit|except|origin))?(\w+)[ \t]*=[ \t]*([^#\n]*)", re.MULTILINE | re.IGNORECASE
+    r"^[ \t]*(?:#[ \t]*(?=name|reach|exit|except|origin|expires))?(\w+)[ \t]*=[ \t]*([^#\n]*)",
+    re.MULTILINE | re.IGNORECASE,
 )
 
 _FROM_FILE: Final = "mesh file"
@@ -49,6 +53,7 @@ class Guest(NamedTuple):
     `names` is the interface of the mesh whose names it may look up, if any. With `has_exit`, it also reaches the
     Internet, except for `excepted`, where the addresses are that a cloud or a router translates to this host.
     A guest that `is_from_file` keeps its own address in the mesh, whereas one added by hand uses this node's.
+    From `expires_at` on, the firewall drops all its packets.
     """
 
     name: str
@@ -59,6 +64,7 @@ class Guest(NamedTuple):
     has_exit: bool = False
     excepted: tuple[Network, ...] = ()
     is_from_file: bool = False
+    expires_at: int | None = None
 
 
 class Claim(NamedTuple):
@@ -137,6 +143,7 @@ def add_guest(text: str, guest: Guest) -> str:
         "# Exit": "yes" if guest.has_exit else "",
         "# Except": _format_networks(guest.excepted),
         "# Origin": _FROM_FILE if guest.is_from_file else "",
+        "# Expires": "" if guest.expires_at is None else expiry.format_expiry(guest.expires_at),
         "PublicKey": guest.public_key,
         "AllowedIPs": ip_network(guest.address),
     }
@@ -224,6 +231,9 @@ def _read_guest(settings: dict[str, str]) -> Guest | None:
         reach, excepted = (_parse_networks(settings.get(setting, "")) for setting in ("reach", "except"))
         has_exit = settings.get("exit") == "yes" and address.version == 4
         is_from_file = settings.get("origin") == _FROM_FILE
-        return Guest(name, key, address, reach, settings.get("names", ""), has_exit, excepted, is_from_file)
+        expires_at = None
+        if "expires" in settings:
+            expires_at = expiry.from_datetime(datetime.fromisoformat(settings["expires"]))
+        return Guest(name, key, address, reach, settings.get("names", ""), has_exit, excepted, is_from_file, expires_at)
     except ValueError as error:
         raise ValueError(f"{GUESTS_FILE}, guest {name}: {error}; correct this line") from None

@@ -20,6 +20,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from privhelper.options import AccessRule
+from wesher.common.config.expiry import check_expiry
 from wesher.common.config.options import parse_interface
 from wesher.common.host.files import open_regular_file, umask, write_file
 from wesher.common.ipc.verdicts import GATEWAY_DIR
@@ -107,6 +108,8 @@ def _decode_plan(text: str) -> Forwarding:
 
 def _decode_guest(raw: Guest) -> Guest:
     reach, excepted = (tuple(read_network(str(one)) for one in texts) for texts in (raw.reach, raw.excepted))
+    if raw.expires_at is not None:
+        check_expiry(raw.expires_at)
     return raw._replace(address=read_address(str(raw.address)), reach=reach, excepted=excepted)
 
 

@@ -6,6 +6,7 @@ Nothing here is rolled back: access is withdrawn first and granted last, and rep
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -17,6 +18,7 @@ from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.admin.retired_guests import add_known, add_retired, read_guest_record
 from wesher.admin.settings.planning import get_daemon
 from wesher.common.admission.encoding import encode_key, parse_public_key
+from wesher.common.config.expiry import has_expired
 from wesher.common.config.guests import MAX_GUESTS
 from wesher.common.config.options import GUESTS_FILE, Contact, parse_port
 from wesher.common.host.files import read_text
@@ -92,6 +94,8 @@ def _describe_guests(text: str) -> Iterator[protocol.Guest]:
             has_names=bool(one.names),
             has_exit=one.has_exit,
             is_from_file=one.is_from_file,
+            expires_at=one.expires_at,
+            is_expired=has_expired(one.expires_at, time.time()),
             last_handshake_s=tunnels[one.public_key].last_handshake_s if one.public_key in tunnels else None,
         )
 
@@ -231,7 +235,8 @@ def _convert_guests(request: ServeGuests, daemon: Daemon, present: Sequence[Gues
         if one.public_key and one.address:
             names, excepted = daemon.interface if one.has_names or one.has_exit else "", outer if one.has_exit else ()
             key = encode_key(one.public_key)
-            yield Guest(one.name.raw, key, one.address, one.reach, names, one.has_exit, excepted, is_from_file=True)
+            guest = Guest(one.name.raw, key, one.address, one.reach, names, one.has_exit, excepted, is_from_file=True)
+            yield guest._replace(expires_at=one.expires_at)
 
 
 def _check_adoption(present: Sequence[Guest], wanted: Sequence[Guest]) -> None:

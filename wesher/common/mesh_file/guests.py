@@ -10,6 +10,7 @@
     address = "172.27.80.214"
     names = true                             hub1 answers its DNS queries
     exit = true                              and carries its Internet traffic, which implies names
+    expires = 2027-01-11T17:00:00Z           from then on, hub1 drops its packets
 
 The serving node doesn't masquerade them, so that each destination can apply its own rules to a guest's own address.
 """
@@ -18,17 +19,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
+from datetime import datetime
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Network
 from privhelper.rules import HostsVerdict, judge_host_name
 from wesher.common.admission.encoding import encode_key, parse_public_key
+from wesher.common.config import expiry
 from wesher.common.config.guests import GUEST_NAME, MAX_GUESTS
 from wesher.common.config.options import Contact, parse_shared_contact, parse_subnet
 
 SERVING_KEYS: Final = ("guest-net", "guest-endpoint")
-GUEST_KEYS: Final = ("guest-of", "public-key", "address", "names", "exit")
+GUEST_KEYS: Final = ("guest-of", "public-key", "address", "names", "exit", "expires")
 
 DEFAULT_GUEST_PORT: Final = 51821
 
@@ -59,14 +62,27 @@ class GuestEntry(NamedTuple):
     address: IPv4Address
     has_names: bool = False
     has_exit: bool = False
+    expires_at: int | None = None
 
     def __str__(self) -> str:
         extra = " with an exit" if self.has_exit else " with names" * self.has_names
+        if self.expires_at is not None:
+            extra += f" until {expiry.format_expiry(self.expires_at)}"
         return f"{self.address} via {self.via}{extra}, key {encode_key(self.public_key)}"
 
-    def to_section(self) -> dict[str, str | bool]:
-        extra = {"exit": True} if self.has_exit else {"names": True} if self.has_names else {}
-        return {"guest-of": self.via, "public-key": encode_key(self.public_key), "address": str(self.address), **extra}
+    def to_section(self) -> dict[str, object]:
+        section: dict[str, object] = {
+            "guest-of": self.via,
+            "public-key": encode_key(self.public_key),
+            "address": str(self.address),
+        }
+        if self.has_exit:
+            section["exit"] = True
+        elif self.has_names:
+            section["names"] = True
+        if self.expires_at is not None:
+            section["expires"] = expiry.to_datetime(self.expires_at)
+        return section
 
 
 def check_guest_name(name: str) -> str:
@@ -174,8 +190,18 @@ def _read_guest(name: str, table: dict[str, Any], nets: Mapping[str, GuestNet], 
         public_key = parse_guest_key(_take_text(table, "public-key"))
     with locate(name, "address"):
         address = _parse_address(_take_text(table, "address"), nets[via].net)
+    with locate(name, "expires"):
+        expires_at = _parse_expiry(table.get("expires"))
     has_exit = table.get("exit", False)
-    return GuestEntry(via, public_key, address, has_exit or table.get("names", False), has_exit)
+    return GuestEntry(via, public_key, address, has_exit or table.get("names", False), has_exit, expires_at)
+
+
+def _parse_expiry(value: object) -> int | None:
+    if value is None:
+        return None
+    if not isinstance(value, datetime):
+        raise ValueError(f"expires must be a date with a time and its zone, and without quotes, as in {expiry.EXAMPLE}")
+    return expiry.from_datetime(value)
 
 
 def _parse_address(text: str, net: IPv4Network) -> IPv4Address:

@@ -18,6 +18,7 @@ from privhelper.addressing import Network
 from wesher.common.access.ingress import Ingress
 from wesher.common.access.policy import parse_rules
 from wesher.common.admission.encoding import parse_public_key
+from wesher.common.config.expiry import check_expiry
 from wesher.common.config.guests import parse_guests
 from wesher.common.config.options import parse_overlay_net
 from wesher.common.parsing.bounded_json import parse_json, to_json
@@ -53,6 +54,7 @@ def _check_guests(text: str) -> str:
     return text
 
 
+Expiry = Annotated[int, check_expiry]
 GuestsText = Annotated[str, _check_guests]
 Key = Annotated[bytes, parse_public_key]
 Text = Annotated[str, replace_unprintable]
@@ -139,6 +141,8 @@ class Guest:
     has_names: bool = False
     has_exit: bool = False
     is_from_file: bool = False
+    expires_at: Expiry | None = None
+    is_expired: bool = False  # by the node's own clock, so it drops the guest's packets; handshakes still succeed
     last_handshake_s: int | None = None  # ago; None if there was none since the interface came up
 
 
@@ -221,6 +225,7 @@ class Facts:
     known_guests: tuple[KnownGuest, ...] = ()
     guests_problem: Text = ""  # why the last four fields may be incomplete, with the fix
     missing_guest_programs: Text = ""  # what has to be installed before it can serve guests, with the command
+    expiry_clock: int | None = None  # the time by which guests expire here; None if the node cannot enforce that
     ingress: Ingress | None = None
     running: Running | None
 

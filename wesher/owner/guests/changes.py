@@ -49,6 +49,7 @@ def to_guest(name: str, entry: GuestEntry) -> Guest:
         has_names=entry.has_names,
         has_exit=entry.has_exit,
         is_from_file=True,
+        expires_at=entry.expires_at,
     )
 
 

@@ -1,0 +1,48 @@
+"""The time at which a guest's access ends, in seconds since 1970. None means that it never does."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Final
+
+EXAMPLE: Final = "2027-01-11T17:00:00Z"
+
+_EARLIEST: Final = datetime(2000, 1, 1, tzinfo=UTC)
+_LATEST: Final = datetime(2200, 1, 1, tzinfo=UTC)
+"""nftables counts nanoseconds in 64 bits, so a much later time would wrap around."""
+
+
+def check_expiry(expires_at: int) -> int:
+    """Return the argument, which may come from JSON. Raises ValueError unless nftables can compare it with the time."""
+    if not isinstance(expires_at, int) or not _EARLIEST.timestamp() <= expires_at < _LATEST.timestamp():
+        raise ValueError(f"an expiry must be between the years {_EARLIEST.year} and {_LATEST.year}")
+    return expires_at
+
+
+def from_datetime(moment: datetime) -> int:
+    """Convert a time to an expiry. Raises ValueError without a time zone, since each host would assume its own."""
+    if moment.tzinfo is None:
+        raise ValueError(f"an expiry needs a time and its zone, as in {EXAMPLE}")
+    return check_expiry(int(moment.timestamp()))
+
+
+def to_datetime(expires_at: int) -> datetime:
+    return datetime.fromtimestamp(expires_at, UTC)
+
+
+def format_expiry(expires_at: int) -> str:
+    """Return the time as the mesh file has it."""
+    return f"{to_datetime(expires_at):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def has_expired(expires_at: int | None, now: float) -> bool:
+    return expires_at is not None and now >= expires_at
+
+
+def choose_earlier(first: int | None, second: int | None) -> int | None:
+    """Return the expiry that ends access first."""
+    if first is None:
+        return second
+    if second is None:
+        return first
+    return min(first, second)
