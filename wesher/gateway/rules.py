@@ -5,6 +5,7 @@
                something the guest may reach. Within the overlay net, a guest only reaches nodes, and whatever root has
                named. Also drops packets that have a node's or guest's source address but didn't come from its tunnel,
                and marks the guests' traffic, which the kernel refuses otherwise (gateway/interlock.py).
+               Before all that, it drops whatever an expired guest sends.
     access_N   Applies the access rules of a mesh to the guests, by their names. `arriving` sends it all their packets
                but DNS queries and those for the exit or for a tunnel, whose far end has rules of its own.
     queries    Limits the rate of each guest's DNS queries.
@@ -186,6 +187,11 @@ def build_table_removal(version: int) -> str:
     return f"table {name}\ndelete table {name}\n"
 
 
+def build_expiry_test() -> str:
+    """Return commands that nft only accepts if both it and the kernel can let guests expire."""
+    return f"table ip {TABLE} {{\n  chain expiry_test {{\n    {_match_time_from(1)} drop\n  }}\n}}\n"
+
+
 def get_family(version: int) -> str:
     """Return the name of this IP version in nftables."""
     return "ip" if version == 4 else "ip6"
@@ -194,6 +200,7 @@ def get_family(version: int) -> str:
 def _list_arriving_rules(
     family: str, forwarding: Forwarding, own_addresses: Collection[Address], translated: Mapping[Address, Address]
 ) -> Iterator[str]:
+    yield from _list_expiry_rules(f"iifname {_quote(GUESTS_INTERFACE)} {family} saddr", forwarding.guests)
     if forwarding.guests:
         addresses, mark = _format_set([guest.address for guest in forwarding.guests]), f"{FILTERED_MARK:#x}"
         yield f"iifname {_quote(GUESTS_INTERFACE)} meta mark set meta mark | {mark}"
@@ -221,6 +228,18 @@ def _list_arriving_rules(
         senders = '!= "lo"' if forwarding.guests_mesh else _format_tunnels(forwarding.overlays)
         yield f"iifname {senders} {family} daddr {forwarding.guests_net} drop"
     yield from _list_guest_rules(family, forwarding, own_addresses, translated)
+
+
+def _list_expiry_rules(match: str, guests: Sequence[Guest]) -> Iterator[str]:
+    """Yield a rule for each guest with an expiry, which from then on drops the packets whose `match` is its address."""
+    for guest in guests:
+        if guest.expires_at is not None:
+            yield f"{match} {guest.address} {_match_time_from(guest.expires_at)} drop"
+
+
+def _match_time_from(seconds: int) -> str:
+    """Match from this time on. It is given as a number, because nft would read a date in the host's time zone."""
+    return f"meta time >= {seconds:d}"
 
 
 def _list_guest_rules(
@@ -371,6 +390,7 @@ def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Ite
     """Yield the rules by which the mesh file's `guests` get only replies, and enter only their own mesh and only under
     their own addresses, which nobody else can use. They see this host's own packets too, after all translations."""
     link, tunnels = _quote(GUESTS_INTERFACE), _format_tunnels(forwarding.overlays)
+    yield from _list_expiry_rules(f"oifname {link} ip daddr", guests)  # `arriving` would miss this host's own streams
     if guests:
         addresses = _format_set([guest.address for guest in guests])
         # A guest that the file has adopted may still have connections under this node's address.

@@ -26,7 +26,7 @@ from wesher.common.output import messages
 from wesher.common.output.messages import UserError
 from wesher.gateway import interlock, state
 from wesher.gateway.exits import Exits, find_translated, read_other_addresses, read_uplinks
-from wesher.gateway.rules import TABLE, Forwarding, build_table, build_table_removal, get_family
+from wesher.gateway.rules import TABLE, Forwarding, build_expiry_test, build_table, build_table_removal, get_family
 
 VERSIONS: Final = (4, 6)
 
@@ -172,6 +172,15 @@ def _covers(element: str, network: Network) -> bool:
     `10.42.0.0-10.44.255.255`."""
     first, _, last = element.partition("-")
     return int(ip_network(first)[0]) <= int(network[0]) and int(network[-1]) <= int(ip_network(last or first)[-1])
+
+
+def can_expire_guests() -> bool:
+    """Return whether nft and the kernel can compare the time. The kernel checks the rule, but doesn't keep it."""
+    try:
+        run_nft("--check", "-f", "-", commands=build_expiry_test())
+    except UserError:
+        return False
+    return True
 
 
 def run_nft(*arguments: str, commands: str = "") -> str:

@@ -21,6 +21,7 @@ from wesher.admin.settings.planning import find_own_name, find_service, get_daem
 from wesher.common.admission.encoding import parse_public_key
 from wesher.common.config.changes import BY_VARIABLE, list_marked
 from wesher.common.config.options import parse_overlay_net, parse_owners
+from wesher.common.host import clock
 from wesher.common.host.addresses import find_default_route_sources
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError
@@ -46,6 +47,7 @@ def read_own_settings(unit: str) -> Settings:
 
 def gather_facts(unit: str, request: GetFacts) -> Facts:
     """Root's files come first, because the first word to the agent drops root. Raises UserError or ValueError."""
+    clock_skew_s = 0 if request.sent_at is None else abs(int(clock.wall()) - request.sent_at)
     settings, is_container = read_own_settings(unit), is_in_container()
     name, has_joined, daemon = find_own_name(settings), is_container or is_member(settings), get_daemon(settings)
     marked = [] if is_container else list_marked(SettingsFile.of_service(unit).read())
@@ -71,6 +73,8 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         known_guests=served.known,
         guests_problem=served.problem,
         missing_guest_programs=missing_guest_programs,
+        can_expire_guests=served.can_expire,
+        clock_skew_s=clock_skew_s,
         ingress=ingress,
         running=running,
     )

@@ -6,7 +6,6 @@ Nothing here is rolled back: access is withdrawn first and granted last, and rep
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -21,6 +20,7 @@ from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.config.expiry import has_expired
 from wesher.common.config.guests import MAX_GUESTS
 from wesher.common.config.options import GUESTS_FILE, Contact, parse_port
+from wesher.common.host import clock
 from wesher.common.host.files import read_text
 from wesher.common.host.release import is_in_container
 from wesher.common.mesh_file.guests import check_guest_name, parse_guest_endpoint, parse_guest_net
@@ -52,6 +52,7 @@ from wesher.gateway.guests import (
     read_link,
     remove_peers,
 )
+from wesher.gateway.system import can_expire_guests
 from wesher.launcher.wireguard.link import check_port
 
 
@@ -61,6 +62,7 @@ class GuestFacts(NamedTuple):
     retired: Retired = Retired()
     known: tuple[KnownGuest, ...] = ()
     problem: str = ""
+    can_expire: bool = True  # only tested once there is a link, since nft may have to load a module
 
 
 def gather_guest_facts(unit: str) -> GuestFacts:
@@ -70,6 +72,7 @@ def gather_guest_facts(unit: str) -> GuestFacts:
     facts = GuestFacts(retired=retired, known=known, problem=problem)
     try:
         if (text := read_text(GUESTS_FILE)) and not _is_foreign(text, instance):
+            facts = facts._replace(can_expire=can_expire_guests())
             facts = facts._replace(guests=tuple(_describe_guests(text)))
             return facts._replace(interface=_describe_interface(text))
     except (UserError, ValueError, OSError) as error:
@@ -95,7 +98,7 @@ def _describe_guests(text: str) -> Iterator[protocol.Guest]:
             has_exit=one.has_exit,
             is_from_file=one.is_from_file,
             expires_at=one.expires_at,
-            is_expired=has_expired(one.expires_at, time.time()),
+            is_expired=has_expired(one.expires_at, clock.wall()),
             last_handshake_s=tunnels[one.public_key].last_handshake_s if one.public_key in tunnels else None,
         )
 
@@ -186,6 +189,7 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
             guest_link.require_unclaimed(before)
         _check_request(request, instance)
         guest_link.require_programs()
+        _check_expiry_support(request)
         present = read_guests(text)
         wanted = [*_convert_guests(request, daemon, present)]
         _check_adoption(present, wanted)
@@ -224,6 +228,12 @@ def _check_request(request: ServeGuests, instance: Instance) -> None:
         if any(network.version != net.version for network in one.reach):
             raise CommandError(f"{one.name} can only reach IPv4 networks")
         taken |= own
+
+
+def _check_expiry_support(request: ServeGuests) -> None:
+    """Refuse an expiry that nft can't load, which would leave this host without any of its rules at the next boot."""
+    if any(guest.expires_at is not None for guest in request.guests) and not can_expire_guests():
+        raise CommandError("guests cannot expire here, which takes nftables 0.9.3 and Linux 5.4; upgrade this host")
 
 
 def _convert_guests(request: ServeGuests, daemon: Daemon, present: Sequence[Guest]) -> Iterator[Guest]:

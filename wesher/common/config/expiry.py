@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime
 from typing import Final
+
+from wesher.common.config.options import parse_seconds
 
 EXAMPLE: Final = "2027-01-11T17:00:00Z"
 
@@ -26,6 +29,13 @@ def from_datetime(moment: datetime) -> int:
     return check_expiry(int(moment.timestamp()))
 
 
+def from_duration(text: str, now: float) -> int:
+    """Return the expiry that lies a duration such as 7d ahead. Raises ValueError."""
+    if not re.fullmatch("[1-9][0-9]*[smhd]", text):
+        raise ValueError(f"{text!r} is not a duration; use a number followed by s, m, h or d, as in 7d")
+    return check_expiry(int(now + parse_seconds(text)))
+
+
 def to_datetime(expires_at: int) -> datetime:
     return datetime.fromtimestamp(expires_at, UTC)
 
@@ -33,6 +43,11 @@ def to_datetime(expires_at: int) -> datetime:
 def format_expiry(expires_at: int) -> str:
     """Return the time as the mesh file has it."""
     return f"{to_datetime(expires_at):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def describe_term(expires_at: int | None) -> str:
+    """Return how long access lasts, such as "until 2027-01-11T17:00:00Z"."""
+    return "indefinitely" if expires_at is None else f"until {format_expiry(expires_at)}"
 
 
 def has_expired(expires_at: int | None, now: float) -> bool:
@@ -46,3 +61,8 @@ def choose_earlier(first: int | None, second: int | None) -> int | None:
     if second is None:
         return first
     return min(first, second)
+
+
+def is_extended(old: int | None, new: int | None) -> bool:
+    """Return whether access lasts longer with the `new` expiry."""
+    return choose_earlier(old, new) != new

@@ -18,6 +18,11 @@ def uptime() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def wall() -> float:
+    """Return the seconds since 1970."""
+    return time.time()
+
+
 def seconds_since_2020() -> int:
     """Return the wall clock's seconds since 2020, or 0 if it shows an earlier time."""
     return max(0, int(time.time()) - EPOCH_2020)

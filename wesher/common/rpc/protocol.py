@@ -87,6 +87,7 @@ class GetFacts:
     with_members: bool = True
     with_agent: bool = True  # if False, only root's files are read, and `Facts.running` is None
     net: Subnet | None = None  # the overlay net that the host is about to get, for `Facts.ingress`
+    sent_at: int | None = None  # in seconds since 1970
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -225,7 +226,8 @@ class Facts:
     known_guests: tuple[KnownGuest, ...] = ()
     guests_problem: Text = ""  # why the last four fields may be incomplete, with the fix
     missing_guest_programs: Text = ""  # what has to be installed before it can serve guests, with the command
-    expiry_clock: int | None = None  # the time by which guests expire here; None if the node cannot enforce that
+    can_expire_guests: bool = False  # a release without this field would ignore `Guest.expires_at`
+    clock_skew_s: int = 0  # from `GetFacts.sent_at`, in either direction
     ingress: Ingress | None = None
     running: Running | None
 
