@@ -101,6 +101,10 @@ class Scene:
     bob: Node
 
     def connect(self, device: Node, number: int) -> None:
+        self.switch_on(device, number)
+        until(lambda: device.ping(overlay_address(self.database)), 20, "the guest reaches the database")
+
+    def switch_on(self, device: Node, number: int) -> None:
         """The device sends all private addresses into its tunnel, whatever it was told."""
         key = encode_key(ask(self.hub, GetFacts()).guest_interface.public_key)
         connect(
@@ -109,7 +113,6 @@ class Scene:
             f"Address = {NET[number]}\nDNS = {NET[1]}\n"
             f"[Peer]\nPublicKey = {key}\nEndpoint = {self.hub.address}:51821\nAllowedIPs = {OVERLAY}, {NET}\n",
         )
-        until(lambda: device.ping(overlay_address(self.database)), 20, "the guest reaches the database")
 
 
 @pytest.fixture

@@ -156,7 +156,7 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
     host = {"cli.troubleshooting.status.check_health": ([_TEXT], [_TEXT], False)}
     yield "status --check", _run(status.status, host, check=True, watch=False, daemon=MagicMock())
 
-    guests = [Guest("phone", "key", ip_address("172.31.87.2"), (ip_network("10.0.0.0/8"),))]
+    guests = [Guest("phone", "key", ip_address("172.31.87.2"), (ip_network("10.0.0.0/8"),), expires_at=1 << 31)]
     link = {
         "cli.setup.guest.read_guests": guests,
         "gateway.guests.read_guests": guests,

@@ -6,9 +6,10 @@ import pytest
 
 from tests.contract import test_access_guests
 from tests.contract.test_access_table import Bench, bench
-from tests.e2e import labs, test_admitted_guests
+from tests.e2e import labs, test_admitted_guests, test_guest_expiry
+from tests.e2e.test_served_guests import served
 
-__all__ = ["bench"]
+__all__ = ["bench", "served"]
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
@@ -16,6 +17,9 @@ make_lab = labs.make_lab
 
 test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail = (
     test_admitted_guests.test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail
+)
+test_open_connections_stop_by_themselves_and_stay_stopped_until_access_is_extended = (
+    test_guest_expiry.test_open_connections_stop_by_themselves_and_stay_stopped_until_access_is_extended
 )
 
 

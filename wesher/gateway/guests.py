@@ -192,10 +192,16 @@ def select_rules(guest: Guest, rules: Iterable[AccessRule]) -> list[AccessRule]:
     return [rule for rule in rules if matches_name(rule.names, guest.name)]
 
 
-def describe_reach(guest: Guest) -> str:
-    """Return a list such as `10.0.0.0/8, names, the Internet`."""
+def describe_reach(guest: Guest, now: float) -> str:
+    """Return a list such as `10.0.0.0/8, names, the Internet`, followed by any expiry."""
+    if guest.expires_at is not None and expiry.has_expired(guest.expires_at, now):
+        return f"nothing since {expiry.format_expiry(guest.expires_at)}"
+
     extras = {"names": guest.names, "the Internet": guest.has_exit}
-    return ", ".join([*map(str, guest.reach), *(text for text, is_allowed in extras.items() if is_allowed)])
+    reach = ", ".join([*map(str, guest.reach), *(text for text, is_allowed in extras.items() if is_allowed)])
+    if reach and guest.expires_at is not None:
+        reach += f" {expiry.describe_term(guest.expires_at)}"
+    return reach
 
 
 def _format_networks(networks: Sequence[Network]) -> str:

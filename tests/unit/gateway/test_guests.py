@@ -36,6 +36,16 @@ def test_names_and_the_exit_are_read_as_they_were_written() -> None:
     assert not read_guests(add_guest(LINK, phone).replace("Exit = yes", "Exit = no"))[0].has_exit
 
 
+def test_a_damaged_expiry_is_an_error_rather_than_no_expiry() -> None:
+    phone = PHONE._replace(expires_at=1_800_000_000)
+    text = add_guest(LINK, phone)
+
+    assert read_guests(text) == [phone]
+    for damaged in ("", "soon", "2027-01-15T08:00:00"):
+        with pytest.raises(ValueError, match="phone"):
+            read_guests(text.replace("2027-01-15T08:00:00Z", damaged))
+
+
 def test_the_other_guests_and_changes_by_hand_stay_when_one_is_removed() -> None:
     text = add_guest(add_guest(LINK + "MTU = 1300  # by hand\n", PHONE), LAPTOP)
 

@@ -18,8 +18,9 @@ from wesher.gateway.rules import Forwarding, Overlay
 
 RULE = AccessRule("100%", ((8000, 8099),), ip_network("fd01::/64"))
 PHONE = Guest("phone", "", ip_address("fd02::2"), (ip_network("fd03::/64"),), excepted=(ip_network("fd04::/64"),))
+VISITOR = Guest("visitor", "", ip_address("fd02::3"), (), expires_at=1800000000)
 MESH = Overlay("wgoverlay", ip_network("fd05::/64"), [ip_network("fd06::/64")], (RULE,))
-PLAN = Forwarding([MESH], [PHONE], 51821, ip_address("fd07::1"), ip_network("fd08::/64"), "lab")
+PLAN = Forwarding([MESH], [PHONE, VISITOR], 51821, ip_address("fd07::1"), ip_network("fd08::/64"), "lab")
 ADDRESSES = ("fd01::", "fd02::2", "fd03::", "fd04::", "fd05::", "fd06::", "fd07::1", "fd08::")
 
 
@@ -28,6 +29,7 @@ ADDRESSES = ("fd01::", "fd02::2", "fd03::", "fd04::", "fd05::", "fd06::", "fd07:
     ("honest", "forged"),
     [
         *((port, '"1; flush ruleset"') for port in ("8000", "8099", "51821")),
+        *(("1800000000", expiry) for expiry in ('"1; flush ruleset"', "1.8e9", "-1", "18446744074")),
         *((address, f"{address}%; flush ruleset") for address in ADDRESSES),
         *((interface, "../../root") for interface in ("wgoverlay", "lab")),
     ],

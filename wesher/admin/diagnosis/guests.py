@@ -3,6 +3,7 @@
 Nothing can connect to a guest, so the steps follow its path to this node:
 
     guest     this node knows its name and address
+    expiry    only if this node serves it, and its access has expired
     ...       those for the guests' network, as for any subnet (targets.py)
     device    it has a session with the node that serves it, which only that node can see
     rules     what this node's access rules open to it
@@ -37,10 +38,13 @@ def examine_guest(
     port: int,
     served: Mapping[GuestAddress, float | None],
     ingress: Ingress,
+    expired: Mapping[str, str],
 ) -> dict[str, Step]:
     """`port` is one of this node's, or 0. `served` has this node's own guests, with the seconds since the last
-    handshake of each."""
+    handshake of each, and `expired` says when those whose access has ended lost it, by their names."""
     steps = {"guest": good(f"{guest.name} is a guest with the address {guest.address}")}
+    if guest.name in expired:
+        steps["expiry"] = broken(Fault.GUEST_EXPIRED(name=Name(guest.name), since=f" at {expired[guest.name]}"))
     for route in (one for one in status.routes if guest.address in one.subnet):
         steps |= examine_own_route(status, route) | {"device": _examine_device(guest, served)}
     for accepted in (one for one in status.subnets if guest.address in one.subnet):
@@ -48,7 +52,8 @@ def examine_guest(
         if accepted.gateway is not None:
             steps["route"] = examine_route(status, guest.address)
             steps["device"] = unknown(
-                f"only {accepted.gateway} sees whether it is connected; run this there: sudo wesher why {guest.name}"
+                f"only {accepted.gateway} sees whether it is connected, or has expired; run this there: "
+                f"sudo wesher why {guest.name}"
             )
     rules = parse_rules(daemon.settings.get_text("allow"))
     steps["rules"] = _examine_rules(rules, status.node.name, guest, port)

@@ -10,6 +10,7 @@ import click
 from wesher.cli.options import OptionType
 from wesher.cli.terminal import show
 from wesher.common.config.options import OPTIONS_BY_NAME, Route
+from wesher.common.host import clock
 from wesher.common.ipc.verdicts import VERDICT_LIFETIME_S
 from wesher.common.output.messages import UserError
 from wesher.common.service.instance import SETTINGS_FILE
@@ -82,7 +83,7 @@ def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Ite
             yield f"nodes on {interface} may reach {', '.join(map(str, others))}"
         yield from (f"nodes on {interface} may reply to the guests in {subnet}" for subnet in for_guests)
     for guest in forwarding.guests:
-        yield f"guest {guest.name} may reach {describe_reach(guest) or 'nothing'}"
+        yield f"guest {guest.name} may reach {describe_reach(guest, clock.wall()) or 'nothing'}"
     if outcome.is_still_needed:
         yield (
             "forwarding stays on until the next reboot, because another program may need it; until then, the nftables "

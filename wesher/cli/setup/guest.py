@@ -22,8 +22,10 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.cli.terminal import say, show, show_table
+from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import describe_value, parse_overlay_net, parse_port, parse_subnet
+from wesher.common.host import clock
 from wesher.common.host.files import find_output_file, is_output_exposed
 from wesher.common.output import messages
 from wesher.common.output.guest_app import (
@@ -316,6 +318,8 @@ def describe_guests(guests: Sequence[Guest]) -> list[dict[str, Any]]:
             "reach": list(map(str, one.reach)),
             "names": bool(one.names),
             "exit": one.has_exit,
+            "expires": None if one.expires_at is None else format_expiry(one.expires_at),
+            "expired": has_expired(one.expires_at, clock.wall()),
             "public_key": one.public_key,
             **tunnels.get(one.public_key, guest_link.GuestTunnel(None, None))._asdict(),
         }
@@ -329,7 +333,8 @@ def tabulate_guests(guests: Sequence[Guest]) -> list[tuple[str, ...]]:
     for one, entry in zip(guests, describe_guests(guests), strict=True):
         seen = entry["last_handshake_s"]
         age = "-" if seen is None else f"{format_duration(seen)} ago"
-        rows.append((one.name, entry["address"], age, entry["endpoint"] or "-", describe_reach(one) or "-"))
+        name = f"{one.name} (expired)" if entry["expired"] else one.name
+        rows.append((name, entry["address"], age, entry["endpoint"] or "-", describe_reach(one, clock.wall()) or "-"))
     return rows
 
 

@@ -85,7 +85,8 @@ def _examine(
                 raise CommandError(
                     f"{guest.name} is a guest; on the node that it should reach, run: sudo wesher why {guest.name}"
                 )
-            steps = examine_guest(daemon, status, guest, split_port(node)[1], served, read_ingress())
+            expired = {entry["name"]: entry["expires"] for entry in list_served_guests() if entry["expired"]}
+            steps = examine_guest(daemon, status, guest, split_port(node)[1], served, read_ingress(), expired)
             return Name(guest.name), status.node.name, steps
     if other is None:
         return status.node.name, *examine_target(daemon, try_direct_path(daemon, status, Name(node)), node)

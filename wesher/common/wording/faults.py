@@ -459,6 +459,9 @@ class Fault(Enum):
     GUEST_SILENT = ("{name} has had no recent handshake with this node",
         "turn on the tunnel in its WireGuard app; if it is on, check that the endpoint there leads to this host, and "
         "that its UDP port is open; `sudo wesher status --check` examines this host's own firewall")
+    GUEST_EXPIRED = ("the access of {name} expired{since}",
+        "to extend it, change or delete `expires` in its section of the mesh file, and run `wesher-owner trust` and "
+        "`wesher-owner apply`")
     BRIDGE_NOT_TRUSTED = (
         "the access rules close this node's overlay address to the bridge {bridge}, whose name they do not recognize",
         "if its containers need that address, give the bridge a name that starts with `docker`, or each time it is "
