@@ -14,7 +14,9 @@ import click
 
 from privhelper.addressing import Address, Network
 from wesher.common.admission.grants import parse_expiry, parse_pattern
+from wesher.common.config import expiry
 from wesher.common.config.options import parse_address_range, parse_name_pattern, parse_overlay_addr, parse_overlay_net
+from wesher.common.host import clock
 from wesher.common.mesh_file.guests import check_guest_name, parse_guest_endpoint, parse_guest_key, parse_guest_net
 from wesher.common.mesh_file.inventory import check_node_name
 from wesher.common.output.messages import UserError
@@ -490,6 +492,13 @@ def guest() -> None:
 )
 @click.option("--names", "has_names", is_flag=True, help="Answer its DNS queries, so it knows the nodes as NAME.mesh.")
 @click.option("--exit", "has_exit", is_flag=True, help="Route its Internet traffic through that node. Implies --names.")
+@click.option(
+    "--expires",
+    "expires_at",
+    metavar="DURATION",
+    callback=_parsing(lambda text: expiry.from_duration(text, clock.wall())),
+    help="End its access after this long, such as 12h or 7d.",
+)
 @click.option(
     "--output",
     metavar="FILE",

@@ -28,8 +28,10 @@ from wesher.common.access.ingress import Ingress
 from wesher.common.admission.statements import Certificate, Statements
 from wesher.common.admission.token import Invitation, TokenContact, decode_token, encode_token
 from wesher.common.config.changes import add_resets, check_settings, parse_changes
+from wesher.common.config.expiry import has_expired
 from wesher.common.config.options import describe_value, parse_owners
 from wesher.common.config.start_options import build_pinned
+from wesher.common.host import clock
 from wesher.common.parsing.bounded_json import parse_json
 from wesher.common.rpc import protocol, rules_reports
 from wesher.common.rpc.key_proof import prove_possession
@@ -87,6 +89,7 @@ class FakeHost:
     guest_interface: protocol.GuestInterface | None = None
     retired: protocol.Retired = field(default_factory=protocol.Retired)
     known_guests: tuple[protocol.KnownGuest, ...] = ()
+    clock_lag_s: int = 0
     networks: Sequence[Network] = ()
     ingress: Ingress | None = None
     others: Sequence[Member] = ()
@@ -319,6 +322,7 @@ class FakeHost:
             ),
             statements=(*self.statements,),
         )
+        now = clock.wall() - self.clock_lag_s
         return Facts(
             version=self.release,
             name=Name(self.name),
@@ -326,7 +330,9 @@ class FakeHost:
             is_member=self.is_joined,
             settings=(*self.settings.items(),),
             from_file=(*self.from_file,),
-            guests=(*self.guests,),
+            guests=tuple(replace(guest, is_expired=has_expired(guest.expires_at, now)) for guest in self.guests),
+            can_expire_guests=True,
+            clock_skew_s=self.clock_lag_s,
             guest_interface=self.guest_interface,
             retired=self.retired,
             known_guests=self.known_guests,

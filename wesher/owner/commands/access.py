@@ -10,12 +10,13 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
+from wesher.common.config.expiry import format_expiry
 from wesher.common.config.guests import list_admitted
 from wesher.common.config.options import NOBODY, is_open_to, join_ports
 from wesher.common.mesh_file.inventory import Inventory, matches, suggest
 from wesher.common.mesh_file.parser import SHARED_PORTS, MeshFile
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Facts, Member, Running
+from wesher.common.rpc.protocol import Facts, Guest, Member, Running
 from wesher.common.service.instance import Settings
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
@@ -23,6 +24,7 @@ from wesher.owner.commands import census, firewalls
 from wesher.owner.commands.effects import Exposure, describe_sources
 from wesher.owner.commands.members import MemberCheck, Verdict, check_members
 from wesher.owner.commands.status import find_deviations, list_setting_drift
+from wesher.owner.guests.expiry import find_expiry_problem
 from wesher.owner.guests.rights import KnownGuests, ServedGuest, drop_guest_nets, list_served, read_settings_in_force
 from wesher.owner.local.project import Project, Selection, expand_word, list_logins
 from wesher.owner.remote.session import read_facts, require_running
@@ -81,7 +83,8 @@ class Sources(NamedTuple):
     def list_notes(self, inventory: Inventory) -> Iterator[str]:
         for via in dict.fromkeys([*inventory.guest_nets, *(served.via for served in self.guests)]):
             own = [one.guest for one in self.guests if one.via == via]
-            if leaving := [one.name for one in own if one.has_exit]:
+            yield from _describe_expiries(own)
+            if leaving := [one.name for one in own if one.has_exit and not one.is_expired]:
                 yield (
                     f"{via} is the exit node of {abbreviate_list(leaving)}. An exit also leads to the other nodes' "
                     f"public addresses, where no access rule applies, and a firewall that trusts {via}'s address lets "
@@ -89,6 +92,14 @@ class Sources(NamedTuple):
                 )
             if own or (matches(self.patterns, via) and inventory.list_guests_of(via)):
                 yield f"Root on {via} can pose as any guest that it serves."
+
+
+def _describe_expiries(guests: Sequence[Guest]) -> Iterator[str]:
+    if expired := [guest.name for guest in guests if guest.is_expired]:
+        yield f"The access of {abbreviate_list(expired, _MAX_NAMES)} has expired."
+    for guest in guests[:_MAX_NAMES]:
+        if guest.expires_at is not None and not guest.is_expired:
+            yield f"The access of {guest.name} expires at {format_expiry(guest.expires_at)}."
 
 
 def access(project: Project, words: Sequence[str], source: str, *, as_json: bool) -> None:
@@ -128,6 +139,9 @@ def access(project: Project, words: Sequence[str], source: str, *, as_json: bool
                 terminal.show("", *notes)
         chosen = {name: facts[name] for name in selection.chosen if name in facts}
         _warn_of_other_holders(file, chosen)
+        for node in facts.values():
+            if problem := find_expiry_problem(inventory, node):
+                terminal.warn(problem)
         firewalls.quote_closed_ports(file, chosen, with_notes=True)
         session.require(session.hosts, "rules and guests may be missing")
         if not words:

@@ -188,6 +188,8 @@ def _keeps_tunnel(plan: ServingPlan, guest: Guest, path: LoginPath) -> bool:
     else:
         return False
 
+    if remaining.expires_at != guest.expires_at:  # it is earlier, and nobody may be there to notice it pass
+        return False
     if path.needs_dns and guest.has_names and not remaining.has_names:
         return False
     if _covers(guest.reach, path.target):

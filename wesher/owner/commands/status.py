@@ -20,6 +20,7 @@ from wesher.owner.commands import census
 from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
 from wesher.owner.guests import overview
 from wesher.owner.guests.changes import ServingPlan
+from wesher.owner.guests.expiry import find_expiry_problem
 from wesher.owner.guests.rights import read_settings_in_force
 from wesher.owner.local.project import Project, Selection
 from wesher.owner.remote.session import require_running
@@ -206,6 +207,8 @@ def _report_node(file: MeshFile, facts: Facts, owners: Collection[bytes], health
     deviations, problems = find_deviations(file.inventory, name, node), [*health.problems[: terminal.MAX_REMARKS]]
     if {*node.owners} != owners and not file.inventory.owners:
         problems.insert(0, "its owners differ from those of most nodes")
+    if problem := find_expiry_problem(file.inventory, facts):
+        problems.append(problem)
     expected, rules = [one for one in node.members if one.is_expected], parse_rules(node.allow)
     return NodeReport(
         name=name,

@@ -12,12 +12,15 @@ import tomlkit
 
 from privhelper.addressing import Network
 from wesher.common.admission.encoding import encode_key
+from wesher.common.config.expiry import choose_earlier, describe_term, has_expired, is_extended
+from wesher.common.host import clock
 from wesher.common.mesh_file.guests import GuestEntry
 from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts, Guest, GuestInterface, ServeGuests
 from wesher.common.wire.endpoint import is_private
 from wesher.common.wording.text import Name, abbreviate_list
+from wesher.owner.guests.expiry import find_expiry_problem
 from wesher.owner.guests.subnets import describe_new_subnets, select_guest_routes
 
 
@@ -64,10 +67,11 @@ class ServingPlan:
     file: MeshFile
     facts: Facts
     wanted: ServeGuests
+    now: float
 
     @classmethod
     def of(cls, file: MeshFile, facts: Facts) -> ServingPlan:
-        return cls(file, facts, make_request(file, facts.name.raw))
+        return cls(file, facts, make_request(file, facts.name.raw), clock.wall())
 
     @property
     def inventory(self) -> Inventory:
@@ -76,6 +80,10 @@ class ServingPlan:
     @property
     def node(self) -> str:
         return self.facts.name.raw
+
+    @property
+    def expiry_problem(self) -> str:
+        return find_expiry_problem(self.inventory, self.facts)
 
     @property
     def missing(self) -> list[Guest]:
@@ -88,7 +96,8 @@ class ServingPlan:
         """The guests that keep their tunnels while the settings change, with only what they have before and after.
 
         The node's firewall knows a guest by its old name until the end. If the new rules treat that name differently,
-        the guest has to wait, or it would meanwhile have another's rights.
+        the guest has to wait, or it would meanwhile have another's rights. A guest that is overdue doesn't stay either,
+        because cutting it off works whatever the node's clock says, and even on a full disk.
         """
         wanted = {(guest.public_key, guest.address): guest for guest in self.wanted.guests}
         staying = []
@@ -96,12 +105,16 @@ class ServingPlan:
             new = wanted.get((old.public_key, old.address))
             if not old.is_from_file or new is None or not self._has_same_rights(old.name, new.name):
                 continue
+            if self._is_overdue(old, new):
+                continue
             shared = replace(
                 old,
                 reach=_intersect(old.reach, new.reach),
                 has_names=old.has_names and (new.has_names or new.has_exit),
                 has_exit=old.has_exit and new.has_exit,
             )
+            if self.facts.can_expire_guests:
+                shared = replace(shared, expires_at=choose_earlier(old.expires_at, new.expires_at))
             staying.append(shared)
         return staying
 
@@ -112,6 +125,10 @@ class ServingPlan:
         if interface and interface.is_up:
             return self.staying
         return [guest for guest in self.staying if guest.last_handshake_s is not None]
+
+    def _is_overdue(self, old: Guest, new: Guest) -> bool:
+        """Return whether the file's expiry has passed, by this computer's clock, while the node still lets it in."""
+        return has_expired(new.expires_at, self.now) and not old.is_expired
 
     def _has_same_rights(self, name: Name, other: Name) -> bool:
         if name == other:
@@ -143,10 +160,16 @@ class ServingPlan:
             if old is None:
                 verb = "RETURNS" if new.public_key in known_keys else "is admitted"
                 text = f"{verb} at {new.address} with {_describe_extras(new)}, and the key {_show_key(new)}"
+                if has_expired(new.expires_at, self.now):
+                    text += ", but has expired"
+                elif new.expires_at is not None:
+                    text += f", {describe_term(new.expires_at)}"
                 yield GuestChange(self.node, name, text)
                 continue
             for text, needs_new_config in _compare(old, new):
                 yield GuestChange(self.node, name, text, needs_new_config)
+            if self._is_overdue(old, new) and self.expiry_problem:
+                yield GuestChange(self.node, name, "should have expired, and is cut off")
             for target in describe_new_subnets(self.file, name, old.reach, new.reach):
                 yield GuestChange(self.node, name, f"gains {target}")
 
@@ -209,6 +232,15 @@ def _compare(old: Guest, new: Guest) -> Iterator[tuple[str, bool]]:
         yield f"has {_describe_extras(new)}, instead of {_describe_extras(old)}", True
     if {*old.reach} != {*new.reach}:
         yield f"is routed to {', '.join(map(str, new.reach))}", not new.has_exit
+    if old.expires_at != new.expires_at:
+        yield _describe_new_expiry(old, new), False
+
+
+def _describe_new_expiry(old: Guest, new: Guest) -> str:
+    terms = f"{describe_term(new.expires_at)}, instead of {describe_term(old.expires_at)}"
+    if is_extended(old.expires_at, new.expires_at):
+        return f"has its access EXTENDED {terms}"
+    return f"only has access {terms}"
 
 
 def _describe_extras(guest: Guest) -> str:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
+from wesher.common.config.expiry import format_expiry
 from wesher.common.mesh_file.inventory import matches
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wording.text import Colour, Span, format_duration
 from wesher.owner.guests.changes import ServingPlan
 
-HEADINGS: Final = ("GUEST", "VIA", "ADDRESS", "HANDSHAKE", "FILE")
+HEADINGS: Final = ("GUEST", "VIA", "ADDRESS", "HANDSHAKE", "FILE", "EXPIRES")
 
 
 class GuestReport(NamedTuple):
@@ -22,12 +23,21 @@ class GuestReport(NamedTuple):
     address: str | None
     last_handshake_s: int | None
     file: str
+    expires: str | None = None
+    expired: bool | None = None  # None unless its node serves it
 
     @property
     def row(self) -> tuple[object, ...]:
         age = "-" if self.last_handshake_s is None else f"{format_duration(self.last_handshake_s)} ago"
         file = Span(self.file, None if self.file == "matches" else Colour.DOUBTFUL)
-        return self.name, self.via, self.address or "", age, file
+        return self.name, self.via, self.address or "", age, file, self._describe_expiry()
+
+    def _describe_expiry(self) -> Span:
+        if self.expired is None:
+            return Span("")
+        if self.expired:
+            return Span("expired", Colour.DOUBTFUL)
+        return Span(self.expires or "never")
 
 
 def list_guest_reports(file: MeshFile, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[GuestReport]:
@@ -55,4 +65,6 @@ def _list_served(plan: ServingPlan) -> Iterator[GuestReport]:
         else:
             verdict = "differs" if changing & {"", guest.name.raw} else "matches"
         address = None if guest.address is None else str(guest.address)
-        yield GuestReport(str(guest.name), plan.node, address, guest.last_handshake_s, verdict)
+        report = GuestReport(str(guest.name), plan.node, address, guest.last_handshake_s, verdict)
+        expires = None if guest.expires_at is None else format_expiry(guest.expires_at)
+        yield report._replace(expires=expires, expired=guest.is_expired)

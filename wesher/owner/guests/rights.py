@@ -39,6 +39,8 @@ class KnownGuests(NamedTuple):
     def identify(self, served: ServedGuest) -> str | None:
         """Return the name by which this node's rules judge the guest, or None if it takes no packet from it."""
         via, guest = served
+        if guest.is_expired:
+            return None
         if via == self.node:
             return guest.name.raw
         if not guest.is_from_file or guest.address is None:  # it is masqueraded

@@ -19,6 +19,7 @@ from ipaddress import IPv4Address, IPv4Network, ip_network
 from typing import Any, TypeVar
 
 from wesher.common.admission.encoding import encode_key, parse_public_key
+from wesher.common.config.expiry import describe_term, is_extended
 from wesher.common.config.options import Contact
 from wesher.common.host.files import read_text, write_file
 from wesher.common.mesh_file.guests import GuestEntry, GuestNet
@@ -94,6 +95,16 @@ def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[tuple[str, 
     yield from _compare("login for", trusted.nodes, found.nodes)
     yield from _compare("guests of", trusted.guest_nets, found.guest_nets)
     yield from _compare("guest", trusted.guests, found.guests)
+    yield from _list_extensions(trusted.guests, found.guests)
+
+
+def _list_extensions(old: Mapping[str, GuestEntry], new: Mapping[str, GuestEntry]) -> Iterator[tuple[str, str, str]]:
+    """Yield the guests whose access lasts longer. That is easy to miss in a guest's own row, or behind a new name."""
+    by_key = {entry.public_key: entry for entry in old.values()}
+    for name, entry in new.items():
+        former = by_key.get(entry.public_key, old.get(name))
+        if former is not None and is_extended(former.expires_at, entry.expires_at):
+            yield f"access of {name}", describe_term(former.expires_at), f"EXTENDED {describe_term(entry.expires_at)}"
 
 
 def list_regrouped(old: Inventory, new: Inventory, groups: Iterable[str] = ()) -> Iterator[tuple[str, str, str]]:

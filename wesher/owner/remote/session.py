@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
+from wesher.common.host import clock
 from wesher.common.mesh_file.inventory import Inventory, Login
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetFacts, Running
@@ -328,12 +329,13 @@ def _probe_on_terminal(host: Host) -> process.Outcome:
 
 def read_facts(host: Host, *, with_statements: bool = False) -> Facts:
     """A login that leads to another node must not get this one's settings or approval."""
-    return check_name(host, host.ask(GetFacts(with_statements=with_statements), Facts))
+    request = GetFacts(with_statements=with_statements, sent_at=int(clock.wall()))
+    return check_name(host, host.ask(request, Facts))
 
 
 def read_roots_facts(host: Host) -> Facts:
     """Like `read_facts`, without asking the agent."""
-    return check_name(host, host.ask(GetFacts(with_agent=False), Facts))
+    return check_name(host, host.ask(GetFacts(with_agent=False, sent_at=int(clock.wall())), Facts))
 
 
 def check_name(host: Host, facts: Facts) -> Facts:

@@ -11,6 +11,7 @@ from math import comb
 from typing import Final, NamedTuple, TypeVar
 
 from privhelper.addressing import Address, Network
+from wesher.common.config.expiry import format_expiry
 from wesher.common.mesh_file.inventory import matches
 from wesher.common.rpc.protocol import Guest, Member
 from wesher.common.service.instance import Settings
@@ -74,6 +75,13 @@ class Device:
 
     def __str__(self) -> str:
         return show_name(self.name)
+
+    @property
+    def expiry(self) -> str:
+        """The time at which a guest's access ends, or "" if it doesn't."""
+        if self.served is None or self.served.expires_at is None:
+            return ""
+        return format_expiry(self.served.expires_at)
 
 
 class Label(NamedTuple):
@@ -196,6 +204,8 @@ def _describe_path(relay: str, reason: PathReason | None) -> Path:
 def _judge_guest(guest: Guest | None) -> tuple[Level, str]:
     if guest is None:
         return Level.OFFLINE, "in the file, but not served"
+    if guest.is_expired:
+        return Level.OFFLINE, "expired"
     if (age_s := guest.last_handshake_s) is None:  # an older node reports neither this nor the address
         return (Level.OFFLINE, "not connected") if guest.address else (Level.UNKNOWN, "unknown")
     if age_s < _SESSION_LIFETIME_S:

@@ -31,6 +31,11 @@ guest-of = 'hub1'
 public-key = "{BOBS_KEY}"
 address = "172.27.80.10"
 """
+BAD_EXPIRIES = (
+    *("2027-01-11", "17:00:00", "2027-01-11T17:00:00"),  # each host would read these in its own way
+    *('"2027-01-11T17:00:00Z"', '"7d"', "1800000000", "false"),
+    *("1970-01-01T00:00:00Z", "9999-12-31T23:59:59-12:00"),
+)
 
 
 def test_a_node_learns_only_of_the_guests_that_it_admits() -> None:
@@ -43,6 +48,12 @@ def test_a_node_learns_only_of_the_guests_that_it_admits() -> None:
     }
     assert [one.name for one in file.select_guests("without-rules")] == ["anna-mac", "bob-pc"]
     assert not [*file.list_doubts(["db1"]), *file.list_idle_assertions(["db1"])]
+
+
+@pytest.mark.parametrize("expires", ["2027-01-15T08:00:00Z", "2027-01-15 09:00:00.5+01:00"])
+def test_an_expiry_is_the_same_moment_in_every_time_zone(expires: str) -> None:
+    guests = parse_mesh_file(f"{FILE}expires = {expires}".encode()).inventory.guests
+    assert [entry.expires_at for entry in guests.values()] == [None, 1_800_000_000]
 
 
 @pytest.mark.guards("F-234")
@@ -74,6 +85,7 @@ def test_a_guests_name_hides_no_node_from_an_assertion() -> None:
         (ANNAS_KEY, ANNAS_KEY[1:], 14),
         *(("172.27.80.9", text, 15) for text in ("172.27.80.1", "172.27.83.255", "10.70.0.9", "::1")),
         *(("exit = true", text, 16) for text in ('exit = "no"', 'allow = ["*"]')),
+        *(("exit = true", f"expires = {value}", 16) for value in BAD_EXPIRIES),
         (BOBS_KEY, ANNAS_KEY, 19),
         ("172.27.80.10", "172.27.80.9", 20),
     ],

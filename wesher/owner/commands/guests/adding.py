@@ -20,6 +20,7 @@ from typing import Final
 from nacl.public import PrivateKey
 
 from wesher.common.admission.encoding import encode_key
+from wesher.common.config.expiry import format_expiry
 from wesher.common.config.guests import DOMAIN, parse_guests
 from wesher.common.config.options import Contact, is_dns_name
 from wesher.common.host.files import write_file
@@ -45,6 +46,7 @@ from wesher.owner.commands.rollout import Rollout
 from wesher.owner.commands.signing import require_net
 from wesher.owner.guests.changes import can_have_guests
 from wesher.owner.guests.conflicts import list_routes
+from wesher.owner.guests.expiry import find_expiry_problem
 from wesher.owner.guests.history import GuestHistory
 from wesher.owner.guests.subnets import select_guest_routes
 from wesher.owner.local.editor import Edit, Editor
@@ -70,6 +72,7 @@ class NewGuest:
     net: IPv4Network | None
     has_names: bool
     has_exit: bool
+    expires_at: int | None
     public_key: bytes | None
     output: str
     is_file_only: bool
@@ -96,7 +99,7 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
             new.net or _choose_net(before, via, facts), new.endpoint or _find_endpoint(session.hosts[via], facts[via])
         )
         address = _choose_address(served.net, before.inventory, facts)
-        entry = GuestEntry(via, public_key, address, new.has_names, new.has_exit)
+        entry = GuestEntry(via, public_key, address, new.has_names, new.has_exit, new.expires_at)
         edit = partial(Editor.add_guest, name=new.name, entry=entry, served=served)
         file = project.read_trusted(edit)
 
@@ -143,6 +146,8 @@ def _confirm_for_file(
         )
     if witness := GuestHistory.pool(facts, project.list_revoked_guests(after.inventory)).find_witness(entry):
         raise CommandError(f"according to {witness}, this key was revoked for good; have the device make a new one")
+    if problem := find_expiry_problem(after.inventory, facts[entry.via]):
+        raise CommandError(problem)
     if missing := facts[entry.via].missing_guest_programs:
         terminal.quote(entry.via, [missing])
 
@@ -294,7 +299,18 @@ def _say_next_steps(new: NewGuest, via: str, served: GuestNet, *, has_configurat
         f"The device connects to {served.endpoint}, so that UDP port must be open on {via}.",
         *[f"It knows each node as NAME.{DOMAIN}."] * (new.has_names or new.has_exit),
     )
+    if new.expires_at is not None:
+        terminal.say(_describe_expiry(new, new.expires_at))
     if new.is_file_only:
         terminal.say(f"No node was changed, so {new.name} can only connect once the file has been applied.")
     else:
         terminal.say(f"To see what it can reach, run: wesher-owner access --from {new.name}")
+
+
+def _describe_expiry(new: NewGuest, expires_at: int) -> str:
+    text = f"Its access expires at {format_expiry(expires_at)}."
+    if new.has_exit:
+        text += " From then on, the device has no Internet until its tunnel is switched off."
+    elif new.has_names:
+        text += " From then on, the device has no DNS until its tunnel is switched off."
+    return text

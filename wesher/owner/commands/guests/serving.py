@@ -49,6 +49,7 @@ class Serving:
         self.obstacles += list_conflicts(self.file, self.facts, self.history)
         self._check_unlisted(plans.values())
         self._check_records(plans.values())
+        self.obstacles += [plan.expiry_problem for plan in plans.values() if plan.expiry_problem]
 
         known_keys = {guest.public_key for guest in self.history.known}
         self.changes = [change for plan in plans.values() for change in plan.list_changes(known_keys)]
@@ -111,7 +112,7 @@ class Serving:
             if leaving := self._list_leaving(plan):
                 rows.append((name, abbreviate_list([guest.name for guest in leaving], 20), "is cut off"))
             if self._make_withdrawal(plan):
-                rows.append((name, "", "loses the subnets, names and exits that the file takes away"))
+                rows.append((name, "", "loses the subnets, names, exits and time that the file takes away"))
         return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
 
     def refuse_to_cut_off_others(self, names: Collection[str]) -> None:
@@ -177,7 +178,7 @@ class Serving:
         unfinished = []
         for name, plan in self.plans.items():
             has_work = self._list_leaving(plan) or self._make_withdrawal(plan)
-            if self._spared[name] or (has_work and name not in withdrawn):
+            if self._spared[name] or plan.expiry_problem or (has_work and name not in withdrawn):
                 unfinished.append(name)
         return unfinished
 
@@ -186,7 +187,7 @@ class Serving:
         return [guest for guest in plan.facts.guests if guest.is_from_file and guest.public_key not in kept]
 
     def _make_withdrawal(self, plan: ServingPlan) -> ServeGuests | None:
-        """Return the request, if any, that takes a subnet, names or an exit from guests which keep their tunnels."""
+        """Return the request, if any, that takes a subnet, names, an exit or time from guests that stay."""
         interface = plan.facts.guest_interface
         if interface is None or interface.is_dormant:
             return None
