@@ -9,6 +9,7 @@ from typing import Final
 
 from hypothesis import strategies as st
 
+from tests.unit.owner.model.expiry import SetExpiry
 from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, Tables, list_devices
 from wesher.common.admission.encoding import encode_key
 
@@ -114,7 +115,17 @@ class HideBehindGuest:
         file["@tidy"] = {"members": [INSTANCE], "allow": [self.rule]}
 
 
-Edit = ToggleRule | ToggleKey | DeleteGuest | SwapNames | WriteGuest | ChangeHub | StopServing | HideBehindGuest
+Edit = (
+    ToggleRule
+    | ToggleKey
+    | DeleteGuest
+    | SwapNames
+    | WriteGuest
+    | ChangeHub
+    | StopServing
+    | HideBehindGuest
+    | SetExpiry
+)
 
 _guest_names: Final = st.sampled_from(GUEST_NAMES)
 
@@ -131,11 +142,14 @@ _KEYS: Final = (
     ("@bob", "members", ["bob-phone"]),
 )
 
+new_expiries: Final = st.builds(SetExpiry, st.sampled_from(GUEST_NAMES[:2]), st.sampled_from([1, 0, 2, None]))
+
 edits: Final[st.SearchStrategy[Edit]] = st.one_of(
     st.builds(DeleteGuest, _guest_names),
     st.sampled_from([ToggleRule(*rule) for rule in _FIRST_RULES]),
     st.sampled_from([ToggleKey(*key) for key in _KEYS]),
     st.builds(ToggleRule, st.sampled_from(["*", "web*", GATEWAY, HUB]), st.sampled_from(_RULES)),
+    new_expiries,
     st.builds(SwapNames, _guest_names, _guest_names),
     st.builds(WriteGuest, _guest_names, st.integers(0, 1), st.sampled_from([2, 3, 4, 50])),
     st.sampled_from(

@@ -28,6 +28,7 @@ from privhelper.addressing import Address
 from privhelper.owner import is_signed
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
 from tests.unit.owner.model.edits import make_guest_key
+from tests.unit.owner.model.expiry import DAY_S, NEVER
 from tests.unit.owner.model.meaning import Device, Served
 from wesher.admin import guest_link
 from wesher.admin.control import answers, client, command_answers
@@ -65,6 +66,7 @@ class Trouble(Enum):
     NO_SSH = auto()  # asleep or switched off, as far as a login can tell
     FALLS_ASLEEP = auto()  # when it is about to change something
     FULL_DISK = auto()
+    SLOW_CLOCK = auto()  # by a month
     DROPS_CHANGES = auto()  # root lies from here on: it answers "done", and does nothing
     INVENTS_REVOCATIONS = auto()
     INVENTS_A_LOGIN = auto()  # it says that every login comes from a guest
@@ -106,6 +108,15 @@ class Node(FakeHost):
                 device = Device(guest.name, guest.public_key, str(guest.address))
                 served.append(Served(device, [*map(str, guest.reach)]))
         return served
+
+    def read_expiries(self) -> dict[str, float]:
+        """Return the time by its own clock from which the firewall drops each served guest's packets."""
+        served = {guest.device.key for guest in self.list_served()}
+        guests = self.forwarding.guests if self.forwarding else ()
+        return {guest.public_key: guest.expires_at or NEVER for guest in guests if guest.public_key in served}
+
+    def read_clock(self, now: float) -> float:
+        return now - 30 * DAY_S if self.trouble is Trouble.SLOW_CLOCK else now
 
     def save(self, changes: Mapping[str, str]) -> None:
         path = self.directory / _SETTINGS_FILE
@@ -323,6 +334,11 @@ class _Host:
 _host: Final = _Host()
 
 
+def read_clock(now: float) -> float:
+    """Return the time on the node that is answering, or else on the owner's computer, which has the true one."""
+    return now if _host.node is None else _host.node.read_clock(now)
+
+
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     """Put the simulated operating system underneath the node's code."""
     modules = [module for name, module in sys.modules.items() if name.startswith(("wesher.", "tests.unit.owner."))]
@@ -366,6 +382,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
         guest_link.is_up: lambda: _host.node.peers is not None,
         guest_link.require_programs: ignore,
         guest_link._await_names: lambda _: True,
+        guest_requests.can_expire_guests: lambda: True,
         guest_requests.check_port: ignore,
         guest_requests.find_closed_guest_port: ignore,
         upkeep.apply: _host.forward,

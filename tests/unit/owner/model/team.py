@@ -25,11 +25,12 @@ from hypothesis import note
 
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT
-from tests.unit.owner.model import meaning, nodes
+from tests.unit.owner.model import expiry, meaning, nodes
 from tests.unit.owner.model.edits import ENDPOINT, GUEST_NET, make_guest_key
 from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, Device, Right, Tables
 from tests.unit.owner.model.nodes import LIES, Node, Trouble
 from wesher.admin.settings.clients import Client
+from wesher.common.host import clock
 from wesher.owner.commands.guests import adding
 from wesher.owner.process import Outcome
 from wesher.owner.remote import connection, session, ssh
@@ -81,6 +82,7 @@ class World:
     offered: set[Device] = field(default_factory=set)  # that somebody has tried to admit
     admitted: set[Device] = field(default_factory=set)  # since the hub was built
     guests_added: int = 0
+    now: float = expiry.FIRST_DAY.timestamp()
 
 
 @dataclass
@@ -107,6 +109,7 @@ class Team:
         self._first_days: dict[Setup, World] = {}
 
         nodes.install(monkeypatch)
+        monkeypatch.setattr(clock, "wall", lambda: nodes.read_clock(self.world.now))
         monkeypatch.setattr(ssh, "exchange", self._exchange)
         monkeypatch.setattr(connection, "exchange", self._exchange)
         monkeypatch.setattr(session, "ThreadPoolExecutor", _InOrder)
@@ -310,10 +313,15 @@ class Team:
 
     def list_rights(self) -> set[Right]:
         running = {name: node.published for name, node in self.world.nodes.items() if node.is_joined}
-        return meaning.list_actual_rights(running, self.hub.list_served())
+        expired = expiry.list_expired(self.hub.read_expiries(), self.hub.read_clock(self.world.now))
+        served = [guest for guest in self.hub.list_served() if guest.device.key not in expired]
+        return meaning.list_actual_rights(running, served)
 
-    def list_meant(self, person: str, file: Tables) -> set[Right]:
-        return meaning.list_meant_rights(file, self.world.nodes, self.list_revoked(person, file))
+    def list_meant(self, person: str, file: Tables, *, ignores_expiry: bool = False) -> set[Right]:
+        gone = self.list_revoked(person, file)
+        if not ignores_expiry:
+            gone |= expiry.list_expired(expiry.read_expiries(file), self.world.now)
+        return meaning.list_meant_rights(file, self.world.nodes, gone)
 
     def list_revoked(self, person: str, file: Tables) -> set[str]:
         """Return the guests' keys of whose revocation this person's command can learn."""

@@ -1,8 +1,8 @@
 """wesher-owner keeps its promises in random histories.
 
 Two owners and a CI job edit, merge and revert the mesh file, and run the real commands (team.py). Meanwhile hosts hang,
-sleep, lie or are rebuilt, and commands are interrupted. The nodes run their real code (nodes.py), and an independent
-model (meaning.py) works out who can reach what after every request, so the promises also hold in mid-command.
+sleep, lie or are rebuilt, days pass, and commands are interrupted. The nodes run their real code (nodes.py), and an
+independent model (meaning.py) works out who can reach what after every request, so the promises hold in mid-command.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from tests.unit.owner.desk import Desk, Run
-from tests.unit.owner.model import meaning
-from tests.unit.owner.model.edits import GUEST_NAMES, GUEST_NET, INSTANCE, Edit, edits, merge
+from tests.unit.owner.model import expiry, meaning
+from tests.unit.owner.model.edits import GUEST_NAMES, GUEST_NET, INSTANCE, Edit, edits, merge, new_expiries
 from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, Right, Tables
 from tests.unit.owner.model.nodes import LIES, Trouble
 from tests.unit.owner.model.team import CONTAINER, HOSTS, OWN_DEVICE, OWNERS, Setup, Team, World, list_logins
@@ -71,6 +71,7 @@ class Promises(RuleBasedStateMachine):
         super().__init__()
         self.team = team
         self.rights_seen: set[Right] = set()
+        self.expiries_seen: list[dict[str, float]] = []
         self.has_rebuilt = False
 
     @property
@@ -142,6 +143,8 @@ class Promises(RuleBasedStateMachine):
             assert done.status == 4, f"{gain} is new"
             if gain.source in guest_names:
                 assert _is_shown(gain, guest_names[gain.source], done.out), f"{gain} is new"
+        for key in expiry.list_outlasting(expiry.read_expiries(new), expiry.read_expiries(old)):
+            assert re.search(f"{guest_names[key]} .*EXTENDED", done.out), "an extension is hidden"
         return True
 
     # --- The hosts
@@ -188,6 +191,35 @@ class Promises(RuleBasedStateMachine):
         team.succeed("bob", f"add {name} --open {name}")
         world.bases["bob"] = team.read("bob")
         world.history.append(team.read("bob"))
+
+    # --- Time
+
+    @precondition(lambda self: self.world.setup.has_guests)
+    @rule(person=owners, change=new_expiries, mishap=mishaps, interruption=interruptions)
+    def change_expiry(
+        self, person: str, change: Edit, mishap: Mishap | None, interruption: Interruption | None
+    ) -> None:
+        self.apply(person, [change], mishap, interruption, cuts_off=False)
+
+    @precondition(lambda self: set(self.team.hub.read_expiries().values()) - {expiry.NEVER})
+    @rule(person=owners, mishap=mishaps)
+    def let_a_day_pass(self, person: str, mishap: Mishap | None) -> None:
+        """A green plan stays true without anybody's help, and an apply closes what a slow clock has left open."""
+        was_green = self._plan(person)
+        self.world.now += expiry.DAY_S
+        if was_green:
+            self._check_is_in_force(person, self.team.read(person))
+        self.apply(person, [], mishap, None, cuts_off=False)
+
+    def _check_expiries(self, person: str, before: dict[str, float], file: Tables, *, may_cut_off: bool) -> None:
+        """At no point of the last command would a guest have outlasted both its old expiry and the file's, and the
+        owner's own hasn't come closer."""
+        limits = expiry.read_expiries(file)
+        for seen in self.expiries_seen:
+            for key in expiry.list_outlasting(seen, limits):
+                assert seen[key] <= before.get(key, 0), "this time was granted neither before nor after the change"
+            if self.team.is_guest(person) and not may_cut_off:
+                assert self.world.own_tunnel.key not in expiry.list_outlasting(before, seen), "the owner will be out"
 
     # --- The commands
 
@@ -237,6 +269,8 @@ class Promises(RuleBasedStateMachine):
         self.world.offered.update(meaning.list_devices(file))
 
         words = team.make_guest_command(person, name)
+        if name == "carl-pc":
+            words += " --expires 1d"
         done = self._change(person, words if is_applied else f"{words} --no-apply", interruption)
         assert is_applied or not team.command.changes
         if done is not None and is_bound_to_work:
@@ -305,6 +339,7 @@ class Promises(RuleBasedStateMachine):
         """Check what holds after every request."""
         world, team = self.world, self.team
         self.rights_seen |= team.list_rights()
+        self.expiries_seen.append(team.hub.read_expiries())
         world.hub_key = world.hub_key or team.hub.link_key
         assert team.hub.link_key == world.hub_key, "no commit could undo the loss of the key that every device has"
 
@@ -324,12 +359,15 @@ class Promises(RuleBasedStateMachine):
         before = team.list_rights()
         way_in = {name for name in HOSTS if team.has_path(person, name) and name in list_logins(file)}
         self.rights_seen = set()
+        expiries_before = team.hub.read_expiries()
+        self.expiries_seen = []
 
         done = team.run(person, words, interruption.changes if interruption else None)
         if done.status == 130 and interruption and interruption.is_repeated:
             done = team.run(person, words)
         if "--cut-off" not in words:
             assert all(team.has_path(person, name) for name in way_in.difference(lost)), "the owner is locked out"
+        self._check_expiries(person, expiries_before, file, may_cut_off="--cut-off" in words)
         if done.status == 130:
             return None
 
@@ -354,12 +392,16 @@ class Promises(RuleBasedStateMachine):
         if HUB not in list_logins(file):
             differences = {right for right in differences if right.source in self.world.nodes}
         assert not {right for right in differences if right.target in targets}
+        if HUB in targets:
+            assert self.team.hub.read_expiries() == expiry.read_expiries(file)
 
     def _check_is_closed(self, person: str, file: Tables) -> None:
         """Whatever else has failed, each node that root could change has taken away what the file doesn't give."""
         team = self.team
         changeable = team.list_changeable(person, file)
-        meant = team.list_meant(person, file)
+        meant = team.list_meant(person, file, ignores_expiry=HUB not in changeable)  # only the hub enforces that
+        if HUB in changeable:
+            assert not expiry.list_outlasting(team.hub.read_expiries(), expiry.read_expiries(file))
         addresses = {device.key: device.address for device in team.list_served()}
         heirs = {device.address: device.key for device in meaning.list_devices(file)}
 
