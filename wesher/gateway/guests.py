@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from datetime import datetime
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface, ip_network
 from itertools import islice
 from typing import Final, NamedTuple
@@ -237,9 +236,7 @@ def _read_guest(settings: dict[str, str]) -> Guest | None:
         reach, excepted = (_parse_networks(settings.get(setting, "")) for setting in ("reach", "except"))
         has_exit = settings.get("exit") == "yes" and address.version == 4
         is_from_file = settings.get("origin") == _FROM_FILE
-        expires_at = None
-        if "expires" in settings:
-            expires_at = expiry.from_datetime(datetime.fromisoformat(settings["expires"]))
+        expires_at = expiry.from_text(settings["expires"]) if "expires" in settings else None
         return Guest(name, key, address, reach, settings.get("names", ""), has_exit, excepted, is_from_file, expires_at)
     except ValueError as error:
         raise ValueError(f"{GUESTS_FILE}, guest {name}: {error}; correct this line") from None

@@ -8,7 +8,7 @@ from typing import Final
 
 from wesher.common.config.options import parse_seconds
 
-EXAMPLE: Final = "2027-01-11T17:00:00Z"
+_EXAMPLE: Final = "2027-01-11T17:00:00Z"
 
 _EARLIEST: Final = datetime(2000, 1, 1, tzinfo=UTC)
 _LATEST: Final = datetime(2200, 1, 1, tzinfo=UTC)
@@ -22,11 +22,16 @@ def check_expiry(expires_at: int) -> int:
     return expires_at
 
 
-def from_datetime(moment: datetime) -> int:
-    """Convert a time to an expiry. Raises ValueError without a time zone, since each host would assume its own."""
-    if moment.tzinfo is None:
-        raise ValueError(f"an expiry needs a time and its zone, as in {EXAMPLE}")
+def from_datetime(moment: object) -> int:
+    """Convert a value from TOML. Raises ValueError unless it has a time zone, since each host would assume its own."""
+    if not isinstance(moment, datetime) or moment.tzinfo is None:
+        raise ValueError(f"expires must be a date with a time and its zone, and without quotes, as in {_EXAMPLE}")
     return check_expiry(int(moment.timestamp()))
+
+
+def from_text(text: str) -> int:
+    """Parse the result of `format_expiry`. Raises ValueError."""
+    return from_datetime(datetime.fromisoformat(text))
 
 
 def from_duration(text: str, now: float) -> int:

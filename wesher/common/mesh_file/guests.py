@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
-from datetime import datetime
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final, NamedTuple
 
@@ -191,17 +190,9 @@ def _read_guest(name: str, table: dict[str, Any], nets: Mapping[str, GuestNet], 
     with locate(name, "address"):
         address = _parse_address(_take_text(table, "address"), nets[via].net)
     with locate(name, "expires"):
-        expires_at = _parse_expiry(table.get("expires"))
+        expires_at = expiry.from_datetime(table["expires"]) if "expires" in table else None
     has_exit = table.get("exit", False)
     return GuestEntry(via, public_key, address, has_exit or table.get("names", False), has_exit, expires_at)
-
-
-def _parse_expiry(value: object) -> int | None:
-    if value is None:
-        return None
-    if not isinstance(value, datetime):
-        raise ValueError(f"expires must be a date with a time and its zone, and without quotes, as in {expiry.EXAMPLE}")
-    return expiry.from_datetime(value)
 
 
 def _parse_address(text: str, net: IPv4Network) -> IPv4Address:
