@@ -6,6 +6,7 @@ and web1 serves a tablet that was added by hand before the mesh had an owner.
 
 from __future__ import annotations
 
+import json
 import re
 import socket
 import time
@@ -204,6 +205,21 @@ def test_every_guest_reaches_exactly_what_the_file_says_and_lends_nothing_to_its
     assert team.scan("hub1", ("web1", "db1", "nas")) == {("web1", 5432)}
     team.assert_settled()
     assert set(OPEN) <= set(team.run("wesher-owner status").split())
+
+
+def test_status_tells_a_working_endpoint_from_a_wrong_one(team: Team) -> None:
+    def check() -> tuple[int, set[str]]:
+        done = team.attempt("wesher-owner status --json 2>/dev/null")
+        return done.status, {endpoint["result"] for endpoint in json.loads(done.out)["guest_endpoints"]}
+
+    assert check() == (0, {"answers"})
+    text = team.read()
+    try:
+        team.check_out(text.replace('guest-endpoint = "192.168.77.11', 'guest-endpoint = "192.168.77.12'))
+        assert check() == (4, {"answers", "wrong address"})
+    finally:
+        team.check_out(text)
+    assert "(none)" not in team.site.servers["hub1"].run_ok("wg", "show", LINK, "allowed-ips")
 
 
 @pytest.mark.guards("T-96")

@@ -66,7 +66,7 @@ RETIRE_ANNA: Final = RetireGuests(keys=(bytes(make_key(2).public_key),), address
 def ask(node: Node, request: object, unit: str = "wesher") -> Any:
     node.write("/run/request", protocol.encode(request))
     done = node.run("sh", "-c", f"{wesher_command()} rpc --unit {unit} </run/request")
-    return protocol.decode(done.stdout.encode(), Done, Facts, Refusal)
+    return protocol.decode(done.stdout.encode(), Done, Facts, Refusal, protocol.ProbeAdmission)
 
 
 def tell(node: Node, request: object, unit: str = "wesher") -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.contract import test_access_guests
 from tests.contract.test_access_table import Bench, bench
-from tests.e2e import labs, test_admitted_guests, test_guest_expiry
+from tests.e2e import labs, test_admitted_guests, test_guest_expiry, test_guest_probes
 from tests.e2e.test_served_guests import served
 
 __all__ = ["bench", "served"]
@@ -20,6 +20,13 @@ test_every_guest_target_and_port_follows_the_file_and_forged_addresses_fail = (
 )
 test_open_connections_stop_by_themselves_and_stay_stopped_until_access_is_extended = (
     test_guest_expiry.test_open_connections_stop_by_themselves_and_stay_stopped_until_access_is_extended
+)
+
+test_only_the_interface_that_has_admitted_a_probe_answers_it = (
+    test_guest_probes.test_only_the_interface_that_has_admitted_a_probe_answers_it
+)
+test_a_probe_disturbs_neither_the_guests_nor_another_probe = (
+    test_guest_probes.test_a_probe_disturbs_neither_the_guests_nor_another_probe
 )
 
 

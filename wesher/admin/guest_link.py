@@ -27,7 +27,7 @@ from wesher.admin.control.daemon import Daemon
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes
 from wesher.common.host.files import prepare_file, read_text, sync_directory
-from wesher.common.host.programs import find_own_command, find_program, run_program
+from wesher.common.host.programs import find_own_command, find_program, run_program, start_detached
 from wesher.common.output.messages import CommandError, UserError
 from wesher.common.service.instance import Instance
 from wesher.common.service.systemd import has_systemd
@@ -48,6 +48,8 @@ _LOCK_FILE: Final = "/run/wesher.guests.lock"
 
 _PACKAGES: Final = {"wg": "wireguard-tools", "wg-quick": "wireguard-tools", "nft": "nftables", "ip": "iproute2"}
 _INSTALLERS: Final = ("apt install", "dnf install", "zypper install", "pacman -S", "apk add")
+
+_NO_ALLOWED_IPS: Final = "(none)"
 
 _USERSPACE_VARIABLE: Final = "WG_QUICK_USERSPACE_IMPLEMENTATION"
 """Names the program that wg-quick runs, as root, if the kernel has no WireGuard; see cli/internal/guests.py."""
@@ -108,7 +110,7 @@ def enforce(before: str, after: str) -> Sequence[str]:
     Raises UserError.
     """
     link, wanted = read_link(after), _list_peers(after)
-    disconnect({key for key, addresses in _read_live_peers().items() if wanted.get(key) != addresses})
+    disconnect({key for key, addresses in read_routed_peers().items() if wanted.get(key) != addresses})
     if is_up() and (not before or read_link(before) != link):
         save_file(before or after)  # wg-quick can't stop a link without a file
         _stop_link()
@@ -130,7 +132,7 @@ def enforce(before: str, after: str) -> Sequence[str]:
 def is_in_force(text: str) -> bool:
     """Return whether the link and the firewall have exactly the file's guests. Raises CommandError or ValueError."""
     plan = state.read_plan()
-    return _read_live_peers() == _list_peers(text) and (plan.guests if plan else []) == read_guests(text)
+    return read_routed_peers() == _list_peers(text) and (plan.guests if plan else []) == read_guests(text)
 
 
 def disconnect(keys: Collection[str]) -> None:
@@ -158,6 +160,24 @@ def _read_live_peers() -> dict[str, str]:
     """Return the allowed IPs by public key."""
     lines = _run("wg", "show", GUESTS_INTERFACE, "allowed-ips").splitlines() if is_up() else []
     return dict(line.partition("\t")[::2] for line in lines)
+
+
+def read_routed_peers() -> dict[str, str]:
+    """Return the allowed IPs of the live peers that have any, by public key. A probe has none. Raises CommandError."""
+    return {key: addresses for key, addresses in _read_live_peers().items() if addresses != _NO_ALLOWED_IPS}
+
+
+def list_unrouted_peers() -> set[str]:
+    """Return the keys of the live peers without allowed IPs. Raises CommandError."""
+    return {key for key, addresses in _read_live_peers().items() if addresses == _NO_ALLOWED_IPS}
+
+
+def add_probe(key: str, preshared_key: str, lifetime_s: int) -> None:
+    """Add a peer without allowed IPs to the running link, and start a timer that removes it. Raises CommandError or
+    OSError."""
+    removal = ("wg", "set", GUESTS_INTERFACE, "peer", key, "remove")
+    start_detached("sh", "-c", f'sleep {lifetime_s}; exec "$@"', "sh", *removal)
+    _run("wg", "set", GUESTS_INTERFACE, "peer", key, "preshared-key", "/dev/stdin", given=preshared_key)
 
 
 def dismiss_guests_of(interface: str) -> bool:

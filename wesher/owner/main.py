@@ -194,7 +194,8 @@ def status(project: Project, nodes: Sequence[str], waived: Sequence[str], as_jso
     """Show each node's health, version and drift from the file.
 
     Members without a login are asked for their access rules through another node, and those that wait for approval are
-    named. Exits with status 4 if a node has a problem, differs from the file, or is missing from it.
+    named. Each guest-endpoint is tested with a handshake from this computer. Exits with status 4 if a node has a
+    problem, differs from the file, or is missing from it.
     """
     reporting.status(project, nodes, waived, as_json=as_json)
 
@@ -528,7 +529,8 @@ def add_guest(project: Project, /, yes: bool, **arguments: Any) -> None:
     """Put a device into the file, apply that, and show its QR code.
 
     It reaches whatever the access rules open to its NAME. Its private key is made on this computer, and goes neither to
-    a node nor into the file. Needs no owner key.
+    a node nor into the file. Needs no owner key. Exits with status 4 if the device was added, but a handshake shows
+    that its endpoint is dead.
     """
     guests.add_guest(project, guests.NewGuest(**arguments), yes=yes)
 
@@ -537,7 +539,10 @@ def add_guest(project: Project, /, yes: bool, **arguments: Any) -> None:
 @click.argument("name", shell_complete=_complete_node)
 @click.pass_obj
 def config(project: Project, name: str) -> None:
-    """Print a guest's current configuration, without its private key."""
+    """Print a guest's current configuration, without its private key.
+
+    Then its endpoint is tested with a handshake. Exits with status 4 if that is dead.
+    """
     guests.show_config(project, name)
 
 

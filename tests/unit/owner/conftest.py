@@ -10,7 +10,7 @@ from tests.unit.owner.desk import Desk
 from wesher.common.service.running_helper import RunningHelper
 from wesher.owner import process, terminal
 from wesher.owner.local import this_node
-from wesher.owner.remote import connection, paths, session, ssh
+from wesher.owner.remote import connection, handshake, paths, session, ssh
 
 
 @pytest.fixture
@@ -21,6 +21,7 @@ def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest
     monkeypatch.setattr(connection, "exchange", desk.network.exchange)
     monkeypatch.setattr(paths, "look_up", desk.network.look_up)
     monkeypatch.setattr(paths, "find_source_address", lambda _: desk.network.source_address)
+    monkeypatch.setattr(handshake, "shake_hands", desk.network.shake_hands)
     monkeypatch.setattr(terminal, "ask", desk.ask)
     monkeypatch.setattr(terminal, "read_password", desk.read_password)
     monkeypatch.setattr(terminal, "has_terminal", lambda: desk.has_terminal)

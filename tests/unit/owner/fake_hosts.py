@@ -6,6 +6,7 @@ signature, and shows only one certificate. Gossip only carries statements to tho
 
 from __future__ import annotations
 
+import errno
 import json
 import re
 import secrets
@@ -39,6 +40,7 @@ from wesher.common.rpc.protocol import Applicant, Done, Facts, Guest, Member, Re
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
+from wesher.owner.remote.handshake import Probe
 
 NET: Final = ip_network("10.70.0.0/16")
 OK: Final = Outcome(0, b"", "")
@@ -90,6 +92,7 @@ class FakeHost:
     retired: protocol.Retired = field(default_factory=protocol.Retired)
     known_guests: tuple[protocol.KnownGuest, ...] = ()
     clock_lag_s: int = 0
+    probes: set[bytes] = field(default_factory=set)
     networks: Sequence[Network] = ()
     ingress: Ingress | None = None
     others: Sequence[Member] = ()
@@ -284,7 +287,21 @@ class FakeHost:
                 self.guests = [guest for guest in self.guests if guest.public_key not in request.keys]
             case protocol.RetireGuests() | protocol.ServeGuests():
                 self._change_guests(request)
+            case protocol.AdmitProbe():
+                return self._admit_probe(request.public_key)
+            case protocol.DismissProbe():
+                self.probes.remove(request.public_key)
         return Done()
+
+    def _admit_probe(self, key: bytes) -> protocol.ProbeAdmission:
+        interface = self.guest_interface
+        if interface is None or not interface.is_up:
+            return protocol.ProbeAdmission(public_key=None)
+        self.probes.add(key)
+        return protocol.ProbeAdmission(public_key=interface.public_key, port=interface.port)
+
+    def has_probe(self, key: bytes) -> bool:
+        return key in self.probes
 
     def _change_guests(self, request: protocol.RetireGuests | protocol.ServeGuests) -> None:
         if isinstance(request, protocol.RetireGuests):
@@ -363,6 +380,16 @@ class FakeNetwork:
     calls: list[tuple[Sequence[str], dict[str, Any]]] = field(default_factory=list)
     trial: str = ""
     source_address: Address | None = None  # of this computer's connections
+    silent: set[str] = field(default_factory=set)  # the addresses at which no handshake is answered
+    unroutable: set[str] = field(default_factory=set)
+    handshakes: list[str] = field(default_factory=list)  # the addresses that were tried
+
+    def shake_hands(self, probe: Probe, _responder_key: bytes, address: Address, _port: int) -> bool:
+        if str(address) in self.unroutable:
+            raise OSError(errno.ENETUNREACH, "Network is unreachable")
+        self.handshakes.append(str(address))
+        is_admitted = any(host.has_probe(probe.public_key) for host in self.hosts.values())
+        return is_admitted and str(address) not in self.silent
 
     def look_up(self, name: str) -> Sequence[str]:
         return [name] if name[:1].isdigit() else self.addresses.get(name, ())

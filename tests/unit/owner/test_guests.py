@@ -360,7 +360,7 @@ def test_a_guest_for_ci_to_apply_changes_no_node_and_its_configuration_works_aft
     team.desk.succeed("apply")
 
     done = team.try_add("bob-mac", "--no-apply")
-    assert {line for _, line in team.desk.network.log} == {"probe", "GetFacts"}
+    assert {line for _, line in team.desk.network.log} == {"probe", "GetFacts", "AdmitProbe", "DismissProbe"}
     assert re.search("web1.* 443 .*bob-mac", done.asked[0])
     team.desk.succeed("apply")
     expected = team.desk.succeed("guest config bob-mac").out

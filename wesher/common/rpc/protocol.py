@@ -41,6 +41,9 @@ MAX_BYTES: Final = 1 << 23
 MAX_ASKED_MEMBERS: Final = 30
 """The agent asks these all at once, and even the longest names fit into one request to it."""
 
+PROBE_LIFETIME_S: Final = 60
+"""How long a node keeps the peer of an AdmitProbe, unless it is dismissed earlier."""
+
 _PREFIX: Final = b"wesher-rpc/1 "
 
 
@@ -330,6 +333,27 @@ class ServeGuests:
     host: Text = ""
     port: int = 0
     guests: tuple[Guest, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AdmitProbe:
+    """Let this peer shake hands with the guests' interface, and do nothing else, for PROBE_LIFETIME_S."""
+
+    public_key: Key
+    preshared_key: Key
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProbeAdmission:
+    """`public_key` is that of the guests' interface, or None if the mesh has none that is up on this node."""
+
+    public_key: Key | None
+    port: int = 0  # that of the last ServeGuests
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DismissProbe:
+    public_key: Key
 
 
 # --- A new name or address (rpc/identity.py)

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
 from wesher.common.access.policy import parse_rules
 from wesher.common.access.rules import is_wide_open
 from wesher.common.config.changes import BY_VARIABLE, add_resets, list_differences
-from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.mesh_file.inventory import Inventory, matches
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import ProblemFound
 from wesher.common.rpc.protocol import Facts, GetHealth, Health, Member, Running
 from wesher.common.wording.text import Colour, Span, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
+from wesher.owner.commands.guests.endpoints import EndpointCheck, Result, check_endpoints, name_guests
 from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
 from wesher.owner.guests import overview
 from wesher.owner.guests.changes import ServingPlan
@@ -27,6 +28,7 @@ from wesher.owner.remote.session import require_running
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S
 
 _COLOURS: Final = {"ok": None, "alive": None, "affected": Colour.DOUBTFUL}
+_ENDPOINT_COLOURS: Final = {Result.ANSWERS: None, Result.UNCHECKED: Colour.DOUBTFUL, Result.SILENT: Colour.DOUBTFUL}
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,7 @@ class Survey:
     members: MemberCheck
     reports: Sequence[NodeReport]
     others: Sequence[NodeReport]
+    endpoints: Mapping[str, EndpointCheck] = field(default_factory=dict)  # by serving node
 
     def find_down(self) -> set[str]:
         """Return the nodes that have stopped, and those that we couldn't ask and that the others have lost."""
@@ -86,7 +89,8 @@ def take_survey(
     waived: Sequence[str] = (),
     restrict: Callable[[Inventory, dict[str, Facts]], dict[str, Facts]] = lambda _, facts: facts,
 ) -> Survey:
-    """Log in to the nodes, and have them test their tunnels. `restrict` may drop facts before anything acts on them."""
+    """Log in to the nodes, have them test their tunnels, and test their guest-endpoints. `restrict` may drop facts
+    before anything acts on them."""
     file = project.read_trusted()
     selection, inventory = Selection.parse(file.inventory, words, waived), file.inventory
     with project.open_session() as session:
@@ -99,6 +103,8 @@ def take_survey(
             lambda host: host.ask(GetHealth(), Health, TEST_TIMEOUT_S),
             [name for name in selection.chosen if name in nodes],
         )
+        hubs = [name for name in inventory.guest_nets if matches(selection.patterns, name)]
+        endpoints = check_endpoints(session, inventory, hubs)
         usual = Counter(frozenset(node.owners) for node in nodes.values()).most_common(1)
         owners = {*inventory.owner_keys} or {*(usual[0][0] if usual else ())}
         reports = [
@@ -112,7 +118,7 @@ def take_survey(
         session.require(selection.logins, "the status is incomplete")  # those that were only needed to ask a member
     unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
     others = [_report_member(one, is_unlisted=one.member.name in unlisted) for one in members.findings]
-    return Survey(file, facts, health, members, reports, others)
+    return Survey(file, facts, health, members, reports, others, endpoints)
 
 
 def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_json: bool) -> None:
@@ -122,6 +128,8 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
     nodes, down = census.list_running(facts), survey.find_down()
     firewalled = {name for name, one in survey.health.items() if one.is_firewalled}
     reports = [_attribute(one, survey.find_subjects(one.name), firewalled, down) for one in survey.reports]
+    reports = [_add_guest_findings(report, survey, down) for report in reports]
+    others = [_add_guest_findings(report, survey, down) for report in others]
     waiting = sorted({str(one.name) for node in nodes.values() for one in node.applicants})
     guests = overview.list_guest_reports(survey.file, facts, Selection.parse(inventory, words).patterns)
     if as_json:
@@ -131,6 +139,7 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
                 "nodes": listed,
                 "members": members.to_json(),
                 "guests": [one._asdict() for one in guests],
+                "guest_endpoints": _list_endpoints(survey),
                 "waiting": waiting,
             }
         )
@@ -138,14 +147,62 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
         headings = "NODE", "STATE", "ADDRESS", "VERSION", "PEERS", "RULES", "FILE"
         terminal.show(terminal.Table(headings, [one.row for one in reports]), *_describe_members(members))
         terminal.show(*[""] * bool(guests), terminal.Table(overview.HEADINGS, [one.row for one in guests]))
+        terminal.show(*_describe_endpoints(survey))
         terminal.show(*_describe_waiting(waiting))
         _quote_problems(survey, sorted((*reports, *others), key=lambda one: one.name not in firewalled), down)
+        _quote_unchecked_endpoints(survey)
         for text in (one for name, node in nodes.items() for one in find_deviations(inventory, name, node).values()):
             terminal.warn(text)
     has_drift = any(one.drift for one in reports) or any(one.is_failure for one in members.findings)
     has_drift |= any(one.file == "revoked" for one in guests)
     if has_drift or any(one.problems for one in (*reports, *others)):
         raise ProblemFound
+
+
+def _add_guest_findings(report: NodeReport, survey: Survey, down: Set[str]) -> NodeReport:
+    """Return a node's report, with whatever keeps its guests from connecting."""
+    check = survey.endpoints.get(report.name)
+    if check is None:
+        return report
+
+    guests = name_guests(survey.file.inventory, report.name)
+    if report.name in down:
+        return replace(report, problems=[f"it is down, which cuts off {guests}", *report.problems])
+    if report.state == "no answer":
+        return replace(report, problems=[*report.problems, f"if it is down, that cuts off {guests}"])
+    if check.is_failure:
+        state = "problem" if report.state in ("ok", "affected") else report.state
+        return replace(report, state=state, problems=[check.text, *report.problems])
+    if check.result is Result.SILENT:
+        return replace(report, warnings=[check.text, *report.warnings])
+    return report
+
+
+def _list_endpoints(survey: Survey) -> list[dict[str, str]]:
+    """Return the results of the handshakes, for --json."""
+    served = survey.file.inventory.guest_nets
+    return [
+        {"endpoint": str(served[name].endpoint), "via": name, "result": check.result, "text": check.text}
+        for name, check in survey.endpoints.items()
+    ]
+
+
+def _describe_endpoints(survey: Survey) -> list[terminal.Shown]:
+    rows = []
+    for name, check in survey.endpoints.items():
+        result = Span(check.result, _ENDPOINT_COLOURS.get(check.result, Colour.WRONG))
+        rows.append((survey.file.inventory.guest_nets[name].endpoint, name, result))
+    if not rows:
+        return []
+    return ["", terminal.Table(("GUEST ENDPOINT", "VIA", "HANDSHAKE TEST"), rows)]
+
+
+def _quote_unchecked_endpoints(survey: Survey) -> None:
+    """Say why an endpoint wasn't tested, unless its node's failed login has been explained already."""
+    silent = {report.name for report in survey.reports if report.state == "no answer"}
+    for name, check in survey.endpoints.items():
+        if check.result is Result.UNCHECKED and name not in silent:
+            terminal.quote(name, [check.text, *check.remarks])
 
 
 def _quote_problems(survey: Survey, reports: Sequence[NodeReport], down: Set[str]) -> None:

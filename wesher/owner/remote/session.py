@@ -87,6 +87,10 @@ class Session:
             if suspect.login:
                 self.passwords.stop_sharing(suspect.login.destination)
 
+    def is_avoided(self, host: str) -> bool:
+        """Return whether nothing may be sent to this name or address, because of `avoid`."""
+        return self._watchlist.may_be_suspect(host)
+
     def log_in(self, logins: Mapping[str, Login], *, any_will_do: bool = False) -> None:
         """A wrong password raises CommandError, or a typo would leave the mesh half changed, unless `any_will_do`."""
         prompting = os.environ.get(PROMPTS_VARIABLE, "").split(",")

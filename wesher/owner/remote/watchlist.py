@@ -86,6 +86,10 @@ class Watchlist:
         """Return whether this one hop may end at a suspect's host, or reach it through an opaque proxy."""
         return bool(self._find_at(hop.target) or self._find_in_proxy(hop))
 
+    def may_be_suspect(self, host: str) -> bool:
+        """Return whether a name or an address may be that of a suspect's host."""
+        return self._find_at(Target(host)) is not None
+
     def may_end_at_suspect(self, host: Host) -> bool:
         return bool(host.route and self._find_at(host.connection.target))
 

@@ -18,6 +18,7 @@ from wesher.common.service.instance import Settings
 from wesher.common.wording.paths import PATH_REASONS, PathReason
 from wesher.common.wording.text import escape_name, format_duration, shorten
 from wesher.owner.commands import census
+from wesher.owner.commands.guests.endpoints import Result
 from wesher.owner.commands.status import Survey
 
 MAX_NAME_CHARS: Final = 64
@@ -122,6 +123,9 @@ class Mesh:
     def count_unknown_paths(self) -> int:
         return comb(len(self.up), 2) - sum(len(one.paths) for one in self.up) // 2
 
+    def has_unchecked_endpoint(self) -> bool:
+        return any(check.result is Result.UNCHECKED for check in self.survey.endpoints.values())
+
     def summarise(self, devices: Collection[Device], limit: int) -> list[Label]:
         """Return at most `limit` labels, which are families unless every device can have its own."""
         groups = group_by(devices, lambda one: one.family if len(devices) > limit else one).values()
@@ -167,8 +171,18 @@ class Mesh:
             guest.address = guest.served.address if guest.served else listed[name].address
             if facts:
                 guest.level, guest.state = _judge_guest(guest.served)
+            if name in listed and self._is_cut_off(guest, node):
+                guest.level = Level.DOWN
+                guest.state = "cut off" if node.is_down or not guest.served else f"cut off, {guest.state}"
             node.guests.append(guest)
             yield guest
+
+    def _is_cut_off(self, guest: Device, server: Device) -> bool:
+        """Return whether a guest can't reach the mesh. One that is connected evidently doesn't need the endpoint."""
+        if server.is_down:
+            return True
+        check = self.survey.endpoints.get(server.name)
+        return check is not None and check.is_failure and guest.level is not Level.OK
 
     def _read_paths(self, node: Device) -> None:
         """A tunnel that nobody has tested stays unknown, because a broken one can look merely idle."""

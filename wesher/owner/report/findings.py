@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from wesher.common.wording.text import abbreviate_list, replace_unprintable, shorten
 from wesher.owner import terminal
 from wesher.owner.commands.effects import WIDE_OPEN
+from wesher.owner.commands.guests.endpoints import Result, name_guests
 from wesher.owner.commands.members import Silence
 from wesher.owner.commands.status import NodeReport, find_deviations
 from wesher.owner.guests.overview import list_guest_reports
@@ -31,15 +32,16 @@ class Finding(NamedTuple):
 def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
     """Return the findings, with the worst first, and give each node its level and notes."""
     survey = mesh.survey
-    found = [*_find_broken_tunnels(mesh)]
+    found = [*_judge_endpoints(mesh), *_find_broken_tunnels(mesh)]
     left = {one.member.name.raw for one in survey.members.findings if not one.member.is_expected}
+    left -= survey.endpoints.keys()  # guests depend on these
     down = {one.name for one in mesh.nodes.values() if one.is_down} - left
     for report in survey.reports:
         found += _judge_login(mesh, report, down)
     for check, report in zip(survey.members.findings, survey.others, strict=True):
         node = mesh.nodes[check.member.name.raw]
         if node.name in down:
-            found.append(Finding(Level.DOWN, _LOST, [node]))
+            found.append(_report_down(mesh, node, _LOST))
         elif check.silence is Silence.NO_ANSWER:
             found.append(Finding(Level.WARNING, "online, but does not say which rules it has", [node]))
         found += [Finding(Level.WARNING, text, [node]) for text in report.problems if not node.is_down]
@@ -62,6 +64,31 @@ def _mark(finding: Finding) -> None:
             node.notes.insert(0, finding.text)
         if finding.level > max(node.level, Level.NOTE):
             node.level, node.state = finding.level, "down" if finding.level is Level.DOWN else "needs attention"
+
+
+def _report_down(mesh: Mesh, node: Device, text: str) -> Finding:
+    if node.name in mesh.survey.endpoints:
+        text += f", which cuts off {name_guests(mesh.inventory, node.name)}"
+    return Finding(Level.DOWN, text, [node])
+
+
+def _report_silent(mesh: Mesh, node: Device) -> Finding:
+    text = "no answer over ssh, so its health is unknown"
+    if node.name in mesh.survey.endpoints:
+        text += f"; if it is down, that cuts off {name_guests(mesh.inventory, node.name)}"
+    return Finding(Level.WARNING, text, [node])
+
+
+def _judge_endpoints(mesh: Mesh) -> Iterator[Finding]:
+    """Yield what the handshakes have found. A node that is down or silent has a finding that covers its guests."""
+    silent = {report.name for report in mesh.survey.reports} - mesh.survey.health.keys()
+    for name, check in mesh.survey.endpoints.items():
+        node = mesh.nodes.get(name)
+        if node is None or node.is_down or name in silent or check.result is Result.ANSWERS:
+            continue
+        node.notes += [f"The test said: {_clean(text)}" for text in check.remarks[: terminal.MAX_REMARKS]]
+        level = Level.NOTE if check.result is Result.UNCHECKED else Level.WARNING
+        yield Finding(level, check.text, [node])
 
 
 def _find_stray_guests(mesh: Mesh) -> Iterator[Finding]:
@@ -94,11 +121,13 @@ def _judge_login(mesh: Mesh, report: NodeReport, down: set[str]) -> Iterator[Fin
     node, subjects = mesh.nodes[report.name], mesh.survey.find_subjects(report.name)
     if node.name not in mesh.survey.health:
         if node.is_down and node.name in mesh.survey.facts:
-            yield Finding(Level.DOWN, "down: wesher is not running", [node])
+            yield _report_down(mesh, node, "down: wesher is not running")
             return
         node.notes += [f"The login said: {_clean(text)}" for text in report.problems[: terminal.MAX_REMARKS]]
-        silent = Finding(Level.WARNING, "no answer over ssh, so its health is unknown", [node])
-        yield Finding(Level.DOWN, _LOST, [node]) if node.is_down else silent
+        if node.is_down:
+            yield _report_down(mesh, node, _LOST)
+        else:
+            yield _report_silent(mesh, node)
         return
     explained, quotes = down | {one.name for one in _list_broken(node)}, []
     for text in dict.fromkeys((*report.problems, *report.warnings)):

@@ -33,7 +33,7 @@ from tests.unit.owner.model.meaning import Device, Served
 from wesher.admin import guest_link
 from wesher.admin.control import answers, client, command_answers
 from wesher.admin.diagnosis import proof
-from wesher.admin.rpc import facts
+from wesher.admin.rpc import facts, probes
 from wesher.admin.rpc import guests as guest_requests
 from wesher.admin.settings import clients, container, planning, service, trial
 from wesher.cli.internal import rpc
@@ -117,6 +117,9 @@ class Node(FakeHost):
 
     def read_clock(self, now: float) -> float:
         return now - 30 * DAY_S if self.trouble is Trouble.SLOW_CLOCK else now
+
+    def has_probe(self, key: bytes) -> bool:
+        return encode_key(key) in (self.peers or {})
 
     def save(self, changes: Mapping[str, str]) -> None:
         path = self.directory / _SETTINGS_FILE
@@ -247,6 +250,8 @@ class Node(FakeHost):
                 return "\n".join(["the link", *(f"{key}\t(none)\t(none)\t{net}\t1" for key, net in self.peers.items())])
             case ("ip", *_):
                 return ""
+            case ("wg", "set", _, "peer", key, "preshared-key", _):
+                self.peers[key] = "(none)"
             case ("wg", "set", _, *words):
                 for change in " ".join(words).split("peer ")[1:]:
                     key, action, *net = change.split()
@@ -266,8 +271,9 @@ class Node(FakeHost):
 
 
 def is_change(data: bytes) -> bool:
-    """Return whether this input is a request that changes something."""
-    return data.startswith(b"wesher-rpc/1 ") and not data.split()[1].startswith((b"Get", b"Ask"))
+    """Return whether this input is a request that changes something. A probe must not."""
+    harmless = (b"Get", b"Ask", b"AdmitProbe", b"DismissProbe")
+    return data.startswith(b"wesher-rpc/1 ") and not data.split()[1].startswith(harmless)
 
 
 def list_announced_guests(data: bytes) -> list[Device]:
@@ -381,6 +387,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
         guest_link._run: lambda *command, given="": _host.node.run_program(*command, given=given),
         guest_link.is_up: lambda: _host.node.peers is not None,
         guest_link.require_programs: ignore,
+        guest_link.start_detached: ignore,
         guest_link._await_names: lambda _: True,
         guest_requests.can_expire_guests: lambda: True,
         guest_requests.check_port: ignore,
@@ -396,6 +403,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(instance, "SETTINGS_FILE", f"./{_SETTINGS_FILE}")
     monkeypatch.setattr(instance.Instance, "lock_file", _LOCK_FILE)
     monkeypatch.setattr(guest_link, "_LOCK_FILE", f"guests.{_LOCK_FILE}")
+    monkeypatch.setattr(probes, "_DEADLINES_FILE", "./probes")
     monkeypatch.setattr(guest_link, "os", SimpleNamespace(**{**vars(os), "geteuid": lambda: 0}))
     monkeypatch.setattr("wesher.admin.settings.applying.find_local_overlaps", ignore)
     monkeypatch.setattr("wesher.admin.settings.verdict.measure_round_trip", lambda *_: 1.0)

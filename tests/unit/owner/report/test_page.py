@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
-from dataclasses import replace
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Any
-from xml.etree.ElementTree import Element, fromstring
+from xml.etree.ElementTree import Element
 from zipfile import ZipFile
 
 import pytest
@@ -19,54 +16,16 @@ from dist.owner.backend import build_wheel
 from tests.unit.owner.desk import Desk
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, FakeHost
 from tests.unit.owner.report import company
-from wesher.common.rpc.protocol import Applicant, Facts, Guest, Health, Member, Refusal, Route
+from tests.unit.owner.report.reading import have_say, list_blamed, parse, read
+from wesher.common.rpc.protocol import Applicant, Guest, Member, Refusal, Route
 from wesher.common.wording.text import Name
 from wesher.owner.report.page import render
 
 EVIL = "\"'></title><script>{{ 7 * 7 }}</script><img src=//evil>\u202e\udcff"
 
 
-def parse(page: str) -> Element:
-    """Apart from its head and its entities, the page is XML. Every link must lead to a place on it."""
-    assert page.isascii()
-    body = fromstring(re.sub(r"&(?!lt|gt|amp)\w+;", "", page[page.index("<body>") : page.rindex("</html>")]))
-    ids = [f"#{one.get('id')}" for one in body.iterfind(".//*[@id]")]
-    assert len(ids) == len({*ids})
-    assert {one.get("href") for one in body.iterfind(".//*[@href]")} <= {*ids, "#closed"}
-    return body
-
-
-def read(page: Element, path: str) -> list[str]:
-    return [" ".join("".join(one.itertext()).split()) for one in page.iterfind(f".//{path}")]
-
-
-def list_blamed(page: Element) -> list[str]:
-    return read(page, "div[@class='finding']/span[@class='names']")
-
-
 def count_paths(page: Element) -> list[str]:
     return [one.partition(",")[0] for one in read(page, "section[@id='paths']/header/span/span")]
-
-
-def have_say(host: FakeHost, *, failed: str = "", about: str = "", broken: str | None = "", **running: Any) -> None:
-    """The host has one problem for each name in `about`."""
-
-    def lie(answer: object) -> object:
-        if isinstance(answer, Health):
-            return Health(
-                problems=tuple(f"{host.name} misses {one}" for one in about.split()),
-                subjects=tuple((Name(one),) for one in about.split()),
-                broken=None if broken is None else tuple(map(Name, broken.split())),
-            )
-        if isinstance(answer, Facts):
-            members = [
-                replace(one, state="failed") if one.name.raw == failed else replace(one, path="direct")
-                for one in answer.running.members
-            ]
-            return replace(answer, running=replace(answer.running, members=(*members,), **running))
-        return answer
-
-    host.lie = lie
 
 
 @pytest.fixture

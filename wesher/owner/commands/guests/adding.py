@@ -34,13 +34,14 @@ from wesher.common.output.guest_app import (
     is_importable,
     suggest_file_name,
 )
-from wesher.common.output.messages import CommandError
+from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.rpc.protocol import Facts
 from wesher.common.wire.endpoint import is_private
 from wesher.owner import terminal
 from wesher.owner.commands import census
 from wesher.owner.commands.comparison import list_updates
 from wesher.owner.commands.effects import describe_changes
+from wesher.owner.commands.guests.endpoints import verify_endpoints
 from wesher.owner.commands.invitations import find_public_address
 from wesher.owner.commands.rollout import Rollout
 from wesher.owner.commands.signing import require_net
@@ -52,7 +53,7 @@ from wesher.owner.guests.subnets import select_guest_routes
 from wesher.owner.local.editor import Edit, Editor
 from wesher.owner.local.project import Project, list_logins, select_logins
 from wesher.owner.local.repository import is_in_repository
-from wesher.owner.remote.session import read_facts, uninterrupted
+from wesher.owner.remote.session import Session, read_facts, uninterrupted
 from wesher.owner.remote.ssh import Host
 from wesher.owner.terminal import noting
 
@@ -60,6 +61,8 @@ _POOLS: Final = tuple(map(IPv4Network, ("10.63.0.0/16", "172.27.0.0/16", "192.16
 """In order of preference. Docker takes parts of the last two on a host with many networks."""
 
 _PREFIX_LENGTH: Final = 22  # no address is used twice, so there must be room for years of lost phones
+
+_ADDED_ANYWAY: Final = "{} has been added all the same, and its configuration stays valid."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,7 +84,7 @@ class NewGuest:
 def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
     """Add a guest to the mesh file and, unless it `is_file_only`, to the nodes, and show its configuration once.
 
-    Raises CommandError.
+    Raises CommandError, or ProblemFound if the guest has been added, but its endpoint is dead.
     """
     before = project.read_trusted()
     via = _check_arguments(before, new)
@@ -116,6 +119,10 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
             has_key = facts[via].guest_interface is not None
             _save(project, new, edit, format_configuration(facts[via]) if has_key else "")
             _say_next_steps(new, via, served, has_configuration=has_key)
+            interface = facts[via].guest_interface
+            if interface and interface.is_from_file and not interface.is_dormant:
+                with noting(_ADDED_ANYWAY.format(new.name)):
+                    _require_endpoint(session, file, via)
             return
 
         rollout = Rollout.of_edit(project, session, before, file)
@@ -129,8 +136,17 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
         rollout.show_members(on_stderr=True)
         _save(project, new, edit, text)
         _say_next_steps(new, via, served, has_configuration=True)
-        with noting(f"{new.name} has been added all the same, and its configuration stays valid."):
+        with noting(_ADDED_ANYWAY.format(new.name)):
+            is_reachable = verify_endpoints(session, file.inventory, [via])
             rollout.require_match()
+            if not is_reachable:
+                raise ProblemFound
+
+
+def _require_endpoint(session: Session, file: MeshFile, via: str) -> None:
+    """Test the node's endpoint, and raise ProblemFound if it is dead. Hand out the configuration first."""
+    if not verify_endpoints(session, file.inventory, [via]):
+        raise ProblemFound
 
 
 def _confirm_for_file(
@@ -167,16 +183,18 @@ def _save(project: Project, new: NewGuest, edit: Edit, configuration: str) -> No
 
 
 def show_config(project: Project, name: str) -> None:
-    """Print a guest's configuration, without a private key. Raises CommandError."""
+    """Print a guest's configuration, without a private key. Raises CommandError, or ProblemFound if its endpoint is
+    dead."""
     file = project.read_trusted()
     if (entry := file.inventory.guests.get(name)) is None:
         raise CommandError(f"the mesh file has no guest {name}{suggest(name, file.inventory.guests)}")
     with project.open_session() as session:
         session.log_in(select_logins(file.inventory, [entry.via]))
         facts = session.one("reading its state", read_facts, entry.via, "its key is unknown")
-    if all(one.public_key != entry.public_key for one in facts.guests):
-        raise CommandError(f"{entry.via} does not serve {name}; see: wesher-owner plan")
-    terminal.show_verbatim(*_make_settings(file, name, "", _get_key(facts)).format().splitlines())
+        if all(one.public_key != entry.public_key for one in facts.guests):
+            raise CommandError(f"{entry.via} does not serve {name}; see: wesher-owner plan")
+        terminal.show_verbatim(*_make_settings(file, name, "", _get_key(facts)).format().splitlines())
+        _require_endpoint(session, file, entry.via)
 
 
 def _check_arguments(file: MeshFile, new: NewGuest) -> str:

@@ -1,0 +1,235 @@
+"""What the commands conclude from their handshakes with a guest-endpoint. tests/e2e/test_guest_probes.py has real
+ones."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+from xml.etree.ElementTree import Element
+
+import pytest
+
+from tests.unit.owner.desk import Desk, Run
+from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
+from tests.unit.owner.report.reading import have_say, list_blamed, parse, read
+from wesher.owner.commands.guests.endpoints import Result, check_endpoints
+from wesher.owner.local.project import Project
+from wesher.owner.process import Outcome
+from wesher.owner.remote.watchlist import Suspect
+
+NAME: Final = "vpn.example.com"
+LOGIN: Final = "45.33.1.1"
+FLOATING: Final = "45.33.9.9"
+IPV6: Final = "2600:3c00::9"
+TOO_OLD: Final = Outcome(2, b"", "wesher: error: this version does not understand the request; upgrade it\n")
+
+
+@dataclass
+class Office:
+    """Three healthy nodes. hub1 serves bob-phone at a name, which leads to a floating address."""
+
+    desk: Desk
+    hub: FakeHost
+    outside: Path
+
+    def add_guest(self, name: str, options: str = "") -> Run:
+        return self.desk.run(f"guest add {name} --via hub1 --endpoint {NAME} --output {self.outside / name} {options}")
+
+    def check(self) -> tuple[int, str]:
+        """Return the exit status of `status`, and its result for the endpoint."""
+        done = self.desk.run("status --json")
+        (endpoint,) = json.loads(done.out)["guest_endpoints"]
+        return done.status, endpoint["result"]
+
+    def read_hub_status(self) -> Any:
+        return json.loads(self.desk.run("status --json").out)["nodes"][0]
+
+    def read_page(self) -> Element:
+        return parse(self.desk.succeed("report").out)
+
+
+@pytest.fixture
+def office(desk: Desk, tmp_path_factory: pytest.TempPathFactory) -> Office:
+    desk.network.configurations["hub1"] = f"hostname {LOGIN}\n"
+    desk.network.addresses[NAME] = [FLOATING]
+    hub, *_ = desk.own("hub1", "web1", "db1")
+    desk.append('["*"]\nallow = ["bob-*:443"]')
+    desk.succeed("apply")
+
+    office = Office(desk, hub, tmp_path_factory.mktemp("home"))
+    assert office.add_guest("bob-phone").status == 0
+    desk.network.handshakes.clear()
+    return office
+
+
+def read_findings(page: Element) -> str:
+    return " ".join(read(page, "section[@id='findings']"))
+
+
+def is_all_healthy(page: Element) -> bool:
+    return "healthy" in read(page, "h1")[0]
+
+
+def test_an_endpoint_that_answers_is_healthy_and_keeps_no_probe(office: Office) -> None:
+    assert office.check() == (0, Result.ANSWERS)
+    assert office.desk.network.handshakes == [FLOATING]
+    assert is_all_healthy(office.read_page())
+    assert office.hub.probes == set()
+
+
+@pytest.mark.parametrize("words", ["plan", "apply", "access", "status db1"])
+def test_commands_that_are_not_about_the_endpoint_send_no_probe(office: Office, words: str) -> None:
+    office.desk.succeed(words)
+    assert office.desk.network.list_hosts_that_ran("AdmitProbe") == []
+
+
+def test_a_wrong_address_is_a_failure_that_names_both_addresses_and_the_guests(office: Office) -> None:
+    office.desk.network.silent = {FLOATING}
+    assert office.check() == (4, Result.WRONG_ADDRESS)
+    assert office.read_hub_status()["state"] == "problem"
+
+    page = office.read_page()
+    assert list_blamed(page) == ["hub1"]
+    assert not is_all_healthy(page)
+    for text in (read_findings(page), office.desk.run("status").screen):
+        assert all(word in text for word in (LOGIN, FLOATING, "bob-phone"))
+    assert office.hub.probes == set()
+
+
+@pytest.mark.parametrize("addresses", [[FLOATING], []], ids=["no answer anywhere", "no such name"])
+def test_silence_that_may_be_this_networks_fault_is_a_warning(office: Office, addresses: list[str]) -> None:
+    office.desk.network.addresses[NAME] = addresses
+    office.desk.network.silent = {FLOATING, LOGIN}
+    assert office.check() == (0, Result.SILENT)
+    assert "bob-phone" in office.read_hub_status()["warnings"][0]
+    assert not is_all_healthy(office.read_page())
+
+
+@pytest.mark.parametrize(
+    ("second", "expected"), [("45.33.9.10", (4, Result.WRONG_ADDRESS)), (IPV6, (0, Result.SILENT))]
+)
+def test_every_address_of_the_name_is_tried(office: Office, second: str, expected: tuple[int, Result]) -> None:
+    office.desk.network.addresses[NAME].append(second)
+    office.desk.network.silent = {second}
+    assert office.check() == expected
+
+
+def test_an_address_to_which_this_computer_has_no_route_is_unchecked(office: Office) -> None:
+    office.desk.network.addresses[NAME].append(IPV6)
+    office.desk.network.unroutable = {IPV6}
+    assert office.check() == (0, Result.UNCHECKED)
+    assert IPV6 in office.desk.run("status").screen
+
+
+def test_a_router_without_hairpin_is_no_failure(office: Office) -> None:
+    office.desk.network.configurations["hub1"] = "hostname 192.168.1.10\n"
+    office.desk.network.silent = {FLOATING}
+    assert office.check() == (0, Result.SILENT)
+
+
+def test_a_private_address_behind_a_jump_host_gets_no_packet(office: Office) -> None:
+    office.desk.network.configurations["hub1"] = "hostname 192.168.1.10\nproxyjump web1\n"
+    office.desk.network.silent = {FLOATING}
+    assert office.check() == (0, Result.SILENT)
+    assert office.desk.network.handshakes == [FLOATING]
+
+
+@pytest.mark.parametrize("way", ["the name leads into the mesh", "this computer has an exit"])
+def test_a_handshake_through_the_mesh_would_prove_nothing(office: Office, way: str) -> None:
+    if way == "the name leads into the mesh":
+        office.desk.network.addresses[NAME] = [str(office.hub.address)]
+    else:
+        office.desk.network.source_address = office.hub.guests[0].address
+    assert office.check() == (0, Result.UNCHECKED)
+    assert office.desk.network.handshakes == []
+
+    page = office.read_page()
+    assert NAME in read_findings(page)
+    assert not is_all_healthy(page)
+
+
+def test_an_older_node_is_unchecked_but_keeps_its_status(office: Office) -> None:
+    office.hub.faults["AdmitProbe"] = lambda: TOO_OLD
+    assert office.check() == (0, Result.UNCHECKED)
+    assert office.read_hub_status()["state"] == "ok"
+    assert "wesher-owner upgrade" in office.desk.run("status").screen
+
+
+def test_a_failure_to_dismiss_the_probe_changes_no_result(office: Office) -> None:
+    office.hub.faults["DismissProbe"] = lambda: TIMED_OUT
+    assert office.check() == (0, Result.ANSWERS)
+
+
+def test_a_rebuilt_hub_cuts_its_guests_off_until_the_next_apply(office: Office) -> None:
+    office.hub.guests = ()
+    office.hub.guest_interface = None
+    assert office.check() == (4, Result.NOT_SERVED)
+    assert "bob-phone" in office.read_hub_status()["problems"][0]
+
+
+def test_a_new_port_is_dead_until_it_is_applied(office: Office) -> None:
+    office.hub.guest_interface = replace(office.hub.guest_interface, port=51900)
+    assert office.desk.run("guest config bob-phone").status == 4
+
+
+@pytest.mark.parametrize("trouble", ["off", "stopped", "no ssh"])
+def test_a_dead_hubs_one_finding_says_who_is_cut_off(office: Office, trouble: str) -> None:
+    if trouble == "stopped":
+        office.hub.is_joined = False
+    else:
+        office.hub.faults[""] = lambda: TIMED_OUT
+    if trouble == "off":
+        for name in ("web1", "db1"):
+            have_say(office.desk.network.hosts[name], failed="hub1")
+
+    page = office.read_page()
+    assert list_blamed(page) == ["hub1"]
+    assert "bob-phone" in read_findings(page)
+    assert any("bob-phone" in text for text in office.read_hub_status()["problems"])
+
+    (guest,) = page.iterfind(".//g[@class='tag']/a")
+    assert guest.get("class") == ("UNKNOWN" if trouble == "no ssh" else "DOWN")
+
+
+def test_guest_config_prints_a_dead_address_only_with_a_failure(office: Office) -> None:
+    configuration = office.desk.succeed("guest config bob-phone").out
+    office.desk.network.silent = {FLOATING}
+    done = office.desk.run("guest config bob-phone")
+    assert (done.status, done.out) == (4, configuration)
+    assert LOGIN in done.screen
+
+
+@pytest.mark.parametrize("options", ["", "--no-apply"])
+@pytest.mark.parametrize(("trouble", "status"), [("wrong address", 4), ("lost login", 0), ("Ctrl-C", 130)])
+def test_guest_add_keeps_the_configuration_whatever_becomes_of_the_test(
+    office: Office, options: str, trouble: str, status: int
+) -> None:
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    if trouble == "wrong address":
+        office.desk.network.silent = {FLOATING}
+    elif trouble == "lost login":
+        office.hub.faults["AdmitProbe"] = lambda: TIMED_OUT
+    else:
+        office.hub.faults["AdmitProbe"] = interrupt
+
+    assert office.add_guest("bob-mac", options).status == status
+    assert office.desk.network.list_hosts_that_ran("AdmitProbe") == ["hub1"]
+    assert "PrivateKey" in (office.outside / "bob-mac").read_text()
+    assert "[bob-mac]" in office.desk.file.read_text()
+
+
+@pytest.mark.guards("F-230")
+@pytest.mark.parametrize("known_as", [NAME, FLOATING])
+def test_no_probe_goes_to_a_host_that_is_being_locked_out(office: Office, known_as: str) -> None:
+    project = Project(str(office.desk.file), office.desk.key)
+    inventory = project.read_trusted().inventory
+    with project.open_session() as session:
+        session.avoid([Suspect("old-hub", hosts=[known_as])])
+        session.log_in(inventory.logins)
+        checks = check_endpoints(session, inventory, ["hub1"])
+    assert checks["hub1"].result is Result.UNCHECKED
+    assert office.desk.network.handshakes == []

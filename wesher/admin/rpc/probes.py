@@ -1,0 +1,74 @@
+"""Admit the throwaway peer with which wesher-owner tests a guest-endpoint, and remove it again.
+
+A probe has no allowed IPs, so WireGuard shakes hands with it, but carries no packet from it or to it. It is never in
+the link's file. Its sender removes it, or else a timer does. If that was killed too, the next probe cleans up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+from wesher.admin import guest_link
+from wesher.common.admission.encoding import encode_key, parse_public_key
+from wesher.common.host import clock
+from wesher.common.host.files import read_text, write_file
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import PROBE_LIFETIME_S, AdmitProbe, DismissProbe, Done, ProbeAdmission
+from wesher.common.service.instance import Instance
+from wesher.gateway.guests import read_claim, read_guests, read_link
+
+_DEADLINES_FILE: Final = "/run/wesher.guests.probes"
+"""Each line has a probe's key, and the uptime at which it is stale. Two owners may be testing at once."""
+
+
+def admit_probe(unit: str, request: AdmitProbe) -> ProbeAdmission:
+    """Add the probe to the guests' link, if this mesh has one that is up. Raises UserError, ValueError or OSError."""
+    key = encode_key(request.public_key)
+    with guest_link.lock_file() as text:
+        claim = read_claim(text)
+        if claim is None or claim.unit != Instance.of_unit(unit).get_unit() or not guest_link.is_up():
+            return ProbeAdmission(public_key=None)
+        if key in _list_guest_keys(text) or key in guest_link.read_routed_peers():
+            raise CommandError("a guest's key cannot be used to test the endpoint")
+
+        deadlines = _read_deadlines()
+        guest_link.disconnect(_list_probes(text) - deadlines.keys())
+
+        deadlines[key] = int(clock.uptime()) + PROBE_LIFETIME_S
+        _write_deadlines(deadlines)
+        guest_link.add_probe(key, encode_key(request.preshared_key), PROBE_LIFETIME_S)
+        link_key = guest_link.derive_public_key(read_link(text).private_key)
+    return ProbeAdmission(public_key=parse_public_key(link_key), port=claim.port)
+
+
+def dismiss_probe(_unit: str, request: DismissProbe) -> Done:
+    """Remove this probe from the guests' link, and never a guest. Raises UserError or ValueError."""
+    with guest_link.lock_file() as text:
+        guest_link.disconnect(_list_probes(text) & {encode_key(request.public_key)})
+    return Done()
+
+
+def _list_guest_keys(text: str) -> set[str]:
+    return {guest.public_key for guest in read_guests(text)}
+
+
+def _list_probes(text: str) -> set[str]:
+    return guest_link.list_unrouted_peers() - _list_guest_keys(text)
+
+
+def _read_deadlines() -> dict[str, int]:
+    """Return the deadlines that still lie ahead, by key."""
+    deadlines = {}
+    for line in read_text(_DEADLINES_FILE).splitlines():
+        key, _, deadline = line.partition(" ")
+        with suppress(ValueError):
+            if int(deadline) > clock.uptime():
+                deadlines[key] = int(deadline)
+    return deadlines
+
+
+def _write_deadlines(deadlines: Mapping[str, int]) -> None:
+    text = "".join(f"{key} {deadline}\n" for key, deadline in deadlines.items())
+    write_file(_DEADLINES_FILE, text.encode(), durable=False)

@@ -1,0 +1,255 @@
+"""Test whether devices can connect to a guest-endpoint.
+
+The serving node briefly admits a throwaway peer (admin/rpc/probes.py), and this computer shakes hands with each address
+of the endpoint. Comparing addresses instead would misjudge a floating one, and miss a closed port. A permanent key
+would also be answered by a machine that the node has replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
+from ipaddress import ip_address
+from typing import Final
+
+from privhelper.addressing import Address
+from wesher.common.config.options import Contact
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.rpc.protocol import AdmitProbe, DismissProbe, Done, ProbeAdmission
+from wesher.common.wire.endpoint import is_private
+from wesher.common.wording.text import abbreviate_list
+from wesher.owner import process, terminal
+from wesher.owner.remote import handshake, paths
+from wesher.owner.remote.session import Session
+from wesher.owner.remote.ssh import Host, HostError
+
+_MAX_ADDRESSES: Final = 4
+"""Of the endpoint, and again of the login. Even if all are silent, the test ends within the probe's lifetime."""
+
+
+class Result(StrEnum):
+    """The values are those of --json (docs/reference/json.md)."""
+
+    ANSWERS = "answers"
+    UNCHECKED = "unchecked"
+    SILENT = "no answer"  # for which this computer's network may be to blame
+    WRONG_ADDRESS = "wrong address"
+    NOT_SERVED = "not served"
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointCheck:
+    """`text` explains the result, with the fix. No node has chosen any of it, unlike the `remarks`."""
+
+    result: Result
+    text: str
+    remarks: Sequence[str] = ()
+
+    @property
+    def is_failure(self) -> bool:
+        return self.result in (Result.WRONG_ADDRESS, Result.NOT_SERVED)
+
+
+def verify_endpoints(session: Session, inventory: Inventory, nodes: Iterable[str]) -> bool:
+    """Test the endpoints of these nodes, and tell the user the results. Return False if guests certainly can't connect.
+
+    This raises no CommandError and sets no host aside, so it can follow any change.
+    """
+    checks = check_endpoints(session, inventory, nodes)
+    for name, check in checks.items():
+        if check.result in (Result.ANSWERS, Result.UNCHECKED):
+            terminal.say(f"{name}: {check.text}")
+        else:
+            terminal.warn(f"{name}: {check.text}")
+        terminal.quote(name, check.remarks)
+    return not any(check.is_failure for check in checks.values())
+
+
+def check_endpoints(session: Session, inventory: Inventory, nodes: Iterable[str]) -> dict[str, EndpointCheck]:
+    """Return a result for each of these nodes that has guests in the file, even if the session can't reach it."""
+    hubs = [name for name in nodes if inventory.list_guests_of(name)]
+    testable = [name for name in hubs if name in session.working]
+    activity = "testing its guest-endpoint"
+
+    def check(host: Host) -> EndpointCheck:
+        with terminal.track(host.name, activity):
+            return _EndpointTest(host, inventory, session.is_avoided).run()
+
+    terminal.announce(testable, activity)
+    checks, failures = session.try_each(check, testable)
+    for name in hubs:
+        endpoint = inventory.guest_nets[name].endpoint
+        if name in failures:
+            checks[name] = _leave_unchecked(endpoint, "the node did not take part", failures[name].lines)
+        elif name not in checks:
+            checks[name] = _leave_unchecked(endpoint, "that takes a working login")
+    return {name: checks[name] for name in hubs}
+
+
+def name_guests(inventory: Inventory, node: str) -> str:
+    """Return the file's guests of a node, for a sentence."""
+    names = list(inventory.list_guests_of(node))
+    if len(names) == 1:
+        return f"its guest {names[0]}"
+    return f"its guests {abbreviate_list(names)}"
+
+
+def _leave_unchecked(endpoint: Contact, reason: str, remarks: Sequence[str] = ()) -> EndpointCheck:
+    return EndpointCheck(Result.UNCHECKED, f"the guest-endpoint {endpoint} was not checked, because {reason}", remarks)
+
+
+@dataclass(eq=False)
+class _EndpointTest:
+    """One node's test. `is_avoided` tells whether a name or an address may lead to a host that is being locked out."""
+
+    host: Host
+    inventory: Inventory
+    is_avoided: Callable[[str], bool]
+    _probe: handshake.Probe = field(default_factory=handshake.Probe)
+    _answering: list[Address] = field(default_factory=list)
+    _silent: list[Address] = field(default_factory=list)
+    _skipped: dict[Address, str] = field(default_factory=dict)  # with the reason for each
+
+    @property
+    def _endpoint(self) -> Contact:
+        return self.inventory.guest_nets[self.host.name].endpoint
+
+    @property
+    def _guests(self) -> str:
+        return name_guests(self.inventory, self.host.name)
+
+    def run(self) -> EndpointCheck:
+        """Raises HostError if the node doesn't admit the probe."""
+        if self.is_avoided(self._endpoint.host):
+            return _leave_unchecked(self._endpoint, "it may lead to a host that is being locked out")
+
+        addresses = _resolve(self._endpoint.host)
+        login_addresses = self._list_login_addresses()
+        request = AdmitProbe(public_key=self._probe.public_key, preshared_key=self._probe.preshared_key)
+        admission = self.host.ask(request, ProbeAdmission)
+        if admission.public_key is None:
+            text = (
+                f"its interface for guests is down or missing, which cuts off {self._guests}; run: wesher-owner apply"
+            )
+            return EndpointCheck(Result.NOT_SERVED, text)
+
+        try:
+            if admission.port != self._endpoint.port:
+                text = f"it does not serve the port of the guest-endpoint {self._endpoint} yet; run: wesher-owner apply"
+                return EndpointCheck(Result.NOT_SERVED, text)
+            self._try_addresses(admission.public_key, addresses)
+            if any(address in self._silent for address in addresses):
+                self._try_addresses(
+                    admission.public_key, [other for other in login_addresses if other not in addresses]
+                )
+        finally:
+            with suppress(HostError):  # the node's timer removes it then
+                self.host.ask(DismissProbe(public_key=self._probe.public_key), Done)
+        return self._judge(addresses)
+
+    def _list_login_addresses(self) -> list[Address]:
+        """Return where ssh reaches the node. Behind a proxy, only a public address means the same on this computer."""
+        hostname = self.host.configuration.get("hostname", "")
+        if not hostname:
+            return []
+        addresses = _resolve(hostname)
+        if self.host.proxy:
+            return [address for address in addresses if not is_private(address)]
+        return addresses
+
+    def _try_addresses(self, node_key: bytes, addresses: Iterable[Address]) -> None:
+        for address in addresses:
+            if process.cancelled.is_set():
+                self._skipped[address] = "the command was interrupted"
+            elif self.is_avoided(str(address)):
+                self._skipped[address] = f"{address} may be a host that is being locked out"
+            elif self._is_through_mesh(address):
+                self._skipped[address] = f"this computer reaches {address} through the mesh, unlike a guest"
+            else:
+                self._try_address(node_key, address)
+
+    def _try_address(self, node_key: bytes, address: Address) -> None:
+        try:
+            has_answered = handshake.shake_hands(self._probe, node_key, address, self._endpoint.port)
+        except OSError:
+            self._skipped[address] = f"this computer has no route to {address}"
+            return
+        if has_answered:
+            self._answering.append(address)
+        else:
+            self._silent.append(address)
+
+    def _is_through_mesh(self, address: Address) -> bool:
+        """Return whether the address lies in the mesh, or a subnet route or this computer's own exit leads to it."""
+        networks = [self.inventory.net, *(served.net for served in self.inventory.guest_nets.values())]
+        ends = [address, paths.find_source_address(address)]
+        return any(end in network for end in ends if end for network in networks if network)
+
+    def _judge(self, addresses: Collection[Address]) -> EndpointCheck:
+        """Return what the handshakes say about the endpoint, which has these addresses."""
+        endpoint = self._endpoint
+        if not addresses:
+            text = f"the guest-endpoint {endpoint} does not resolve on this computer, so {self._guests} may be cut off"
+            return EndpointCheck(Result.SILENT, text)
+
+        silent = [address for address in addresses if address in self._silent]
+        if silent:
+            return self._judge_silence(silent[0], is_partial=any(address in self._answering for address in addresses))
+
+        reasons = [self._skipped[address] for address in addresses if address in self._skipped]
+        if not self._answering:
+            return _leave_unchecked(endpoint, reasons[0])
+        if self.host.login.is_local:
+            text = f"the guest-endpoint {endpoint} answers on the node itself, but was not checked from outside"
+            return EndpointCheck(Result.UNCHECKED, text)
+        if reasons:
+            text = f"the guest-endpoint {endpoint} answers at {self._answering[0]}, but was only partly checked"
+            return EndpointCheck(Result.UNCHECKED, f"{text}, because {reasons[0]}")
+        return EndpointCheck(Result.ANSWERS, f"the guest-endpoint {endpoint} answers a handshake from this computer")
+
+    def _judge_silence(self, silent: Address, *, is_partial: bool) -> EndpointCheck:
+        """Explain why an address of the endpoint is silent. If that `is_partial`, another of them answers."""
+        place = f"the guest-endpoint {self._endpoint}"
+        if str(silent) != self._endpoint.host:
+            place += f" ({silent})"
+
+        if not self._answering:
+            text = (
+                f"{place} does not answer a handshake, so {self._guests} may be cut off; either UDP port "
+                f"{self._endpoint.port} is closed or leads elsewhere, or this computer's network blocks it"
+            )
+            return EndpointCheck(Result.SILENT, text)
+
+        for answering in self._answering:
+            if not _find_excuse(silent, answering, is_partial=is_partial):
+                effect = "can cut off" if is_partial else "cuts off"
+                text = (
+                    f"it answers a handshake at {answering}, but not at {place}, which {effect} {self._guests}; point "
+                    "that address or name at this node, or change guest-endpoint"
+                )
+                return EndpointCheck(Result.WRONG_ADDRESS, text)
+
+        answering = self._answering[0]
+        excuse = _find_excuse(silent, answering, is_partial=is_partial)
+        text = f"it answers a handshake at {answering}, but not at {place}, so {self._guests} may be cut off"
+        return EndpointCheck(Result.SILENT, f"{text}, unless {excuse}")
+
+
+def _find_excuse(silent: Address, answering: Address, *, is_partial: bool) -> str:
+    """Return how guests might reach the silent address although this computer only reaches the other, or ""."""
+    if is_private(answering) and not is_private(silent):
+        return "the router only forwards that port from outside"
+    if is_partial and silent.version != answering.version:
+        return f"only this computer's IPv{silent.version} is at fault"
+    return ""
+
+
+def _resolve(name: str) -> list[Address]:
+    """Return the first few addresses of a name, or the address that it is."""
+    try:
+        return [ip_address(name)]
+    except ValueError:
+        addresses = dict.fromkeys(ip_address(text.partition("%")[0]) for text in paths.look_up(name))
+        return list(addresses)[:_MAX_ADDRESSES]
