@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -234,6 +235,19 @@ def test_the_interface_follows_the_requests_and_keeps_its_key(hub: Node) -> None
     assert (LINK in hub.links(), hub.run("nft", "list", "ruleset").stdout) == (False, "")
     tell(hub, SERVE)
     assert ask(hub, GetFacts()).guest_interface == first
+
+
+def test_the_age_of_the_interface_only_starts_again_with_the_interface(hub: Node) -> None:
+    tell(hub, SERVE)
+    until(lambda: ask(hub, GetFacts()).guest_link_age_s >= 2, 10, "the interface ages")
+    tell(hub, replace(SERVE, guests=(BOB,)))
+    assert ask(hub, GetFacts()).guest_link_age_s >= 2
+
+    hub.run("ip", "link", "delete", LINK)
+    assert ask(hub, GetFacts()).guest_link_age_s is None
+    deleted_at = time.monotonic()
+    tell(hub, SERVE)
+    assert ask(hub, GetFacts()).guest_link_age_s <= time.monotonic() - deleted_at
 
 
 def test_a_guest_that_is_cut_off_can_return_and_stays_on_record(hub: Node) -> None:

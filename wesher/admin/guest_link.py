@@ -26,6 +26,7 @@ from wesher.admin.control.command_answers import InvitationData
 from wesher.admin.control.daemon import Daemon
 from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.common.config.options import GUESTS_FILE, parse_accepted_routes
+from wesher.common.host import clock
 from wesher.common.host.files import prepare_file, read_text, sync_directory
 from wesher.common.host.programs import find_own_command, find_program, run_program, start_detached
 from wesher.common.output.messages import CommandError, UserError
@@ -336,6 +337,19 @@ def describe_manual_start() -> str:
 
 def is_up() -> bool:
     return os.path.exists(f"/sys/class/net/{GUESTS_INTERFACE}")
+
+
+def measure_age_s() -> int | None:
+    """Return for how long the link has existed at least, or None if it is down.
+
+    sysfs dates a directory from its first lookup. That follows the link's start at once, but happens again if the
+    kernel has dropped its caches.
+    """
+    try:
+        age_s = time.time() - os.stat(f"/sys/class/net/{GUESTS_INTERFACE}").st_mtime
+    except OSError:
+        return None
+    return max(0, int(min(age_s, clock.uptime())))  # the wall clock may have been set since
 
 
 def describe_link_down() -> str:

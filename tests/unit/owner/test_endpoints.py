@@ -4,6 +4,7 @@ ones."""
 from __future__ import annotations
 
 import json
+import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -14,6 +15,7 @@ import pytest
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
 from tests.unit.owner.report.reading import have_say, list_blamed, parse, read
+from wesher.common.rpc.protocol import Facts
 from wesher.owner.commands.guests.endpoints import Result, check_endpoints
 from wesher.owner.local.project import Project
 from wesher.owner.process import Outcome
@@ -191,6 +193,23 @@ def test_a_dead_hubs_one_finding_says_who_is_cut_off(office: Office, trouble: st
 
     (guest,) = page.iterfind(".//g[@class='tag']/a")
     assert guest.get("class") == ("UNKNOWN" if trouble == "no ssh" else "DOWN")
+
+
+@pytest.mark.parametrize(("age_s", "since"), [(7200, "2027-01-15 06:00"), (1 << 63, "1970-01-01 00:00")])
+def test_a_silent_guest_is_not_seen_since_its_hub_has_started(
+    office: Office, monkeypatch: pytest.MonkeyPatch, age_s: int, since: str
+) -> None:
+    def report_age(answer: object) -> object:
+        return replace(answer, guest_link_age_s=age_s) if isinstance(answer, Facts) else answer
+
+    office.hub.lie = report_age
+    monkeypatch.setattr(time, "time", lambda: 1_800_000_000)  # 08:00 on that day
+    assert since in office.desk.succeed("status").out
+    assert since in office.desk.succeed("report").out
+
+    office.hub.guests = [replace(guest, last_handshake_s=600) for guest in office.hub.guests]
+    assert since not in office.desk.succeed("status").out
+    assert since not in office.desk.succeed("report").out
 
 
 def test_guest_config_prints_a_dead_address_only_with_a_failure(office: Office) -> None:

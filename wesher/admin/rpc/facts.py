@@ -72,6 +72,7 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
         retired=served.retired,
         known_guests=served.known,
         guests_problem=served.problem,
+        guest_link_age_s=served.link_age_s,
         missing_guest_programs=missing_guest_programs,
         can_expire_guests=served.can_expire,
         clock_skew_s=clock_skew_s,

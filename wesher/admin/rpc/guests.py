@@ -63,6 +63,7 @@ class GuestFacts(NamedTuple):
     known: tuple[KnownGuest, ...] = ()
     problem: str = ""
     can_expire: bool = True  # only tested once there is a link, since nft may have to load a module
+    link_age_s: int | None = None
 
 
 def gather_guest_facts(unit: str) -> GuestFacts:
@@ -73,7 +74,7 @@ def gather_guest_facts(unit: str) -> GuestFacts:
     try:
         if (text := read_text(GUESTS_FILE)) and not _is_foreign(text, instance):
             facts = facts._replace(can_expire=can_expire_guests())
-            facts = facts._replace(guests=tuple(_describe_guests(text)))
+            facts = facts._replace(guests=tuple(_describe_guests(text)), link_age_s=guest_link.measure_age_s())
             return facts._replace(interface=_describe_interface(text))
     except (UserError, ValueError, OSError) as error:
         return facts._replace(problem=problem or str(error))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -23,12 +24,18 @@ class GuestReport(NamedTuple):
     address: str | None
     last_handshake_s: int | None
     file: str
+    not_seen_s: int | None = None  # without a last handshake, how far back its node remembers
     expires: str | None = None
     expired: bool | None = None  # None unless its node serves it
 
     @property
     def row(self) -> tuple[object, ...]:
-        age = "-" if self.last_handshake_s is None else f"{format_duration(self.last_handshake_s)} ago"
+        if self.last_handshake_s is not None:
+            age = f"{format_duration(self.last_handshake_s)} ago"
+        elif self.not_seen_s is not None:
+            age = describe_absence(self.not_seen_s)
+        else:
+            age = "-"
         file = Span(self.file, None if self.file == "matches" else Colour.DOUBTFUL)
         return self.name, self.via, self.address or "", age, file, self._describe_expiry()
 
@@ -38,6 +45,12 @@ class GuestReport(NamedTuple):
         if self.expired:
             return Span("expired", Colour.DOUBTFUL)
         return Span(self.expires or "never")
+
+
+def describe_absence(link_age_s: int) -> str:
+    """Return what is known of a guest without a handshake, since its node forgets them all when it reboots."""
+    since = time.gmtime(max(0, time.time() - link_age_s))
+    return time.strftime("not seen since %Y-%m-%d %H:%M UTC", since)
 
 
 def list_guest_reports(file: MeshFile, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[GuestReport]:
@@ -65,6 +78,8 @@ def _list_served(plan: ServingPlan) -> Iterator[GuestReport]:
         else:
             verdict = "differs" if changing & {"", guest.name.raw} else "matches"
         address = None if guest.address is None else str(guest.address)
-        report = GuestReport(str(guest.name), plan.node, address, guest.last_handshake_s, verdict)
+        not_seen_s = plan.facts.guest_link_age_s if guest.last_handshake_s is None else None
         expires = None if guest.expires_at is None else format_expiry(guest.expires_at)
-        yield report._replace(expires=expires, expired=guest.is_expired)
+        yield GuestReport(
+            str(guest.name), plan.node, address, guest.last_handshake_s, verdict, not_seen_s, expires, guest.is_expired
+        )

@@ -20,6 +20,7 @@ from wesher.common.wording.text import escape_name, format_duration, shorten
 from wesher.owner.commands import census
 from wesher.owner.commands.guests.endpoints import Result
 from wesher.owner.commands.status import Survey
+from wesher.owner.guests.overview import describe_absence
 
 MAX_NAME_CHARS: Final = 64
 _SESSION_LIFETIME_S: Final = 180  # WireGuard's Reject-After-Time
@@ -170,7 +171,9 @@ class Mesh:
             guest.server, guest.served = node, served.get(name)
             guest.address = guest.served.address if guest.served else listed[name].address
             if facts:
-                guest.level, guest.state = _judge_guest(guest.served)
+                guest.level, guest.state = _judge_guest(guest.served, facts.guest_link_age_s)
+                if guest.served and guest.served.last_handshake_s is None:
+                    guest.notes.append(f"{node} only remembers handshakes since its interface for guests last started.")
             if name in listed and self._is_cut_off(guest, node):
                 guest.level = Level.DOWN
                 guest.state = "cut off" if node.is_down or not guest.served else f"cut off, {guest.state}"
@@ -215,11 +218,13 @@ def _describe_path(relay: str, reason: PathReason | None) -> Path:
     return Path(PathKind.IDLE if reason == "idle" else PathKind.RELAYED, f"via {relay}" + f" ({why})" * bool(why))
 
 
-def _judge_guest(guest: Guest | None) -> tuple[Level, str]:
+def _judge_guest(guest: Guest | None, link_age_s: int | None) -> tuple[Level, str]:
     if guest is None:
         return Level.OFFLINE, "in the file, but not served"
     if guest.is_expired:
         return Level.OFFLINE, "expired"
+    if guest.last_handshake_s is None and link_age_s is not None:
+        return Level.OFFLINE, describe_absence(link_age_s)
     if (age_s := guest.last_handshake_s) is None:  # an older node reports neither this nor the address
         return (Level.OFFLINE, "not connected") if guest.address else (Level.UNKNOWN, "unknown")
     if age_s < _SESSION_LIFETIME_S:
