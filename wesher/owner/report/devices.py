@@ -56,11 +56,12 @@ class Path(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Device:
-    """A node, or a guest if it has a `server`. Its `family` is a group, or the stem of its name."""
+    """A node, or a guest if it has a `server`. Its `family` is the first of its `groups`, or the stem of its name."""
 
     number: int
     name: str
     family: str
+    groups: list[str] = field(default_factory=list)
     level: Level = Level.UNKNOWN
     state: str = "unknown"
     address: Address | None = None
@@ -138,9 +139,10 @@ class Mesh:
         ]
 
     def _add(self, name: str, token: str = "") -> Device:
-        groups = (group for group, patterns in self.inventory.groups.items() if matches(patterns, name))
+        groups = [group for group, patterns in self.inventory.groups.items() if matches(patterns, name)]
         stem = f"{show_name(token[:-1])}*" if token else re.sub(r"(?<=[A-Za-z-])\d.*", "*", show_name(name))
-        self.devices.append(Device(len(self.devices), name, next(groups, stem)))
+        family = groups[0] if groups else stem
+        self.devices.append(Device(len(self.devices), name, family, groups))
         return self.devices[-1]
 
     def _add_node(self, name: str, seen: Member | None, *, is_down: bool) -> Device:
@@ -170,6 +172,8 @@ class Mesh:
             guest = self._add(name)
             guest.server, guest.served = node, served.get(name)
             guest.address = guest.served.address if guest.served else listed[name].address
+            if guest.served and not guest.served.is_from_file:
+                guest.groups.clear()  # no rule goes by its name
             if facts:
                 guest.level, guest.state = _judge_guest(guest.served, facts.guest_link_age_s)
                 if guest.served and guest.served.last_handshake_s is None:

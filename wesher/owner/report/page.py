@@ -11,7 +11,7 @@ from pathlib import Path
 
 from wesher.common.access.rules import ALL_TRAFFIC
 from wesher.common.output.messages import CommandError
-from wesher.common.wording.text import shorten
+from wesher.common.wording.text import abbreviate_list, shorten
 from wesher.owner.commands.status import Survey, take_survey
 from wesher.owner.local.project import Project
 from wesher.owner.report.devices import Device, Level, Mesh, PathKind, group_by
@@ -45,7 +45,7 @@ def render(survey: Survey, cut_short: Collection[str] = ()) -> Iterator[str]:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    templates.filters |= {"shorten": shorten, "by_path": _group_by_path}
+    templates.filters |= {"abbreviate": abbreviate_list, "shorten": shorten, "by_path": _group_by_path}
     drawn = draw_map(mesh)
     style = templates.get_template("page.css").render(cards=drawn.cards)
     return templates.get_template("page.html").generate(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from ipaddress import ip_network
@@ -86,6 +87,18 @@ def test_a_guest_that_was_added_by_hand_needs_attention(desk: Desk, hosts: list[
     hosts[1].guests = [Guest(name=Name("stray"), reach=(NET,))]
     page = parse(desk.succeed("report").out)
     assert ({*list_blamed(page)}, "stray" in read(page, "section[@id='findings']")[0]) == ({"web1"}, True)
+
+
+def test_each_device_is_shown_with_all_its_groups(desk: Desk, hosts: list[FakeHost]) -> None:
+    desk.append('["@bob"]\nmembers = ["web1", "bob-*"]\n["@staff"]\nmembers = ["web*", "bob-*"]')
+    desk.succeed("guest add bob-phone --via db1 --endpoint 45.33.1.1 --public-key " + "B" * 42 + "A=")
+    hosts[1].guests = [Guest(name=Name("bob-stray"), reach=(NET,))]  # added by hand, so no rule knows its name
+
+    page = parse(desk.succeed("report").out)
+    listed = {entry.split()[0]: re.findall(r"@\w+", entry) for entry in read(page, "section[@id='devices']/div/a")}
+    both = ["@bob", "@staff"]
+    assert listed == {"db1": [], "web1": both, "web2": ["@staff"], "bob-phone": both, "bob-stray": []}
+    assert "@bob, @staff" in read(page, "aside/header[h2='bob-phone']/..")[0]
 
 
 def test_whatever_a_node_says_stays_text(desk: Desk, hosts: list[FakeHost]) -> None:
