@@ -195,6 +195,17 @@ def test_a_dead_hubs_one_finding_says_who_is_cut_off(office: Office, trouble: st
     assert guest.get("class") == ("UNKNOWN" if trouble == "no ssh" else "DOWN")
 
 
+def test_a_revoked_hub_gets_no_probe_and_its_guests_are_cut_off(office: Office) -> None:
+    office.desk.succeed("revoke hub1")
+    assert office.check() == (4, Result.NOT_SERVED)
+    assert "bob-phone" in office.desk.run("status").screen.partition("GUEST")[0]  # the remarks come first here
+
+    page = office.read_page()
+    assert "bob-phone" in read_findings(page)
+    assert read(page, "h1") == ["Some guests cannot connect"]
+    assert office.desk.network.handshakes == []
+
+
 @pytest.mark.parametrize(("age_s", "since"), [(7200, "2027-01-15 06:00"), (1 << 63, "1970-01-01 00:00")])
 def test_a_silent_guest_is_not_seen_since_its_hub_has_started(
     office: Office, monkeypatch: pytest.MonkeyPatch, age_s: int, since: str

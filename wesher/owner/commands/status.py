@@ -17,14 +17,20 @@ from wesher.common.rpc.protocol import Facts, GetHealth, Health, Member, Running
 from wesher.common.wording.text import Colour, Span, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
-from wesher.owner.commands.guests.endpoints import EndpointCheck, Result, check_endpoints, name_guests
+from wesher.owner.commands.guests.endpoints import (
+    EndpointCheck,
+    Result,
+    check_endpoints,
+    name_guests,
+    report_missing_hub,
+)
 from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
 from wesher.owner.guests import overview
 from wesher.owner.guests.changes import ServingPlan
 from wesher.owner.guests.expiry import find_expiry_problem
 from wesher.owner.guests.rights import read_settings_in_force
 from wesher.owner.local.project import Project, Selection
-from wesher.owner.remote.session import require_running
+from wesher.owner.remote.session import Session, require_running
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S
 
 _COLOURS: Final = {"ok": None, "alive": None, "affected": Colour.DOUBTFUL}
@@ -70,6 +76,14 @@ class Survey:
     others: Sequence[NodeReport]
     endpoints: Mapping[str, EndpointCheck] = field(default_factory=dict)  # by serving node
 
+    @property
+    def has_dead_endpoint(self) -> bool:
+        return any(check.is_failure for check in self.endpoints.values())
+
+    @property
+    def has_unchecked_endpoint(self) -> bool:
+        return any(check.result is Result.UNCHECKED for check in self.endpoints.values())
+
     def find_down(self) -> set[str]:
         """Return the nodes that have stopped, and those that we couldn't ask and that the others have lost."""
         nodes = census.list_running(self.facts)
@@ -103,8 +117,7 @@ def take_survey(
             lambda host: host.ask(GetHealth(), Health, TEST_TIMEOUT_S),
             [name for name in selection.chosen if name in nodes],
         )
-        hubs = [name for name in inventory.guest_nets if matches(selection.patterns, name)]
-        endpoints = check_endpoints(session, inventory, hubs)
+        endpoints = _check_hubs(session, inventory, selection, members)
         usual = Counter(frozenset(node.owners) for node in nodes.values()).most_common(1)
         owners = {*inventory.owner_keys} or {*(usual[0][0] if usual else ())}
         reports = [
@@ -119,6 +132,19 @@ def take_survey(
     unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
     others = [_report_member(one, is_unlisted=one.member.name in unlisted) for one in members.findings]
     return Survey(file, facts, health, members, reports, others, endpoints)
+
+
+def _check_hubs(
+    session: Session, inventory: Inventory, selection: Selection, members: MemberCheck
+) -> dict[str, EndpointCheck]:
+    """Test the endpoints of the selected nodes that serve guests. One that was revoked keeps its guests in the file."""
+    hubs = [name for name in inventory.guest_nets if matches(selection.patterns, name)]
+    checks = check_endpoints(session, inventory, hubs)
+
+    known = {*inventory.nodes, *(finding.member.name.raw for finding in members.findings)}
+    for name in checks.keys() - known:
+        checks[name] = report_missing_hub(inventory, name)
+    return checks
 
 
 def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_json: bool) -> None:
@@ -150,12 +176,12 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
         terminal.show(*_describe_endpoints(survey))
         terminal.show(*_describe_waiting(waiting))
         _quote_problems(survey, sorted((*reports, *others), key=lambda one: one.name not in firewalled), down)
-        _quote_unchecked_endpoints(survey)
+        _explain_other_endpoints(survey)
         for text in (one for name, node in nodes.items() for one in find_deviations(inventory, name, node).values()):
             terminal.warn(text)
     has_drift = any(one.drift for one in reports) or any(one.is_failure for one in members.findings)
     has_drift |= any(one.file == "revoked" for one in guests)
-    if has_drift or any(one.problems for one in (*reports, *others)):
+    if has_drift or survey.has_dead_endpoint or any(one.problems for one in (*reports, *others)):
         raise ProblemFound
 
 
@@ -197,11 +223,13 @@ def _describe_endpoints(survey: Survey) -> list[terminal.Shown]:
     return ["", terminal.Table(("GUEST ENDPOINT", "VIA", "HANDSHAKE TEST"), rows)]
 
 
-def _quote_unchecked_endpoints(survey: Survey) -> None:
-    """Say why an endpoint wasn't tested, unless its node's failed login has been explained already."""
-    silent = {report.name for report in survey.reports if report.state == "no answer"}
+def _explain_other_endpoints(survey: Survey) -> None:
+    """Explain the results that no node's report covers: the node isn't in the mesh, or the test was impossible."""
+    states = {report.name: report.state for report in (*survey.reports, *survey.others)}
     for name, check in survey.endpoints.items():
-        if check.result is Result.UNCHECKED and name not in silent:
+        if name not in states:
+            terminal.warn(check.text)
+        elif check.result is Result.UNCHECKED and states[name] != "no answer":
             terminal.quote(name, [check.text, *check.remarks])
 
 

@@ -18,7 +18,6 @@ from wesher.common.service.instance import Settings
 from wesher.common.wording.paths import PATH_REASONS, PathReason
 from wesher.common.wording.text import escape_name, format_duration, shorten
 from wesher.owner.commands import census
-from wesher.owner.commands.guests.endpoints import Result
 from wesher.owner.commands.status import Survey
 from wesher.owner.guests.overview import describe_absence
 
@@ -124,9 +123,6 @@ class Mesh:
 
     def count_unknown_paths(self) -> int:
         return comb(len(self.up), 2) - sum(len(one.paths) for one in self.up) // 2
-
-    def has_unchecked_endpoint(self) -> bool:
-        return any(check.result is Result.UNCHECKED for check in self.survey.endpoints.values())
 
     def summarise(self, devices: Collection[Device], limit: int) -> list[Label]:
         """Return at most `limit` labels, which are families unless every device can have its own."""

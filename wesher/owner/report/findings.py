@@ -84,7 +84,10 @@ def _judge_endpoints(mesh: Mesh) -> Iterator[Finding]:
     silent = {report.name for report in mesh.survey.reports} - mesh.survey.health.keys()
     for name, check in mesh.survey.endpoints.items():
         node = mesh.nodes.get(name)
-        if node is None or node.is_down or name in silent or check.result is Result.ANSWERS:
+        if node is None:
+            yield Finding(Level.DOWN, check.text, [])
+            continue
+        if node.is_down or name in silent or check.result is Result.ANSWERS:
             continue
         node.notes += [f"The test said: {_clean(text)}" for text in check.remarks[: terminal.MAX_REMARKS]]
         level = Level.NOTE if check.result is Result.UNCHECKED else Level.WARNING

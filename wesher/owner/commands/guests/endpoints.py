@@ -88,6 +88,15 @@ def check_endpoints(session: Session, inventory: Inventory, nodes: Iterable[str]
     return {name: checks[name] for name in hubs}
 
 
+def report_missing_hub(inventory: Inventory, node: str) -> EndpointCheck:
+    """Return the result for a node that has guests in the file, but isn't in the mesh, as after its revocation."""
+    text = (
+        f"{node} is not in the mesh, which cuts off {name_guests(inventory, node)}; move the guests to another node "
+        f"or, after a rebuild, run: wesher-owner add {node}"
+    )
+    return EndpointCheck(Result.NOT_SERVED, text)
+
+
 def name_guests(inventory: Inventory, node: str) -> str:
     """Return the file's guests of a node, for a sentence."""
     names = list(inventory.list_guests_of(node))
