@@ -119,6 +119,11 @@ def claim_link(text: str, claim: Claim, net: Network, port: int) -> str:
     return f"# Managed by the mesh file of {claim.unit}, for port {claim.port}\n{text.rstrip()}\n"
 
 
+def replace_private_key(text: str, private_key: str) -> str:
+    """Return the text with another key for the link."""
+    return re.sub(r"(?im)^[ \t]*PrivateKey[ \t]*=.*", f"PrivateKey = {private_key}", text)
+
+
 def read_port(text: str) -> int:
     """Return the link's UDP port, or 0 if the file sets none."""
     found = re.search(r"^[ \t]*ListenPort[ \t]*=[ \t]*(\d+)", text, re.MULTILINE | re.IGNORECASE)

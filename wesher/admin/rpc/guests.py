@@ -29,7 +29,10 @@ from wesher.common.rpc import protocol
 from wesher.common.rpc.protocol import (
     CutOffGuests,
     Done,
+    EraseGuestKey,
+    GetGuestKey,
     GuestInterface,
+    GuestKey,
     KnownGuest,
     RememberGuests,
     Retired,
@@ -51,6 +54,7 @@ from wesher.gateway.guests import (
     read_guests,
     read_link,
     remove_peers,
+    replace_private_key,
 )
 from wesher.gateway.system import can_expire_guests
 from wesher.launcher.wireguard.link import check_port
@@ -196,6 +200,8 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
         _check_adoption(present, wanted)
         claim = Claim(instance.get_unit(), request.port)
         after = _plan_interface(text, request.net, claim, settings.parse("overlay-net"))
+        if request.private_key:
+            after = replace_private_key(after, _check_private_key(request.private_key, instance))
         link_key = guest_link.derive_public_key(read_link(after).private_key)
         for guest in wanted:
             if guest.public_key == link_key:
@@ -203,6 +209,42 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
             after = add_guest(after, guest)
         warnings = guest_link.enforce(text, after)
     return Done(warnings=(*warnings, *_list_warnings(request, read_link(after).port, daemon.interface)))
+
+
+def read_guest_key(unit: str, _request: GetGuestKey) -> GuestKey:
+    """Return the private key of the link, which this mesh must have claimed. Raises UserError or ValueError."""
+    _require_host()
+    with guest_link.lock_file() as text:
+        if not _is_claimed(text, Instance.of_unit(unit)):
+            raise CommandError("it serves no guests for this mesh")
+        return GuestKey(private_key=parse_public_key(read_link(text).private_key))
+
+
+def erase_guest_key(unit: str, request: EraseGuestKey) -> Done:
+    """Delete the link's file if it has this key, which another node has taken over. Raises UserError or ValueError."""
+    _require_host()
+    with guest_link.lock_file() as text:
+        if not _is_claimed(text, Instance.of_unit(unit)):
+            return Done()
+        if guest_link.derive_public_key(read_link(text).private_key) != encode_key(request.public_key):
+            return Done()
+        if not guest_link.is_dormant(text):
+            raise CommandError("it still serves guests with the key that should be erased; run the command again")
+        guest_link.save_file("")
+    return Done()
+
+
+def _is_claimed(text: str, instance: Instance) -> bool:
+    return read_claim(text) is not None and not _is_foreign(text, instance)
+
+
+def _check_private_key(private_key: bytes, instance: Instance) -> str:
+    """Return the key as the link's file has it. Raises CommandError if it has been retired."""
+    encoded = encode_key(private_key)
+    public_key = parse_public_key(guest_link.derive_public_key(encoded))
+    if public_key in read_guest_record(instance).retired.keys:
+        raise CommandError("this guest-key has been replaced; update your mesh file")
+    return encoded
 
 
 def _require_host() -> None:

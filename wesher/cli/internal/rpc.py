@@ -15,7 +15,14 @@ import click
 from wesher.admin.control.statements import send_statements
 from wesher.admin.rpc import identity
 from wesher.admin.rpc.facts import gather_facts, read_own_settings
-from wesher.admin.rpc.guests import cut_off_guests, remember_guests, retire_guests, serve_guests
+from wesher.admin.rpc.guests import (
+    cut_off_guests,
+    erase_guest_key,
+    read_guest_key,
+    remember_guests,
+    retire_guests,
+    serve_guests,
+)
 from wesher.admin.rpc.probes import admit_probe, dismiss_probe
 from wesher.admin.settings.applying import Outcome, apply_plan
 from wesher.admin.settings.closing import apply_closing, is_closing, review_closing
@@ -186,6 +193,8 @@ _HANDLERS: Final[Mapping[type, _Handler]] = {
     protocol.CutOffGuests: _Handler(cut_off_guests),
     protocol.RetireGuests: _Handler(retire_guests),
     protocol.ServeGuests: _Handler(_serve_guests, needs_root=True),
+    protocol.GetGuestKey: _Handler(read_guest_key),
+    protocol.EraseGuestKey: _Handler(erase_guest_key),
     protocol.AdmitProbe: _Handler(admit_probe),
     protocol.DismissProbe: _Handler(dismiss_probe),
     protocol.CheckRename: _Handler(identity.check_rename),

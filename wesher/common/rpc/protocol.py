@@ -10,7 +10,7 @@ A node may be hostile, so each field of an answer has a type that checks it (par
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Annotated, Any, Final, Literal
 
@@ -334,6 +334,24 @@ class ServeGuests:
     host: Text = ""
     port: int = 0
     guests: tuple[Guest, ...] = ()
+    private_key: Key | None = field(default=None, repr=False)  # for the interface, in place of any that it has
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetGuestKey:
+    """Hand over the private key of the guests' interface. It is never among the `Facts`, which any command reads."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GuestKey:
+    private_key: Key = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EraseGuestKey:
+    """Delete the guests' interface, which must be dormant, if it has this key."""
+
+    public_key: Key
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
