@@ -38,6 +38,7 @@ HOMES = {  # a library, and the only modules that may import it
         "wesher.launcher.wireguard.link_setup",
         "wesher.common.admission.grants",
         "wesher.owner.commands.guests.adding",
+        "wesher.owner.local.key_copies",
         "wesher.owner.remote.handshake",
     },
     "pyroute2": {"wesher.launcher.wireguard.link_setup"},

@@ -1,10 +1,12 @@
-"""The owner's key on this computer. Next to FILE are FILE.pub and the record FILE.signed (signing/record.py)."""
+"""The owner's key on this computer. Next to FILE are FILE.pub, the record FILE.signed (signing/record.py), and the
+copies of the guests' keys (key_copies.py)."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -17,10 +19,19 @@ from wesher.common.mesh_file.inventory import OwnerEntry
 from wesher.common.output.messages import CommandError
 from wesher.common.wire.extensions import SignedStatement
 from wesher.owner import terminal
-from wesher.owner.process import Outcome, run_on_terminal
+from wesher.owner.process import Outcome, Unresponsive, exchange, run_on_terminal
 from wesher.owner.signing.record import OwnerRecord, add_to_record, read_record
 
 _MAX_PASSPHRASE_TRIES: Final = 3
+_PASSPHRASE_TIMEOUT_S: Final = 600.0
+
+_SECRET_NAMESPACE: Final = "wesher-guest-key-copy"  # noqa: S105
+"""No node accepts a signature in this namespace, so none is ever sent anywhere."""
+
+_NO_ASKPASS: Final = {"SSH_ASKPASS_REQUIRE": "never"}
+"""With a pipe on its input, ssh-keygen would otherwise prefer a graphical prompt to the terminal."""
+
+_NOT_INSTALLED: Final = "ssh-keygen is not installed on this computer; install the OpenSSH client"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,17 +92,48 @@ class OwnerKey:
             paths = [Path(directory, str(number)) for number in range(len(statements))]
             for path, statement in zip(paths, statements, strict=True):
                 path.write_bytes(statement)
-            for tries_left in reversed(range(_MAX_PASSPHRASE_TRIES if terminal.has_terminal() else 1)):
-                done = _run_ssh_keygen("-q", "-Y", "sign", "-n", make_namespace(net), "-f", self.path, *map(str, paths))
-                if not tries_left or "incorrect passphrase" not in done.errors:
-                    break
-                terminal.say("that passphrase is wrong; try again")
-            if done.status:
-                raise CommandError(f"ssh-keygen cannot sign with {self.path}: {find_failure_reason(done.errors)}")
+            arguments = ["-q", "-Y", "sign", "-n", make_namespace(net), "-f", self.path, *map(str, paths)]
+            self._unlock(lambda: _run_ssh_keygen(*arguments))
             signed = [*map(SignedStatement, statements, (parse_signature(read_text(f"{one}.sig")) for one in paths))]
         if not all(is_signed((self.read_public().key,), net, one.statement, one.signature) for one in signed):
             raise CommandError(f"the signature does not match {self.path}.pub; nothing was sent")
         return signed
+
+    def derive_secret(self, label: bytes) -> bytes:
+        """Return 32 bytes that only this key can produce from `label`. Raises CommandError.
+
+        ssh-keygen can't decrypt, but an Ed25519 signature is the same every time, so its hash serves as a secret.
+        """
+        done = self._unlock(lambda: self._sign_through_pipe(label, may_ask=True))
+        return _hash_signature(done)
+
+    def is_repeatable(self, label: bytes, secret: bytes) -> bool:
+        """Return whether `derive_secret` will return this secret again, which it wouldn't with an ssh agent that
+        randomizes its signatures. If signing takes a passphrase, no agent is involved, so this needn't ask for it."""
+        done = self._sign_through_pipe(label, may_ask=False)
+        return done.status != 0 or _hash_signature(done) == secret
+
+    def _sign_through_pipe(self, message: bytes, *, may_ask: bool) -> Outcome:
+        """Sign without writing the signature to any disk."""
+        command = ["ssh-keygen", "-q", "-Y", "sign", "-n", _SECRET_NAMESPACE, "-f", self.path]
+        try:
+            return exchange(command, message, _PASSPHRASE_TIMEOUT_S, variables=_NO_ASKPASS, may_ask=may_ask)
+        except FileNotFoundError:
+            raise CommandError(_NOT_INSTALLED) from None
+        except Unresponsive as error:
+            raise CommandError(f"ssh-keygen cannot sign with {self.path}: {error}") from None
+
+    def _unlock(self, sign: Callable[[], Outcome]) -> Outcome:
+        """Call `sign` until the user gets the passphrase right. Raises CommandError unless it succeeds."""
+        done = sign()
+        for _ in range(_MAX_PASSPHRASE_TRIES - 1):
+            if "incorrect passphrase" not in done.errors or not terminal.has_terminal():
+                break
+            terminal.say("that passphrase is wrong; try again")
+            done = sign()
+        if done.status:
+            raise CommandError(f"ssh-keygen cannot sign with {self.path}: {find_failure_reason(done.errors)}")
+        return done
 
     def move_to(self, other: OwnerKey) -> None:
         for suffix in ("", ".pub", ".signed"):
@@ -104,4 +146,8 @@ def _run_ssh_keygen(*arguments: str) -> Outcome:
     try:
         return run_on_terminal(["ssh-keygen", *arguments])
     except FileNotFoundError:
-        raise CommandError("ssh-keygen is not installed on this computer; install the OpenSSH client") from None
+        raise CommandError(_NOT_INSTALLED) from None
+
+
+def _hash_signature(done: Outcome) -> bytes:
+    return sha256(parse_signature(done.output.decode("ascii"))).digest()

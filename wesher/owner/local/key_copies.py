@@ -1,0 +1,98 @@
+"""This computer's encrypted copies of the private keys by which guests know their serving nodes.
+
+With a copy, a rebuilt or different node can take over without any device being edited. The copies lie next to the owner
+key FILE, as FILE.guest-key.ID, and only that key opens them. One in the repository would stay readable to former owners
+forever.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Final
+
+from nacl.bindings import crypto_scalarmult_base
+from nacl.exceptions import CryptoError
+from nacl.secret import SecretBox
+
+from privhelper.addressing import Network
+from wesher.common.admission.encoding import encode_key
+from wesher.common.host.files import write_file
+from wesher.common.mesh_file.inventory import Inventory
+from wesher.common.output.messages import CommandError
+from wesher.owner.local.key import OwnerKey
+
+_COPY_BYTES: Final = SecretBox.NONCE_SIZE + SecretBox.MACBYTES + 32
+
+
+def derive_public_key(private_key: bytes) -> bytes:
+    """Return the WireGuard public key of any 32 bytes."""
+    return crypto_scalarmult_base(private_key)
+
+
+@dataclass(frozen=True, slots=True)
+class KeyCopies:
+    """The copies that one owner has for one mesh, by their public keys."""
+
+    owner: OwnerKey
+    net: Network
+
+    @classmethod
+    def find(cls, key: OwnerKey, inventory: Inventory) -> KeyCopies | None:
+        """Return the copies that belong to this key, or None if it is missing or no owner's, as in a CI job."""
+        with suppress(CommandError, OSError):
+            if inventory.net is not None and key.read_public().key in inventory.owner_keys:
+                return cls(key, inventory.net)
+        return None
+
+    def has(self, public_key: bytes) -> bool:
+        """Return whether there is a copy. This takes no passphrase."""
+        try:
+            return os.path.getsize(self._find_path(public_key)) == _COPY_BYTES
+        except OSError:
+            return False
+
+    def save(self, private_key: bytes) -> None:
+        """Encrypt a key, and write it to disk. Raises CommandError."""
+        public_key = derive_public_key(private_key)
+        label = self._make_label(public_key)
+        secret = self.owner.derive_secret(label)
+        if not self.owner.is_repeatable(label, secret):
+            raise CommandError(
+                f"your ssh agent never signs the same way twice, so nothing could open the copy; take "
+                f"{self.owner.path} out of the agent"
+            )
+
+        path = self._find_path(public_key)
+        try:
+            write_file(path, bytes(SecretBox(secret).encrypt(private_key)))
+        except OSError as error:
+            raise CommandError(f"cannot write {path}: {error.strerror}") from None
+
+    def open(self, public_key: bytes) -> bytes:
+        """Return the private key in a copy. Raises CommandError."""
+        path = self._find_path(public_key)
+        secret = self.owner.derive_secret(self._make_label(public_key))
+        try:
+            with open(path, "rb") as file:
+                return SecretBox(secret).decrypt(file.read(_COPY_BYTES))
+        except OSError as error:
+            raise CommandError(f"cannot read {path}: {error.strerror}") from None
+        except CryptoError:
+            raise CommandError(f"{path} is damaged; restore it from a backup") from None
+
+    def discard(self, public_key: bytes) -> None:
+        """Delete a copy, if there is one."""
+        with suppress(OSError):
+            os.unlink(self._find_path(public_key))
+
+    def _make_label(self, public_key: bytes) -> bytes:
+        """Return what identifies a copy. It has the net, so that a commit can't name the key of another mesh, and the
+        owner, so that a new owner key has no copies that it can't open."""
+        owner = self.owner.read_public().key
+        return f"{encode_key(owner)} {self.net} {encode_key(public_key)}".encode("ascii")
+
+    def _find_path(self, public_key: bytes) -> str:
+        return f"{self.owner.path}.guest-key.{sha256(self._make_label(public_key)).hexdigest()[:16]}"
