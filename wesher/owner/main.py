@@ -28,6 +28,7 @@ from wesher.owner.commands import run as running
 from wesher.owner.commands import status as reporting
 from wesher.owner.commands import upgrade as upgrading
 from wesher.owner.commands.guests import adding as guests
+from wesher.owner.commands.guests.new_key import replace_key
 from wesher.owner.commands.releases import is_release_file
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.project import Project
@@ -544,6 +545,20 @@ def config(project: Project, name: str) -> None:
     Then its endpoint is tested with a handshake. Exits with status 4 if that is dead.
     """
     guests.show_config(project, name)
+
+
+@guest.command("new-key")
+@_node
+@_yes
+@_cut_off
+@click.pass_obj
+def new_key(project: Project, node: str, yes: bool, cut_off: Sequence[str]) -> None:
+    """Replace the key by which the devices know NODE, and retire the old one.
+
+    Use this if somebody else may have the key. Each device must be edited afterwards. If NODE itself was broken into,
+    revoke it first; it gets the new key once you have rebuilt it.
+    """
+    replace_key(project, node, cut_off, yes=yes)
 
 
 @cli.group(cls=_Group)

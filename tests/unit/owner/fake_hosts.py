@@ -89,6 +89,7 @@ class FakeHost:
     statements: set[SignedStatement] = field(default_factory=set)
     guests: Sequence[Guest] = ()
     guest_interface: protocol.GuestInterface | None = None
+    guest_key: bytes = field(default_factory=make_key)  # the private one
     retired: protocol.Retired = field(default_factory=protocol.Retired)
     known_guests: tuple[protocol.KnownGuest, ...] = ()
     clock_lag_s: int = 0
@@ -285,6 +286,10 @@ class FakeHost:
                 self.known_guests = (*self.known_guests, *request.guests)
             case protocol.CutOffGuests():
                 self.guests = [guest for guest in self.guests if guest.public_key not in request.keys]
+            case protocol.GetGuestKey():
+                return protocol.GuestKey(private_key=self.guest_key)
+            case protocol.EraseGuestKey():
+                self.guest_key = make_key()
             case protocol.RetireGuests() | protocol.ServeGuests():
                 self._change_guests(request)
             case protocol.AdmitProbe():
@@ -309,7 +314,9 @@ class FakeHost:
             self.retired = protocol.Retired(keys=keys, addresses=addresses)
             self.guests = [one for one in self.guests if one.public_key not in keys and one.address not in addresses]
             return
-        self.guests, key = request.guests, self.guest_interface.public_key if self.guest_interface else make_key()
+        self.guests = request.guests
+        self.guest_key = request.private_key or self.guest_key
+        key = bytes(PrivateKey(self.guest_key).public_key)
         outer = (ip_address(request.host),) if request.host[:1].isdigit() else ()
         self.guest_interface = request.net and protocol.GuestInterface(
             net=request.net, port=request.port, public_key=key, is_up=True, is_from_file=True, outer_addresses=outer

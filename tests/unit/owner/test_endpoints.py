@@ -37,7 +37,8 @@ class Office:
     outside: Path
 
     def add_guest(self, name: str, options: str = "") -> Run:
-        return self.desk.run(f"guest add {name} --via hub1 --endpoint {NAME} --output {self.outside / name} {options}")
+        output = self.outside / f"{name}.conf"
+        return self.desk.run(f"guest add {name} --via hub1 --endpoint {NAME} --output {output} {options}")
 
     def check(self) -> tuple[int, str]:
         """Return the exit status of `status`, and its result for the endpoint."""
@@ -171,6 +172,16 @@ def test_a_rebuilt_hub_cuts_its_guests_off_until_the_next_apply(office: Office) 
     assert "bob-phone" in office.read_hub_status()["problems"][0]
 
 
+@pytest.mark.parametrize(("silent", "status"), [(set(), 0), ({FLOATING}, 4)])
+def test_an_apply_that_restores_the_key_tests_the_endpoint(office: Office, silent: set[str], status: int) -> None:
+    office.desk.add_new_host("hub1")
+    office.desk.succeed("add hub1")
+    office.desk.network.silent = silent
+    assert office.desk.run("apply").status == status
+    assert FLOATING in office.desk.network.handshakes
+    office.desk.succeed("plan")
+
+
 def test_a_new_port_is_dead_until_it_is_applied(office: Office) -> None:
     office.hub.guest_interface = replace(office.hub.guest_interface, port=51900)
     assert office.desk.run("guest config bob-phone").status == 4
@@ -248,7 +259,7 @@ def test_guest_add_keeps_the_configuration_whatever_becomes_of_the_test(
 
     assert office.add_guest("bob-mac", options).status == status
     assert office.desk.network.list_hosts_that_ran("AdmitProbe") == ["hub1"]
-    assert "PrivateKey" in (office.outside / "bob-mac").read_text()
+    assert "PrivateKey" in (office.outside / "bob-mac.conf").read_text()
     assert "[bob-mac]" in office.desk.file.read_text()
 
 

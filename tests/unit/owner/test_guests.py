@@ -139,7 +139,8 @@ def test_the_private_key_is_only_in_the_output(team: Team) -> None:
     again = team.desk.succeed("guest config bob-mac").out
     assert again.splitlines()[2:] == path.read_text().splitlines()[2:]
     sent = [data.decode() for host in team.desk.network.hosts.values() for data in host.received]
-    assert not any(key in text for text in (screen, again, *sent, *map(Path.read_text, team.desk.directory.iterdir())))
+    saved = [path.read_text("latin-1") for path in team.desk.directory.iterdir()]
+    assert not any(key in text for text in (screen, again, *sent, *saved))
 
 
 def test_a_private_key_goes_neither_into_the_repository_nor_into_a_log(team: Team) -> None:
@@ -360,7 +361,8 @@ def test_a_guest_for_ci_to_apply_changes_no_node_and_its_configuration_works_aft
     team.desk.succeed("apply")
 
     done = team.try_add("bob-mac", "--no-apply")
-    assert {line for _, line in team.desk.network.log} == {"probe", "GetFacts", "AdmitProbe", "DismissProbe"}
+    requests = {line for _, line in team.desk.network.log}
+    assert requests == {"probe", "GetFacts", "GetGuestKey", "AdmitProbe", "DismissProbe"}
     assert re.search("web1.* 443 .*bob-mac", done.asked[0])
     team.desk.succeed("apply")
     expected = team.desk.succeed("guest config bob-mac").out
@@ -535,7 +537,8 @@ def test_both_plans_name_the_device_to_edit_when_a_rule_gives_it_a_subnet(team: 
 
 def test_a_guest_that_was_added_by_hand_is_drift_until_the_printed_section_adopts_it(team: Team) -> None:
     net = ip_network("172.31.87.0/24")
-    team.hub1.guest_interface = GuestInterface(net=net, port=500, public_key=make_key(), is_up=True, is_from_file=False)
+    key = bytes(PrivateKey(team.hub1.guest_key).public_key)
+    team.hub1.guest_interface = GuestInterface(net=net, port=500, public_key=key, is_up=True, is_from_file=False)
     team.hub1.guests = [Guest(name=Name("Bob@Mac"), reach=(NET,), address=net[9], public_key=make_key())]
     assert team.list_reached("bob*") == {("db1", "5432")}
     team.assert_refused(f"guest add anna-mac --via hub1 --output {team.outside}/new.conf")
@@ -587,8 +590,8 @@ def test_guests_outlast_the_revocation_and_rebuilding_of_their_node(team: Team) 
     assert "bob-mac" in team.desk.succeed("revoke hub1").out
     team.hub1 = team.desk.add_new_host("hub1")
     team.desk.succeed("add hub1")
-    assert "guest config" in team.desk.succeed("apply").asked[0]
-    assert encode_key(team.hub1.guest_interface.public_key) in team.desk.succeed("guest config bob-mac").out
+    assert "guest config" not in team.desk.succeed("apply").screen
+    assert encode_key(team.hub1.guest_interface.public_key) in (team.outside / "bob-mac.conf").read_text()
 
 
 def test_guests_follow_a_renamed_node(team: Team) -> None:

@@ -88,7 +88,7 @@ def test_a_hub_that_the_file_drops_keeps_its_guests_network_for_a_login_to_anoth
     desk.network.source_address = ip_address(find_address(desk, "anna-mac"))
     desk.network.configurations = {"db1": f"hostname {desk.network.hosts['db1'].address}\n"}
     routes = hub1.settings["WESHER_ROUTES"]
-    commit(desk, r"\[(anna-mac|bob-phone)\]\n(\S.*\n)+|guest-(net|endpoint) = .*", "")
+    commit(desk, r"\[(anna-mac|bob-phone)\]\n(\S.*\n)+|guest-(net|endpoint|key) = .*", "")
     assert (desk.run("apply --yes").status, list_served(hub1)) == (1, ["anna-mac"])
     assert hub1.settings["WESHER_ROUTES"] == routes
 

@@ -3,6 +3,7 @@
     [hub1]
     guest-net = "172.27.80.0/22"             hub1 has the first address, and advertises the network as a subnet
     guest-endpoint = "vpn.example.com"       with an optional port
+    guest-key = "..."                        the public key by which the devices know it, which can outlive the node
 
     [anna-mac]
     guest-of = "hub1"
@@ -29,7 +30,7 @@ from wesher.common.config import expiry
 from wesher.common.config.guests import GUEST_NAME, MAX_GUESTS
 from wesher.common.config.options import Contact, parse_shared_contact, parse_subnet
 
-SERVING_KEYS: Final = ("guest-net", "guest-endpoint")
+SERVING_KEYS: Final = ("guest-net", "guest-endpoint", "guest-key")
 GUEST_KEYS: Final = ("guest-of", "public-key", "address", "names", "exit", "expires")
 
 DEFAULT_GUEST_PORT: Final = 51821
@@ -44,13 +45,15 @@ Locate = Callable[..., AbstractContextManager[None]]
 
 
 class GuestNet(NamedTuple):
-    """What the guests of one node share. `endpoint` always has a port."""
+    """What the guests of one node share. `endpoint` always has a port, and `key` is a public key."""
 
     net: IPv4Network
     endpoint: Contact
+    key: bytes | None = None  # without one, the node uses whichever it has, or makes one
 
     def __str__(self) -> str:
-        return f"{self.net} at {self.endpoint}"
+        text = f"{self.net} at {self.endpoint}"
+        return f"{text}, key {encode_key(self.key)}" if self.key else text
 
 
 class GuestEntry(NamedTuple):
@@ -152,8 +155,20 @@ def take_guest_nets(
             if other := next(filter(net.overlaps, (overlay_net, *(one.net for one in nets.values()))), None):
                 raise ValueError(f"{net} overlaps {other}; guests need a network of their own")
         with locate(name, "guest-endpoint"):
-            nets[name] = GuestNet(net, parse_guest_endpoint(_take_text(table, "guest-endpoint")))
+            endpoint = parse_guest_endpoint(_take_text(table, "guest-endpoint"))
+        with locate(name, "guest-key"):
+            nets[name] = GuestNet(net, endpoint, _take_serving_key(table, nets))
     return nets
+
+
+def _take_serving_key(table: dict[str, Any], others: Mapping[str, GuestNet]) -> bytes | None:
+    if "guest-key" not in table:
+        return None
+    key = parse_guest_key(_take_text(table, "guest-key"))
+    for name, served in others.items():
+        if served.key == key:
+            raise ValueError(f"{name} has the same guest-key; to move the guests, delete its three guest-* lines")
+    return key
 
 
 def read_guest_sections(
@@ -161,6 +176,7 @@ def read_guest_sections(
 ) -> dict[str, GuestEntry]:
     """`others` are the titles of the other sections, in lower case. Raises ValueError."""
     guests, holders = dict[str, GuestEntry](), dict[object, str]()
+    holders.update((served.key, via) for via, served in nets.items() if served.key)
     for name, table in tables.items():
         with locate(name):
             if check_guest_name(name) in others or "ssh" in table:

@@ -111,11 +111,11 @@ class MeshFile:
         if admitted := self.select_guests(node_name):
             yield "guests", describe_value(tuple(admitted))
         serving = {self.inventory.guests[one.name].via for one in admitted}
-        for via, (net, _) in self.inventory.guest_nets.items():
+        for via, served in self.inventory.guest_nets.items():
             if via.lower() == node_name.lower():
-                yield "routes", str(net)
+                yield "routes", str(served.net)
             elif via in serving:
-                yield "accept-routes", f"{net}={via}"
+                yield "accept-routes", f"{served.net}={via}"
 
     def select_guests(self, node_name: str) -> list[GuestAddress]:
         """Return the guests to which the node opens any port."""
@@ -221,9 +221,9 @@ def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFil
         with locate(section.title, "allow"):
             for pattern in section.patterns:  # together with those of other sections, the rules may be too many
                 check_node_names(file.select_rules(pattern), inventory.guest_addresses)
-    for via, (net, _) in inventory.guest_nets.items():
+    for via, served in inventory.guest_nets.items():
         with locate(via, "guest-net"):
-            _check_guest_net(file, net)
+            _check_guest_net(file, served.net)
     for section in file.sections if check_assertions else ():
         for kind, assertion in section.assertions:
             with locate(section.title, kind):

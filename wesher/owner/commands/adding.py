@@ -299,10 +299,16 @@ class Adding:
             terminal.show(f"{name} is in the mesh, at {self._addresses.get(name, node.address)}{rules}")
             census.quote_unsigned({name: node})
             if (guests := self.file.inventory.list_guests_of(name)) and facts[name].guest_interface is None:
-                terminal.warn(
-                    f"{name} serves its guests again once you run `wesher-owner apply`, but with a new key, so the "
-                    f"configuration on {abbreviate_list([*guests])} must then be edited; {NEW_CONFIG_HINT}"
-                )
+                self._warn_of_guests(name, [*guests])
             elif list_drift(self.file, facts[name]):
                 terminal.warn(f"the settings of {name} differ from the file; run: wesher-owner apply {name}")
         self.session.require(facts, "the approval is out, but the command has failed")
+
+    def _warn_of_guests(self, name: str, guests: Sequence[str]) -> None:
+        if self.file.inventory.guest_nets[name].key:
+            terminal.warn(f"{name} lacks the key that its guests know; to give it that, run: wesher-owner apply")
+        else:
+            terminal.warn(
+                f"{name} serves its guests again once you run `wesher-owner apply`, but with a new key, so the "
+                f"configuration on {abbreviate_list(guests)} must then be edited; {NEW_CONFIG_HINT}"
+            )

@@ -178,6 +178,8 @@ class LockoutGuard:
 def _keeps_tunnel(plan: ServingPlan, guest: Guest, path: LoginPath) -> bool:
     """Return whether the guest, with the configuration that its device has, can use the path at every step."""
     interface = plan.facts.guest_interface
+    if plan.missing_key:
+        return False
     if not guest.is_from_file:
         adopted = [new for new in plan.wanted.guests if new.public_key == guest.public_key]
         remaining = adopted[0] if adopted else guest

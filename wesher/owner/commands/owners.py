@@ -26,14 +26,16 @@ from wesher.common.rpc.protocol import Running
 from wesher.common.wording.text import Name, abbreviate_list, shorten
 from wesher.owner import terminal
 from wesher.owner.commands import census, stepwise
+from wesher.owner.commands.guests.keys import GuestKeys, recommend_new_key
 from wesher.owner.commands.invitations import survey_mesh
 from wesher.owner.commands.members import list_tokens
 from wesher.owner.commands.signing import Signing, check_is_owner, pool_statements, require_net
 from wesher.owner.commands.suspects import list_suspects
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.key import OwnerKey
+from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.local.project import Project, list_logins, select_logins
-from wesher.owner.remote.session import Session, uninterrupted
+from wesher.owner.remote.session import Session, read_roots_facts, uninterrupted
 from wesher.owner.terminal import noting
 
 _REVOKED_BEFORE: Final = "a key that was revoked before"
@@ -173,6 +175,7 @@ def remove_owner(project: Project, word: str, *, yes: bool, cut_off: bool) -> No
             nodes = _hand_over(session, lists)
     project.edit(write)
     terminal.show(f"{leaver} is no longer an owner of {abbreviate_list([*nodes])}. Remove their ssh access too.")
+    terminal.show(*recommend_new_key(staying, staying.guest_nets, "The removed owner"))
     _report_rest(nodes, staying, _describe_removal(leaver.key), f"remove {leaver.fingerprint}")
 
 
@@ -306,7 +309,16 @@ def replace_owners(project: Project, words: Sequence[str], *, yes: bool) -> None
             "Any other node still trusts the old key. To bring one back, run this there, and then `wesher-owner add`:",
             f"    sudo wesher set --force owner={describe_value((new.key,))}",
         )
+        _renew_copies(project, session, nodes)
         stepwise.require_contact(session, nodes, [new.key])
+
+
+def _renew_copies(project: Project, session: Session, nodes: Collection[str]) -> None:
+    """Take fresh copies of the guest-keys, since the new owner key doesn't open the old ones."""
+    inventory = project.trust_file.read()
+    facts, _ = session.try_each(read_roots_facts, [name for name in inventory.guest_nets if name in nodes])
+    GuestKeys(session, KeyCopies.find(project.key, inventory)).keep_copies(inventory, facts)
+    terminal.show(*recommend_new_key(inventory, inventory.guest_nets, "Whoever has the old owner key"))
 
 
 def _check_replaceable(project: Project, session: Session, names: Collection[str]) -> dict[str, Running]:

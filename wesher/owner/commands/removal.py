@@ -19,6 +19,7 @@ from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
 from wesher.owner.commands.consent import Consent
+from wesher.owner.commands.guests.keys import recommend_new_key
 from wesher.owner.commands.guests.revoking import GuestRevocation, describe_renamed, find_guests, require_cut_off
 from wesher.owner.commands.members import list_ignoring
 from wesher.owner.commands.rollout import Rollout
@@ -96,6 +97,7 @@ def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
                 f"The guests of {name} stay in the file, but reach no other node until you rebuild it: "
                 f"{abbreviate_list(stranded)}. Switch their tunnels off, since {name} can read what they send to it."
             )
+    terminal.show(*recommend_new_key(inventory, revoked.nodes, "Whoever had root there"))
     revoked.require_complete()
     if revoked.has_guests:
         terminal.show(_TIDY_UP_HINT)
@@ -111,8 +113,8 @@ def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, ye
     names, patterns, reviewed = _sort_out(project, inventory, words)
     if stranded := [guest for name in names for guest in inventory.list_guests_of(name)]:
         terminal.say(
-            f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first give each another guest-of and "
-            "address in the file, and apply that."
+            f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first move them to another node, as "
+            "described in docs/guides/phones.md#when-the-hub-is-gone."
         )
     guests = [name for name in inventory.guests if matches([*patterns, *stranded], name)]
     expected = _predict_file(project, names, guests)

@@ -20,6 +20,7 @@ from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census, effects, firewalls
 from wesher.owner.commands.closing import Closing, describe_outcome
+from wesher.owner.commands.guests.keys import GuestKeys
 from wesher.owner.commands.guests.serving import Serving
 from wesher.owner.commands.lockout import LockoutGuard
 from wesher.owner.commands.members import MemberCheck, check_members, list_tokens
@@ -28,6 +29,7 @@ from wesher.owner.commands.tunnels import TunnelWatch, quote_losses
 from wesher.owner.guests.changes import ServingPlan, make_request
 from wesher.owner.guests.history import GuestHistory
 from wesher.owner.guests.rights import drop_guest_nets
+from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.local.project import Project, Selection, list_logins
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, Unreachable
@@ -58,12 +60,14 @@ class Rollout:
     obstacles: list[str] = field(default_factory=list)  # errors that only allow closing
     applied: list[str] = field(default_factory=list)
     members: MemberCheck = field(init=False)
+    keys: GuestKeys = field(init=False)
     serving: Serving = field(init=False)
     guard: LockoutGuard = field(init=False)
 
     def __post_init__(self) -> None:
         self.members = MemberCheck(self.file)
-        self.serving = Serving(self.session, self.file)
+        self.keys = GuestKeys(self.session, KeyCopies.find(self.project.key, self.file.inventory))
+        self.serving = Serving(self.session, self.file, self.keys)
 
     @classmethod
     def of_edit(
@@ -80,6 +84,15 @@ class Rollout:
         selection = Selection({"*": ["*"]}, [*logins], logins, (), is_affected)
         is_addition = bool(after.keys() - before.keys())
         return cls(project, session, new, selection, cut_off, edited, may_fall_back=not is_addition)
+
+    @classmethod
+    def of_new_key(
+        cls, project: Project, session: Session, file: MeshFile, node: str, cut_off: Sequence[str]
+    ) -> Rollout:
+        """Return a rollout to just this serving node, if it has a login."""
+        logins = {name: login for name, login in list_logins(file.inventory).items() if name == node}
+        selection = Selection({"*": ["*"]}, [*logins], logins, (), lambda name: name == node)
+        return cls(project, session, file, selection, cut_off, file.inventory.list_guests_of(node), may_fall_back=False)
 
     @property
     def nodes(self) -> dict[str, Running]:
@@ -109,7 +122,7 @@ class Rollout:
 
         self.guard = LockoutGuard.observe(self.session, self.file.inventory, self.facts, self.cut_off)
         self._leave_out_revoked(history)
-        self.serving = Serving(self.session, self.file, self.facts, history)
+        self.serving = Serving(self.session, self.file, self.keys, self.facts, history)
         self.serving.plan(chosen, self.guard)
         self.obstacles += self.serving.obstacles
 
@@ -223,6 +236,8 @@ class Rollout:
         self.plan(reached)
         if failed := [name for name in reached if name in session.failures]:
             self.obstacles.append(f"the file cannot be applied, because of the error on {abbreviate_list(failed)}")
+        if not self.may_fall_back:
+            self.obstacles += self.serving.describe_waiting()
         if self.edited_guests:
             self.serving.refuse_to_cut_off_others(self.edited_guests)
         if unlisted := census.list_unlisted(self.nodes.values(), inventory):
@@ -307,6 +322,7 @@ class Rollout:
 
     def carry_out(self, opened: Collection[str]) -> None:
         """Make the change. If it has to stop, the remaining nodes still close what they should. Raises CommandError."""
+        self.serving.obtain_keys()
         self.serving.record()
         withdrawn = self.serving.withdraw()
         try:
@@ -446,6 +462,7 @@ def apply(
     ):
         rollout.prepare()
         rollout.carry_out(rollout.confirm(may_open, yes=yes))
+        rollout.keys.keep_copies(file.inventory, rollout.facts)
         rollout.show_members(on_stderr=as_json)
         rollout.require_match()
         rollout.conclude(project.path)

@@ -24,6 +24,7 @@ from wesher.owner.commands.guests.endpoints import (
     name_guests,
     report_missing_hub,
 )
+from wesher.owner.commands.guests.keys import list_missing_copies
 from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
 from wesher.owner.guests import overview
 from wesher.owner.guests.changes import ServingPlan
@@ -178,6 +179,8 @@ def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_
         _quote_problems(survey, sorted((*reports, *others), key=lambda one: one.name not in firewalled), down)
         _explain_other_endpoints(survey)
         for text in (one for name, node in nodes.items() for one in find_deviations(inventory, name, node).values()):
+            terminal.warn(text)
+        for text in list_missing_copies(project.key, inventory, facts):
             terminal.warn(text)
     has_drift = any(one.drift for one in reports) or any(one.is_failure for one in members.findings)
     has_drift |= any(one.file == "revoked" for one in guests)

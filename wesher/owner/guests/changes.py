@@ -38,9 +38,10 @@ def make_request(file: MeshFile, node: str) -> ServeGuests:
     inventory = file.inventory
     if node not in inventory.guest_nets:
         return ServeGuests(net=None)
-    (net, (host, port)), routes = inventory.guest_nets[node], select_guest_routes(file, node)
+    served = inventory.guest_nets[node]
+    routes = select_guest_routes(file, node)
     guests = (replace(to_guest(name, one), reach=routes[name]) for name, one in inventory.list_guests_of(node).items())
-    return ServeGuests(net=net, host=host, port=port, guests=tuple(guests))
+    return ServeGuests(net=served.net, host=served.endpoint.host, port=served.endpoint.port, guests=tuple(guests))
 
 
 def to_guest(name: str, entry: GuestEntry) -> Guest:
@@ -58,6 +59,17 @@ def to_guest(name: str, entry: GuestEntry) -> Guest:
 
 def can_have_guests(inventory: Inventory) -> bool:
     return bool(inventory.owners) and inventory.net is not None and inventory.net.version == 4
+
+
+def find_heir(inventory: Inventory, node: Facts) -> str:
+    """Return the other node to which the file gives the guest-key that this one has, or "" if there is none."""
+    interface = node.guest_interface
+    if interface is None or not interface.is_from_file:
+        return ""
+    for name, served in inventory.guest_nets.items():
+        if served.key == interface.public_key and name != node.name.raw:
+            return name
+    return ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +96,20 @@ class ServingPlan:
     @property
     def expiry_problem(self) -> str:
         return find_expiry_problem(self.inventory, self.facts)
+
+    @property
+    def missing_key(self) -> bytes | None:
+        """The guest-key that the file gives the node, unless its interface has that already."""
+        served = self.inventory.guest_nets.get(self.node)
+        interface = self.facts.guest_interface
+        if served is None or (interface is not None and interface.public_key == served.key):
+            return None
+        return served.key
+
+    @property
+    def heir(self) -> str:
+        """The node that takes over this one's key, or "" if none does."""
+        return find_heir(self.inventory, self.facts)
 
     @property
     def missing(self) -> list[Guest]:
@@ -152,7 +178,8 @@ class ServingPlan:
         present = {one.public_key: one for one in self.facts.guests}
         for name, entry in self.inventory.guests.items():
             if entry.via != self.node and entry.public_key in present and present[entry.public_key].is_from_file:
-                yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=True)
+                is_unchanged = self._keeps_configuration(present[entry.public_key], name)
+                yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=not is_unchanged)
 
         for new in self.wanted.guests:
             name = new.name.raw
@@ -173,12 +200,28 @@ class ServingPlan:
             for target in describe_new_subnets(self.file, name, old.reach, new.reach):
                 yield GuestChange(self.node, name, f"gains {target}")
 
+    def _keeps_configuration(self, old: Guest, name: str) -> bool:
+        """Return whether a guest that leaves this node, and is called `name` in the file, needn't be edited."""
+        interface = self.facts.guest_interface
+        if interface is None or self.heir != self.inventory.guests[name].via:
+            return False
+        request = make_request(self.file, self.heir)
+        if (interface.net, interface.port) != (request.net, request.port):
+            return False
+        new = next(guest for guest in request.guests if guest.name.raw == name)
+        return not any(needs_new_config for _, needs_new_config in _compare(old, new))
+
     def _list_interface_changes(self) -> Iterator[GuestChange]:
         present, wanted = self.facts.guest_interface, self.wanted
         place = f"{wanted.net} on UDP port {wanted.port}"
         if wanted.net is None:
             if present and present.is_from_file and not present.is_dormant:
                 yield GuestChange(self.node, "", "stops serving guests")
+            if self.heir:
+                yield GuestChange(self.node, "", f"erases the guests' key, once {self.heir} has it")
+        elif self.missing_key:
+            text = f"GETS THE PRIVATE KEY of the guest-key {encode_key(self.missing_key)}, and serves {place}"
+            yield GuestChange(self.node, "", text, needs_new_config=bool(self.staying))
         elif present is None:
             yield GuestChange(self.node, "", f"starts serving {place}, with a new key", needs_new_config=True)
         elif (present.net, present.port) != (wanted.net, wanted.port):
@@ -200,6 +243,7 @@ class ServingPlan:
         if interface and self.wanted.net != interface.net:
             yield from ("", f"    # in the section [{node}], with the HOST that the devices connect to")
             yield from (f'    guest-net = "{interface.net}"', f'    guest-endpoint = "HOST:{interface.port}"')
+            yield f'    guest-key = "{encode_key(interface.public_key)}"'
         for guest in self.unlisted:
             if guest.public_key and isinstance(guest.address, IPv4Address):
                 entry = GuestEntry(node, guest.public_key, guest.address, guest.has_names, guest.has_exit)

@@ -7,10 +7,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from privhelper.addressing import Network
 from wesher.common.config.changes import SETTABLE
 from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import ROUTE_SETTINGS, MeshFile
 from wesher.common.rpc.protocol import Facts, Guest
 from wesher.common.service.instance import Settings
 from wesher.common.wording.text import Name
+from wesher.owner.guests.changes import find_heir
 from wesher.owner.guests.history import GuestHistory
 
 
@@ -24,8 +26,21 @@ def list_conflicts(file: MeshFile, facts: Mapping[str, Facts], history: GuestHis
         if all(guest.public_key != entry.public_key for guest in served) and _is_nodes_name(name, facts):
             yield f"the guest {name} would take the rights of the node of that name; rename the guest"
 
+    yield from list_key_conflicts(file.inventory, facts, history)
     for node, report in facts.items():
         yield from _list_route_conflicts(file, node, report, history)
+
+
+def list_key_conflicts(inventory: Inventory, facts: Mapping[str, Facts], history: GuestHistory) -> Iterator[str]:
+    """Yield an error for each serving node whose key has been retired, or belongs to another node now."""
+    for via, served in inventory.guest_nets.items():
+        if served.key is not None and served.key in history.revoked_keys:
+            yield (
+                f"according to {history.revoked_keys[served.key]}, the guest-key of {via} has been replaced for good; "
+                f"update your copy of the file, or run: wesher-owner guest new-key {via}"
+            )
+        if served.key is None and via in facts and (heir := find_heir(inventory, facts[via])):
+            yield f"{via} would go on using the guest-key of {heir}; run: wesher-owner guest new-key {via}"
 
 
 def list_routes(settings: Mapping[str, str], name: str) -> list[Network]:
@@ -65,6 +80,7 @@ def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: Gues
                 f"{setting} was set by hand on {node}, and the guests' network would replace that; first copy it into "
                 f"the file, from: wesher-owner run {node} set"
             )
-        for via, (net, _) in file.inventory.guest_nets.items():
+        for via, served in file.inventory.guest_nets.items():
+            net = served.net
             if net in wanted and net not in present and (local := next(filter(net.overlaps, facts.networks), None)):
                 yield f"the guest-net of {via}, {net}, overlaps {local}, where {node} is; choose another"

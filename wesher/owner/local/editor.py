@@ -16,6 +16,7 @@ from typing import Any
 import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
+from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.guests import GuestEntry, GuestNet, is_guest_section
 from wesher.common.mesh_file.inventory import LOGIN_KEYS, OwnerEntry
 from wesher.common.mesh_file.parser import find_line
@@ -88,6 +89,8 @@ class Editor:
         self.text = f"{self.text.rstrip()}\n\n{text}".lstrip()
 
     def add_guest(self, name: str, entry: GuestEntry, served: GuestNet) -> None:
+        if served.key and "guest-key" not in self._meant[entry.via]:
+            self.set_value(entry.via, "guest-key", encode_key(served.key))
         if "guest-net" not in self._meant[entry.via]:
             self.set_value(entry.via, "guest-endpoint", str(served.endpoint))
             self.set_value(entry.via, "guest-net", str(served.net))

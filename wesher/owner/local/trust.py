@@ -49,7 +49,8 @@ class TrustFile:
             "publisher": inventory.publisher,
             "logins": inventory.nodes,
             "groups": inventory.groups,
-            "guest-nets": {name: (str(net), endpoint) for name, (net, endpoint) in inventory.guest_nets.items()},
+            "guest-nets": {name: (str(served.net), served.endpoint) for name, served in inventory.guest_nets.items()},
+            "guest-keys": {name: encode_key(served.key) for name, served in inventory.guest_nets.items() if served.key},
             "guests": {
                 name: (via, encode_key(key), str(address), *rest)
                 for name, (via, key, address, *rest) in inventory.guests.items()
@@ -66,6 +67,7 @@ class TrustFile:
 
 
 def _parse_entry(entry: dict[str, Any]) -> Inventory:
+    guest_keys = {name: parse_public_key(key) for name, key in entry.get("guest-keys", {}).items()}
     return Inventory(
         net=ip_network(entry["overlay-net"]) if entry["overlay-net"] else None,
         owners=[*map(OwnerEntry.parse, entry["owners"])],
@@ -73,7 +75,7 @@ def _parse_entry(entry: dict[str, Any]) -> Inventory:
         groups=entry.get("groups", {}),
         nodes={name: one and Login(one[0], tuple(one[1]), *one[2:]) for name, one in entry["logins"].items()},
         guest_nets={
-            name: GuestNet(IPv4Network(net), Contact(*endpoint))
+            name: GuestNet(IPv4Network(net), Contact(*endpoint), guest_keys.get(name))
             for name, (net, endpoint) in entry.get("guest-nets", {}).items()
         },
         guests={
@@ -94,6 +96,7 @@ def list_untrusted(trusted: Inventory, found: Inventory) -> Iterator[tuple[str, 
         yield "publisher", _describe_publisher(trusted), _describe_publisher(found)
     yield from _compare("login for", trusted.nodes, found.nodes)
     yield from _compare("guests of", trusted.guest_nets, found.guest_nets)
+    yield from _list_moved_keys(trusted, found)
     yield from _compare("guest", trusted.guests, found.guests)
     yield from _list_extensions(trusted.guests, found.guests)
 
@@ -105,6 +108,22 @@ def _list_extensions(old: Mapping[str, GuestEntry], new: Mapping[str, GuestEntry
         former = by_key.get(entry.public_key, old.get(name))
         if former is not None and is_extended(former.expires_at, entry.expires_at):
             yield f"access of {name}", describe_term(former.expires_at), f"EXTENDED {describe_term(entry.expires_at)}"
+
+
+def _list_moved_keys(old: Inventory, new: Inventory) -> Iterator[tuple[str, str, str]]:
+    """Yield each guest-key whose private key would go to another node, or to another login for the same node."""
+    old_places = _locate_keys(old)
+    for key, place in _locate_keys(new).items():
+        if old_places.get(key) != place:
+            yield f"PRIVATE KEY of the guest-key {encode_key(key)}", old_places.get(key, "-"), place
+
+
+def _locate_keys(inventory: Inventory) -> dict[bytes, str]:
+    places = {}
+    for name, served in inventory.guest_nets.items():
+        if served.key:
+            places[served.key] = f"on {name}, at {inventory.nodes.get(name) or 'no login'}"
+    return places
 
 
 def list_regrouped(old: Inventory, new: Inventory, groups: Iterable[str] = ()) -> Iterator[tuple[str, str, str]]:

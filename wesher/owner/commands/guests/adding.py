@@ -12,7 +12,7 @@ import socket
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
@@ -42,18 +42,19 @@ from wesher.owner.commands import census
 from wesher.owner.commands.comparison import list_updates
 from wesher.owner.commands.effects import describe_changes
 from wesher.owner.commands.guests.endpoints import verify_endpoints
+from wesher.owner.commands.guests.keys import GuestKeys
 from wesher.owner.commands.invitations import find_public_address
 from wesher.owner.commands.rollout import Rollout
 from wesher.owner.commands.signing import require_net
-from wesher.owner.guests.changes import can_have_guests
-from wesher.owner.guests.conflicts import list_routes
+from wesher.owner.guests.changes import ServingPlan, can_have_guests
+from wesher.owner.guests.conflicts import list_key_conflicts, list_routes
 from wesher.owner.guests.expiry import find_expiry_problem
 from wesher.owner.guests.history import GuestHistory
 from wesher.owner.guests.subnets import select_guest_routes
-from wesher.owner.local.editor import Edit, Editor
+from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, list_logins, select_logins
 from wesher.owner.local.repository import is_in_repository
-from wesher.owner.remote.session import Session, read_facts, uninterrupted
+from wesher.owner.remote.session import read_facts, uninterrupted
 from wesher.owner.remote.ssh import Host
 from wesher.owner.terminal import noting
 
@@ -98,88 +99,157 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
         facts = session.survey()
         session.require([via], "nothing was changed")
         _check_is_no_member(new.name, facts)
-        served = before.inventory.guest_nets.get(via) or GuestNet(
-            new.net or _choose_net(before, via, facts), new.endpoint or _find_endpoint(session.hosts[via], facts[via])
-        )
+
+        served = before.inventory.guest_nets.get(via)
+        if served is None:
+            net = new.net or _choose_net(before, via, facts)
+            served = GuestNet(net, new.endpoint or _find_endpoint(session.hosts[via], facts[via]))
         address = _choose_address(served.net, before.inventory, facts)
         entry = GuestEntry(via, public_key, address, new.has_names, new.has_exit, new.expires_at)
-        edit = partial(Editor.add_guest, name=new.name, entry=entry, served=served)
-        file = project.read_trusted(edit)
+        after = project.read_trusted(partial(Editor.add_guest, name=new.name, entry=entry, served=served))
+        _format(new, _make_settings(after, new.name, private_key, public_key))  # the terminal may be too narrow
+        _advise(new.name, before, after, facts)
 
-        def format_configuration(hub: Facts) -> str:
-            return _format(new, _make_settings(file, new.name, private_key, _get_key(hub)))
-
-        _format(new, _make_settings(file, new.name, private_key, public_key))  # the terminal may be too narrow
-        names = census.list_names(census.list_running(facts).values(), file.inventory)
-        if not any(new.name == guest.name for node in names for guest in file.select_guests(node)):
-            terminal.warn(f"no node admits {new.name}, so it reaches no port until you add it to a rule or a group")
-
+        addition = _Addition(project, new, Rollout.of_edit(project, session, before, after), private_key)
         if new.is_file_only:
-            _confirm_for_file(project, new, before, file, facts, yes=yes)
-            has_key = facts[via].guest_interface is not None
-            _save(project, new, edit, format_configuration(facts[via]) if has_key else "")
-            _say_next_steps(new, via, served, has_configuration=has_key)
-            interface = facts[via].guest_interface
-            if interface and interface.is_from_file and not interface.is_dormant:
-                with noting(_ADDED_ANYWAY.format(new.name)):
-                    _require_endpoint(session, file, via)
-            return
+            addition.write(before, facts, yes=yes)
+        else:
+            addition.apply(yes=yes)
 
-        rollout = Rollout.of_edit(project, session, before, file)
+
+def _advise(name: str, before: MeshFile, after: MeshFile, facts: Mapping[str, Facts]) -> None:
+    """Point out what the user may regret later, while there is still time to decline."""
+    nodes = census.list_names(census.list_running(facts).values(), after.inventory)
+    if not any(guest.name == name for node in nodes for guest in after.select_guests(node)):
+        terminal.warn(f"no node admits {name}, so it reaches no port until you add it to a rule or a group")
+
+    via = after.inventory.guests[name].via
+    host = after.inventory.guest_nets[via].endpoint.host
+    if via not in before.inventory.guest_nets and not is_dns_name(host):
+        terminal.say(
+            f"Every device will connect to {host}. Unless you can move that address to another machine, pass a DNS "
+            f"name to --endpoint, or losing {via} would mean editing them all."
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class _Addition:
+    """A guest that is in the rollout's file, but not yet on disk. `private_key` is "" if the device has its own."""
+
+    project: Project
+    new: NewGuest
+    rollout: Rollout
+    private_key: str = field(repr=False)
+
+    @property
+    def _file(self) -> MeshFile:
+        return self.rollout.file
+
+    @property
+    def _entry(self) -> GuestEntry:
+        return self._file.inventory.guests[self.new.name]
+
+    @property
+    def _served(self) -> GuestNet:
+        return self._file.inventory.guest_nets[self._entry.via]
+
+    def apply(self, *, yes: bool) -> None:
+        """Change the nodes, and then the file. Raises CommandError or ProblemFound."""
+        rollout, via = self.rollout, self._entry.via
         rollout.prepare()
         opened = rollout.confirm((), yes=yes)
-        with noting(f"{new.name} is not in {project.path} yet. Run the same command again."):
+        with noting(f"{self.new.name} is not in {self.project.path} yet. Run the same command again."):
             rollout.carry_out(opened)
-            session.require([via], "stopped")
-            text = format_configuration(rollout.facts[via])
+            rollout.session.require([via], "stopped")
         terminal.show_remarks()
         rollout.show_members(on_stderr=True)
-        _save(project, new, edit, text)
-        _say_next_steps(new, via, served, has_configuration=True)
-        with noting(_ADDED_ANYWAY.format(new.name)):
-            is_reachable = verify_endpoints(session, file.inventory, [via])
+
+        self._hand_out(rollout.facts)
+        with noting(_ADDED_ANYWAY.format(self.new.name)):
+            is_reachable = verify_endpoints(rollout.session, self._file.inventory, [via])
             rollout.require_match()
             if not is_reachable:
                 raise ProblemFound
 
+    def write(self, before: MeshFile, facts: Mapping[str, Facts], *, yes: bool) -> None:
+        """Change only the file. Raises CommandError or ProblemFound."""
+        new, via = self.new, self._entry.via
+        interface = facts[via].guest_interface
+        has_key = self._served.key is not None or interface is not None
+        if not has_key and (new.output or not new.public_key):
+            raise CommandError(
+                f"{via} only gets its key with its first guest, so there is no configuration yet; add this one "
+                "without --no-apply, or with --public-key and no --output"
+            )
+        self._check_is_applicable(facts)
 
-def _require_endpoint(session: Session, file: MeshFile, via: str) -> None:
-    """Test the node's endpoint, and raise ProblemFound if it is dead. Hand out the configuration first."""
-    if not verify_endpoints(session, file.inventory, [via]):
-        raise ProblemFound
+        nodes = census.list_names(census.list_running(facts).values(), self._file.inventory)
+        shown = describe_changes(dict(list_updates(before, self._file)), self._file, nodes)
+        terminal.confirm(f"Add {new.name} to {self.project.path}?", *shown, is_given=yes, no="nothing was changed")
+
+        if not has_key:
+            self._save(None, "")
+            _say_next_steps(new, via, self._served, has_configuration=False)
+            return
+
+        self._hand_out(facts)
+        if interface and interface.is_from_file and not interface.is_dormant:
+            with noting(_ADDED_ANYWAY.format(new.name)):
+                if not verify_endpoints(self.rollout.session, self._file.inventory, [via]):
+                    raise ProblemFound
+
+    def _check_is_applicable(self, facts: Mapping[str, Facts]) -> None:
+        """Raise CommandError if `apply` would refuse the file."""
+        inventory, via = self._file.inventory, self._entry.via
+        history = GuestHistory.pool(facts, self.project.list_revoked_guests(inventory))
+        if witness := history.find_witness(self._entry):
+            raise CommandError(f"according to {witness}, this key was revoked for good; have the device make a new one")
+        if conflicts := list(list_key_conflicts(inventory, facts, history)):
+            raise CommandError(conflicts[0])
+        if problem := find_expiry_problem(inventory, facts[via]):
+            raise CommandError(problem)
+        if missing := facts[via].missing_guest_programs:
+            terminal.quote(via, [missing])
+
+    def _hand_out(self, facts: Mapping[str, Facts]) -> None:
+        """Write the guest's section along with the node's key, show the configuration, and keep a copy of that key."""
+        via, keys = self._entry.via, self.rollout.keys
+        node_key = self._served.key or _get_key(facts[via])
+        configuration = _format(self.new, _make_settings(self._file, self.new.name, self.private_key, node_key))
+        self._save(self._served.key or _prove_key(keys, facts[via]), configuration)
+        _say_next_steps(self.new, via, self._served, has_configuration=True)
+        _keep_copy(self.project, keys, via, facts)
+
+    def _save(self, node_key: bytes | None, configuration: str) -> None:
+        """Write the file and hand out the configuration, so that Ctrl-C can't come between them."""
+        new, served = self.new, self._served._replace(key=node_key)
+        with uninterrupted():
+            if new.output:
+                write_file(os.path.abspath(new.output), configuration.encode(), overwrite=False)
+            self.project.edit(partial(Editor.add_guest, name=new.name, entry=self._entry, served=served))
+            if configuration and not new.output:
+                print(configuration, flush=True)
 
 
-def _confirm_for_file(
-    project: Project, new: NewGuest, before: MeshFile, after: MeshFile, facts: Mapping[str, Facts], *, yes: bool
-) -> None:
-    """Show what the guest will reach once the file is applied. Raises CommandError unless it can be added that way,
-    and the user agrees."""
-    entry = after.inventory.guests[new.name]
-    if facts[entry.via].guest_interface is None and (new.output or not new.public_key):
-        raise CommandError(
-            f"{entry.via} only gets its key with its first guest, so there is no configuration yet; add this one "
-            "without --no-apply, or with --public-key and no --output"
-        )
-    if witness := GuestHistory.pool(facts, project.list_revoked_guests(after.inventory)).find_witness(entry):
-        raise CommandError(f"according to {witness}, this key was revoked for good; have the device make a new one")
-    if problem := find_expiry_problem(after.inventory, facts[entry.via]):
-        raise CommandError(problem)
-    if missing := facts[entry.via].missing_guest_programs:
-        terminal.quote(entry.via, [missing])
-
-    names = census.list_names(census.list_running(facts).values(), after.inventory)
-    shown = describe_changes(dict(list_updates(before, after)), after, names)
-    terminal.confirm(f"Add {new.name} to {project.path}?", *shown, is_given=yes, no="nothing was changed")
+def _prove_key(keys: GuestKeys, node: Facts) -> bytes | None:
+    """Return the public key of the node's guests if it can hand over the private one. Otherwise it could name a key
+    that it never had, and later be given our copy of that."""
+    public_key = _get_key(node)
+    try:
+        keys.fetch(public_key, {node.name.raw: node})
+    except CommandError as error:
+        terminal.warn(f"the file gets no guest-key, because {error}")
+        return None
+    return public_key
 
 
-def _save(project: Project, new: NewGuest, edit: Edit, configuration: str) -> None:
-    """Write the guest's section, and hand out its configuration."""
-    with uninterrupted():
-        if new.output:
-            write_file(os.path.abspath(new.output), configuration.encode(), overwrite=False)
-        project.edit(edit)
-        if configuration and not new.output:
-            print(configuration, flush=True)
+def _keep_copy(project: Project, keys: GuestKeys, via: str, facts: Mapping[str, Facts]) -> None:
+    """Save a copy of the guest-key. This comes last, so that the passphrase can't cost a device its configuration."""
+    inventory = project.trust_file.read()
+    keys.keep_copies(inventory, facts)
+    public_key = inventory.guest_nets[via].key
+    if keys.copies is None and public_key and keys.is_held(public_key):
+        terminal.warn(f"only an owner can keep a copy of the guest-key of {via}; have one run: wesher-owner apply")
 
 
 def show_config(project: Project, name: str) -> None:
@@ -193,8 +263,11 @@ def show_config(project: Project, name: str) -> None:
         facts = session.one("reading its state", read_facts, entry.via, "its key is unknown")
         if all(one.public_key != entry.public_key for one in facts.guests):
             raise CommandError(f"{entry.via} does not serve {name}; see: wesher-owner plan")
+        if ServingPlan.of(file, facts).missing_key:
+            raise CommandError(f"{entry.via} does not have the guest-key that is in the file; see: wesher-owner plan")
         terminal.show_verbatim(*_make_settings(file, name, "", _get_key(facts)).format().splitlines())
-        _require_endpoint(session, file, entry.via)
+        if not verify_endpoints(session, file.inventory, [entry.via]):
+            raise ProblemFound
 
 
 def _check_arguments(file: MeshFile, new: NewGuest) -> str:
@@ -212,8 +285,11 @@ def _check_arguments(file: MeshFile, new: NewGuest) -> str:
     if others or inventory.logins[via].wrapper:
         raise CommandError("--via must be a single node that does not run in containers")
     served = inventory.guest_nets.get(via)
-    if served and (new.net or served.net, new.endpoint or served.endpoint) != served:
-        raise CommandError(f"all guests of {via} have {served}; leave out --net and --endpoint, or change the file")
+    if served and (new.net or served.net, new.endpoint or served.endpoint) != (served.net, served.endpoint):
+        raise CommandError(
+            f"all guests of {via} have {served.net} at {served.endpoint}; leave out --net and --endpoint, or change "
+            "the file"
+        )
     return via
 
 
@@ -289,10 +365,11 @@ def _get_key(facts: Facts) -> bytes:
 def _make_settings(file: MeshFile, name: str, private_key: str, peer_key: bytes) -> AppSettings:
     """wg-quick runs commands from this file, so the serving node contributes nothing but its key."""
     entry = file.inventory.guests[name]
-    net, endpoint = file.inventory.guest_nets[entry.via]
-    reach, name_server = select_guest_routes(file, entry.via)[name], net[1] if entry.has_names else None
+    served = file.inventory.guest_nets[entry.via]
+    reach = select_guest_routes(file, entry.via)[name]
+    name_server = served.net[1] if entry.has_names else None
     return AppSettings(
-        private_key, entry.address, encode_key(peer_key), str(endpoint), reach, name_server, entry.has_exit
+        private_key, entry.address, encode_key(peer_key), str(served.endpoint), reach, name_server, entry.has_exit
     )
 
 

@@ -2,6 +2,8 @@
 
 Whatever a guest loses is withdrawn before any setting changes, and whatever it gains comes after all of them. So
 wherever a run is interrupted, no device has more rights than it had before or will have afterwards.
+
+A node that should get the guests' key, and can't, is left waiting. All the rest is applied, and then the command fails.
 """
 
 from __future__ import annotations
@@ -10,17 +12,19 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from privhelper.addressing import Network
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import CutOffGuests, Done, Facts, Guest, RememberGuests, ServeGuests
+from wesher.common.rpc.protocol import CutOffGuests, Done, EraseGuestKey, Facts, Guest, RememberGuests, ServeGuests
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
+from wesher.owner.commands.guests.keys import GuestKeys
 from wesher.owner.commands.lockout import LockoutGuard
 from wesher.owner.guests.changes import GuestChange, ServingPlan
-from wesher.owner.guests.conflicts import list_conflicts
+from wesher.owner.guests.conflicts import list_conflicts, list_routes
 from wesher.owner.guests.history import GuestHistory
 from wesher.owner.local.project import list_logins
-from wesher.owner.remote.session import Session
+from wesher.owner.remote.session import Session, read_roots_facts
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host
 
 NEW_CONFIG_HINT: Final = "to see it, run: wesher-owner guest config NAME"
@@ -32,11 +36,14 @@ class Serving:
 
     session: Session
     file: MeshFile
+    keys: GuestKeys
     facts: Mapping[str, Facts] = field(default_factory=dict)
     history: GuestHistory = field(default_factory=GuestHistory)
     plans: Mapping[str, ServingPlan] = field(default_factory=dict)  # of the nodes that would change
     changes: Sequence[GuestChange] = ()
     obstacles: list[str] = field(default_factory=list)
+    waiting: dict[str, str] = field(default_factory=dict)  # the nodes that can't get their guest-key, and why
+    _private_keys: dict[str, bytes] = field(default_factory=dict, repr=False)  # for the nodes that can
     _spared: dict[str, Collection[Guest]] = field(default_factory=dict)  # each node's guests that carry our logins
 
     def plan(self, chosen: Collection[str], guard: LockoutGuard) -> None:
@@ -59,6 +66,7 @@ class Serving:
             for error in endangered.values():
                 self.session.add_failure(name, error)
         self._check_programs()
+        self._check_keys(guard.node_names.values())
 
     def _check_programs(self) -> None:
         """A node that is about to serve guests needs wireguard-tools and nftables."""
@@ -66,6 +74,19 @@ class Serving:
             if plan.wanted.net is not None and plan.facts.missing_guest_programs:
                 terminal.quote(name, [plan.facts.missing_guest_programs])
                 self.obstacles.append(f"{name} cannot serve guests yet; install what it lacks, and try again")
+
+    def _check_keys(self, approved: Collection[str]) -> None:
+        """Note the nodes that can't get their guest-key. An old commit may have restored the login of a stolen one."""
+        for name, plan in self.plans.items():
+            if plan.missing_key is None:
+                continue
+            if name not in approved:
+                self.waiting[name] = f"it is not an approved node; once it is rebuilt, run: wesher-owner add {name}"
+            elif not self.keys.can_obtain(plan.missing_key, self.facts):
+                self.waiting[name] = (
+                    "this computer has no copy of it; have an owner who has one run `wesher-owner apply` or, if none "
+                    f"has, run: wesher-owner guest new-key {name}"
+                )
 
     def _check_unlisted(self, plans: Collection[ServingPlan]) -> None:
         for plan in plans:
@@ -100,10 +121,28 @@ class Serving:
                 f"Putting its section back lets {abbreviate_list(cut_off)} return. To lock a device out for good, "
                 "run: wesher-owner revoke NAME"
             )
+        yield from self._describe_keys()
         affected = {one.guest or one.node for one in self.changes if one.needs_new_config}
         guests = self.file.inventory.guests.items()
         if outdated := [name for name, one in guests if affected & {name, one.via} and name not in newcomers]:
             yield f"Afterwards, the configuration on {abbreviate_list(outdated)} must be edited; {NEW_CONFIG_HINT}"
+
+    def _describe_keys(self) -> Iterator[str]:
+        yield from self.describe_waiting()
+        for name, plan in self.plans.items():
+            if plan.missing_key is None or name in self.waiting:
+                continue
+            is_new_key = plan.staying or self.keys.is_held(plan.missing_key)
+            if not is_new_key:
+                endpoint = self.file.inventory.guest_nets[name].endpoint
+                yield (
+                    f"The devices that know this key will connect to {name} once {endpoint} leads there. If a machine "
+                    f"that had the key was broken into, decline, and run: wesher-owner guest new-key {name}"
+                )
+
+    def describe_waiting(self) -> list[str]:
+        """Return an error for each node that can't get its guest-key."""
+        return [f"{name} lacks the guest-key that the devices know, and {why}" for name, why in self.waiting.items()]
 
     def describe_withdrawal(self) -> terminal.Table:
         """Return what `withdraw` would do."""
@@ -125,6 +164,16 @@ class Serving:
                         f"{node} serves a guest {guest.name} that the mesh file lacks; update your copy or, if it "
                         f"should go, run: wesher-owner revoke {guest.name.argument}"
                     )
+
+    def obtain_keys(self) -> None:
+        """Get the private keys that nodes lack, which may take the passphrase. If that fails, the node has to wait."""
+        for name, plan in self.plans.items():
+            if plan.missing_key is None or name in self.waiting:
+                continue
+            try:
+                self._private_keys[name] = self.keys.obtain(plan.missing_key, self.facts)
+            except CommandError as error:
+                self.waiting[name] = str(error)
 
     def record(self) -> None:
         """Have the nodes record the file's guests, and the revocations that they have missed.
@@ -198,15 +247,24 @@ class Serving:
         return replace(plan.wanted, net=interface.net, port=interface.port, guests=tuple(guests.values()))
 
     def prepare(self) -> None:
-        """Create the interfaces whose networks are about to be advertised. Raises CommandError."""
+        """Create the interfaces whose networks are about to be advertised, and stop those whose networks are about to
+        be routed to another node. Raises CommandError."""
         requests = {}
         for name, plan in self.plans.items():
             interface = plan.facts.guest_interface
-            if plan.wanted.net is None or (interface and not interface.is_from_file):
+            if interface and not interface.is_from_file:
                 continue
-            if interface is None or not interface.is_up or interface.net != plan.wanted.net:
+            if plan.wanted.net is None:
+                if interface and any(interface.net.overlaps(net) for net in self._list_nets()):
+                    requests[name] = plan.wanted
+            elif any(map(plan.wanted.net.overlaps, list_routes(dict(plan.facts.settings), "accept-routes"))):
+                continue  # it routes that network to the former serving node until its settings have changed
+            elif interface is None or not interface.is_up or interface.net != plan.wanted.net:
                 requests[name] = replace(plan.wanted, guests=tuple(plan.connected))
         self._serve("preparing for guests", requests)
+
+    def _list_nets(self) -> list[Network]:
+        return [served.net for served in self.file.inventory.guest_nets.values()]
 
     def finish(self) -> None:
         """Have the nodes serve the file's guests. Raises CommandError.
@@ -216,15 +274,37 @@ class Serving:
         done = self._serve("updating its guests", {name: plan.wanted for name, plan in self.plans.items()})
         for name, answer in done.items():
             terminal.quote(name, answer.warnings)
+        self._erase_moved_keys()
+
+    def _erase_moved_keys(self) -> None:
+        """Have each former serving node erase its key, if the new one, asked afresh, has it."""
+        heirs = {name: plan.heir for name, plan in self.plans.items() if plan.heir and plan.wanted.net is None}
+        facts, _ = self.session.try_each(read_roots_facts, set(heirs.values()).intersection(self.session.working))
+
+        requests = {}
+        for name, heir in heirs.items():
+            key = self.file.inventory.guest_nets[heir].key
+            if key and heir in facts and not ServingPlan.of(self.file, facts[heir]).missing_key:
+                requests[name] = EraseGuestKey(public_key=key)
+        self.session.each("erasing the guests' key", lambda host: host.ask(requests[host.name], Done), requests)
 
     def require_done(self, facts: Mapping[str, Facts]) -> None:
         """Raise CommandError unless the nodes, asked afresh, serve what they were told to."""
         self.session.require(self.plans, "the guests could not be checked")
+        if self.waiting:
+            raise CommandError(f"the rest is applied, but {self.describe_waiting()[0]}")
         for name in self.plans:
             if any(ServingPlan.of(self.file, facts[name]).list_changes()):
                 raise CommandError(f"the guests of {name} still differ from the file; see: wesher-owner plan")
 
     def _serve(self, activity: str, requests: Mapping[str, ServeGuests]) -> Mapping[str, Done]:
-        done = self.session.each(activity, lambda host: host.ask(requests[host.name], Done, CHANGE_TIMEOUT_S), requests)
-        self.session.require(requests, "stopped")
+        """Send the requests, with any key that the node lacks. Nodes that wait for theirs are left out."""
+
+        def send(host: Host) -> Done:
+            request = replace(requests[host.name], private_key=self._private_keys.get(host.name))
+            return host.ask(request, Done, CHANGE_TIMEOUT_S)
+
+        names = [name for name in requests if name not in self.waiting]
+        done = self.session.each(activity, send, names)
+        self.session.require(names, "stopped")
         return done

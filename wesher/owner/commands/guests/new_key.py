@@ -1,0 +1,106 @@
+"""`guest new-key`: replace the key by which the devices know a serving node, and retire the old one for good.
+
+The key is made on this computer, so the node may be down or revoked. It is saved before anything else changes, so
+`apply` can finish a run that was interrupted.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from functools import partial
+
+from wesher.common.admission.encoding import encode_key
+from wesher.common.mesh_file.inventory import Inventory, suggest
+from wesher.common.output.messages import CommandError
+from wesher.common.rpc.protocol import Done, RetireGuests
+from wesher.common.wording.text import abbreviate_list
+from wesher.owner import terminal
+from wesher.owner.commands.guests.serving import NEW_CONFIG_HINT
+from wesher.owner.commands.lockout import LocksOut
+from wesher.owner.commands.rollout import Rollout
+from wesher.owner.commands.signing import check_is_owner, require_net
+from wesher.owner.local.editor import Editor
+from wesher.owner.local.key_copies import KeyCopies, derive_public_key
+from wesher.owner.local.project import Project, list_logins
+from wesher.owner.remote.session import uninterrupted
+from wesher.owner.terminal import noting
+
+
+def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: bool) -> None:
+    """Give a serving node a new guest-key, in the file and, if it answers, on the node. Raises CommandError."""
+    before = project.read_trusted()
+    node = _find_serving_node(before.inventory, word)
+    check_is_owner(project.key, before.inventory)
+    copies = KeyCopies(project.key, require_net(before.inventory))
+    old_key = before.inventory.guest_nets[node].key
+
+    new_key = secrets.token_bytes(32)
+    edit = partial(Editor.set_value, name=node, key="guest-key", value=encode_key(derive_public_key(new_key)))
+    file = project.read_trusted(edit)
+    devices = abbreviate_list(list(file.inventory.list_guests_of(node)), 50)
+
+    with project.open_session() as session:
+        rollout = Rollout.of_new_key(project, session, file, node, cut_off)
+        rollout.keys.hold(new_key)
+        rollout.prepare()
+        if isinstance(session.failures.get(node), LocksOut):
+            raise CommandError("nothing was changed; if you have another way in, pass that --cut-off to this command")
+        is_reached = node in rollout.serving.plans
+        opened = _confirm(rollout, node, devices, is_reached=is_reached, yes=yes)
+
+        with noting("Nothing was changed."):
+            copies.save(new_key)
+        with uninterrupted():
+            if old_key:
+                project.key.add_to_record(copies.net, [f"revoked-guest {encode_key(old_key)}"])
+            project.edit(edit)
+
+        with noting(f"The new key is in {project.path}. To finish, run: wesher-owner apply"):
+            if old_key:
+                copies.discard(old_key)
+                _retire(rollout, old_key)
+            if is_reached:
+                rollout.carry_out(opened)
+                rollout.require_match()
+            elif node in list_logins(file.inventory):
+                raise CommandError(f"{node} still has the old key, because it did not answer")
+
+    if is_reached:
+        terminal.show(f"{node} has a new guest-key.")
+    else:
+        terminal.show(f"{node} gets its new guest-key once you have added it again, and run: wesher-owner apply")
+    if devices:
+        terminal.show(f"The configuration on {devices} then needs the new PublicKey; {NEW_CONFIG_HINT}")
+
+
+def _find_serving_node(inventory: Inventory, word: str) -> str:
+    for name in inventory.guest_nets:
+        if name.lower() == word.lower():
+            return name
+    raise CommandError(f"{word} is not a node with a guest-net{suggest(word, inventory.guest_nets)}")
+
+
+def _confirm(rollout: Rollout, node: str, devices: str, *, is_reached: bool, yes: bool) -> list[str]:
+    """Ask the user, and return the nodes whose filtering is turned off. Raises CommandError on a refusal."""
+    terminal.say(f"The old key of {node} is retired for good, so no checkout can bring it back.")
+    if devices:
+        terminal.say(f"These devices cannot connect until they have been edited: {devices}")
+    if is_reached:
+        return rollout.confirm((), yes=yes)
+    terminal.confirm(f"Replace the guest-key of {node}?", is_given=yes, no="nothing was changed")
+    return []
+
+
+def _retire(rollout: Rollout, old_key: bytes) -> None:
+    """Have the nodes record the old key. The user's next `apply` passes it on to any that fails."""
+    session = rollout.session
+    nodes = [name for name, facts in rollout.facts.items() if not facts.is_container]
+    recorded, failures = session.try_each(lambda host: host.ask(RetireGuests(keys=(old_key,)), Done), nodes)
+    for name, error in failures.items():
+        terminal.quote(name, error.lines)
+
+    logins = list_logins(rollout.file.inventory)
+    missed = [name for name, login in logins.items() if name not in recorded and not login.wrapper]
+    if missed:
+        terminal.warn(f"{abbreviate_list(missed)} will only learn that the old key is retired from your next apply")
