@@ -5,18 +5,20 @@ from __future__ import annotations
 from copy import deepcopy
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Final
+from typing import Final, Protocol
 
 from hypothesis import strategies as st
 
 from tests.unit.owner.model.expiry import SetExpiry
-from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, Tables, list_devices
+from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, SPARE_HUB, Tables, find_hub, list_devices
 from wesher.common.admission.encoding import encode_key
 
 GUEST_NET: Final = "10.63.0.0/24"
 ENDPOINT: Final = "45.33.1.1"
 GUEST_NAMES: Final = ("bob-phone", "anna-mac", "bob-mac", "carl-pc")
 INSTANCE: Final = "ci-7"  # a node that a token may have admitted, and that no file lists
+
+_HUB_KEYS: Final = ("guest-net", "guest-endpoint", "guest-key")
 
 
 def make_guest_key(seed: object) -> str:
@@ -79,10 +81,11 @@ class WriteGuest:
     address_number: int
 
     def apply(self, file: Tables) -> None:
-        file.setdefault(HUB, {}).setdefault("guest-net", GUEST_NET)
-        file[HUB].setdefault("guest-endpoint", ENDPOINT)
+        hub = find_hub(file)
+        file.setdefault(hub, {}).setdefault("guest-net", GUEST_NET)
+        file[hub].setdefault("guest-endpoint", ENDPOINT)
         key = make_guest_key((self.name, self.key_number))
-        file[self.name] = {"guest-of": HUB, "public-key": key, "address": f"10.63.0.{self.address_number}"}
+        file[self.name] = {"guest-of": hub, "public-key": key, "address": f"10.63.0.{self.address_number}"}
 
 
 @dataclass(frozen=True)
@@ -91,8 +94,23 @@ class ChangeHub:
     value: str
 
     def apply(self, file: Tables) -> None:
-        if self.key in file.get(HUB, ()):
-            file[HUB][self.key] = self.value
+        hub = find_hub(file)
+        if self.key in file.get(hub, ()):
+            file[hub][self.key] = self.value
+
+
+@dataclass(frozen=True)
+class MoveGuests:
+    """Have the other of the two hubs serve them."""
+
+    def apply(self, file: Tables) -> None:
+        old = find_hub(file)
+        new = SPARE_HUB if old == HUB else HUB
+        for key in _HUB_KEYS:
+            if key in file.get(old, ()):
+                file.setdefault(new, {})[key] = file[old].pop(key)
+        for device in list_devices(file):
+            file[device.name]["guest-of"] = new
 
 
 @dataclass(frozen=True)
@@ -100,8 +118,9 @@ class StopServing:
     def apply(self, file: Tables) -> None:
         for device in list_devices(file):
             del file[device.name]
-        file.setdefault(HUB, {}).pop("guest-net", None)
-        file[HUB].pop("guest-endpoint", None)
+        section = file.get(find_hub(file), {})
+        for key in _HUB_KEYS:
+            section.pop(key, None)
 
 
 @dataclass(frozen=True)
@@ -115,17 +134,9 @@ class HideBehindGuest:
         file["@tidy"] = {"members": [INSTANCE], "allow": [self.rule]}
 
 
-Edit = (
-    ToggleRule
-    | ToggleKey
-    | DeleteGuest
-    | SwapNames
-    | WriteGuest
-    | ChangeHub
-    | StopServing
-    | HideBehindGuest
-    | SetExpiry
-)
+class Edit(Protocol):
+    def apply(self, file: Tables) -> None: ...
+
 
 _guest_names: Final = st.sampled_from(GUEST_NAMES)
 

@@ -13,7 +13,8 @@ from typing import Any, Final, NamedTuple
 
 Tables = dict[str, Any]
 
-HUB: Final = "hub1"
+HUB: Final = "hub1"  # on the first day
+SPARE_HUB: Final = "web1"
 GATEWAY: Final = "db1"
 OFFICE: Final = "192.168.7.0/24"  # a subnet behind the gateway
 PORTS: Final = (22, 443, 5432)
@@ -65,6 +66,16 @@ def list_devices(file: Tables) -> list[Device]:
     return [Device(name, keys["public-key"], keys["address"]) for name, keys in sections if "guest-of" in keys]
 
 
+def find_hub(file: Tables) -> str:
+    """Return the node that serves the file's guests, or would."""
+    return SPARE_HUB if "guest-net" in file.get(SPARE_HUB, ()) else HUB
+
+
+def find_hub_key(file: Tables) -> str:
+    """Return the public key by which the devices know their hub, or "" if the file doesn't say."""
+    return file.get(find_hub(file), {}).get("guest-key", "")
+
+
 def select_settings(file: Tables, node: str) -> dict[str, Any]:
     """Return the settings that the file mentions for a node, with the groups in its rules spelled out."""
     selected: dict[str, Any] = {}
@@ -83,7 +94,7 @@ def list_meant_rights(file: Tables, nodes: Collection[str], revoked: Collection[
     names = {node: node for node in nodes}
     names |= {device.key: device.name for device in list_devices(file) if device.key not in revoked}
     is_advertised = OFFICE in select_settings(file, GATEWAY).get("routes", ())
-    is_accepted = OFFICE in select_settings(file, HUB).get("accept-routes", ())
+    is_accepted = OFFICE in select_settings(file, find_hub(file)).get("accept-routes", ())
 
     rights = set()
     for target in nodes:
@@ -140,8 +151,9 @@ def _spell_out(file: Tables, rules: Collection[str]) -> list[str]:
 
 @dataclass(frozen=True)
 class Served:
-    """A guest that has a tunnel to the hub, whose firewall knows it by `device.name` and forwards it to `reach`."""
+    """A guest that has a tunnel to `hub`, whose firewall knows it by `device.name` and forwards it to `reach`."""
 
+    hub: str
     device: Device
     reach: Collection[str]
 
@@ -151,29 +163,28 @@ def list_actual_rights(running: Mapping[str, Mapping[str, str]], served: Collect
     rights = set()
     for target, settings in running.items():
         rules = _split(settings, "allow") or None
-        names = {node: node for node in running}
+        sources = [(node, node, True) for node in running]
         for guest in served:
-            if name := _identify(guest.device, target, settings, running.get(HUB, {})):
-                names[guest.device.key] = name
+            hub = running.get(guest.hub, {})
+            is_routed = OFFICE in _split(hub, "accept-routes") and OFFICE in guest.reach
+            if name := _identify(guest, target, settings, hub):
+                sources.append((guest.device.key, name, is_routed))
 
-        routed = set(running)
-        if OFFICE in _split(running.get(HUB, {}), "accept-routes"):
-            routed.update(guest.device.key for guest in served if OFFICE in guest.reach)
-
-        for (source, name), port in product(names.items(), PORTS):
+        for (source, name, is_routed), port in product(sources, PORTS):
             if source != target and allows(rules, name, port):
                 rights.add(Right(source, target, port))
-            has_route = target == GATEWAY and OFFICE in _split(settings, "routes") and source in routed
+            has_route = target == GATEWAY and OFFICE in _split(settings, "routes") and is_routed
             if has_route and allows(rules, name, port, in_office=True):
                 rights.add(Right(source, OFFICE, port))
     return rights
 
 
-def _identify(device: Device, node: str, settings: Mapping[str, str], hub: Mapping[str, str]) -> str:
+def _identify(guest: Served, node: str, settings: Mapping[str, str], hub: Mapping[str, str]) -> str:
     """Return the name by which a node judges a guest's packets, or "" if it takes none."""
-    if node == HUB:
+    device = guest.device
+    if node == guest.hub:
         return device.name
-    nets = [net for net in _split(hub, "routes") if f"{net}={HUB}" in _split(settings, "accept-routes")]
+    nets = [net for net in _split(hub, "routes") if f"{net}={guest.hub}" in _split(settings, "accept-routes")]
     if not any(ip_address(device.address) in ip_network(net) for net in nets):
         return ""
     if not settings.get("allow"):

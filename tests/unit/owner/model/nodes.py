@@ -23,6 +23,7 @@ from typing import Any, Final, TypeVar
 from unittest.mock import patch
 
 import pytest
+from nacl.public import PrivateKey
 
 from privhelper.addressing import Address
 from privhelper.owner import is_signed
@@ -96,9 +97,9 @@ class Node(FakeHost):
 
     @property
     def link_key(self) -> str:
-        """The private key of the guests' link, or "" if there is none."""
+        """The public key of the guests' link, or "" if there is none."""
         text = files.read_text(str(self.directory / _GUESTS_FILE))
-        return read_link(text).private_key if text else ""
+        return _derive_public_key(read_link(text).private_key) if text else ""
 
     def list_served(self) -> list[Served]:
         """Return the guests that get through both WireGuard and the firewall."""
@@ -106,7 +107,7 @@ class Node(FakeHost):
         for guest in self.forwarding.guests if self.forwarding else ():
             if (self.peers or {}).get(guest.public_key) == str(ip_network(guest.address)):
                 device = Device(guest.name, guest.public_key, str(guest.address))
-                served.append(Served(device, [*map(str, guest.reach)]))
+                served.append(Served(self.name, device, [*map(str, guest.reach)]))
         return served
 
     def read_expiries(self) -> dict[str, float]:
@@ -184,6 +185,8 @@ class Node(FakeHost):
             assert keys == {encode_key(guest.public_key) for guest in request.guests}
         elif isinstance(request, protocol.Apply) and self.is_joined:
             assert all(self.settings.get(variable, "") == value for variable, value in request.values)
+        elif isinstance(request, protocol.EraseGuestKey):
+            assert self.link_key != encode_key(request.public_key)
         elif hasattr(request, "keys"):
             assert keys.isdisjoint(map(encode_key, request.keys))
 
@@ -243,13 +246,14 @@ class Node(FakeHost):
             case ("wg", "genkey"):
                 return make_guest_key(next(_host.counter))
             case ("wg", "pubkey"):
-                return make_guest_key(given)
+                return _derive_public_key(given)
             case ("wg", "show", _, "allowed-ips"):
                 return "\n".join(f"{key}\t{net}" for key, net in self.peers.items())
             case ("wg", "show", _, "dump"):
                 return "\n".join(["the link", *(f"{key}\t(none)\t(none)\t{net}\t1" for key, net in self.peers.items())])
             case ("ip", *_):
-                return ""
+                accepted = Settings(self.settings).parse("accept-routes") or ()
+                return "\n".join(f"{route.network} dev wgoverlay" for route in accepted)
             case ("wg", "set", _, "peer", key, "preshared-key", _):
                 self.peers[key] = "(none)"
             case ("wg", "set", _, *words):
@@ -268,6 +272,11 @@ class Node(FakeHost):
             case _:
                 raise NotImplementedError(command)
         return ""
+
+
+@cache
+def _derive_public_key(private_key: str) -> str:
+    return encode_key(bytes(PrivateKey(parse_public_key(private_key)).public_key))
 
 
 def is_change(data: bytes) -> bool:

@@ -27,11 +27,14 @@ from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT
 from tests.unit.owner.model import expiry, meaning, nodes
 from tests.unit.owner.model.edits import ENDPOINT, GUEST_NET, make_guest_key
-from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, Device, Right, Tables
+from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, Device, Right, Served, Tables
 from tests.unit.owner.model.nodes import LIES, Node, Trouble
 from wesher.admin.settings.clients import Client
+from wesher.common.admission.encoding import parse_public_key
 from wesher.common.host import clock
-from wesher.owner.commands.guests import adding
+from wesher.owner.commands.guests import adding, new_key
+from wesher.owner.local.key import OwnerKey
+from wesher.owner.local.key_copies import KeyCopies
 from wesher.owner.process import Outcome
 from wesher.owner.remote import connection, session, ssh
 
@@ -56,6 +59,7 @@ class Setup(NamedTuple):
     way_in: str
     has_guests: bool = True
     has_container: bool = False
+    may_move_guests: bool = False
 
 
 class Tunnel(NamedTuple):
@@ -76,11 +80,14 @@ class World:
     history: list[Tables] = field(default_factory=list)  # of the main branch
     bases: dict[str, Tables] = field(default_factory=dict)  # what each owner has last pulled
     own_tunnel: Tunnel | None = None  # of Anna's Mac
-    hub_key: str = ""
+    link_keys: dict[str, str] = field(default_factory=dict)  # of the guests' link on each node, when last seen
+    written_keys: set[str] = field(default_factory=set)  # the guest-keys that any file has had
+    retired_keys: dict[str, set[str]] = field(default_factory=dict)  # with those who surely know that
+    copies: dict[str, set[str]] = field(default_factory=dict)  # the guest-keys of which each owner must have a copy
     stolen: set[str] = field(default_factory=set)
     witnesses: dict[str, set[str]] = field(default_factory=dict)  # who surely knows that a guest's key may be revoked
     offered: set[Device] = field(default_factory=set)  # that somebody has tried to admit
-    admitted: set[Device] = field(default_factory=set)  # since the hub was built
+    admitted: set[Device] = field(default_factory=set)  # since a hub was last built
     guests_added: int = 0
     now: float = expiry.FIRST_DAY.timestamp()
 
@@ -90,6 +97,7 @@ class Command:
     """One run of wesher-owner, which Ctrl-C interrupts after `max_changes`, and what has been seen meanwhile."""
 
     person: str
+    words: str = ""
     max_changes: int | None = None
     changes: int = 0
     contacted: set[str] = field(default_factory=set)
@@ -114,6 +122,11 @@ class Team:
         monkeypatch.setattr(connection, "exchange", self._exchange)
         monkeypatch.setattr(session, "ThreadPoolExecutor", _InOrder)
         monkeypatch.setattr(adding, "secrets", SimpleNamespace(choice=min))
+        monkeypatch.setattr(new_key, "secrets", SimpleNamespace(token_bytes=self._make_key))
+
+    def _make_key(self, _size: int) -> bytes:
+        self.world.guests_added += 1
+        return parse_public_key(make_guest_key(("hub", self.world.guests_added)))
 
     # --- The first day
 
@@ -155,6 +168,8 @@ class Team:
         world.history = [file]
         world.admitted = set(self.list_served())
         world.offered = set(self.list_served())
+        world.link_keys = {name: node.link_key for name, node in world.nodes.items()}
+        world.copies = {"anna": {meaning.find_hub_key(file)}, "bob": set(), "ci": set()}
         if setup.has_guests:
             world.own_tunnel = self._find_tunnel(file[OWN_DEVICE]["public-key"])
         for person in OWNERS:
@@ -206,14 +221,16 @@ class Team:
 
     def make_guest_command(self, person: str, name: str) -> str:
         self.world.guests_added += 1
-        words = f"guest add {name} --via {HUB} --yes --public-key {make_guest_key(self.world.guests_added)}"
-        if "guest-net" not in self.read(person).get(HUB, {}):
+        file = self.read(person)
+        hub = meaning.find_hub(file)
+        words = f"guest add {name} --via {hub} --yes --public-key {make_guest_key(self.world.guests_added)}"
+        if "guest-net" not in file.get(hub, {}):
             words += f" --net {GUEST_NET} --endpoint {ENDPOINT}"
         return words
 
     def run(self, person: str, words: str, max_changes: int | None = None) -> Run:
         """Run a command. If it ends by itself, and says to recreate the container, that is done afterwards."""
-        self.command = Command(person, max_changes)
+        self.command = Command(person, words, max_changes)
         self._configure_ssh(person)
         done = self._sit_down(person).run(words, has_key=False)
         self.desk.network.calls.clear()
@@ -254,7 +271,8 @@ class Team:
         return Right(key, host, 22) in self.list_rights()
 
     def _find_tunnel(self, key: str) -> Tunnel | None:
-        devices = (device for device in self.list_served() if device.key == key)
+        """Anna's endpoint always leads to the first hub."""
+        devices = (served.device for served in self.hub.list_served() if served.device.key == key)
         return next((Tunnel(key, device.address, self.hub.link_key, self.hub.port) for device in devices), None)
 
     def _answers(self, person: str, host: str) -> bool:
@@ -309,13 +327,34 @@ class Team:
         return self.world.nodes[HUB]
 
     def list_served(self) -> list[Device]:
-        return [served.device for served in self.hub.list_served()]
+        return [served.device for served in self.list_tunnels()]
+
+    def list_tunnels(self) -> list[Served]:
+        """Return the guests of all nodes. A former hub serves its own until a command reaches it."""
+        return [served for node in self.world.nodes.values() for served in node.list_served()]
+
+    def list_hubs(self, keys: Collection[str]) -> set[str]:
+        """Return the nodes that serve a guest with any of these keys."""
+        return {served.hub for served in self.list_tunnels() if served.device.key in keys}
+
+    def has_copy(self, person: str, key: str) -> bool:
+        """Return whether an owner's computer really has a copy of this guest-key."""
+        return KeyCopies(OwnerKey(str(self._live / person / person)), NET).has(parse_public_key(key))
 
     def list_rights(self) -> set[Right]:
         running = {name: node.published for name, node in self.world.nodes.items() if node.is_joined}
-        expired = expiry.list_expired(self.hub.read_expiries(), self.hub.read_clock(self.world.now))
-        served = [guest for guest in self.hub.list_served() if guest.device.key not in expired]
-        return meaning.list_actual_rights(running, served)
+        unexpired = []
+        for node in self.world.nodes.values():
+            expired = expiry.list_expired(node.read_expiries(), node.read_clock(self.world.now))
+            unexpired += [served for served in node.list_served() if served.device.key not in expired]
+        return meaning.list_actual_rights(running, unexpired)
+
+    def read_expiries(self) -> dict[str, dict[str, float]]:
+        """Return for each node when its guests expire, by their keys."""
+        return {name: node.read_expiries() for name, node in self.world.nodes.items()}
+
+    def has_expiring_guests(self) -> bool:
+        return any(end != expiry.NEVER for expiries in self.read_expiries().values() for end in expiries.values())
 
     def list_meant(self, person: str, file: Tables, *, ignores_expiry: bool = False) -> set[Right]:
         gone = self.list_revoked(person, file)
@@ -346,9 +385,11 @@ class Team:
         """Return the keys that a revocation must hit: those with such a name in the file and, if the hub can be
         asked, those that it serves under one, or has served."""
         devices = meaning.list_devices(file)
-        if HUB in self.list_reached(person, file):
+        hub = meaning.find_hub(file)
+        if hub in self.list_reached(person, file):
             listed = {device.key for device in devices}
-            devices += [device for device in self.list_served() if device.key not in listed]
+            served = [served.device for served in self.world.nodes[hub].list_served()]
+            devices += [device for device in served if device.key not in listed]
             present = {device.key for device in devices}
             devices += [device for device in self.world.admitted if device.key not in present]
         return {device.key for device in devices if any(meaning.matches(one, device.name) for one in patterns)}

@@ -1,8 +1,9 @@
 """wesher-owner keeps its promises in random histories.
 
 Two owners and a CI job edit, merge and revert the mesh file, and run the real commands (team.py). Meanwhile hosts hang,
-sleep, lie or are rebuilt, days pass, and commands are interrupted. The nodes run their real code (nodes.py), and an
-independent model (meaning.py) works out who can reach what after every request, so the promises hold in mid-command.
+sleep, lie or are rebuilt, the guests move or get a new key for their hub, days pass, and commands are interrupted. The
+nodes run their real code (nodes.py), and an independent model (meaning.py) works out who can reach what after every
+request, so the promises also hold in mid-command.
 """
 
 from __future__ import annotations
@@ -21,15 +22,17 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from tests.unit.owner.desk import Desk, Run
 from tests.unit.owner.model import expiry, meaning
-from tests.unit.owner.model.edits import GUEST_NAMES, GUEST_NET, INSTANCE, Edit, edits, merge, new_expiries
-from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, Right, Tables
+from tests.unit.owner.model.edits import GUEST_NAMES, GUEST_NET, INSTANCE, Edit, MoveGuests, edits, merge, new_expiries
+from tests.unit.owner.model.meaning import GATEWAY, HUB, OFFICE, SPARE_HUB, Right, Tables
 from tests.unit.owner.model.nodes import LIES, Trouble
 from tests.unit.owner.model.team import CONTAINER, HOSTS, OWN_DEVICE, OWNERS, Setup, Team, World, list_logins
 from wesher.common.mesh_file.parser import parse_mesh_file
 
 SETUPS: Final = (
     Setup("public"),
+    Setup("public", may_move_guests=True),
     Setup("guest"),
+    Setup("guest", may_move_guests=True),
     Setup("jump host", has_container=True),
     Setup("public", has_guests=False),
     Setup("public", has_container=True),
@@ -71,7 +74,7 @@ class Promises(RuleBasedStateMachine):
         super().__init__()
         self.team = team
         self.rights_seen: set[Right] = set()
-        self.expiries_seen: list[dict[str, float]] = []
+        self.expiries_seen: list[tuple[str, dict[str, float]]] = []  # each with its node
         self.has_rebuilt = False
 
     @property
@@ -110,6 +113,16 @@ class Promises(RuleBasedStateMachine):
             self.world.history.append(earlier)
             self._run_ci(mishap, None)
 
+    @precondition(lambda self: self.world.setup.may_move_guests)
+    @rule(person=owners, is_merged=st.booleans(), mishap=mishaps, interruption=interruptions)
+    def move_guests(
+        self, person: str, is_merged: bool, mishap: Mishap | None, interruption: Interruption | None
+    ) -> None:
+        """If it `is_merged` first, CI has a go before the owner does."""
+        if is_merged:
+            self.merge_pull_request(person, [MoveGuests()], None, None)
+        self.apply(person, [] if is_merged else [MoveGuests()], mishap, interruption, cuts_off=False)
+
     def _run_ci(self, mishap: Mishap | None, interruption: Interruption | None) -> None:
         self.team.write("ci", self.world.history[-1])
         self.apply("ci", [], mishap, interruption, cuts_off=False)
@@ -138,6 +151,10 @@ class Promises(RuleBasedStateMachine):
         if _list_changed_settings(old, new, INSTANCE) - _list_changed_settings(old, new, "ci-8"):
             assert re.search(rf"{INSTANCE}\b.*allow|allow.*{INSTANCE}\b", done.out), "a node is hidden"
 
+        new_key = meaning.find_hub_key(new)
+        if new_key and (new_key, meaning.find_hub(new)) != (meaning.find_hub_key(old), meaning.find_hub(old)):
+            assert re.search(rf"PRIVATE KEY.*{re.escape(new_key)}.*on {meaning.find_hub(new)}", done.out)
+
         guest_names = {device.key: device.name for device in meaning.list_devices(new)}
         for gain in meaning.list_meant_rights(new, HOSTS) - meaning.list_meant_rights(old, HOSTS):
             assert done.status == 4, f"{gain} is new"
@@ -151,6 +168,8 @@ class Promises(RuleBasedStateMachine):
 
     def _begin(self, mishap: Mishap | None) -> None:
         if mishap is None:
+            return
+        if mishap.host == SPARE_HUB and mishap.trouble in LIES and self.world.setup.may_move_guests:
             return
         node = self.world.nodes[mishap.host]
         node.trouble = mishap.trouble
@@ -181,10 +200,10 @@ class Promises(RuleBasedStateMachine):
         self.recover()
         team.install(name)
         world.stolen.discard(name)
-        for witnesses in world.witnesses.values():
+        for witnesses in (*world.witnesses.values(), *world.retired_keys.values()):
             witnesses.discard(name)
-        if name == HUB:
-            world.hub_key = ""
+        world.link_keys[name] = ""
+        if name == HUB or world.setup.may_move_guests:
             world.admitted.clear()
 
         team.write("bob", world.history[-1])
@@ -201,7 +220,7 @@ class Promises(RuleBasedStateMachine):
     ) -> None:
         self.apply(person, [change], mishap, interruption, cuts_off=False)
 
-    @precondition(lambda self: set(self.team.hub.read_expiries().values()) - {expiry.NEVER})
+    @precondition(lambda self: self.team.has_expiring_guests())
     @rule(person=owners, mishap=mishaps)
     def let_a_day_pass(self, person: str, mishap: Mishap | None) -> None:
         """A green plan stays true without anybody's help, and an apply closes what a slow clock has left open."""
@@ -211,11 +230,14 @@ class Promises(RuleBasedStateMachine):
             self._check_is_in_force(person, self.team.read(person))
         self.apply(person, [], mishap, None, cuts_off=False)
 
-    def _check_expiries(self, person: str, before: dict[str, float], file: Tables, *, may_cut_off: bool) -> None:
+    def _check_expiries(
+        self, person: str, expiries_before: dict[str, dict[str, float]], file: Tables, *, may_cut_off: bool
+    ) -> None:
         """At no point of the last command would a guest have outlasted both its old expiry and the file's, and the
         owner's own hasn't come closer."""
         limits = expiry.read_expiries(file)
-        for seen in self.expiries_seen:
+        for node, seen in self.expiries_seen:
+            before = expiries_before[node]
             for key in expiry.list_outlasting(seen, limits):
                 assert seen[key] <= before.get(key, 0), "this time was granted neither before nor after the change"
             if self.team.is_guest(person) and not may_cut_off:
@@ -241,7 +263,7 @@ class Promises(RuleBasedStateMachine):
         file = self._edit(person, changes)
         self._begin(mishap)
         may_lock_out = self._may_lock_out(person, file)
-        is_bound_to_work = self._is_fit_to_apply(file) and not may_lock_out
+        is_bound_to_work = self._is_fit_to_apply(person, file) and not may_lock_out
         self.world.offered.update(meaning.list_devices(file))
         self._plan(person)
 
@@ -258,13 +280,46 @@ class Promises(RuleBasedStateMachine):
                 assert done.status == 0, "nothing is wrong with the file or the hosts"
             if done.status == 0:
                 self._check_is_in_force(person, file)
+                self._check_has_copy(person, file)
+        self._end(mishap)
+
+    @rule(person=owners, mishap=mishaps, interruption=interruptions)
+    def replace_hub_key(self, person: str, mishap: Mishap | None, interruption: Interruption | None) -> None:
+        team = self.team
+        self._begin(mishap)
+        before = team.read(person)
+        hub = meaning.find_hub(before)
+        is_bound_to_work = "guest-net" in before.get(hub, ()) and not team.is_guest(person)
+        is_bound_to_work = self._plan(person) and is_bound_to_work and self._is_fit_to_apply(person, before)
+        self.world.offered.update(meaning.list_devices(before))
+
+        done = self._change(person, f"guest new-key {hub} --yes", interruption)
+        if done is not None and is_bound_to_work:
+            assert done.status == 0, "nothing is wrong with the file or the hosts"
+
+        old_key, new_key = meaning.find_hub_key(before), meaning.find_hub_key(team.read(person))
+        if new_key != old_key:
+            assert team.has_copy(person, new_key), "nobody could give the hub the key that is in the file"
+            self.world.copies[person].add(new_key)
+        if new_key != old_key and old_key:
+            witnesses = self.world.retired_keys.setdefault(old_key, set())
+            witnesses.add(person)
+            if (
+                done is not None
+                and interruption is None
+                and not any(node.trouble for node in self.world.nodes.values())
+            ):
+                witnesses.update(team.list_changeable(person, before))
+        if done is not None and done.status == 0 and hub in list_logins(before):
+            assert self.world.nodes[hub].link_key == new_key != old_key
         self._end(mishap)
 
     @rule(person=owners, name=st.sampled_from(GUEST_NAMES[::-1]), is_applied=st.booleans(), interruption=interruptions)
     def add_guest(self, person: str, name: str, is_applied: bool, interruption: Interruption | None) -> None:
         team = self.team
         file = team.read(person)
-        is_bound_to_work = name not in file and self._is_fit_to_apply(file) and CONTAINER not in self.world.nodes
+        is_bound_to_work = name not in file and CONTAINER not in self.world.nodes
+        is_bound_to_work = is_bound_to_work and self._is_fit_to_apply(person, file)
         is_bound_to_work = self._plan(person) and is_bound_to_work
         self.world.offered.update(meaning.list_devices(file))
 
@@ -278,6 +333,8 @@ class Promises(RuleBasedStateMachine):
         if done is not None and done.status == 0:
             key = team.read(person)[name]["public-key"]
             assert (key in {device.key for device in team.list_served()}) == is_applied
+            if is_applied:
+                self._check_has_copy(person, team.read(person))
 
     @rule(
         person=owners,
@@ -306,8 +363,9 @@ class Promises(RuleBasedStateMachine):
         done = self._change(person, f"{verb} {word} --yes", interruption)
         if done is not None and keys and all(device.address != own_address for device in named):
             self._check_is_revoked(person, file, keys, done)
-            knows_hub = "guest-net" in file.get(HUB, ())  # otherwise any node could be serving the guest
-            if verb == "revoke" and knows_hub and HUB in team.list_changeable(person, file):
+            hub = meaning.find_hub(file)
+            knows_hub = "guest-net" in file.get(hub, ())  # otherwise any node could be serving the guest
+            if verb == "revoke" and knows_hub and hub in team.list_changeable(person, file):
                 assert done.status == 0, "only the hub has to confirm it"
             for key in keys:
                 self.world.witnesses[key].update(team.list_changeable(person, file), [person])
@@ -339,9 +397,11 @@ class Promises(RuleBasedStateMachine):
         """Check what holds after every request."""
         world, team = self.world, self.team
         self.rights_seen |= team.list_rights()
-        self.expiries_seen.append(team.hub.read_expiries())
-        world.hub_key = world.hub_key or team.hub.link_key
-        assert team.hub.link_key == world.hub_key, "no commit could undo the loss of the key that every device has"
+        self.expiries_seen += team.read_expiries().items()
+        for name, node in world.nodes.items():
+            if node.link_key != world.link_keys.get(name, ""):
+                self._check_change_of_key(name, world.link_keys.get(name, ""), node.link_key)
+                world.link_keys[name] = node.link_key
 
         for device in set(team.list_served()) - world.admitted:
             holders = [other for other in world.admitted if other.address == device.address]
@@ -349,6 +409,32 @@ class Promises(RuleBasedStateMachine):
             assert is_heir or not holders, f"{device} has got another guest's address"
             world.admitted.add(device)
             world.offered.add(device)
+
+    def _check_change_of_key(self, name: str, old_key: str, new_key: str) -> None:
+        """A node only gets the key that the file gives it, from an owner, and no key that is still needed gets lost."""
+        world, team = self.world, self.team
+        person = team.command.person
+        file = team.read(person)
+        if new_key:
+            assert name == meaning.find_hub(file)
+        if new_key and meaning.find_hub_key(file):
+            assert new_key == meaning.find_hub_key(file), "a key was invented, which cuts off every device"
+            assert person in OWNERS
+            assert name not in world.stolen
+            assert world.retired_keys.get(new_key, set()).isdisjoint({person, *team.list_reached(person, file)})
+
+        is_replaced = old_key in world.retired_keys or team.command.words.startswith("guest new-key")
+        if old_key in world.written_keys and not is_replaced:
+            is_elsewhere = any(node.link_key == old_key for node in world.nodes.values())
+            has_copy = any(team.has_copy(owner, old_key) for owner in OWNERS)
+            assert is_elsewhere or has_copy, "no commit could undo the loss of the key that every device has"
+
+    def _check_has_copy(self, person: str, file: Tables) -> None:
+        """An owner whose command has succeeded could replace the hub."""
+        key = meaning.find_hub_key(file)
+        if key and person in OWNERS and meaning.find_hub(file) in list_logins(file):
+            assert self.team.has_copy(person, key)
+            self.world.copies[person].add(key)
 
     def _change(
         self, person: str, words: str, interruption: Interruption | None, lost: Collection[str] = ()
@@ -359,8 +445,10 @@ class Promises(RuleBasedStateMachine):
         before = team.list_rights()
         way_in = {name for name in HOSTS if team.has_path(person, name) and name in list_logins(file)}
         self.rights_seen = set()
-        expiries_before = team.hub.read_expiries()
+        expiries_before = team.read_expiries()
         self.expiries_seen = []
+        if key := meaning.find_hub_key(file):
+            self.world.written_keys.add(key)
 
         done = team.run(person, words, interruption.changes if interruption else None)
         if done.status == 130 and interruption and interruption.is_repeated:
@@ -389,43 +477,50 @@ class Promises(RuleBasedStateMachine):
         if GATEWAY in targets:
             targets.add(OFFICE)
         differences = self.team.list_rights() ^ self.team.list_meant(person, file)
-        if HUB not in list_logins(file):
+        hub = meaning.find_hub(file)
+        if not {hub, *(served.hub for served in self.team.list_tunnels())} <= list_logins(file).keys():
             differences = {right for right in differences if right.source in self.world.nodes}
         assert not {right for right in differences if right.target in targets}
-        if HUB in targets:
-            assert self.team.hub.read_expiries() == expiry.read_expiries(file)
+        if hub in targets:
+            assert self.team.read_expiries()[hub] == expiry.read_expiries(file)
+
+        key = meaning.find_hub_key(file)
+        if key and hub in list_logins(file):
+            holders = {name for name in list_logins(file) if self.world.nodes[name].link_key == key}
+            assert holders == {hub}, "the hub, and no other node, has the key that the devices know"
 
     def _check_is_closed(self, person: str, file: Tables) -> None:
         """Whatever else has failed, each node that root could change has taken away what the file doesn't give."""
         team = self.team
         changeable = team.list_changeable(person, file)
-        meant = team.list_meant(person, file, ignores_expiry=HUB not in changeable)  # only the hub enforces that
-        if HUB in changeable:
-            assert not expiry.list_outlasting(team.hub.read_expiries(), expiry.read_expiries(file))
+        hubs = {served.hub for served in team.list_tunnels()}
+        meant = team.list_meant(person, file, ignores_expiry=not hubs <= changeable)  # only a hub enforces that
+        for hub in hubs & changeable:
+            assert not expiry.list_outlasting(team.read_expiries()[hub], expiry.read_expiries(file))
         addresses = {device.key: device.address for device in team.list_served()}
         heirs = {device.address: device.key for device in meaning.list_devices(file)}
 
         for right in team.list_rights() - meant:
             enforcer = GATEWAY if right.target == OFFICE else right.target
-            if right.source in addresses and HUB not in changeable:
+            if not team.list_hubs([right.source]) <= changeable:
                 # Only the hub can tell keys apart, or keep a guest from a subnet or from a node without rules.
                 is_inherited = right._replace(source=heirs.get(addresses[right.source], "")) in meant
                 if is_inherited or right.target == OFFICE or not self.world.nodes[enforcer].published["allow"]:
                     continue
             assert enforcer not in changeable, f"{right} is still open"
 
-        if HUB in team.list_reached(person, file):
-            listed = set(heirs.values()) - team.list_revoked(person, file)
-            assert addresses.keys() <= listed, "a guest that the file lacks, or that is revoked, still has its tunnel"
+        listed = set(heirs.values()) - team.list_revoked(person, file)
+        for served in team.list_tunnels():
+            if served.hub in team.list_reached(person, file):
+                assert served.device.key in listed, "a guest that the file lacks, or that is revoked, has its tunnel"
 
     def _check_is_revoked(self, person: str, file: Tables, keys: set[str], done: Run) -> None:
         """The hub's login is enough to cut a guest off. Without it, the command fails, and the others close."""
         team = self.team
         remaining = keys & {device.key for device in team.list_served()}
-        if HUB in team.list_reached(person, file):
-            assert not remaining, "the hub's login works"
-        if not remaining:
-            return
+        assert team.list_hubs(remaining).isdisjoint(team.list_reached(person, file)), "the hub's login works"
+        if meaning.find_hub(file) not in team.list_hubs(remaining):
+            return  # a former hub that is out of reach may still have the guest
 
         assert done.status != 0
         assert "has cut off" not in done.out
@@ -435,12 +530,14 @@ class Promises(RuleBasedStateMachine):
             if right.source in remaining & unmoved and right.target in team.list_changeable(person, file):
                 assert not self.world.nodes[right.target].published["allow"], f"{right} is still open"
 
-    def _is_fit_to_apply(self, file: Tables) -> bool:
+    def _is_fit_to_apply(self, person: str, file: Tables) -> bool:
         """Return whether neither the hosts nor the file give `apply` a reason to fail."""
         world = self.world
         if world.stolen or any(node.trouble for node in world.nodes.values()):
             return False
         if list_logins(file).keys() != world.nodes.keys() or self._may_have_typo(file):
+            return False
+        if not self._can_provide_key(person, file):
             return False
 
         revoked_addresses = {device.address for device in world.offered if device.key in world.witnesses}
@@ -452,6 +549,18 @@ class Promises(RuleBasedStateMachine):
         gateway = meaning.select_settings(file, GATEWAY)
         has_office_rule = any(OFFICE in rule for rule in gateway.get("allow", ()))
         return OFFICE in gateway.get("routes", ()) or not has_office_rule
+
+    def _can_provide_key(self, person: str, file: Tables) -> bool:
+        """Return whether the hub has the file's guest-key, or the person can give it that."""
+        key = meaning.find_hub_key(file)
+        holders = {name for name, node in self.world.nodes.items() if node.link_key == key}
+        if not key:
+            return True
+        if key in self.world.retired_keys:
+            return False
+        if meaning.find_hub(file) in holders:
+            return True
+        return key in self.world.copies[person] or (person in OWNERS and bool(holders))
 
     def _may_have_typo(self, file: Tables) -> bool:
         """Return whether an assertion names a guest that the mesh may never have had."""
@@ -470,8 +579,9 @@ class Promises(RuleBasedStateMachine):
             return True
         if file.get(OWN_DEVICE) != first[OWN_DEVICE] or team.hub.forwarding.guests_net != ip_network(GUEST_NET):
             return True
-        if any(file[HUB].get(setting) != first[HUB][setting] for setting in ("guest-net", "guest-endpoint")):
-            return True
+        for setting in ("guest-net", "guest-endpoint", "guest-key"):
+            if file.get(HUB, {}).get(setting) != first[HUB][setting]:
+                return True
         return not {Right(key, name, 22) for name in HOSTS} <= team.list_meant(person, file)
 
 
