@@ -14,6 +14,7 @@ import tomllib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from ipaddress import ip_network
 from itertools import product
@@ -250,7 +251,7 @@ def test_a_colleague_comes_without_a_lost_packet_and_goes_for_good(team: Team) -
         assert "web1" in team.run(pages.PHONES.find("wesher-owner access --from"))
         team.run(pages.PHONES.find("wesher-owner guest config"))
         old = team.read()
-        revoke, remove = pages.PHONES.find("wesher-owner revoke").splitlines()
+        revoke, remove = pages.PHONES.find("wesher-owner revoke bob-phone").splitlines()
         with team.open_connection("bob-phone") as phone, team.open_connection("bob-mac") as mac:
             team.run(f"{revoke} --yes")
             assert (phone(), mac()) == (False, True)
@@ -286,6 +287,27 @@ def test_a_guest_on_a_branch_works_again_once_that_is_merged(team: Team) -> None
     team.check_out(main)
     team.run("wesher-owner apply --yes; wesher-owner revoke bob-pad --yes")
     _assert_that_checkout_fails(team, branch, "bob-pad")
+
+
+def test_a_guest_expires_by_itself_and_returns_when_it_is_given_more_time(team: Team) -> None:
+    adding = pages.PHONES.find("wesher-owner guest add bob-loaner").strip()
+    team.run(f"{adding} --yes --output /run/loaner.conf")
+    team.connect("bob-loaner", team.site.laptop.run_ok("sh", "-ec", "cat /run/loaner.conf; rm /run/loaner.conf"))
+    for_a_week = team.read()
+
+    soon = datetime.now(UTC) + timedelta(seconds=bound(5))
+    with team.open_connection("bob-loaner") as carries_data:
+        team.check_out(re.sub(r"expires = .*", f"expires = {soon:%Y-%m-%dT%H:%M:%SZ}", for_a_week))
+        team.run("wesher-owner apply --yes")
+        until(lambda: not carries_data(), 10, "the connection has stopped")
+    assert datetime.now(UTC) > soon - timedelta(seconds=1)
+    assert team.scan("bob-loaner") == set()
+    assert "expired" in team.run("wesher-owner status")
+
+    team.check_out(for_a_week)
+    team.run("wesher-owner apply --yes")
+    assert team.scan("bob-loaner") == ONLY_WEB
+    team.run("wesher-owner remove bob-loaner --yes")
 
 
 @pytest.mark.guards("F-233")
@@ -418,5 +440,6 @@ def test_a_rebuilt_node_gets_its_guests_back_but_not_the_revoked_ones(team: Team
     until(lambda: "wesher-owner apply" in hub.run("wesher", "status", "--check").out, 30, "hub1 names the fix")
     _assert_that_checkout_fails(team, old, "bob-pc")
     team.run("wesher-owner apply --yes")
-    _reconnect(team, "anna-mac", "carl-pc")
+    for name in ("anna-mac", "carl-pc"):
+        until(partial(_reaches_exactly, team, name, OPEN[name]), 30, f"{name} is back, untouched")
     team.assert_settled()

@@ -17,6 +17,7 @@ from tests.matrix.checks import Checks
 from tests.matrix.computer import Computer
 from tests.matrix.guides import issue_token, redirect_guests, run_as_owner
 from tests.matrix.hotels import visit_network_with_only_443, visit_network_without_udp
+from tests.matrix.hubs import move_guests, rebuild_hub, replace_stolen_hub
 from tests.matrix.mesh_files import apply_lockout, apply_with_node_off, interrupt_apply
 from tests.matrix.renames import interrupt_rename, readdress, rename, rename_unseen, set_name
 from tests.matrix.sites import DYNAMIC_NAME
@@ -240,6 +241,9 @@ GUIDE_EVENTS: Final[dict[str, Event]] = {
     "apply-offline": apply_with_node_off,
     "apply-interrupted": interrupt_apply,
     "apply-lockout": apply_lockout,
+    "moved-guests": move_guests,
+    "rebuilt-hub": rebuild_hub,
+    "stolen-hub": replace_stolen_hub,
     "upgrade-offline": upgrade_without,
     "upgrade-interrupted": interrupt_upgrade,
     "upgrade-lockout": upgrade_to_lockout,

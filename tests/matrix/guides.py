@@ -89,8 +89,9 @@ def follow_team_page(world: World) -> None:
     hub.run("cat >~/local/mesh.toml", piped=f"{file.as_string()}\n{rules}")
     run_as_owner(hub, "wesher-owner trust")
     apply, add_phone = pages.PHONES.find("wesher-owner apply").splitlines()
+    add_phone = add_phone.replace("vpn.example.com", str(world.get_contact(hub.name)))
     run_as_owner(hub, apply)
-    screen = hub.run_on_terminal(f"cd ~/local; {add_phone} --endpoint {world.get_contact(hub.name)} --yes", typed="")
+    screen = hub.run_on_terminal(f"cd ~/local; {add_phone} --yes", typed="")
     (phone,) = re.findall(r"(?s)\[Interface\].*PersistentKeepalive = \d+\n", screen.replace("\r", ""))
     run_as_owner(hub, pages.PHONES.find("wesher-owner guest add bob-mac"))
     for name, settings in (("bob-phone", phone), ("bob-mac", hub.run("cat ~/bob-mac.conf"))):
@@ -235,7 +236,11 @@ GUIDES: Final = {
             "apply-lockout": ["db1", "web1"],
         },
     ),
-    "team": Guide(follow_team_page, {("hub1", "db1"): CloudRegion, ("web1",): Office}),
+    "team": Guide(
+        follow_team_page,
+        {("hub1", "db1"): CloudRegion, ("web1",): Office},
+        {"moved-guests": ["db1"], "rebuilt-hub": ["db1"], "stolen-hub": ["db1"]},
+    ),
     "phone": Guide(follow_phone_page, {("server",): CloudRegion, ("desktop",): Home}, {"late-opt": ["server"]}),
 }
 """The guides that take longest come first."""

@@ -92,6 +92,9 @@ class CloudRegion:
     def open_tcp_port(self, port: int) -> None:
         self._cloud.open_tcp_port(port)
 
+    def forward_udp_port(self, name: str, port: int, target: str) -> None:
+        self._cloud.forward_udp_port(self._instances[name], port, self._instances[target])
+
 
 class CloudWithDns(CloudRegion):
     """A cloud that keeps a DNS name up to date for each server, such as db1.example.com."""
