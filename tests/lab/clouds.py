@@ -75,6 +75,7 @@ class Cloud(Gateway):
         self._tcp_ports = ["7946-7947"]  # a second mesh has the next ports
         self._servers: list[Server] = []
         self._tunnels: dict[Server, str] = {}
+        self._forwarded_ports: dict[tuple[Server, int], Server] = {}
         for node in nodes:
             self.add(node)
 
@@ -111,6 +112,11 @@ class Cloud(Gateway):
         self._tcp_ports.append(str(port))
         self._translate()
 
+    def forward_udp_port(self, server: Server, port: int, target: Server) -> None:
+        """Let this port of a server's public address lead to the `target`, whose replies then come from there."""
+        self._forwarded_ports[server, port] = target
+        self._translate()
+
     def count_tunnel_packets(self) -> TunnelPackets:
         """Return the number of packets since the last change of an address."""
         text = self.router.nft("list counters")
@@ -127,6 +133,10 @@ class Cloud(Gateway):
         publics = ", ".join(server.address for server in self._servers)
         inward = [] if self._hairpin else [f"iifname inside ip daddr {{ {publics} }} drop"]
         outward = []
+        for (server, port), target in self._forwarded_ports.items():
+            public, own = server.address, self.local_address(target)
+            inward.append(f"ip daddr {public} udp dport {port} meta mark set 1 ip daddr set {own}")
+            outward.append(f"ip saddr {own} udp sport {port} ip saddr set {public}")
         for server in self._servers:
             public, own = server.address, self.local_address(server)
             if tunnels := self._tunnels.get(server):
