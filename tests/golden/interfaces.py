@@ -26,7 +26,6 @@ from prometheus_client.parser import text_string_to_metric_families
 from privhelper.rules import PeerVerdict
 from tests.golden.formats import STATE, TOKENS, WIRE
 from wesher.admin.control import answers, command_answers
-from wesher.admin.diagnosis.steps import Step, StepState
 from wesher.admin.guest_link import GuestTunnel
 from wesher.admin.readiness.start import Finding, Level
 from wesher.agent.api.metrics import format_metrics
@@ -37,6 +36,7 @@ from wesher.cli.setup import guest
 from wesher.cli.troubleshooting import check, status, why
 from wesher.common.config.options import HELPER_OPTIONS, LOG_OPTIONS
 from wesher.common.wording.faults import Fault
+from wesher.common.wording.steps import Step, StepState
 from wesher.gateway.guests import Guest
 from wesher.owner.main import cli as owner_cli
 from wesher.version import VERSION

@@ -35,17 +35,7 @@ from wesher.admin.diagnosis.paths import describe_path
 from wesher.admin.diagnosis.probes import ProbeSettings
 from wesher.admin.diagnosis.proof import Proof, prove_tunnels
 from wesher.admin.diagnosis.remedies import complete_remedies
-from wesher.admin.diagnosis.steps import (
-    LocalTests,
-    Step,
-    StepState,
-    TunnelFacts,
-    broken,
-    examine,
-    find_cause,
-    good,
-    is_ignoring,
-)
+from wesher.admin.diagnosis.steps import LocalTests, TunnelFacts, examine, find_cause, is_ignoring
 from wesher.common.config.options import Contact, describe_value, parse_join
 from wesher.common.host.addresses import find_source_address
 from wesher.common.host.files import identify_file
@@ -54,6 +44,7 @@ from wesher.common.host.users import Credentials
 from wesher.common.output.messages import CommandError, UserError
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
+from wesher.common.wording.steps import Step, StepState, broken, good
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.gateway.exits import read_exits
 from wesher.launcher.wireguard.link import find_route_interface, find_rules_in_front

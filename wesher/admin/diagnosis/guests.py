@@ -20,7 +20,6 @@ from wesher.admin.control.command_answers import MemberList
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.examiner import TunnelExaminer
 from wesher.admin.diagnosis.health import SESSION_LIFETIME_S
-from wesher.admin.diagnosis.steps import Step, broken, good, unknown
 from wesher.admin.diagnosis.targets import examine_gateway, examine_own_route, examine_route
 from wesher.common.access.ingress import Ingress
 from wesher.common.access.policy import describe_target, parse_rules
@@ -28,6 +27,7 @@ from wesher.common.access.rules import Rules
 from wesher.common.config.guests import GuestAddress, list_admitted
 from wesher.common.config.options import is_open_to
 from wesher.common.wording.faults import Fault
+from wesher.common.wording.steps import Step, broken, good, unknown
 from wesher.common.wording.text import Name, format_duration
 
 

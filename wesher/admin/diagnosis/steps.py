@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import Final
 
 from privhelper.addressing import Address
 from wesher.admin.control.command_answers import End
@@ -17,32 +16,12 @@ from wesher.admin.diagnosis.contacts import find_contact_fault
 from wesher.admin.diagnosis.health import MIN_MISSED_PINGS, SESSION_LIFETIME_S, classify_broken_tunnel
 from wesher.admin.diagnosis.probes import EndpointResult, compute_overlay_mtu
 from wesher.admin.diagnosis.proof import Proof
-from wesher.common.wording.advice import adapt_commands
 from wesher.common.wording.faults import Diagnosis, Fault
-from wesher.common.wording.text import Colour, Line, Name, format_columns, format_duration
+from wesher.common.wording.steps import STEP_COLOURS, STEP_LABELS, Step, StepState, broken, good, unknown
+from wesher.common.wording.text import Line, Name, format_columns, format_duration
 
 _SAFE_PACKET_BYTES: Final = 1360  # nearly every path on the internet carries packets of this size
 _LOWEST_MTU: Final = 576
-
-
-class StepState(StrEnum):
-    """The values are those of `wesher why --json`."""
-
-    GOOD = "ok"
-    BROKEN = "broken"
-    UNKNOWN = "unknown"
-
-
-_LABELS: Final = {StepState.GOOD: "ok", StepState.BROKEN: "BROKEN", StepState.UNKNOWN: "?"}
-_COLOURS: Final = {StepState.BROKEN: Colour.WRONG, StepState.UNKNOWN: Colour.DOUBTFUL}
-
-
-class Step(NamedTuple):
-    """One step of the chain. Only a broken one has a fault."""
-
-    state: StepState
-    text: str
-    fault: Diagnosis | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,19 +101,6 @@ class TunnelFacts:
     def is_hidden(self, end: End) -> bool:
         """Return whether this end is behind NAT, which it shows by advertising its overlay address for gossip."""
         return end.addr is not None and end.addr.ip == (self.near_addr if end is self.near else self.far_addr)
-
-
-def good(text: str) -> Step:
-    return Step(StepState.GOOD, text)
-
-
-def broken(fault: Diagnosis, prefix: str = "") -> Step:
-    return Step(StepState.BROKEN, f"{prefix}{fault.cause}", fault)
-
-
-def unknown(text: str) -> Step:
-    """Return a step that could not be tested."""
-    return Step(StepState.UNKNOWN, adapt_commands(text))
 
 
 def is_ignoring(end: End) -> bool:
@@ -402,6 +368,6 @@ def find_cause(steps: Mapping[str, Step]) -> Diagnosis | None:
 
 def format_steps(steps: Mapping[str, Step], max_width: int | None = None) -> Iterator[Line]:
     """Yield the table that `wesher why` prints."""
-    width = max(map(len, _LABELS.values()))
-    rows = [(_LABELS[step.state].ljust(width), name, step.text) for name, step in steps.items()]
-    return format_columns(rows, (_COLOURS.get(step.state) for step in steps.values()), max_width)
+    width = max(map(len, STEP_LABELS.values()))
+    rows = [(STEP_LABELS[step.state].ljust(width), name, step.text) for name, step in steps.items()]
+    return format_columns(rows, (STEP_COLOURS.get(step.state) for step in steps.values()), max_width)

@@ -28,12 +28,13 @@ from wesher.admin.control.command_answers import ListedMember, MemberList, Statu
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.admin.diagnosis.examiner import TunnelExaminer, resolve
-from wesher.admin.diagnosis.steps import Step, StepState, broken, find_cause, good, unknown
+from wesher.admin.diagnosis.steps import find_cause
 from wesher.common.config.options import DISCARD_PORT, Contact, parse_join
 from wesher.common.host.addresses import find_source_address
 from wesher.common.output.messages import CommandError
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Diagnosis, Fault
+from wesher.common.wording.steps import Step, StepState, broken, good, unknown
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.launcher.sandbox.egress import is_confined
 

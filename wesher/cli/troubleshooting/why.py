@@ -18,7 +18,7 @@ from wesher.admin.diagnosis.guests import examine_guest
 from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
 from wesher.admin.diagnosis.paths import describe_path
 from wesher.admin.diagnosis.proof import Proof, prove_tunnels
-from wesher.admin.diagnosis.steps import Step, StepState, find_cause, format_steps
+from wesher.admin.diagnosis.steps import find_cause, format_steps
 from wesher.admin.diagnosis.targets import examine_pair, examine_target, split_port, try_direct_path
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import render, show, show_text
@@ -31,6 +31,7 @@ from wesher.common.host.reader import delegate
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.output.screen import progress
 from wesher.common.wording.faults import Fault
+from wesher.common.wording.steps import Step, StepState
 from wesher.common.wording.text import Name, abbreviate_list
 
 

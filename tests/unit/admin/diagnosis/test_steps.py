@@ -14,19 +14,11 @@ from tests.unit.admin.diagnosis.samples import HERE, OUTER, REPORT, THERE
 from wesher.admin.control.command_answers import End
 from wesher.admin.diagnosis.probes import EndpointResult
 from wesher.admin.diagnosis.proof import Proof
-from wesher.admin.diagnosis.steps import (
-    LocalTests,
-    StepState,
-    TunnelFacts,
-    broken,
-    examine,
-    find_cause,
-    format_steps,
-    good,
-)
+from wesher.admin.diagnosis.steps import LocalTests, TunnelFacts, examine, find_cause, format_steps
 from wesher.cli.terminal import style_line
 from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wording.faults import Fault, read_reason
+from wesher.common.wording.steps import StepState, broken, good
 from wesher.common.wording.text import Name
 
 TESTS = LocalTests(
