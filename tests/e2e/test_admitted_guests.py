@@ -135,7 +135,7 @@ class Scene:
             guest,
             f"[Interface]\nPrivateKey = {encode_key(make_private_key(guest.name))}\nAddress = {address}/32\n"
             f"[Peer]\nPublicKey = {public_key(self.hub, LINK)}\nEndpoint = {self.hub.address}:51821\n"
-            f"AllowedIPs = {OWNER.net}, {OFFICE}\n",
+            f"AllowedIPs = {OWNER.net}, {OFFICE}\nPersistentKeepalive = 1\n",
         )
         until(lambda: guest.ping(self.addresses["web1"]), 20, f"{guest.name} is connected")
 

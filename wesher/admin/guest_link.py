@@ -396,6 +396,12 @@ def read_tunnels() -> dict[str, GuestTunnel]:
     }
 
 
+def read_received_bytes() -> dict[str, int]:
+    """Return how much each guest has sent, keepalives included, by its public key. Raises CommandError."""
+    lines = _run("wg", "show", GUESTS_INTERFACE, "transfer").splitlines() if is_up() else []
+    return {key: int(received) for key, received, _ in map(str.split, lines)}
+
+
 def find_public_host(daemon: Daemon) -> str:
     """Return the address that this node advertises, in brackets if it is IPv6. Raises CommandError if a phone can't
     reach it."""

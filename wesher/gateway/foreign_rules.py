@@ -110,6 +110,12 @@ def is_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> bool:
     return find_dropped_ports(chains, first, policy, packet) == packet.ports
 
 
+def may_be_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> bool:
+    """Return whether the base chain `first` may drop any such packet, as it does if an unknown match applies."""
+    dropped, returned = _trace(chains, first, packet, ("drop", "reject", "queue"))
+    return bool(dropped or (returned and policy == "drop"))
+
+
 def find_dropped_ports(chains: Chains, first: str, policy: str, packet: Packet) -> Ports:
     """Return those of the packets' ports at which the base chain `first` certainly drops them."""
     accepted, returned = _trace(chains, first, packet, ("accept", "queue", "dnat"))

@@ -35,10 +35,11 @@ from wesher.owner.local.project import Project
 from wesher.owner.remote.session import STOP_SIGNALS
 from wesher.owner.report import page
 from wesher.owner.signing.record import OWNER_KEY_IN_HOME
+from wesher.owner.why import command as diagnosing
 from wesher.version import VERSION
 
 _HEADINGS: Final = {
-    "Look at the mesh": ("status", "plan", "access", "report"),
+    "Look at the mesh": ("status", "plan", "access", "why", "report"),
     "Change it": ("apply", "rename", "address", "upgrade", "run"),
     "Add and remove devices": ("init", "add", "guest", "approve", "invite", "remove", "revoke"),
     "Work as a team": ("trust", "owners"),
@@ -255,6 +256,22 @@ def access(project: Project, nodes: Sequence[str], source: str, as_json: bool) -
     To ask about one port, write NODE:PORT, as in db1:5432.
     """
     auditing.access(project, nodes, source, as_json=as_json)
+
+
+@cli.command()
+@click.argument("source", shell_complete=_complete_node)
+@click.argument("destination", metavar="DESTINATION:PORT", shell_complete=_complete_node)
+@_json
+@click.pass_obj
+def why(project: Project, source: str, destination: str, as_json: bool) -> None:
+    """Find out why a device can't reach a service, as in: why bob-mac db1:5432.
+
+    SOURCE is a guest or a node, DESTINATION a node or an address in a subnet, and PORT a TCP port. This asks the nodes
+    on the path, and prints the fix for the first broken step. It changes nothing, and may wait a minute for a guest.
+
+    Exits with status 4 if a step is broken, and with 1 if none is, but some could not be tested. Needs no owner key.
+    """
+    sys.exit(diagnosing.why(project, source, destination, as_json=as_json))
 
 
 @cli.command()

@@ -34,7 +34,7 @@ from wesher.common.config.options import describe_value, parse_owners
 from wesher.common.config.start_options import build_pinned
 from wesher.common.host import clock
 from wesher.common.parsing.bounded_json import parse_json
-from wesher.common.rpc import protocol, rules_reports
+from wesher.common.rpc import diagnosis, protocol, rules_reports
 from wesher.common.rpc.key_proof import prove_possession
 from wesher.common.rpc.protocol import Applicant, Done, Facts, Guest, Member, Refusal, Running
 from wesher.common.wire.extensions import SignedStatement
@@ -48,7 +48,9 @@ TIMED_OUT: Final = Outcome(255, b"", "ssh: connect to host 192.0.2.1 port 22: Co
 WINDOW_TITLE: Final = "\x1b]0;title\a"
 
 _MERGING: Final = threading.Lock()
-_REQUESTS: Final = [kind for kind in vars(protocol).values() if isinstance(kind, type)]
+_REQUESTS: Final = [
+    kind for module in (protocol, diagnosis) for kind in vars(module).values() if isinstance(kind, type)
+]
 
 
 def make_key() -> bytes:
@@ -99,6 +101,7 @@ class FakeHost:
     others: Sequence[Member] = ()
     lost: set[str] = field(default_factory=set)
     lie: Callable[[Any], Any] = lambda answer: answer
+    examine: Callable[[Any], object] = lambda _: Done()  # answers the requests of `why`
     faults: dict[str, Callable[[], Outcome | None]] = field(default_factory=dict)
     log: list[str] = field(default_factory=list)
     received: list[bytes] = field(default_factory=list)
@@ -238,6 +241,8 @@ class FakeHost:
                 yield "failed"
 
     def _answer(self, request: Any) -> object:
+        if type(request).__module__ == diagnosis.__name__:
+            return self.examine(request)
         match request:
             case protocol.GetFacts():
                 return self._describe() if request.with_agent else replace(self._describe(), running=None)

@@ -3,9 +3,8 @@
 Nothing can connect to a guest, so the steps follow its path to this node:
 
     guest     this node knows its name and address
-    expiry    only if this node serves it, and its access has expired
     ...       those for the guests' network, as for any subnet (targets.py)
-    device    it has a session with the node that serves it, which only that node can see
+    device    its access has not expired, and its packets reach the node that serves it, which alone can tell
     rules     what this node's access rules open to it
     firewall  only if another firewall on this host is known to drop its connections
 """
@@ -13,14 +12,13 @@ Nothing can connect to a guest, so the steps follow its path to this node:
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
 
 from wesher.admin.control.answers import NodeStatus
 from wesher.admin.control.command_answers import MemberList
 from wesher.admin.control.daemon import Daemon
+from wesher.admin.diagnosis.device import examine_device
 from wesher.admin.diagnosis.examiner import TunnelExaminer
-from wesher.admin.diagnosis.health import SESSION_LIFETIME_S
-from wesher.admin.diagnosis.targets import examine_gateway, examine_own_route, examine_route
+from wesher.admin.diagnosis.targets import examine_subnet_route
 from wesher.common.access.ingress import Ingress
 from wesher.common.access.policy import describe_target, parse_rules
 from wesher.common.access.rules import Rules
@@ -28,33 +26,23 @@ from wesher.common.config.guests import GuestAddress, list_admitted
 from wesher.common.config.options import is_open_to
 from wesher.common.wording.faults import Fault
 from wesher.common.wording.steps import Step, broken, good, unknown
-from wesher.common.wording.text import Name, format_duration
+from wesher.common.wording.text import Name
 
 
 def examine_guest(
-    daemon: Daemon,
-    status: NodeStatus,
-    guest: GuestAddress,
-    port: int,
-    served: Mapping[GuestAddress, float | None],
-    ingress: Ingress,
-    expired: Mapping[str, str],
+    daemon: Daemon, status: NodeStatus, guest: GuestAddress, port: int, ingress: Ingress
 ) -> dict[str, Step]:
-    """`port` is one of this node's, or 0. `served` has this node's own guests, with the seconds since the last
-    handshake of each, and `expired` says when those whose access has ended lost it, by their names."""
+    """Return the steps from a guest to this node. `port` is one of this node's, or 0. Raises CommandError."""
     steps = {"guest": good(f"{guest.name} is a guest with the address {guest.address}")}
-    if guest.name in expired:
-        steps["expiry"] = broken(Fault.GUEST_EXPIRED(name=Name(guest.name), since=f" at {expired[guest.name]}"))
-    for route in (one for one in status.routes if guest.address in one.subnet):
-        steps |= examine_own_route(status, route) | {"device": _examine_device(guest, served)}
-    for accepted in (one for one in status.subnets if guest.address in one.subnet):
-        steps |= examine_gateway(TunnelExaminer(daemon, status), status, daemon.get(MemberList).members, accepted)
-        if accepted.gateway is not None:
-            steps["route"] = examine_route(status, guest.address)
-            steps["device"] = unknown(
-                f"only {accepted.gateway} sees whether it is connected, or has expired; run this there: "
-                f"sudo wesher why {guest.name}"
-            )
+    members = daemon.get(MemberList).members
+    steps |= examine_subnet_route(TunnelExaminer(daemon, status), status, members, guest.address)
+    if any(guest.address in route.subnet for route in status.routes):
+        steps["device"] = examine_device(status, Name(guest.name))
+    elif hub := next((accepted.gateway for accepted in status.subnets if guest.address in accepted.subnet), None):
+        steps["device"] = unknown(
+            f"only {hub} sees whether it is connected; run this there: sudo wesher why {guest.name}"
+        )
+
     rules = parse_rules(daemon.settings.get_text("allow"))
     steps["rules"] = _examine_rules(rules, status.node.name, guest, port)
     for firewall, fault in zip(ingress.against_guests, ingress.find_closed_to_guests(rules), strict=True):
@@ -62,14 +50,6 @@ def examine_guest(
         if is_about_port and firewall.source is not None and guest.address in firewall.source:
             steps["firewall"] = broken(fault)
     return steps
-
-
-def _examine_device(guest: GuestAddress, served: Mapping[GuestAddress, float | None]) -> Step:
-    if guest not in served:
-        return unknown("not found on the guests' interface; see: sudo wesher guest list")
-    if (age_s := served[guest]) is None or age_s > SESSION_LIFETIME_S:
-        return broken(Fault.GUEST_SILENT(name=Name(guest.name)))
-    return good(f"its last handshake was {format_duration(age_s)} ago")
 
 
 def _examine_rules(rules: Rules, node: Name, guest: GuestAddress, port: int) -> Step:

@@ -28,6 +28,7 @@ from wesher.admin.control.command_answers import ListedMember, MemberList, Statu
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.admin.diagnosis.examiner import TunnelExaminer, resolve
+from wesher.admin.diagnosis.host.listeners import list_listeners
 from wesher.admin.diagnosis.steps import find_cause
 from wesher.common.config.options import DISCARD_PORT, Contact, parse_join
 from wesher.common.host.addresses import find_source_address
@@ -42,6 +43,8 @@ _ANSWER_TIMEOUT_S: Final = 3.0
 
 _CONFINED: Final = "not tested because this command runs as the agent's user, who may not connect to other services"
 
+_LOCALHOST: Final = ip_address("127.0.0.1")
+
 _HOPELESS: Final = ("blocked", "disabled", "over_tcp")
 
 
@@ -54,7 +57,7 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     member, steps = by_name.get(host), {}
     if member is None and (address := resolve(host)) is not None:
         endpoint = Endpoint(ip_address(address), port)
-        member, steps = _find_member(members, endpoint), _examine_subnet_host(examiner, status, members, endpoint)
+        member, steps = _find_member(members, endpoint), examine_subnet_host(examiner, status, members, endpoint)
     far = Name(target) if member is None else member.name
     if steps and far != examiner.own_name:
         return far, steps
@@ -97,7 +100,7 @@ def _find_member(members: Sequence[ListedMember], target: Endpoint) -> ListedMem
     return min(found, key=lambda one: one.gossip_addr != target, default=None)
 
 
-def _examine_subnet_host(
+def examine_subnet_host(
     examiner: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], target: Endpoint
 ) -> dict[str, Step]:
     """Return the steps to `target`, whose port may be 0. There are none if it isn't in a known subnet."""
@@ -112,6 +115,53 @@ def _examine_subnet_host(
             if target.ip in found:
                 return {"subnet": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=found))}
     return {}
+
+
+def examine_subnet_route(
+    examiner: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], address: Address
+) -> dict[str, Step]:
+    """Return the steps to `address` without sending it anything. There are none unless this node routes its subnet."""
+    for route in status.routes:
+        if address in route.subnet:
+            return examine_own_route(status, route)
+    for accepted in status.subnets:
+        if address in accepted.subnet:
+            steps = examine_gateway(examiner, status, members, accepted)
+            if accepted.gateway is not None:
+                steps["route"] = examine_route(status, address)
+            return steps
+    return {}
+
+
+def examine_own_service(name: Name, service: Endpoint) -> Step:
+    """Return whether a program on this node, `name`, accepts connections at its overlay address, and if not, where it
+    listens instead. Connecting comes first, because a container's published port may have no socket on the host."""
+    if is_confined(os.geteuid()):
+        return unknown(_CONFINED)
+    if _accepts_connections(service):
+        return good(f"{service} accepts connections")
+
+    addresses = list_listeners("tcp", service.port)
+    if any(address in (service.ip, type(service.ip)(0)) for address in addresses):
+        return unknown(f"a program listens on {service}, but does not accept a connection from {name} itself")
+    if not addresses and _accepts_connections(Endpoint(_LOCALHOST, service.port)):
+        addresses = [_LOCALHOST]
+    if addresses:
+        places = abbreviate_list(addresses)
+        if all(address.is_loopback for address in addresses):
+            places = f"localhost ({places})"
+        return broken(Fault.SERVICE_ELSEWHERE(name=name, port=service.port, addresses=places, address=service.ip))
+    if list_listeners("udp", service.port):
+        return unknown(f"port {service.port} is only in use for UDP, which this command cannot test")
+    return broken(Fault.SERVICE_ABSENT(name=name, port=service.port))
+
+
+def _accepts_connections(service: Endpoint) -> bool:
+    try:
+        socket.create_connection((str(service.ip), service.port), _ANSWER_TIMEOUT_S).close()
+    except OSError:
+        return False
+    return True
 
 
 def _examine_tcp_port(member: Name, service: Endpoint, interface: str) -> Step:
@@ -180,7 +230,7 @@ def examine_gateway(
     failed = {peer.name for peer in status.peers if peer.state == "failed"}
     others = abbreviate_list([one.name for one in accepted.others if not one.unhealthy and one.name not in failed])
     steps["gateway"] = good(f"routed through {gateway}" + (f", with {others} on standby" if others else ""))
-    steps["tunnel"] = _summarize_tunnel(examiner.examine_tunnel(examiner.own_name, gateway))
+    steps["tunnel"] = summarize_tunnel(examiner.examine_tunnel(examiner.own_name, gateway))
     steps["health check"] = good(f"{gateway} reports the subnet as healthy")
     if gateway in failed:
         steps["health check"] = unknown(f"{gateway} has failed, so it reports nothing")
@@ -198,8 +248,8 @@ def examine_route(status: NodeStatus, address: Address, *, has_answered: bool = 
     return broken(Fault.OTHER_ROUTE(address=address, interface=status.node.interface, path=path))
 
 
-def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
-    """Return the step that decides whether packets of all sizes reach the gateway."""
+def summarize_tunnel(steps: Mapping[str, Step]) -> Step:
+    """Return the step that decides whether packets of all sizes reach the far end."""
     tunnel, size = steps.get("tunnel"), steps.get("packet size")
     if tunnel is None or size is None or tunnel.state is not StepState.GOOD:
         cause = find_cause(steps)

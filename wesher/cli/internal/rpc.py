@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from wesher.admin.control.statements import send_statements
-from wesher.admin.rpc import identity
+from wesher.admin.rpc import diagnosis, identity
 from wesher.admin.rpc.facts import gather_facts, read_own_settings
 from wesher.admin.rpc.guests import (
     cut_off_guests,
@@ -44,6 +44,7 @@ from wesher.common.host.reader import keep_root
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError, NeedsForce, NotPossibleInContainer, UserError
 from wesher.common.rpc import protocol
+from wesher.common.rpc.diagnosis import ExamineDevice, ExamineFirewall, ExamineRoute, ExamineService, ExamineTunnel
 from wesher.common.rpc.protocol import Apply, Deliver, Done, Enrol, GetHealth, GetPlan, Health, Refusal
 from wesher.common.rpc.rules_reports import RulesReports
 from wesher.common.service.instance import Instance
@@ -185,6 +186,11 @@ _HANDLERS: Final[Mapping[type, _Handler]] = {
     protocol.GetFacts: _Handler(gather_facts),
     GetHealth: _Handler(_check_health),
     protocol.AskMembers: _Handler(_ask_members),
+    ExamineTunnel: _Handler(diagnosis.examine_tunnel),
+    ExamineRoute: _Handler(diagnosis.examine_route),
+    ExamineDevice: _Handler(diagnosis.examine_device),
+    ExamineFirewall: _Handler(diagnosis.examine_firewall),
+    ExamineService: _Handler(diagnosis.examine_service),
     Deliver: _Handler(_deliver),
     GetPlan: _Handler(_plan, needs_root=True),
     Apply: _Handler(_apply, needs_root=True),

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import IPv4Address, ip_address
+from typing import Final
 
 import click
 
@@ -34,6 +35,8 @@ from wesher.common.wording.faults import Fault
 from wesher.common.wording.steps import Step, StepState
 from wesher.common.wording.text import Name, abbreviate_list
 
+_UNKNOWN_DEVICE: Final = (Fault.NO_SUCH_MACHINE, Fault.NO_NODE_THERE, Fault.STRANGER)
+
 
 @click.command()
 @click.argument("node", shell_complete=complete_member)
@@ -46,7 +49,8 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     or of one that is not in the mesh. With NODE:PORT or NODE PORT, also connects to that TCP port. For a guest
     of the mesh file, checks its path to this node, and whether the access rules open PORT to it.
 
-    Takes a few seconds, and needs root or the agent's group. The exit status is 4 if a step is broken.
+    Takes a few seconds, or up to a minute for a guest that this node serves. Needs root or the agent's group. The exit
+    status is 4 if a step is broken.
     """
     read_ingress = delegate(read_configured_ingress, daemon.settings)
     status = daemon.get(NodeStatus)
@@ -66,8 +70,10 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
         elif any(step.state is StepState.UNKNOWN for step in steps.values()):
             end = "No broken step was found, but those marked ? could not be tested."
         notes = [] if cause is None or other or "guest" in steps else _describe_held_name(daemon, status, far)
-        if cause is not None and cause.fault is Fault.NO_SUCH_MACHINE and status.node.approved:
-            notes.append("If it is a guest, this node neither serves nor admits it; see: wesher-owner access")
+        if cause is not None and cause.fault in _UNKNOWN_DEVICE and status.node.approved:
+            notes.append(
+                "If it is a guest, this node neither serves nor admits it; run: wesher-owner why NAME NODE:PORT"
+            )
         show_text(render(steps, format_steps))
         show("\n".join(["", end, *notes]))
     if cause is not None:
@@ -78,16 +84,14 @@ def _examine(
     daemon: Daemon, status: NodeStatus, node: str, other: str | None, read_ingress: Callable[[], Ingress]
 ) -> tuple[Name, Name, dict[str, Step]]:
     """Return the two ends, and the steps between them."""
-    served = _read_handshakes(status)
-    guests = [*served, *parse_guests(daemon.settings.get_text("guests"))]
+    guests = [*_list_own_guests(status), *parse_guests(daemon.settings.get_text("guests"))]
     for target in filter(None, (node, other)):
         if guest := _find_guest(status, guests, target):
             if other is not None:
                 raise CommandError(
                     f"{guest.name} is a guest; on the node that it should reach, run: sudo wesher why {guest.name}"
                 )
-            expired = {entry["name"]: entry["expires"] for entry in list_served_guests() if entry["expired"]}
-            steps = examine_guest(daemon, status, guest, split_port(node)[1], served, read_ingress(), expired)
+            steps = examine_guest(daemon, status, guest, split_port(node)[1], read_ingress())
             return Name(guest.name), status.node.name, steps
     if other is None:
         return status.node.name, *examine_target(daemon, try_direct_path(daemon, status, Name(node)), node)
@@ -97,14 +101,14 @@ def _examine(
     return near, far, examine_pair(TunnelExaminer(daemon, status), near, far)
 
 
-def _read_handshakes(status: NodeStatus) -> dict[GuestAddress, float | None]:
-    """Return the ages in seconds, for this node's guests in a network that it advertises."""
-    return {
-        GuestAddress(one["name"], address): one["last_handshake_s"]
+def _list_own_guests(status: NodeStatus) -> list[GuestAddress]:
+    """Return this node's guests in a network that it advertises."""
+    return [
+        GuestAddress(one["name"], address)
         for one in list_served_guests()
         if isinstance(address := ip_address(one["address"]), IPv4Address)
         and any(address in route.subnet for route in status.routes)
-    }
+    ]
 
 
 def _find_guest(status: NodeStatus, guests: list[GuestAddress], target: str) -> GuestAddress | None:

@@ -65,6 +65,11 @@ _ENLARGE_CONNTRACK: Final = (
 _MAY_HAVE_LEAKED: Final = "so packets for other nodes may have been sent unencrypted until wesher started"
 _NOT_APPROVED: Final = "the other nodes are ignoring this node because no owner has approved it"
 _ASK_OWNER: Final = "have the owner run `wesher-owner add NAME` for this host"
+_CONNECT_GUEST: Final = (
+    "turn on the tunnel in its WireGuard app; if it is on, check that the endpoint there leads to this host, and that "
+    "its UDP port is open from outside, which `wesher-owner status` tests{hairpin}"
+)
+_ADD_RULE: Final = 'add "{rule}" to `allow` in the section of {name}, and run: wesher-owner apply'
 _REVOKED: Final = "an owner has revoked this node's key"
 
 
@@ -351,11 +356,12 @@ class Fault(Enum):
     NO_NAME_SERVER = "the name cannot be resolved because no name server is responding", "use an address"
     UNTESTED = "not tested because the probe process failed", "run the command again"
     NO_SUCH_MACHINE = ("{name} is neither a known node nor a resolvable host name",
-        "`sudo wesher members` lists the nodes; if the host is new, run `sudo wesher join` on it")
+        "`sudo wesher members` lists the nodes; a phone, Mac or Windows PC is a guest instead, which "
+        "`sudo wesher status` shows on the node that serves it")
     NO_SUBNET = ("{name} is not a node, and no node advertises a subnet that contains it",
         "to reach it through the mesh, make a node on its network a gateway (docs/guides/subnets.md)")
     NO_NODE_THERE = ("{name} is not a member, and nothing is listening on {endpoint}",
-        "if it should be in the mesh, run `sudo wesher check` on that host, or install wesher and join it")
+        "if it is a Linux host that belongs in the mesh, run `sudo wesher check` there, or install wesher and join it")
     NO_NODE_AT_PORT = ("{name} is not a member, and wesher is not responding on its port {port}",
         "to test the host itself, leave out the port: sudo wesher why {name.argument}")
     NO_MEMBER_HERE = ("the host responds but is not a member of this mesh",
@@ -398,7 +404,7 @@ class Fault(Enum):
 
     # the tunnel between two nodes
     STRANGER = ("{far} is not in the member list of {near}",
-        "on {far}, run `sudo wesher status`; if it is not in a mesh, join it to this mesh")
+        "if {far} is a Linux host, run `sudo wesher status` there, and join it to this mesh if it is in none")
     LEFT = ("{name} left the mesh{since}",  # as a node also does at every shutdown
         f"{_START}; if wesher was uninstalled there, install it and join again; if it is running but has a new "
         f"public ADDRESS, {_JOIN_AGAIN}")
@@ -456,11 +462,15 @@ class Fault(Enum):
     NOT_ALLOWED = ("the access rules of {name} do not allow {other_name} to reach {target}",
         "add a rule on {name}: `sudo wesher set allow+={rule}`; if its rules come from a mesh file or a container's "
         "environment, add it there instead")
-    GUEST_SILENT = ("{name} has had no recent handshake with this node",
-        "turn on the tunnel in its WireGuard app; if it is on, check that the endpoint there leads to this host, and "
-        "that its UDP port is open; `sudo wesher status --check` examines this host's own firewall")
-    GUEST_EXPIRED = ("the access of {name} expired{since}",
-        "to extend it, change or delete `expires` in its section of the mesh file, and run `wesher-owner trust` and "
+    GUEST_SILENT = "{name} has had no recent handshake with this node", _CONNECT_GUEST
+    GUEST_GONE = "{name} was connected a moment ago, but has sent nothing for {duration}", _CONNECT_GUEST
+    GUEST_PORT_CLOSED = "this host's firewall closes the guests' UDP port {port}", "{open_ports}"
+    GUEST_SHARED = (
+        "the packets of {name} alternate between {endpoint} and {other}, so two devices probably use its key",
+        "delete the tunnel on one of them, and give that device its own with `wesher-owner guest add`; if you know of "
+        "only one, run: wesher-owner revoke {name.argument}")
+    GUEST_EXPIRED = ("the access of {name} expired at {date}",
+        "to extend it, change `expires` in its section of the mesh file, and run `wesher-owner trust` and "
         "`wesher-owner apply`")
     BRIDGE_NOT_TRUSTED = (
         "the access rules close this node's overlay address to the bridge {bridge}, whose name they do not recognize",
@@ -469,6 +479,23 @@ class Fault(Enum):
     LARGE_PACKETS_LOST = "small packets get through the tunnel, but large ones do not", "on both nodes, [--mtu {mtu}]"
     PATH_TOO_NARROW = ("the path MTU to {name} is too small for tunnels with --mtu {old_mtu}",
         "on both nodes, [--mtu {mtu}]")
+
+    # `wesher-owner why`
+    NODE_DOWN = ("{name} is down, or wesher is not running there",
+        "start the host and wesher; if that fails, `sudo wesher check` there shows why")
+    NOT_APPLIED = "{difference}, unlike in the mesh file", "run: wesher-owner apply"
+    GUEST_REVOKED = ("the key or address of {name} has been revoked",
+        "update your copy of the mesh file; to admit the device again, delete its section, and run "
+        "`wesher-owner trust` and `wesher-owner guest add {name}`")
+    FILE_LACKS_RULE = "no rule in the mesh file opens {target} to {other_name}", _ADD_RULE
+    FILE_DENIES = ("`must-deny` in the mesh file keeps {other_name} from {target}",
+        f"if that is no longer wanted, change the assertion in the section {{section}}, {_ADD_RULE}")
+    FILE_LACKS_ROUTE = ("the mesh file gives {name} no route to {address}",
+        'add "{address}" to `accept-routes` in the section of {name}, and run: wesher-owner apply')
+    SERVICE_ABSENT = ("nothing is listening on TCP port {port} of {name}",
+        "start the service; `sudo ss -ltnp` there lists the ports that are in use")
+    SERVICE_ELSEWHERE = ("the service on TCP port {port} of {name} listens only on {addresses}",
+        "make it listen on {address} too, and restart it")
 
     # another firewall, between the tunnels and this host's programs
     INGRESS_CLOSED = ("this host's firewall ({firewall}) drops all connections from other nodes to its services",
@@ -479,6 +506,8 @@ class Fault(Enum):
     ALLOWED_PORT_CLOSED = (
         "the access rules open {ports}, which this host's firewall ({firewall}) closes to other nodes",
         "{open_ingress}")
+    CONNECTION_DROPPED = "this host's firewall ({firewall}) closes TCP port {port} to {address}", "{open_ingress}"
+    FORWARDING_DROPPED = "this host's firewall does not forward the connection to {address}", "{open_ingress}"
     INGRESS_LIMITED = "this host's firewall ({firewall}) lets other nodes reach only {ports}", "{open_ingress}"
     OUTPUT_CLOSED = ("this host's firewall drops all IPv{version} packets that it sends to other nodes",
         "allow outgoing packets on {interface}; for IPv6, ufw also needs IPV6=yes in /etc/default/ufw")

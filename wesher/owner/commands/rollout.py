@@ -20,6 +20,7 @@ from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census, effects, firewalls
 from wesher.owner.commands.closing import Closing, describe_outcome
+from wesher.owner.commands.guests.endpoints import verify_endpoints
 from wesher.owner.commands.guests.keys import GuestKeys
 from wesher.owner.commands.guests.serving import Serving
 from wesher.owner.commands.lockout import LockoutGuard
@@ -453,7 +454,8 @@ def apply(
     yes: bool,
     as_json: bool,
 ) -> None:
-    """Give the nodes their settings from the file. Raises CommandError unless they all match it afterwards."""
+    """Give the nodes their settings from the file. Raises CommandError unless they all match it afterwards, or
+    ProblemFound if one has taken over guests whose endpoint doesn't lead to it."""
     file = project.read_trusted()
     selection = Selection.parse(file.inventory, words, waived)
     with (
@@ -466,3 +468,7 @@ def apply(
         rollout.show_members(on_stderr=as_json)
         rollout.require_match()
         rollout.conclude(project.path)
+
+        new_hubs = [name for name, plan in rollout.serving.plans.items() if plan.missing_key]
+        if not verify_endpoints(session, rollout.file.inventory, new_hubs):
+            raise ProblemFound

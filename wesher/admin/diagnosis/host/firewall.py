@@ -49,12 +49,18 @@ def find_closed_firewall(gossip: int, tunnels: int, *, is_ipv6: bool) -> Diagnos
 
 
 def find_closed_guest_port(port: int) -> Iterator[str]:
-    """Yield a warning with its fix if this host's firewall drops the guests' packets, whichever IP version they use."""
+    """Yield the fault of `find_guest_port_fault` as a warning, if there is one."""
+    if fault := find_guest_port_fault(port):
+        yield str(fault)
+
+
+def find_guest_port_fault(port: int) -> Diagnosis | None:
+    """Return a fault if this host's firewall drops the guests' packets, whichever IP version they use."""
     versions = [version for version in _ANYWHERE if read_uplinks(version)] or [4]
-    if all(_is_dropped(version == 6, "udp", port) for version in versions):
-        commands = _suggest_commands(None, port, lambda: versions == [6])
-        fix = f"run: {commands}" if commands else "open it"
-        yield f"this host's firewall closes the guests' UDP port {port}; {fix}"
+    if not all(_is_dropped(version == 6, "udp", port) for version in versions):
+        return None
+    commands = _suggest_commands(None, port, lambda: versions == [6])
+    return Fault.GUEST_PORT_CLOSED(port=port, open_ports=f"run: {commands}" if commands else "open it")
 
 
 def _is_dropped(is_ipv6: bool, protocol: str, port: int) -> bool:

@@ -100,7 +100,7 @@ def read_ingress(
     return replace(
         ingress,
         own_ports=tuple((port, port) for port in (*own_ports, read_port(read_text(GUESTS_FILE)))),
-        firewalls=tuple(_describe_firewall(one, tcp, udp) for one in dropping),
+        firewalls=tuple(describe_firewall(one, tcp, udp) for one in dropping),
         against_guests=tuple(_find_against_guests(bases, tcp, guest_ports)),
         drops_replies=any(one.hook == "output" and _find_dropped(one, reply) for one in bases),
     )
@@ -115,7 +115,7 @@ def _find_against_guests(
             open_to_nodes = subtract_ports(tcp.ports, _find_dropped(base, tcp))
             packet = tcp._replace(source=source, ports=intersect_ports(ports, open_to_nodes))
             if _find_dropped(base, packet):
-                yield replace(_describe_firewall(base, packet, packet._replace(protocol="udp")), source=source)
+                yield replace(describe_firewall(base, packet, packet._replace(protocol="udp")), source=source)
 
 
 def _find_dropped(base: BaseChain, packet: Packet) -> Ports:
@@ -128,7 +128,8 @@ def _exclude_translated(packet: Packet, bases: Iterable[BaseChain]) -> Packet:
     return packet._replace(ports=subtract_ports(packet.ports, translated))
 
 
-def _describe_firewall(base: BaseChain, tcp: Packet, udp: Packet) -> Firewall:
+def describe_firewall(base: BaseChain, tcp: Packet, udp: Packet) -> Firewall:
+    """Return which program manages the chain, and at which ports it certainly drops these packets."""
     manager, zone = _choose_manager(base, tcp), _find_zone(base, tcp)
     family: Any = base.program if manager == "iptables" else base.family
     return Firewall(

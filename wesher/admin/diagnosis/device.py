@@ -1,0 +1,158 @@
+"""The step "device": whether a guest is connected to this node right now.
+
+A recent handshake doesn't show that, because a session outlives the device's departure by up to three minutes. Nothing
+can connect to a guest either, so we wait for its next packet. The app sends one at least every 25 s.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from ipaddress import ip_address
+from typing import Final
+
+from privhelper.addressing import Address
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.diagnosis.health import SESSION_LIFETIME_S
+from wesher.admin.diagnosis.host.firewall import find_guest_port_fault
+from wesher.common.config.expiry import format_expiry, has_expired
+from wesher.common.config.options import GUESTS_FILE
+from wesher.common.host.addresses import find_default_route_sources
+from wesher.common.host.files import read_text
+from wesher.common.host.reader import delegate
+from wesher.common.wire.endpoint import is_private
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.steps import Step, broken, good, unknown
+from wesher.common.wording.text import Name, format_duration
+from wesher.gateway.guests import read_guests, read_port
+
+MAX_SILENCE_S: Final = 30.0  # the app's keepalive interval, and some slack
+_MIN_WATCH_S: Final = 3.0  # in which two busy devices with one key both show up
+_POLL_INTERVAL_S: Final = 0.1
+
+_HAIRPIN_ADVICE: Final = (
+    "; if the device is behind the same router as this host, that router has to support hairpin NAT (NAT loopback), so "
+    "try it on mobile data"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sample:
+    """One guest's tunnel at one moment. `endpoint` is the source of its last packet, as in 192.0.2.1:51820."""
+
+    endpoint: str | None
+    last_handshake_s: int | None
+    received_bytes: int
+    expires_at: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sighting:
+    """What watching a tunnel has shown. `endpoints` has the first one, and then an entry for each change."""
+
+    is_heard: bool
+    endpoints: Sequence[str | None]
+
+    @property
+    def is_alternating(self) -> bool:
+        """Whether packets came from an earlier endpoint again. A device that roams only moves on."""
+        return len(set(self.endpoints)) < len(self.endpoints)
+
+
+@delegate
+def _read_samples() -> dict[str, Sample]:
+    """Return the samples of the guests that are on the link, by their names. There are none for a user other than root,
+    or if the guests' file is damaged. Raises CommandError."""
+    from wesher.admin import guest_link  # noqa: PLC0415 - most nodes have no guests
+
+    try:
+        guests = read_guests(read_text(GUESTS_FILE))
+    except (OSError, ValueError):
+        return {}
+
+    tunnels = guest_link.read_tunnels()
+    received = guest_link.read_received_bytes()
+    samples = {}
+    for guest in guests:
+        if tunnel := tunnels.get(guest.public_key):
+            samples[guest.name] = Sample(
+                endpoint=tunnel.endpoint,
+                last_handshake_s=tunnel.last_handshake_s,
+                received_bytes=received.get(guest.public_key, 0),
+                expires_at=guest.expires_at,
+            )
+    return samples
+
+
+@delegate
+def _read_link_port() -> int:
+    return read_port(read_text(GUESTS_FILE))
+
+
+def examine_device(status: NodeStatus, name: Name, destination: Address | None = None) -> Step:
+    """Return the step for one of this node's guests, which can take a minute. `destination` is what it wants to reach.
+    Raises CommandError."""
+    first = _read_samples().get(name.raw)
+    if first is None:
+        return unknown("not found on the guests' interface; see: sudo wesher guest list")
+    if first.expires_at is not None and has_expired(first.expires_at, time.time()):
+        return broken(Fault.GUEST_EXPIRED(name=name, date=format_expiry(first.expires_at)))
+    if first.last_handshake_s is None or first.last_handshake_s > SESSION_LIFETIME_S:
+        return _explain_silence(name, Fault.GUEST_SILENT)
+
+    sighting = watch_tunnel(first, lambda: _read_samples().get(name.raw, first))
+    if sighting.is_alternating:
+        return broken(Fault.GUEST_SHARED(name=name, endpoint=sighting.endpoints[-1], other=sighting.endpoints[-2]))
+    if not sighting.is_heard:
+        return _explain_silence(name, Fault.GUEST_GONE, duration=format_duration(MAX_SILENCE_S))
+
+    endpoint = sighting.endpoints[-1] or ""
+    source = ip_address(endpoint.rpartition(":")[0].strip("[]").partition("%")[0])
+    text = f"a packet has just arrived from {source}"
+    if destination is not None and is_next_to(status, source, destination):
+        text += f", so it is probably in the network of {destination}, and needs no tunnel for that"
+    return good(text)
+
+
+def watch_tunnel(first: Sample, read_sample: Callable[[], Sample]) -> Sighting:
+    """Watch a tunnel until a packet arrives, or until one is overdue. If it comes from a new endpoint, wait as long
+    again to see whether the old one is still in use."""
+    began = time.monotonic()
+    endpoints = [first.endpoint]
+    while True:
+        time.sleep(_POLL_INTERVAL_S)
+        sample = read_sample()
+        if sample.endpoint != endpoints[-1]:
+            endpoints.append(sample.endpoint)
+        sighting = Sighting(is_heard=sample.received_bytes > first.received_bytes, endpoints=endpoints)
+
+        if len(endpoints) > 1:
+            limit_s = 2 * MAX_SILENCE_S
+        elif sighting.is_heard:
+            limit_s = _MIN_WATCH_S
+        else:
+            limit_s = MAX_SILENCE_S
+        if sighting.is_alternating or time.monotonic() - began >= limit_s:
+            return sighting
+
+
+def is_next_to(status: NodeStatus, source: Address, destination: Address) -> bool:
+    """Return whether a device whose packets come from `source` seems to be in the subnet of `destination`: it has an
+    address there, or the same public address as the subnet's gateway."""
+    for route in status.routes:
+        if destination in route.subnet:
+            return source in route.subnet
+    for accepted in status.subnets:
+        if destination in accepted.subnet:
+            gateways = (peer for peer in status.peers if peer.name == accepted.gateway and peer.path == "direct")
+            return any(gateway.endpoint == source for gateway in gateways)
+    return False
+
+
+def _explain_silence(name: Name, fault: Fault, **values: object) -> Step:
+    """Blame this host's firewall if it closes the guests' port. Otherwise the cause can't be seen from here."""
+    if closed := find_guest_port_fault(_read_link_port()):
+        return broken(closed)
+    is_behind_router = any(source.version == 4 and is_private(source) for source in find_default_route_sources())
+    return broken(fault(name=name, hairpin=_HAIRPIN_ADVICE if is_behind_router else "", **values))

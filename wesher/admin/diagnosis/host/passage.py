@@ -1,0 +1,110 @@
+"""The step "firewall": what other programs' rules on this host do with one device's connections to one port.
+
+Nobody can send a test packet in a guest's name, so this reads the rules, which takes root. A rule that we can't
+predict makes the step unknown, and never good.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, replace
+from ipaddress import ip_network
+from typing import Final
+
+from privhelper.addressing import Address, Network
+from privhelper.sandbox import NET_ADMIN
+from wesher.admin.diagnosis.host.ingress_rules import describe_firewall
+from wesher.common.access.ingress import Ingress
+from wesher.common.access.rules import Rules
+from wesher.common.host.addresses import is_of_this_host
+from wesher.common.host.users import has_capability
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.steps import Step, broken, good, unknown
+from wesher.gateway.blockers import Flow, find_blockers
+from wesher.gateway.foreign_rules import Packet, find_translated_ports, is_dropped, may_be_dropped
+from wesher.gateway.foreign_tables import BaseChain, ListingError, read_base_chains
+from wesher.launcher.wireguard.link import find_route_interface
+
+_IS_FOR_THIS_HOST: Final = "fib daddr type local"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Connection:
+    """A TCP connection that arrives on `interface`. A fix opens the firewall to all of `source_net`."""
+
+    interface: str
+    source: Address
+    source_net: Network
+    target: Endpoint
+
+    def make_first_packet(self, exits: frozenset[str] = frozenset()) -> Packet:
+        ends = ip_network(self.source), ip_network(self.target.ip)
+        return Packet(frozenset([self.interface]), exits, *ends, "new", "tcp", ((self.target.port, self.target.port),))
+
+    def make_reply(self, exits: frozenset[str] = frozenset()) -> Packet:
+        ends = ip_network(self.target.ip), ip_network(self.source)
+        return Packet(exits, frozenset([self.interface]), *ends, "established")
+
+
+def examine_firewall(connection: Connection, overlay_net: Network, rules: Rules) -> Step:
+    """Return the step for a connection to this host, or through it. The fix depends on this node's access `rules`."""
+    if os.geteuid() != 0 or not has_capability(NET_ADMIN):
+        return unknown("the host's firewall cannot be read from a container")
+    try:
+        if is_of_this_host(connection.target.ip):
+            return _examine_input(connection, overlay_net, rules)
+        return _examine_forwarding(connection)
+    except (OSError, ListingError):
+        return unknown("cannot read the firewall; check that this works: sudo nft list ruleset")
+
+
+def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -> Step:
+    packet = connection.make_first_packet()
+    port = connection.target.port
+    bases = read_base_chains(connection.source.version, ["prerouting", "input", "output"])
+    if any(base.hook == "prerouting" and find_translated_ports(base.chains, base.name, packet) for base in bases):
+        return unknown(f"port {port} may be redirected, as to a container, so its rules cannot be predicted")
+
+    inputs = [base for base in bases if base.hook == "input"]
+    for base in inputs:
+        if is_dropped(base.chains, base.name, base.policy, packet):
+            firewall = describe_firewall(base, packet, packet._replace(protocol="udp"))
+            ingress = Ingress(interface=connection.interface, net=overlay_net, own_ports=())
+            fix = ingress.explain_opening(replace(firewall, source=connection.source_net), rules, port)
+            values = {"firewall": firewall.name, "address": connection.source, "port": port}
+            return broken(Fault.CONNECTION_DROPPED(**values, open_ingress=fix))
+
+    passages = [(_assume_local_destination(base), packet) for base in inputs]
+    passages += [(base, connection.make_reply()) for base in bases if base.hook == "output"]
+    return _judge_doubts(passages, f"no firewall closes port {port} to {connection.source}")
+
+
+def _examine_forwarding(connection: Connection) -> Step:
+    address = connection.target.ip
+    exit_interface = find_route_interface(address)
+    if not exit_interface:
+        return unknown(f"not tested because there is no route to {address}")
+
+    exits = frozenset([exit_interface])
+    for blocker in find_blockers([Flow(connection.interface, connection.source_net, ip_network(address), exits)]):
+        return broken(Fault.FORWARDING_DROPPED(address=address, open_ingress=blocker.warning))
+
+    packets = connection.make_first_packet(exits), connection.make_reply(exits)
+    passages = [(base, packet) for base in read_base_chains(address.version, ["forward"]) for packet in packets]
+    return _judge_doubts(passages, f"no firewall keeps {connection.source} from {connection.target}")
+
+
+def _judge_doubts(passages: list[tuple[BaseChain, Packet]], good_text: str) -> Step:
+    for base, packet in passages:
+        if may_be_dropped(base.chains, base.name, base.policy, packet):
+            return unknown(f"a rule in the table {base.family} {base.table} may drop the connection")
+    return good(good_text)
+
+
+def _assume_local_destination(base: BaseChain) -> BaseChain:
+    """Return the chain without a condition that always holds for our packet. ufw drops whatever fails it."""
+    chains = {}
+    for name, rules in base.chains.items():
+        chains[name] = [rule._replace(conditions=rule.conditions.replace(_IS_FOR_THIS_HOST, "")) for rule in rules]
+    return base._replace(chains=chains)

@@ -1,0 +1,97 @@
+"""Take steps of `wesher why` for `wesher-owner why`. The functions raise UserError or ValueError."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.command_answers import MemberList
+from wesher.admin.control.daemon import Daemon
+from wesher.admin.diagnosis import device, targets
+from wesher.admin.diagnosis.examiner import TunnelExaminer
+from wesher.admin.diagnosis.host import passage
+from wesher.admin.diagnosis.steps import find_cause
+from wesher.admin.rpc.facts import read_own_settings
+from wesher.admin.settings.planning import get_daemon
+from wesher.common.access.policy import parse_rules
+from wesher.common.config.guests import GUESTS_INTERFACE
+from wesher.common.config.options import parse_overlay_net
+from wesher.common.rpc.diagnosis import (
+    ExamineDevice,
+    ExamineFirewall,
+    ExamineRoute,
+    ExamineService,
+    ExamineTunnel,
+    ReportedStep,
+    Steps,
+)
+from wesher.common.wire.endpoint import Endpoint
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.steps import Step, broken
+from wesher.common.wording.text import Name
+
+
+def examine_tunnel(unit: str, request: ExamineTunnel) -> Steps:
+    daemon = _get_daemon(unit)
+    status = daemon.get(NodeStatus)
+    if request.port:
+        _, steps = targets.examine_target(daemon, status, f"{request.name.raw}:{request.port}")
+        return _report(steps)
+
+    steps = targets.examine_pair(TunnelExaminer(daemon, status), status.node.name, request.name)
+    return _report({"tunnel": targets.summarize_tunnel(steps)})
+
+
+def examine_route(unit: str, request: ExamineRoute) -> Steps:
+    daemon = _get_daemon(unit)
+    status = daemon.get(NodeStatus)
+    examiner = TunnelExaminer(daemon, status)
+    members = daemon.get(MemberList).members
+    if request.port:
+        steps = targets.examine_subnet_host(examiner, status, members, Endpoint(request.address, request.port))
+    else:
+        steps = targets.examine_subnet_route(examiner, status, members, request.address)
+    if not steps:
+        steps = {"subnet": broken(Fault.NO_SUBNET(name=request.address))}
+
+    if any(request.address in route.subnet for route in status.routes):
+        return _report(steps, status.node.name)
+    gateways = (accepted.gateway for accepted in status.subnets if request.address in accepted.subnet)
+    return _report(steps, next(gateways, None))
+
+
+def examine_device(unit: str, request: ExamineDevice) -> Steps:
+    status = _get_daemon(unit).get(NodeStatus)
+    return _report({"device": device.examine_device(status, request.name, request.destination)})
+
+
+def examine_firewall(unit: str, request: ExamineFirewall) -> Steps:
+    """Read the firewall as root, and so without a word to the agent."""
+    daemon = _get_daemon(unit)
+    connection = passage.Connection(
+        interface=GUESTS_INTERFACE if request.is_own_guest else daemon.interface,
+        source=request.source,
+        source_net=request.source_net,
+        target=Endpoint(request.address, request.port),
+    )
+    overlay_net = parse_overlay_net(daemon.settings.get_text("overlay-net"))
+    rules = parse_rules(daemon.settings.get_text("allow"))
+    return _report({"firewall": passage.examine_firewall(connection, overlay_net, rules)})
+
+
+def examine_service(unit: str, request: ExamineService) -> Steps:
+    node = _get_daemon(unit).get(NodeStatus).node
+    return _report({"service": targets.examine_own_service(node.name, Endpoint(node.overlay_addr, request.port))})
+
+
+def _get_daemon(unit: str) -> Daemon:
+    return get_daemon(read_own_settings(unit))
+
+
+def _report(steps: Mapping[str, Step], gateway: Name | None = None) -> Steps:
+    cause = find_cause(steps)
+    reported = []
+    for name, step in steps.items():
+        fix = cause.remedy if cause is not None and step.fault is cause else ""
+        reported.append(ReportedStep(name=name, state=step.state, text=step.text, fix=fix))
+    return Steps(steps=tuple(reported), gateway=gateway)

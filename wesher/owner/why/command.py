@@ -1,0 +1,82 @@
+"""Run `why`, and show its verdict."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from wesher.common.output.messages import CommandError, ProblemFound
+from wesher.common.wording.steps import STEP_COLOURS, STEP_LABELS, StepState
+from wesher.common.wording.text import Span
+from wesher.owner import terminal
+from wesher.owner.commands import census
+from wesher.owner.local.project import Project
+from wesher.owner.why.question import Arguments, Question, resolve
+from wesher.owner.why.walk import Finding, Walk, Witnesses, find_culprit, is_connected
+
+_UNTESTED_STATUS: Final = CommandError.exit_status
+
+
+def why(project: Project, source: str, target: str, *, as_json: bool) -> int:
+    """Show the steps from `source` to `target`, and the fix for the first broken one. Return the exit status, which is
+    only 0 if the path was seen to be open. Raises CommandError."""
+    file = project.read_trusted()
+    arguments = Arguments.parse(file.inventory, source, target)
+    with project.open_session() as session:
+        witnesses = Witnesses(session, file)
+        witnesses.meet(arguments.list_ends(file.inventory))
+        if not census.list_running(witnesses.facts):  # any other node knows the members, and which of them are down
+            witnesses.meet(list(file.inventory.nodes))
+        question = resolve(arguments, file.inventory, witnesses.list_nodes())
+        findings = Walk(witnesses, question).run()
+
+    culprit = find_culprit(findings)
+    is_open = culprit is None and _is_complete(question, findings)
+    if as_json:
+        rows = [
+            {"node": finding.node.raw, "step": finding.step, "state": finding.state, "text": finding.text}
+            for finding in findings
+        ]
+        errors = {name: str(error) for name, error in session.failures.items()}
+        terminal.show_json({"open": is_open, "steps": rows, "fix": culprit and culprit.fix, "errors": errors})
+    else:
+        terminal.show(_tabulate(findings), "", *_conclude(question, culprit, is_open=is_open))
+
+    if culprit is not None:
+        return ProblemFound.exit_status
+    return 0 if is_open else _UNTESTED_STATUS
+
+
+def _is_complete(question: Question, findings: Sequence[Finding]) -> bool:
+    """Return whether the source has made the connection, or else every step up to the service is good."""
+    if question.guest is None:
+        return is_connected(findings)
+    return findings[-1].step == "service" and all(finding.state is StepState.GOOD for finding in findings)
+
+
+def _tabulate(findings: Sequence[Finding]) -> terminal.Table:
+    rows = []
+    for finding in findings:
+        label = Span(STEP_LABELS[finding.state], STEP_COLOURS.get(finding.state))
+        rows.append((label, finding.node, finding.step, finding.text))
+    return terminal.Table((), rows)
+
+
+def _conclude(question: Question, culprit: Finding | None, *, is_open: bool) -> Iterator[str]:
+    source = question.source
+    if culprit is not None:
+        heading = f"What to do, according to {culprit.node}" if culprit.is_quoted else "What to do"
+        yield f"{heading}: {culprit.fix or 'it has named no fix'}"
+        return
+
+    if not is_open:
+        yield "No broken step was found, but those marked ? could not be tested."
+    elif question.guest is None:
+        yield f"{source} has connected to {question.target}."
+    else:
+        yield f"Every step from {source} to {question.target} is open."
+    if question.guest is not None:
+        yield (
+            "No node can see the device's own routes, DNS or firewall. If it still fails, try the address instead of "
+            f"the name, and compare AllowedIPs in its app with: wesher-owner guest config {source}"
+        )

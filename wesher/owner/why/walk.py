@@ -1,0 +1,292 @@
+"""Follow a connection from node to node, and collect the steps in the order in which to fix them.
+
+A node that we can log in to simply tries the connection, and if that fails, the far end is asked why. Nobody can try it
+in a guest's name, so each node vouches for its own part:
+
+    guest        the hub serves it, and its access has not expired
+    device       its packets reach the hub
+    serving      the hub forwards the guests' network
+    tunnel       from the hub to the destination; for a subnet, the steps to its gateway
+    rules        the access rules of the destination, or of the gateway
+    reach        only for a subnet: the hub lets the guest into it
+    firewall     other programs' rules, on the hub and at the far end
+    return path  the far end routes its replies to the hub
+    service      a program accepts connections there
+
+A broken step doesn't end the walk, so that you can check a device's rights while it is switched off.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from wesher.common.mesh_file.guests import GuestEntry
+from wesher.common.mesh_file.parser import MeshFile
+from wesher.common.rpc.diagnosis import (
+    ExamineDevice,
+    ExamineFirewall,
+    ExamineRoute,
+    ExamineService,
+    ExamineTunnel,
+    Steps,
+)
+from wesher.common.rpc.protocol import Facts, Member, Running
+from wesher.common.wording.faults import Fault
+from wesher.common.wording.steps import Step, StepState, broken, unknown
+from wesher.common.wording.text import Name, shorten
+from wesher.owner.local.project import list_logins
+from wesher.owner.remote.session import Session
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S
+from wesher.owner.why import file_steps
+from wesher.owner.why.question import Question, find_advertised_subnet, list_nodes
+
+_MAX_REPORTED_STEPS: Final = 16
+_MAX_TEXT_CHARS: Final = 1000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    """One step, and the `node` that it is about. If it `is_quoted`, that node has chosen the text and the fix."""
+
+    node: Name
+    step: str
+    state: StepState
+    text: str
+    fix: str = ""
+    is_quoted: bool = False
+
+    @classmethod
+    def of(cls, node: Name, name: str, step: Step) -> Finding:
+        fix = "" if step.fault is None else step.fault.remedy
+        return cls(node=node, step=name, state=step.state, text=step.text, fix=fix)
+
+
+@dataclass(frozen=True, slots=True)
+class Leg:
+    """The findings about a part of the path, and the node at its far end, if that is known."""
+
+    findings: Sequence[Finding]
+    end: Name | None = None
+
+
+def is_connected(findings: Sequence[Finding]) -> bool:
+    """Return whether the source itself has made the connection."""
+    return any(finding.step == "connection" and finding.state is StepState.GOOD for finding in findings)
+
+
+@dataclass(eq=False)
+class Witnesses:
+    """The nodes that have been asked so far. One that fails is set aside by the session, and its steps are unknown."""
+
+    session: Session
+    file: MeshFile
+    facts: dict[str, Facts] = field(default_factory=dict)
+
+    def meet(self, names: Sequence[str]) -> None:
+        """Log in to those of the nodes that are new and have a login, and read their facts."""
+        logins = list_logins(self.file.inventory)
+        new = {name: logins[name] for name in names if name in logins and name not in self.session.hosts}
+        self.session.log_in(new)
+        self.facts |= self.session.survey(new)
+
+    def get_running(self, name: Name) -> Running | None:
+        facts = self.facts.get(name.raw)
+        return None if facts is None else facts.running
+
+    def list_nodes(self) -> dict[str, Member]:
+        return list_nodes(self.file.inventory, self.facts)
+
+    def ask(self, name: Name, step: str, request: object) -> Leg:
+        """Have a running node take some steps. If it doesn't, return only `step`, as unknown."""
+        answers = self.session.each(
+            f"testing the step {step}", lambda host: host.ask(request, Steps, TEST_TIMEOUT_S), [name.raw]
+        )
+        answer = answers.get(name.raw)
+        if answer is None or not answer.steps:
+            return Leg([Finding.of(name, step, unknown(f"{name} could not be asked"))])
+
+        findings = []
+        for reported in answer.steps[:_MAX_REPORTED_STEPS]:
+            text = shorten(reported.text, _MAX_TEXT_CHARS)
+            fix = shorten(reported.fix, _MAX_TEXT_CHARS) if reported.state is StepState.BROKEN else ""
+            findings.append(
+                Finding(node=name, step=reported.name, state=reported.state, text=text, fix=fix, is_quoted=True)
+            )
+        return Leg(findings, answer.gateway)
+
+    def explain_silence(self, name: Name) -> Finding:
+        """Return the step for a node that isn't known to be running."""
+        member = self.list_nodes().get(name.raw.lower())
+        if name.raw in self.facts or (member is not None and member.state in ("failed", "left")):
+            step = broken(Fault.NODE_DOWN(name=name))
+        elif name.raw in self.session.hosts:
+            step = unknown(f"{name} could not be asked")
+        else:
+            step = unknown(f"this computer has no login for {name}; to test its part, run `sudo wesher why` there")
+        return Finding.of(name, "node", step)
+
+
+@dataclass(frozen=True, slots=True)
+class Walk:
+    witnesses: Witnesses
+    question: Question
+
+    def run(self) -> list[Finding]:
+        """Return all steps of the connection, which can take a minute or two."""
+        if self.question.guest is None:
+            return list(self._walk_from_node())
+        return list(self._walk_from_guest(self.question.guest))
+
+    def _walk_from_node(self) -> Iterator[Finding]:
+        question = self.question
+        source = question.entrance.name
+        if self.witnesses.get_running(source) is None:
+            yield self.witnesses.explain_silence(source)
+            if far := self._guess_far_end():
+                yield from self._walk_far_end(far, tests_tunnel=True)
+            return
+
+        leg = self._cross_mesh(question.port)
+        if is_connected(leg.findings) or leg.end is None or leg.end == source:
+            yield from leg.findings
+            return
+        # The far end knows why the connection fails, so its steps come first.
+        yield from (finding for finding in leg.findings if finding.step != "connection")
+        yield from self._walk_far_end(leg.end)
+        yield from (finding for finding in leg.findings if finding.step == "connection")
+
+    def _walk_from_guest(self, guest: GuestEntry) -> Iterator[Finding]:
+        question = self.question
+        hub = question.entrance.name
+        admission = file_steps.examine_admission(question.source, guest, self.witnesses.facts)
+        yield Finding.of(hub, "guest", admission)
+
+        if self.witnesses.get_running(hub) is None:
+            yield self.witnesses.explain_silence(hub)
+            far = self._guess_far_end()
+            if far is not None and far != hub:
+                yield from self._walk_far_end(far)
+            return
+
+        if admission.state is StepState.GOOD:
+            request = ExamineDevice(name=question.source, destination=question.subnet_host)
+            yield from self.witnesses.ask(hub, "device", request).findings
+            serving = self.witnesses.ask(hub, "serving", ExamineRoute(address=guest.address))
+            yield _summarize(serving, "serving", f"{hub} forwards the guests' network")
+
+        leg = self._cross_mesh(port=0)
+        yield from leg.findings
+        if leg.end is not None:
+            yield from self._walk_far_end(leg.end)
+
+    def _cross_mesh(self, port: int) -> Leg:
+        """Have the first node, which must be running, test its path to the last. It connects unless `port` is 0."""
+        question = self.question
+        near = question.entrance.name
+        if isinstance(question.destination, Member):
+            far = question.destination.name
+            if far == near:
+                return Leg([], far)
+            return replace(self.witnesses.ask(near, "tunnel", ExamineTunnel(name=far, port=port)), end=far)
+
+        address = question.destination
+        running = self.witnesses.get_running(near)
+        if running is not None and file_steps.find_routed_subnet(running, address) is None:
+            advertised = find_advertised_subnet(self.witnesses.list_nodes().values(), address)
+            step = file_steps.explain_missing_route(self.witnesses.file, near, address, advertised)
+            return Leg([Finding.of(near, "subnet", step)])
+        return self.witnesses.ask(near, "subnet", ExamineRoute(address=address, port=port))
+
+    def _guess_far_end(self) -> Name | None:
+        """Return the last node on the path without asking the first. Of several gateways, prefer a live one."""
+        destination = self.question.destination
+        if isinstance(destination, Member):
+            return destination.name
+        nodes = self.witnesses.list_nodes().values()
+        gateways = [node for node in nodes if find_advertised_subnet([node], destination)]
+        gateways.sort(key=lambda node: not node.is_live)
+        return gateways[0].name if gateways else None
+
+    def _walk_far_end(self, far: Name, *, tests_tunnel: bool = False) -> Iterator[Finding]:
+        """Yield the steps at the destination, or at the gateway of its subnet. If it `tests_tunnel`, that node does so
+        in place of the source."""
+        question = self.question
+        witnesses = self.witnesses
+        witnesses.meet([far.raw])
+        is_running = witnesses.get_running(far) is not None
+        if not is_running:
+            yield witnesses.explain_silence(far)
+        elif tests_tunnel and far != question.source:
+            yield from witnesses.ask(far, "tunnel", ExamineTunnel(name=question.source)).findings
+
+        rules = file_steps.examine_rules(witnesses.file, question, far, witnesses.facts.get(far.raw))
+        yield Finding.of(far, "rules", rules)
+        if question.guest is not None:
+            yield from self._examine_forwarding(question.guest, far)
+        if not is_running:
+            return
+
+        if question.guest is not None and far != question.entrance.name and rules.state is StepState.GOOD:
+            yield self._examine_return_path(question.guest, far)
+        yield from self._examine_firewall(far)
+        if question.subnet_host is None:
+            yield from witnesses.ask(far, "service", ExamineService(port=question.port)).findings
+        else:
+            leg = witnesses.ask(far, "service", ExamineRoute(address=question.subnet_host, port=question.port))
+            yield _summarize(leg, "service", f"{question.target} accepts a connection from {far}")
+
+    def _examine_forwarding(self, guest: GuestEntry, far: Name) -> Iterator[Finding]:
+        """Yield the steps by which the hub passes the guest's packets on."""
+        hub = self.question.entrance.name
+        running = self.witnesses.get_running(hub)
+        if running is None:
+            return
+        served = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
+        address = self.question.subnet_host
+        if served is not None and address is not None and (subnet := file_steps.find_routed_subnet(running, address)):
+            step = file_steps.examine_reach(self.witnesses.file, self.question, served, subnet, address)
+            yield Finding.of(hub, "reach", step)
+        if far != hub:
+            yield from self._examine_firewall(hub)
+
+    def _examine_return_path(self, guest: GuestEntry, far: Name) -> Finding:
+        hub = self.question.entrance.name
+        leg = self.witnesses.ask(far, "return path", ExamineRoute(address=guest.address))
+        if leg.end not in (None, hub):
+            fault = Fault.NOT_APPLIED(difference=f"{far} sends its replies to {leg.end} instead of {hub}")
+            return Finding.of(far, "return path", broken(fault))
+        return _summarize(leg, "return path", f"{far} routes its replies through {hub}")
+
+    def _examine_firewall(self, name: Name) -> Sequence[Finding]:
+        question = self.question
+        running = self.witnesses.get_running(name)
+        if running is None or question.source_address is None or question.address is None:
+            return [Finding.of(name, "firewall", unknown("not tested because the address of one end is unknown"))]
+
+        guest = question.guest
+        request = ExamineFirewall(
+            source=question.source_address,
+            source_net=running.net if guest is None else self.witnesses.file.inventory.guest_nets[guest.via].net,
+            is_own_guest=guest is not None and name == question.entrance.name,
+            address=question.address,
+            port=question.port,
+        )
+        return self.witnesses.ask(name, "firewall", request).findings
+
+
+def find_culprit(findings: Sequence[Finding]) -> Finding | None:
+    """Return the broken step to fix first, if any. A node gives no fix for one that doesn't affect the connection."""
+    broken_steps = [finding for finding in findings if finding.state is StepState.BROKEN]
+    with_fix = [finding for finding in broken_steps if finding.fix]
+    return next(iter(with_fix or broken_steps), None)
+
+
+def _summarize(leg: Leg, step: str, good_text: str) -> Finding:
+    """Return one step in place of a leg's: its culprit, or else the first that is unknown, or else a good one."""
+    doubts = (finding for finding in leg.findings if finding.state is StepState.UNKNOWN)
+    worst = find_culprit(leg.findings) or next(doubts, None)
+    if worst is None:
+        return replace(leg.findings[0], step=step, text=good_text)
+    return replace(worst, step=step)
