@@ -230,3 +230,8 @@ def test_a_colleagues_laptop_gets_the_name_and_the_rules_that_the_owner_has_chos
     until(lambda: connects(laptop, "db1", 5432), 30, "the laptop has Carol's rights")
     assert not connects(db1, "carol-laptop", 6000)
     assert "matching" in site.follow("wesher-owner plan").screen
+
+    settings = laptop.run_ok("cat", "/etc/default/wesher")
+    (other_token,) = re.findall(r"wesher1_\S+", site.follow("wesher-owner invite --name anna").screen)
+    assert join(laptop, other_token).status == 1, "no later token renames it"
+    assert laptop.run_ok("cat", "/etc/default/wesher") == settings

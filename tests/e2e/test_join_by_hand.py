@@ -52,27 +52,23 @@ def test_the_printed_command_joins_the_mesh_now_and_after_a_restart(make_lab: Ca
         daemon.kill()
 
 
-def test_a_host_takes_its_name_from_the_token_but_no_later_token_renames_it(make_lab: Callable[[int], Lab]) -> None:
+def test_a_token_with_a_name_only_fits_a_host_of_that_name(make_lab: Callable[[int], Lab]) -> None:
+    """A daemon that is started by hand has no setting for its name."""
     first, second = make_lab(2).nodes
     start(first)
     until(lambda: status(first), 10, "the first node is up")
-    second.write(SETTINGS, f"WESHER_USER={USERS}\n".encode())
+    settings = f"WESHER_USER={USERS}\n".encode()
+    second.write(SETTINGS, settings)
     invitation = decode_token(make_token(first))
 
-    def join_as(name: str) -> CompletedProcess[str]:
-        return join(second, encode_token(replace(invitation, node_name=name)))
+    refused = join(second, encode_token(replace(invitation, node_name="carol-laptop")))
+    assert (refused.returncode, "carol-laptop" in refused.stderr) == (1, True)
+    assert second.read(SETTINGS) == settings
 
-    done = join_as("carol-laptop")
+    done = join(second, encode_token(replace(invitation, node_name=second.name)))
     assert done.returncode == 0, done
     second.start_program(*shlex.split(done.stdout.splitlines()[-1])[1:])
-    until(lambda: "carol-laptop" in first.wesher("members").stdout, 30, "it has joined under that name")
-    until(lambda: status(second), 10, "the second node is up")
-
-    settings = second.read(SETTINGS)
-    for name in ("carol-laptop", ""):
-        assert "carol-laptop is in the mesh" in join_as(name).stdout
-    assert join_as("anna").returncode == 1
-    assert second.read(SETTINGS) == settings
+    until(lambda: second.name in first.wesher("members").stdout, 30, "it has joined")
 
 
 def start_with_saved_key(node: Node) -> None:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.joining.service import InstalledService
+from wesher.admin.joining.service import InstalledService, ManualService
 from wesher.admin.settings.planning import find_own_name, is_member
 from wesher.common.admission.token import Invitation
 from wesher.common.config.changes import list_marked
@@ -62,9 +62,16 @@ def check_invited_name(service: InstalledService, invited: str) -> None:
     another name, because those would be the wrong access rules.
     """
     text = read_text(service.settings_file)
-    configured = service.find_setting("WESHER_NODE_NAME", text)
+    is_manual = isinstance(service, ManualService)  # only a helper that runs as a service of its own has the setting
+    configured = "" if is_manual else service.find_setting("WESHER_NODE_NAME", text)
     settings = Settings({**service.unit.options.variables, "WESHER_NODE_NAME": configured})
     present = find_own_name(settings)
+    if is_manual and present != invited:
+        raise CommandError(
+            f"the token is for a node called {invited}, but without systemd, this one goes by {Name(present)}, so "
+            "nothing was changed; change the host name, or ask for a token without a name"
+        )
+
     has_file_settings = bool(list_marked(text))
     if present == invited or not (configured or has_file_settings or is_member(settings)):
         return

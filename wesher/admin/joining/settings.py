@@ -14,11 +14,11 @@ from typing import Final
 
 from wesher.common.admission.token import Invitation
 from wesher.common.config.changes import JOIN_MARK
-from wesher.common.config.options import DAEMON_OPTIONS, OPTIONS_BY_NAME, describe_value
+from wesher.common.config.options import DAEMON_OPTIONS, NODE_NAME_OPTION, OPTIONS_BY_NAME, describe_value
 from wesher.common.output.messages import CommandError
 from wesher.common.service.instance import SETTINGS_FILE, read_variables
 
-_OPTIONS: Final = {option.env_var: option for option in DAEMON_OPTIONS}
+_OPTIONS: Final = {option.env_var: option for option in (*DAEMON_OPTIONS, NODE_NAME_OPTION)}
 
 _PAIR: Final = re.compile(rf"^{JOIN_MARK}((\w+)=.*)\n\1(?:\n|\Z)", re.MULTILINE)
 _HEAD: Final = rf"\A(?:(?!{JOIN_MARK})#.*\n)*"
