@@ -76,10 +76,12 @@ def _rebuild(world: World, computer: Computer) -> None:
         computer.boot()
         open_logins(world, owner)
         owner.run("rm ~/.ssh/known_hosts")
-        underlay_address = computer.uplink.address.partition("/")[0]
-        owner.machine.write("/root/.ssh/config", f"Host {computer.name}\nHostName {underlay_address}\n")
+        _get_cloud(world).open_tcp_port(22)
+        computer.run("sudo nft add rule inet filter input tcp dport 22 accept")
+        owner.machine.write("/root/.ssh/config", f"Host {computer.name}\nHostName {world.get_contact(computer.name)}\n")
         owner.run_on_terminal(f"cd ~/local; {add} --at {world.get_contact(owner.name)}", typed="y\n" * 3)
     run_as_owner(owner, apply)
+    owner.run("rm ~/.ssh/config")  # later logins go through the mesh again
 
 
 def _can_shake_hands(device: Node) -> bool:
@@ -92,19 +94,22 @@ def _can_shake_hands(device: Node) -> bool:
 def _move(world: World, old: Computer, new: Computer) -> None:
     """Do what the guide says, and check that the old node is left without the key."""
     owner = world.first
+    for flow in world.traffic.forbidden:
+        if flow.source == new.name and (flow.forged or flow.target in world.guests):  # a hub can do both
+            world.traffic.excused.add(flow)
+
     file = tomlkit.parse(owner.run("cat ~/local/mesh.toml"))
     for key in SERVING_KEYS:
         file[new.name][key] = file[old.name].pop(key)
     text = file.as_string().replace(f'guest-of = "{old.name}"', f'guest-of = "{new.name}"')
     _check_out(owner, text)
 
-    cloud = world.sites[owner.name]
-    assert isinstance(cloud, CloudRegion)
-    cloud.forward_udp_port(owner.name, DEFAULT_GUEST_PORT, new.name)
+    _get_cloud(world).forward_udp_port(owner.name, DEFAULT_GUEST_PORT, new.name)
     screen = owner.run("cd ~/local; wesher-owner apply --yes 2>&1")
     assert "must be edited" not in screen
     assert "overlaps" not in screen
     old.run(f"test ! -e {FILE}")
+    world.traffic.excused = {flow for flow in world.traffic.excused if flow.source != old.name}
 
 
 @contextmanager
@@ -130,6 +135,12 @@ def _revoked_guest(world: World) -> Iterator[None]:
     assert not _can_shake_hands(device)
     device.run("wg-quick", "down", "office")
     _check_out(owner, text)
+
+
+def _get_cloud(world: World) -> CloudRegion:
+    cloud = world.sites[world.first.name]
+    assert isinstance(cloud, CloudRegion)
+    return cloud
 
 
 def _check_out(owner: Computer, text: str) -> None:

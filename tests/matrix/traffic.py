@@ -79,6 +79,8 @@ class Traffic:
         """Probes that must not leave their own machine, or an exit node. Only the capture looks out for them."""
         self.forbidden: list[Flow] = []
         """These are sent too, but no probe of theirs may arrive."""
+        self.excused: set[Flow] = set()
+        """Those of the forbidden flows that may arrive for now."""
         self._intrusions = Counter[Flow]()
         self._stations: dict[str, _Station] = {}
         self._muted: str | None = None
@@ -189,7 +191,8 @@ class Traffic:
         probe, [(level, kind, info)], _, sender = echo.recvmsg(_PROBE.size, socket.CMSG_SPACE(_PACKET_INFO.size))
         index, _ = _PROBE.unpack(probe)
         if index < 0:
-            self._intrusions[self.forbidden[index]] += 1
+            if self.forbidden[index] not in self.excused:
+                self._intrusions[self.forbidden[index]] += 1
             return
         _, local, destination = _PACKET_INFO.unpack(info)
         echo.sendmsg([probe], [(level, kind, _PACKET_INFO.pack(0, local, destination))], 0, sender)
