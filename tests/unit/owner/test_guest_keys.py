@@ -9,6 +9,7 @@ import secrets
 import shutil
 import subprocess
 from collections.abc import Iterator
+from dataclasses import replace
 from ipaddress import ip_network
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from tests.lab import until
 from tests.unit.owner.fake_hosts import NET, TIMED_OUT, make_key
 from tests.unit.owner.test_guests import Team, team  # noqa: F401
 from tests.unit.ssh_keys import make_ssh_key
-from wesher.common.admission.encoding import encode_key
+from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import GuestKey, encode
 from wesher.owner.local import key as owner_key
@@ -290,3 +291,51 @@ def test_a_new_key_that_is_declined_or_cannot_be_saved_changes_nothing(team: Tea
     os.chmod(team.desk.key.path, 0o644)
     team.assert_refused("guest new-key hub1")
     assert "revoked-guest" not in team.desk.read_record()
+
+
+def test_a_key_that_the_file_has_lost_is_retired_all_the_same(team: Team) -> None:
+    team.add("bob-mac")
+    old_file = team.desk.file.read_text()
+    team.change(f'guest-key = "{team.read("hub1")["guest-key"]}"', "")
+    team.desk.succeed("guest new-key hub1")
+    new_key = team.hub1.guest_key
+
+    team.commit(old_file)
+    assert team.desk.run("apply").status == 1
+    assert team.hub1.guest_key == new_key
+
+
+def test_a_node_cannot_have_a_guest_revoked_by_claiming_its_key(team: Team) -> None:
+    team.add("bob-mac")
+    guests_key = team.read("bob-mac")["public-key"]
+    team.hub1.guest_interface = replace(team.hub1.guest_interface, public_key=parse_public_key(guests_key))
+    team.desk.succeed("guest new-key hub1")
+    assert guests_key not in team.desk.read_record()
+
+
+@pytest.mark.parametrize("is_in_file", [True, False])
+def test_a_retired_key_that_is_still_in_use_is_a_failure_and_goes_to_no_new_device(
+    team: Team, is_in_file: bool
+) -> None:
+    team.add("bob-mac")
+    old_file = team.desk.file.read_text()
+    team.hub1.faults[""] = lambda: TIMED_OUT
+    team.desk.run("guest new-key hub1")
+    team.hub1.faults.clear()
+
+    team.commit(old_file if is_in_file else re.sub("guest-key = .*", "", old_file))
+    assert team.desk.run("status").status == 4
+    assert team.desk.run("apply").status == 1
+    team.assert_refused(f"guest add bob-phone --output {team.outside}/phone.conf")
+
+    team.desk.succeed("guest new-key hub1")
+    team.desk.succeed("status")
+
+
+def test_a_false_record_of_a_guest_does_not_get_the_guest_key_retired(team: Team) -> None:
+    team.add("bob-mac")
+    (known,) = team.web1.known_guests
+    team.web1.known_guests += (replace(known, public_key=team.hub1.guest_interface.public_key),)
+    team.desk.succeed("revoke bob-mac")
+    team.desk.succeed("apply")
+    team.add("bob-phone")

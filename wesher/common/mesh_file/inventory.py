@@ -151,6 +151,11 @@ class Inventory:
     def guest_addresses(self) -> list[GuestAddress]:
         return sorted(GuestAddress(name, one.address) for name, one in self.guests.items())
 
+    @property
+    def serving_keys(self) -> set[bytes]:
+        """The values of `guest-key`."""
+        return {served.key for served in self.guest_nets.values() if served.key}
+
     def list_guests_of(self, node_name: str) -> dict[str, GuestEntry]:
         return {name: one for name, one in self.guests.items() if one.via == node_name}
 

@@ -28,7 +28,9 @@ from wesher.owner.commands.guests.keys import list_missing_copies
 from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
 from wesher.owner.guests import overview
 from wesher.owner.guests.changes import ServingPlan
+from wesher.owner.guests.conflicts import find_retired_key
 from wesher.owner.guests.expiry import find_expiry_problem
+from wesher.owner.guests.history import GuestHistory
 from wesher.owner.guests.rights import read_settings_in_force
 from wesher.owner.local.project import Project, Selection
 from wesher.owner.remote.session import Session, require_running
@@ -121,10 +123,11 @@ def take_survey(
         endpoints = _check_hubs(session, inventory, selection, members)
         usual = Counter(frozenset(node.owners) for node in nodes.values()).most_common(1)
         owners = {*inventory.owner_keys} or {*(usual[0][0] if usual else ())}
+        history = GuestHistory.pool(facts, project.list_revoked_guests(inventory))
         reports = [
             NodeReport(name, "no answer", problems=session.failures.pop(name).lines)
             if name in session.failures
-            else _report_node(file, facts[name], owners, health[name])
+            else _report_node(file, facts[name], owners, health[name], history)
             if name in health
             else _report_stopped(file, facts[name], nodes)
             for name in selection.chosen
@@ -290,12 +293,16 @@ def _report_stopped(file: MeshFile, facts: Facts, nodes: Mapping[str, Running]) 
     return NodeReport(facts.name.raw, state, version=facts.version, drift=drift, problems=problems)
 
 
-def _report_node(file: MeshFile, facts: Facts, owners: Collection[bytes], health: Health) -> NodeReport:
+def _report_node(
+    file: MeshFile, facts: Facts, owners: Collection[bytes], health: Health, history: GuestHistory
+) -> NodeReport:
     name, node, drift = facts.name.raw, require_running(facts), list_drift(file, facts)
     deviations, problems = find_deviations(file.inventory, name, node), [*health.problems[: terminal.MAX_REMARKS]]
     if {*node.owners} != owners and not file.inventory.owners:
         problems.insert(0, "its owners differ from those of most nodes")
     if problem := find_expiry_problem(file.inventory, facts):
+        problems.append(problem)
+    if problem := find_retired_key(file.inventory, name, {name: facts}, history):
         problems.append(problem)
     expected, rules = [one for one in node.members if one.is_expected], parse_rules(node.allow)
     return NodeReport(

@@ -34,13 +34,25 @@ def list_conflicts(file: MeshFile, facts: Mapping[str, Facts], history: GuestHis
 def list_key_conflicts(inventory: Inventory, facts: Mapping[str, Facts], history: GuestHistory) -> Iterator[str]:
     """Yield an error for each serving node whose key has been retired, or belongs to another node now."""
     for via, served in inventory.guest_nets.items():
-        if served.key is not None and served.key in history.revoked_keys:
-            yield (
-                f"according to {history.revoked_keys[served.key]}, the guest-key of {via} has been replaced for good; "
-                f"update your copy of the file, or run: wesher-owner guest new-key {via}"
-            )
+        if problem := find_retired_key(inventory, via, facts, history):
+            yield problem
         if served.key is None and via in facts and (heir := find_heir(inventory, facts[via])):
             yield f"{via} would go on using the guest-key of {heir}; run: wesher-owner guest new-key {via}"
+
+
+def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts], history: GuestHistory) -> str:
+    """Return an error if the node would serve its guests with a key that has been retired, or else ""."""
+    served = inventory.guest_nets.get(node)
+    if served is None:
+        return ""
+    interface = facts[node].guest_interface if node in facts else None
+    key = served.key or (interface and interface.public_key)
+    if not key or key not in history.revoked_keys:
+        return ""
+    return (
+        f"according to {history.revoked_keys[key]}, the guest-key of {node} has been replaced for good; update your "
+        f"copy of the file, or run: wesher-owner guest new-key {node}"
+    )
 
 
 def list_routes(settings: Mapping[str, str], name: str) -> list[Network]:

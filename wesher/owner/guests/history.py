@@ -72,7 +72,7 @@ class GuestHistory:
     def find_missed_revocations(self, node: Facts, inventory: Inventory) -> RetireGuests:
         """Return the revocations that a node has yet to record.
 
-        Every node gets the user's own. What other nodes say only goes to a serving node, and never concerns a guest in
+        Every node gets the user's own. What other nodes say only goes to a serving node, and never concerns a key in
         the file, because a hostile node could otherwise revoke that for good. A new or rebuilt one gets all the rest,
         and any other only the revocations of guests that it knows.
         """
@@ -80,7 +80,7 @@ class GuestHistory:
         addresses: set[Address] = set()
         if node.name.raw in inventory.guest_nets:
             listed = inventory.guests.values()
-            reported_keys = self.revoked_keys.keys() - {entry.public_key for entry in listed}
+            reported_keys = self.revoked_keys.keys() - {entry.public_key for entry in listed} - inventory.serving_keys
             reported_addresses = self.revoked_addresses.keys() - {entry.address for entry in listed}
             if node.guest_interface is None:
                 keys.update(islice(reported_keys, _MAX_ENTRIES))

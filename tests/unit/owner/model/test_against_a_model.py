@@ -292,6 +292,7 @@ class Promises(RuleBasedStateMachine):
         is_bound_to_work = "guest-net" in before.get(hub, ()) and not team.is_guest(person)
         is_bound_to_work = self._plan(person) and is_bound_to_work and self._is_fit_to_apply(person, before)
         self.world.offered.update(meaning.list_devices(before))
+        live_key = self.world.nodes[hub].link_key
 
         done = self._change(person, f"guest new-key {hub} --yes", interruption)
         if done is not None and is_bound_to_work:
@@ -301,6 +302,8 @@ class Promises(RuleBasedStateMachine):
         if new_key != old_key:
             assert team.has_copy(person, new_key), "nobody could give the hub the key that is in the file"
             self.world.copies[person].add(new_key)
+        if new_key != old_key and live_key:
+            self.world.retired_keys.setdefault(live_key, set())  # if the hub has answered
         if new_key != old_key and old_key:
             witnesses = self.world.retired_keys.setdefault(old_key, set())
             witnesses.add(person)
@@ -555,7 +558,7 @@ class Promises(RuleBasedStateMachine):
         key = meaning.find_hub_key(file)
         holders = {name for name, node in self.world.nodes.items() if node.link_key == key}
         if not key:
-            return True
+            return self.world.nodes[meaning.find_hub(file)].link_key not in self.world.retired_keys
         if key in self.world.retired_keys:
             return False
         if meaning.find_hub(file) in holders:

@@ -7,13 +7,13 @@ The key is made on this computer, so the node may be down or revoked. It is save
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 from wesher.common.admission.encoding import encode_key
 from wesher.common.mesh_file.inventory import Inventory, suggest
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Done, RetireGuests
+from wesher.common.rpc.protocol import Done, Facts, RetireGuests
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands.guests.serving import NEW_CONFIG_HINT
@@ -33,7 +33,6 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
     node = _find_serving_node(before.inventory, word)
     check_is_owner(project.key, before.inventory)
     copies = KeyCopies(project.key, require_net(before.inventory))
-    old_key = before.inventory.guest_nets[node].key
 
     new_key = secrets.token_bytes(32)
     edit = partial(Editor.set_value, name=node, key="guest-key", value=encode_key(derive_public_key(new_key)))
@@ -47,19 +46,24 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
         if isinstance(session.failures.get(node), LocksOut):
             raise CommandError("nothing was changed; if you have another way in, pass that --cut-off to this command")
         is_reached = node in rollout.serving.plans
+        old_keys = _list_old_keys(before.inventory, node, rollout.facts)
+        if old_keys:
+            terminal.say(f"The old key of {node} is retired for good, so no checkout can bring it back.")
+        else:
+            terminal.warn(f"no old key of {node} is known, so none is retired")
         opened = _confirm(rollout, node, devices, is_reached=is_reached, yes=yes)
 
         with noting("Nothing was changed."):
             copies.save(new_key)
         with uninterrupted():
-            if old_key:
-                project.key.add_to_record(copies.net, [f"revoked-guest {encode_key(old_key)}"])
+            project.key.add_to_record(copies.net, [f"revoked-guest {encode_key(key)}" for key in old_keys])
             project.edit(edit)
 
         with noting(f"The new key is in {project.path}. To finish, run: wesher-owner apply"):
-            if old_key:
+            for old_key in old_keys:
                 copies.discard(old_key)
-                _retire(rollout, old_key)
+            if old_keys:
+                _retire(rollout, old_keys)
             if is_reached:
                 rollout.carry_out(opened)
                 rollout.require_match()
@@ -81,9 +85,21 @@ def _find_serving_node(inventory: Inventory, word: str) -> str:
     raise CommandError(f"{word} is not a node with a guest-net{suggest(word, inventory.guest_nets)}")
 
 
+def _list_old_keys(inventory: Inventory, node: str, facts: Mapping[str, Facts]) -> list[bytes]:
+    """Return the node's key in the file, and the one that it says it has, unless the file gives that to someone."""
+    keys = []
+    if written := inventory.guest_nets[node].key:
+        keys.append(written)
+
+    interface = facts[node].guest_interface if node in facts else None
+    taken = inventory.serving_keys | {entry.public_key for entry in inventory.guests.values()}
+    if interface is not None and interface.public_key not in taken:
+        keys.append(interface.public_key)
+    return keys
+
+
 def _confirm(rollout: Rollout, node: str, devices: str, *, is_reached: bool, yes: bool) -> list[str]:
     """Ask the user, and return the nodes whose filtering is turned off. Raises CommandError on a refusal."""
-    terminal.say(f"The old key of {node} is retired for good, so no checkout can bring it back.")
     if devices:
         terminal.say(f"These devices cannot connect until they have been edited: {devices}")
     if is_reached:
@@ -92,11 +108,11 @@ def _confirm(rollout: Rollout, node: str, devices: str, *, is_reached: bool, yes
     return []
 
 
-def _retire(rollout: Rollout, old_key: bytes) -> None:
-    """Have the nodes record the old key. The user's next `apply` passes it on to any that fails."""
+def _retire(rollout: Rollout, old_keys: Sequence[bytes]) -> None:
+    """Have the nodes record the old keys. The user's next `apply` passes them on to any that fails."""
     session = rollout.session
     nodes = [name for name, facts in rollout.facts.items() if not facts.is_container]
-    recorded, failures = session.try_each(lambda host: host.ask(RetireGuests(keys=(old_key,)), Done), nodes)
+    recorded, failures = session.try_each(lambda host: host.ask(RetireGuests(keys=tuple(old_keys)), Done), nodes)
     for name, error in failures.items():
         terminal.quote(name, error.lines)
 

@@ -59,13 +59,16 @@ def _list_served(facts: Mapping[str, Facts]) -> list[ServedGuest]:
 
 
 def _list_former(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[ServedGuest]:
-    """Return the guests with such names in the nodes' records, unless they go by another name now."""
+    """Return the guests with such names in the nodes' records, unless they go by another name now. A false record must
+    not get a serving node's own key retired, which would mean editing every device."""
     names = {guest.public_key: guest.name for guest in _list_present(inventory, facts)}
     served_keys = {guest.public_key for _, guest in _list_served(facts)}
     hubs = _list_hubs(inventory, facts)
 
     former = []
     for known in GuestHistory.pool(facts).known:
+        if known.public_key in inventory.serving_keys:
+            continue
         name = names.get(known.public_key, known.name)
         if not matches(patterns, known.name.raw) or not matches(patterns, name.raw):
             continue
