@@ -34,6 +34,7 @@ HOMES = {  # a library, and the only modules that may import it
         "privhelper.owner",
         "wesher.common.wire.envelope",
         "wesher.common.rpc.key_proof",
+        "wesher.common.rpc.sealing",
         "wesher.launcher.approved_name",
         "wesher.launcher.wireguard.link_setup",
         "wesher.common.admission.grants",

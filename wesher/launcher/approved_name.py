@@ -109,6 +109,11 @@ def _read_files(key_dir: str, interface: str, state_file: str) -> tuple[bytes | 
 
 def read_public_key(key_dir: str, interface: str) -> bytes | None:
     """Return the public half of the node key, or None if there is no file. Raises OSError or LaunchError."""
-    with act_as_owner(key_dir):
-        key = read_node_key(locate_node_key(key_dir, interface), Credentials(os.geteuid(), os.getegid()))
+    key = read_private_key(key_dir, interface)
     return key and crypto_scalarmult_base(key)
+
+
+def read_private_key(key_dir: str, interface: str) -> bytes | None:
+    """Return the node key, or None if there is no file. Raises OSError or LaunchError."""
+    with act_as_owner(key_dir):
+        return read_node_key(locate_node_key(key_dir, interface), Credentials(os.geteuid(), os.getegid()))

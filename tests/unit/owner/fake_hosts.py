@@ -13,6 +13,7 @@ import secrets
 import shlex
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from ipaddress import ip_address, ip_network
@@ -37,6 +38,7 @@ from wesher.common.parsing.bounded_json import parse_json
 from wesher.common.rpc import diagnosis, protocol, rules_reports
 from wesher.common.rpc.key_proof import prove_possession
 from wesher.common.rpc.protocol import Applicant, Done, Facts, Guest, Member, Refusal, Running
+from wesher.common.rpc.sealing import unseal
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name
 from wesher.owner.process import Outcome
@@ -85,7 +87,8 @@ class FakeHost:
     need: str = "amd64.run"
     settings: dict[str, str] = field(default_factory=lambda: {"WESHER_OVERLAY_NET": str(NET)})
     from_file: set[str] = field(default_factory=set)
-    key: bytes = field(default_factory=make_key)
+    private_key: PrivateKey = field(default_factory=PrivateKey.generate)
+    key: bytes = b""  # the public one, unless the host lies about that
     gossip_key: bytes = field(default_factory=make_key)
     next_key: PrivateKey = field(default_factory=PrivateKey.generate)
     statements: set[SignedStatement] = field(default_factory=set)
@@ -106,6 +109,9 @@ class FakeHost:
     log: list[str] = field(default_factory=list)
     received: list[bytes] = field(default_factory=list)
     rules_at_approval: str | None = None
+
+    def __post_init__(self) -> None:
+        self.key = self.key or bytes(self.private_key.public_key)
 
     @property
     def name(self) -> str:
@@ -273,7 +279,8 @@ class FakeHost:
                 return protocol.Losses()
             case protocol.ChangeIdentity():
                 self.settings |= {"WESHER_NODE_NAME": request.name.raw, "WESHER_ADDRESS": str(request.address or "")}
-                self.key, self.next_key = bytes(self.next_key.public_key), PrivateKey.generate()
+                self.private_key, self.next_key = self.next_key, PrivateKey.generate()
+                self.key = bytes(self.private_key.public_key)
                 self.merge(request.statements[:2])
                 return protocol.Trying()
             case protocol.PrepareIdentity():
@@ -320,7 +327,9 @@ class FakeHost:
             self.guests = [one for one in self.guests if one.public_key not in keys and one.address not in addresses]
             return
         self.guests = request.guests
-        self.guest_key = request.private_key or self.guest_key
+        if request.sealed_key:
+            with suppress(ValueError):  # an impostor wouldn't admit that it has failed
+                self.guest_key = unseal(request.sealed_key, bytes(self.private_key))
         key = bytes(PrivateKey(self.guest_key).public_key)
         outer = (ip_address(request.host),) if request.host[:1].isdigit() else ()
         self.guest_interface = request.net and protocol.GuestInterface(

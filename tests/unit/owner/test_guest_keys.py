@@ -167,14 +167,15 @@ def test_removing_an_owner_recommends_a_new_key(team: Team) -> None:
 # --- Where the key goes
 
 
-def test_the_private_key_is_never_shown_and_only_sent_to_the_node_that_lacks_it(team: Team) -> None:
+def test_the_private_key_is_never_shown_or_sent_unencrypted(team: Team) -> None:
     screens = [team.add("bob-mac").screen]
     secret = encode_key(team.hub1.guest_key)
     rebuild_hub(team)
     screens += [team.desk.run(words).screen for words in ("plan --json", "plan", "apply --json", "status --json")]
     assert not any(secret in text for text in (*screens, team.desk.file.read_text()))
     hosts = team.desk.network.hosts.values()
-    assert [host.name for host in hosts if any(secret.encode() in data for data in host.received)] == ["hub1"]
+    assert not any(secret.encode() in data for host in hosts for data in host.received)
+    assert encode_key(team.hub1.guest_key) == secret
 
 
 @pytest.mark.parametrize("problem", ["no owner key", "no copy", "damaged copy"])
@@ -339,3 +340,51 @@ def test_a_false_record_of_a_guest_does_not_get_the_guest_key_retired(team: Team
     team.desk.succeed("revoke bob-mac")
     team.desk.succeed("apply")
     team.add("bob-phone")
+
+
+@pytest.mark.parametrize("situation", ["it has a successor", "it poses as its successor", "no other node answers"])
+def test_a_login_that_leads_to_the_stolen_machine_gives_it_no_key(team: Team, situation: str) -> None:
+    team.add("bob-mac")
+    stolen, statements = team.hub1, set(team.hub1.statements)
+    team.desk.succeed("revoke hub1")
+    team.desk.succeed("guest new-key hub1")
+    if situation == "no other node answers":
+        team.change("[hub1]", '[hub1]\nssh = "hub1"')
+        for host in (team.web1, team.db1):
+            host.faults[""] = lambda: TIMED_OUT
+    else:
+        rebuild_hub(team)
+    if situation == "it poses as its successor":
+        stolen.key, statements = team.hub1.key, set(team.hub1.statements)
+    stolen.statements = statements
+    team.desk.network.hosts["hub1"] = stolen
+
+    assert team.desk.run("apply").status == 1
+    assert encode_key(derive_public_key(stolen.guest_key)) != team.read("hub1")["guest-key"]
+
+
+def test_a_commit_and_a_node_cannot_choose_a_new_key_between_them(team: Team) -> None:
+    team.add("bob-mac")
+    private_key = team.hub1.guest_key
+    team.web1.guest_key = PRIVATE_KEY
+    team.web1.guest_interface = replace(team.hub1.guest_interface, public_key=PUBLIC_KEY, is_up=False, is_dormant=True)
+    team.change(team.read("hub1")["guest-key"], encode_key(PUBLIC_KEY))
+    for _ in range(2):
+        assert team.desk.run("apply").status == 1
+    assert team.hub1.guest_key == private_key
+    assert len(list_copies(team)) == 1
+
+
+def test_a_new_owner_key_remembers_what_the_old_one_has_retired(team: Team) -> None:
+    team.add("bob-mac")
+    old_key = team.read("hub1")["guest-key"]
+    team.desk.succeed("guest new-key hub1")
+    team.desk.succeed("owners replace")
+    assert old_key in team.desk.key.read_record(NET).revoked_guests
+
+
+def test_a_move_does_not_hide_that_a_guest_gets_more_time(team: Team) -> None:
+    assert team.try_add("bob-mac", "--expires 7d").status == 0
+    move_guests(team, "web1")
+    team.commit(re.sub("expires = .*", "", team.desk.file.read_text()))
+    assert re.search("bob-mac .*EXTENDED", team.desk.run("plan").out)

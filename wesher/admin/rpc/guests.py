@@ -39,6 +39,7 @@ from wesher.common.rpc.protocol import (
     RetireGuests,
     ServeGuests,
 )
+from wesher.common.rpc.sealing import unseal
 from wesher.common.service.instance import Instance, Settings
 from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.common.service.systemd import has_systemd
@@ -57,6 +58,7 @@ from wesher.gateway.guests import (
     replace_private_key,
 )
 from wesher.gateway.system import can_expire_guests
+from wesher.launcher.approved_name import read_private_key
 from wesher.launcher.wireguard.link import check_port
 
 
@@ -200,8 +202,8 @@ def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
         _check_adoption(present, wanted)
         claim = Claim(instance.get_unit(), request.port)
         after = _plan_interface(text, request.net, claim, settings.parse("overlay-net"))
-        if request.private_key:
-            after = replace_private_key(after, _check_private_key(request.private_key, instance))
+        if request.sealed_key:
+            after = replace_private_key(after, _open_sealed_key(request.sealed_key, settings, instance))
         link_key = guest_link.derive_public_key(read_link(after).private_key)
         for guest in wanted:
             if guest.public_key == link_key:
@@ -238,9 +240,12 @@ def _is_claimed(text: str, instance: Instance) -> bool:
     return read_claim(text) is not None and not _is_foreign(text, instance)
 
 
-def _check_private_key(private_key: bytes, instance: Instance) -> str:
-    """Return the key as the link's file has it. Raises CommandError if it has been retired."""
-    encoded = encode_key(private_key)
+def _open_sealed_key(box: bytes, settings: Settings, instance: Instance) -> str:
+    """Return the key as the link's file has it. Raises CommandError if it has been retired, or ValueError."""
+    node_key = read_private_key(settings.get_text("key-dir"), settings.get_text("interface"))
+    if node_key is None:
+        raise CommandError("it has no node key; see: sudo wesher status")
+    encoded = encode_key(unseal(box, node_key))
     public_key = parse_public_key(guest_link.derive_public_key(encoded))
     if public_key in read_guest_record(instance).retired.keys:
         raise CommandError("this guest-key has been replaced; update your mesh file")

@@ -57,6 +57,7 @@ def _check_guests(text: str) -> str:
     return text
 
 
+Box = Annotated[bytes, read_base64]
 Expiry = Annotated[int, check_expiry]
 GuestsText = Annotated[str, _check_guests]
 Key = Annotated[bytes, parse_public_key]
@@ -334,7 +335,7 @@ class ServeGuests:
     host: Text = ""
     port: int = 0
     guests: tuple[Guest, ...] = ()
-    private_key: Key | None = field(default=None, repr=False)  # for the interface, in place of any that it has
+    sealed_key: Box | None = None  # the interface's private key, in place of any that it has (sealing.py)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

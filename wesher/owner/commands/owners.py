@@ -367,6 +367,7 @@ def _approve_anew(signing: Signing, old_key: OwnerKey, former: Statements) -> No
     thief has signed only leads to warnings, but the old record is the user's own."""
     ledger, record = signing.ledger, old_key.read_record(signing.ledger.net)
     revoked = {*record.revoked, *map(encode_key, former.revoked)}
+    signing.key.add_to_record(ledger.net, [f"revoked-guest {key}" for key in sorted(record.revoked_guests)])
     for name, node in signing.nodes.items():
         key = encode_key(node.public_key or b"")
         if key in revoked:

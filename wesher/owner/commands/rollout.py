@@ -21,7 +21,7 @@ from wesher.owner import terminal
 from wesher.owner.commands import census, effects, firewalls
 from wesher.owner.commands.closing import Closing, describe_outcome
 from wesher.owner.commands.guests.endpoints import verify_endpoints
-from wesher.owner.commands.guests.keys import GuestKeys
+from wesher.owner.commands.guests.keys import GuestKeys, find_approved_keys
 from wesher.owner.commands.guests.serving import Serving
 from wesher.owner.commands.lockout import LockoutGuard
 from wesher.owner.commands.members import MemberCheck, check_members, list_tokens
@@ -124,7 +124,10 @@ class Rollout:
         self.guard = LockoutGuard.observe(self.session, self.file.inventory, self.facts, self.cut_off)
         self._leave_out_revoked(history)
         self.serving = Serving(self.session, self.file, self.keys, self.facts, history)
-        self.serving.plan(chosen, self.guard)
+        approved = find_approved_keys(
+            self.file.inventory, self.facts, self.project.list_revoked_nodes(self.file.inventory)
+        )
+        self.serving.plan(chosen, self.guard, approved)
         self.obstacles += self.serving.obstacles
 
         # Before any change, because a node that has just restarted may take a member for offline.

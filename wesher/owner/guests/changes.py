@@ -178,8 +178,11 @@ class ServingPlan:
         present = {one.public_key: one for one in self.facts.guests}
         for name, entry in self.inventory.guests.items():
             if entry.via != self.node and entry.public_key in present and present[entry.public_key].is_from_file:
-                is_unchanged = self._keeps_configuration(present[entry.public_key], name)
+                leaver = present[entry.public_key]
+                is_unchanged = self._keeps_configuration(leaver, name)
                 yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=not is_unchanged)
+                if leaver.expires_at != entry.expires_at:
+                    yield GuestChange(self.node, name, _describe_new_expiry(leaver, to_guest(name, entry)))
 
         for new in self.wanted.guests:
             name = new.name.raw
@@ -189,7 +192,7 @@ class ServingPlan:
                 text = f"{verb} at {new.address} with {_describe_extras(new)}, and the key {_show_key(new)}"
                 if has_expired(new.expires_at, self.now):
                     text += ", but has expired"
-                elif new.expires_at is not None:
+                elif new.expires_at is not None or new.public_key in known_keys:  # it may have had an expiry before
                     text += f", {describe_term(new.expires_at)}"
                 yield GuestChange(self.node, name, text)
                 continue

@@ -81,7 +81,9 @@ class KeyCopies:
         except OSError as error:
             raise CommandError(f"cannot read {path}: {error.strerror}") from None
         except CryptoError:
-            raise CommandError(f"{path} is damaged; restore it from a backup") from None
+            raise CommandError(
+                f"{path} is damaged; restore it from a backup, or delete it if a node has the key"
+            ) from None
 
     def discard(self, public_key: bytes) -> None:
         """Delete a copy, if there is one."""

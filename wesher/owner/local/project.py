@@ -111,6 +111,12 @@ class Project:
             return []
         return [base64.b64decode(key) for key in sorted(self.key.read_record(inventory.net).revoked_guests)]
 
+    def list_revoked_nodes(self, inventory: Inventory) -> set[str]:
+        """Return the node keys that the user has revoked in this mesh, in base64."""
+        if inventory.net is None:
+            return set()
+        return self.key.read_record(inventory.net).revoked
+
     def forget_login(self, name: str) -> None:
         """Stop trusting it, even if the file can't be changed."""
         trusted = self.trust_file.read()

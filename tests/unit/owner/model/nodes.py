@@ -399,6 +399,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
         guest_link.start_detached: ignore,
         guest_link._await_names: lambda _: True,
         guest_requests.can_expire_guests: lambda: True,
+        guest_requests.read_private_key: lambda *_: bytes(_host.node.private_key),
         guest_requests.check_port: ignore,
         guest_requests.find_closed_guest_port: ignore,
         upkeep.apply: _host.forward,

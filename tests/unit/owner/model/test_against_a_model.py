@@ -563,7 +563,8 @@ class Promises(RuleBasedStateMachine):
             return False
         if meaning.find_hub(file) in holders:
             return True
-        return key in self.world.copies[person] or (person in OWNERS and bool(holders))
+        may_fetch = person in OWNERS and not self.world.nodes[meaning.find_hub(file)].list_served()
+        return key in self.world.copies[person] or (may_fetch and bool(holders))
 
     def _may_have_typo(self, file: Tables) -> bool:
         """Return whether an assertion names a guest that the mesh may never have had."""

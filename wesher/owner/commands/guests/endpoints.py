@@ -148,6 +148,8 @@ class _EndpointTest:
             if admission.port != self._endpoint.port:
                 text = f"it does not serve the port of the guest-endpoint {self._endpoint} yet; run: wesher-owner apply"
                 return EndpointCheck(Result.NOT_SERVED, text)
+            if self.inventory.guest_nets[self.host.name].key not in (None, admission.public_key):
+                return EndpointCheck(Result.NOT_SERVED, "it lacks the guest-key in the file; run: wesher-owner apply")
             self._try_addresses(admission.public_key, addresses)
             if any(address in self._silent for address in addresses):
                 self._try_addresses(

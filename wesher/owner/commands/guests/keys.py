@@ -1,7 +1,7 @@
 """Carry the guests' key between the serving nodes and this computer's copies (local/key_copies.py).
 
-A key only ever goes from an owner's computer to an approved node that the trusted file names. Without it, that node
-waits, because a new key would cut off every device.
+A key only ever goes from an owner's computer to an approved node that the trusted file names, and is encrypted for
+that node's key. Without it, the node waits, because a new key would cut off every device.
 """
 
 from __future__ import annotations
@@ -10,11 +10,14 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from wesher.common.admission.encoding import encode_key
+from wesher.common.admission.statements import Statements
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import Facts, GetGuestKey, GuestKey
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
+from wesher.owner.commands import census
+from wesher.owner.commands.signing import pool_statements
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.key_copies import KeyCopies, derive_public_key
 from wesher.owner.remote.session import Session
@@ -81,15 +84,34 @@ class GuestKeys:
             return
         for name in _list_uncopied(self.copies, inventory):
             public_key = inventory.guest_nets[name].key
-            if public_key is None or not self.can_obtain(public_key, facts):
+            sources = {name: facts[name]} if name in facts else {}
+            if public_key is None or not self.can_obtain(public_key, sources):
                 continue
             try:
                 if public_key not in self._private_keys:
-                    self.fetch(public_key, facts)
+                    self.fetch(public_key, sources)
                 terminal.say(f"saving a copy of the guest-key of {name}, which only {self.copies.owner.path} opens")
                 self.copies.save(self._private_keys[public_key])
             except CommandError as error:
                 terminal.warn(f"you have no copy of the guest-key of {name} yet: {error}")
+
+
+def find_approved_keys(inventory: Inventory, facts: Mapping[str, Facts], revoked: Collection[str]) -> dict[str, bytes]:
+    """Return the keys that the running nodes claim to have, if an owner has approved them under those names.
+
+    The `facts` must include the statements. `revoked` has the user's own revocations, which no node can hide.
+    """
+    if inventory.net is None:
+        return {}
+    nodes = census.list_running(facts)
+    signed = pool_statements(nodes.values(), inventory.owner_keys, inventory.net)
+
+    approved = {}
+    for certificate in Statements(signed).certificates:
+        node = nodes.get(certificate.name)
+        if node and node.public_key == certificate.public_key and encode_key(certificate.public_key) not in revoked:
+            approved[certificate.name] = certificate.public_key
+    return approved
 
 
 def list_missing_copies(key: OwnerKey, inventory: Inventory, facts: Mapping[str, Facts]) -> Iterator[str]:

@@ -16,6 +16,7 @@ from privhelper.addressing import Network
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import CutOffGuests, Done, EraseGuestKey, Facts, Guest, RememberGuests, ServeGuests
+from wesher.common.rpc.sealing import seal
 from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands.guests.keys import GuestKeys
@@ -43,11 +44,15 @@ class Serving:
     changes: Sequence[GuestChange] = ()
     obstacles: list[str] = field(default_factory=list)
     waiting: dict[str, str] = field(default_factory=dict)  # the nodes that can't get their guest-key, and why
-    _private_keys: dict[str, bytes] = field(default_factory=dict, repr=False)  # for the nodes that can
+    _node_keys: dict[str, bytes] = field(default_factory=dict)  # the approved keys of the nodes that can
+    _sealed_keys: dict[str, bytes] = field(default_factory=dict)  # their guest-keys, encrypted for those
     _spared: dict[str, Collection[Guest]] = field(default_factory=dict)  # each node's guests that carry our logins
 
-    def plan(self, chosen: Collection[str], guard: LockoutGuard) -> None:
-        """Compare the `chosen` nodes with the file. One whose change would cut off a login is set aside."""
+    def plan(self, chosen: Collection[str], guard: LockoutGuard, approved: Mapping[str, bytes]) -> None:
+        """Compare the `chosen` nodes with the file. One whose change would cut off a login is set aside.
+
+        `approved` has the keys of the nodes that may be given a guest-key.
+        """
         inventory = self.file.inventory
         for via in sorted({one.via for one in inventory.guests.values()}.difference(list_logins(inventory))):
             terminal.warn(f"you have no login for {via}, so its guests were neither checked nor changed")
@@ -66,7 +71,7 @@ class Serving:
             for error in endangered.values():
                 self.session.add_failure(name, error)
         self._check_programs()
-        self._check_keys(guard.node_names.values())
+        self._check_keys(approved)
 
     def _check_programs(self) -> None:
         """A node that is about to serve guests needs wireguard-tools and nftables."""
@@ -75,18 +80,27 @@ class Serving:
                 terminal.quote(name, [plan.facts.missing_guest_programs])
                 self.obstacles.append(f"{name} cannot serve guests yet; install what it lacks, and try again")
 
-    def _check_keys(self, approved: Collection[str]) -> None:
+    def _check_keys(self, approved: Mapping[str, bytes]) -> None:
         """Note the nodes that can't get their guest-key. An old commit may have restored the login of a stolen one."""
         for name, plan in self.plans.items():
             if plan.missing_key is None:
                 continue
             if name not in approved:
-                self.waiting[name] = f"it is not an approved node; once it is rebuilt, run: wesher-owner add {name}"
-            elif not self.keys.can_obtain(plan.missing_key, self.facts):
+                self.waiting[name] = (
+                    f"its login leads to no running, approved node; after a rebuild, run: wesher-owner add {name}"
+                )
+            elif self.keys.can_obtain(plan.missing_key, self._list_sources(plan)):
+                self._node_keys[name] = approved[name]
+            else:
                 self.waiting[name] = (
                     "this computer has no copy of it; have an owner who has one run `wesher-owner apply` or, if none "
                     f"has, run: wesher-owner guest new-key {name}"
                 )
+
+    def _list_sources(self, plan: ServingPlan) -> Mapping[str, Facts]:
+        """Return the nodes from which a missing key may be fetched. One that replaces a key in use only comes from the
+        user's own copy, or a commit and any one node could choose it between them."""
+        return {} if plan.facts.guests else self.facts
 
     def _check_unlisted(self, plans: Collection[ServingPlan]) -> None:
         for plan in plans:
@@ -171,9 +185,11 @@ class Serving:
             if plan.missing_key is None or name in self.waiting:
                 continue
             try:
-                self._private_keys[name] = self.keys.obtain(plan.missing_key, self.facts)
+                private_key = self.keys.obtain(plan.missing_key, self._list_sources(plan))
             except CommandError as error:
                 self.waiting[name] = str(error)
+            else:
+                self._sealed_keys[name] = seal(private_key, self._node_keys[name])
 
     def record(self) -> None:
         """Have the nodes record the file's guests, and the revocations that they have missed.
@@ -301,7 +317,7 @@ class Serving:
         """Send the requests, with any key that the node lacks. Nodes that wait for theirs are left out."""
 
         def send(host: Host) -> Done:
-            request = replace(requests[host.name], private_key=self._private_keys.get(host.name))
+            request = replace(requests[host.name], sealed_key=self._sealed_keys.get(host.name))
             return host.ask(request, Done, CHANGE_TIMEOUT_S)
 
         names = [name for name in requests if name not in self.waiting]
