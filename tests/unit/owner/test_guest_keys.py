@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pty
 import re
@@ -21,7 +22,8 @@ from tests.unit.owner.test_guests import Team, team  # noqa: F401
 from tests.unit.ssh_keys import make_ssh_key
 from wesher.common.admission.encoding import encode_key, parse_public_key
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import GuestKey, encode
+from wesher.common.rpc.protocol import GuestKey, Member, encode
+from wesher.common.wording.text import Name
 from wesher.owner.local import key as owner_key
 from wesher.owner.local.key import OwnerKey
 from wesher.owner.local.key_copies import KeyCopies, derive_public_key
@@ -388,3 +390,36 @@ def test_a_move_does_not_hide_that_a_guest_gets_more_time(team: Team) -> None:
     move_guests(team, "web1")
     team.commit(re.sub("expires = .*", "", team.desk.file.read_text()))
     assert re.search("bob-mac .*EXTENDED", team.desk.run("plan").out)
+
+
+# --- A former hub that was down during the move
+
+
+@pytest.fixture
+def moved(team: Team) -> Team:
+    """web1 serves Bob's two devices, and hub1, which is still down, would too."""
+    team.add("bob-mac", "bob-phone")
+    team.hub1.faults[""] = lambda: TIMED_OUT
+    move_guests(team, "web1")
+    team.desk.succeed("trust")
+    team.desk.run("apply")
+    assert len(team.web1.guests) == len(team.hub1.guests) == 2
+    return team
+
+
+def test_a_revocation_names_the_former_hub_and_status_fails_once_that_is_back(moved: Team) -> None:
+    moved.hub1.is_joined = False
+    moved.web1.others = [Member(name=Name("hub1"), state="failed", subnets=(moved.hub1.guest_interface.net,))]
+    assert re.search("warning.* hub1 .*bob-phone", moved.desk.succeed("revoke bob-phone").screen)
+
+    moved.hub1.is_joined = True
+    moved.hub1.faults.clear()
+    guests = json.loads(moved.desk.run("status --json").out)["guests"]
+    assert [(guest["via"], guest["file"]) for guest in guests if guest["name"] == "bob-phone"] == [("hub1", "revoked")]
+
+
+def test_access_lists_nothing_through_a_hub_whose_packets_the_node_refuses(moved: Team) -> None:
+    moved.hub1.faults.clear()
+    (row,) = re.findall("(?m)^web1 .*", moved.desk.run("access --from bob-phone").out)
+    assert "bob-phone" in row
+    assert "hub1" not in row

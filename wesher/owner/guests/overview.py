@@ -55,23 +55,25 @@ def describe_absence(link_age_s: int) -> str:
 
 def list_guest_reports(file: MeshFile, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[GuestReport]:
     """Return the guests that match the `patterns`, or whose serving nodes do."""
-    reports = [one for own in facts.values() for one in _list_served(ServingPlan.of(file, own))]
+    retired = {key for own in facts.values() for key in own.retired.keys}
+    reports = [one for own in facts.values() for one in _list_served(ServingPlan.of(file, own), retired)]
     served = {(one.name, one.via) for one in reports}
     for name, entry in file.inventory.guests.items():
         if (name, entry.via) not in served:
             verdict = "not applied" if entry.via in facts else "unknown"
             reports.append(GuestReport(name, entry.via, str(entry.address), None, verdict))
-    retired = {key for own in facts.values() for key in own.retired.keys}
     revoked = {name for name, entry in file.inventory.guests.items() if entry.public_key in retired}
     reports = [one._replace(file="revoked") if one.name in revoked else one for one in reports]
     chosen = (one for one in reports if matches(patterns, one.name) or matches(patterns, one.via))
     return sorted(chosen, key=lambda one: one.name)
 
 
-def _list_served(plan: ServingPlan) -> Iterator[GuestReport]:
+def _list_served(plan: ServingPlan, retired: Collection[bytes]) -> Iterator[GuestReport]:
     changing = {one.guest for one in plan.list_changes()}
     for guest in plan.facts.guests:
-        if not guest.is_from_file:
+        if guest.public_key in retired:
+            verdict = "revoked"
+        elif not guest.is_from_file:
             verdict = "added by hand"
         elif guest.name.raw not in plan.inventory.guests:
             verdict = "not in the file"

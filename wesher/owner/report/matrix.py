@@ -13,7 +13,7 @@ from privhelper.options import AccessRule
 from wesher.common.access.policy import parse_rules
 from wesher.common.access.rules import ALL_TRAFFIC, Ports, find_closed_ports, subtract_ports
 from wesher.common.config.options import NOBODY
-from wesher.common.mesh_file.parser import ALLOW, GUESTS
+from wesher.common.mesh_file.parser import ACCEPT_ROUTES, ALLOW, GUESTS
 from wesher.owner.commands.members import Verdict
 from wesher.owner.guests.rights import KnownGuests, ServedGuest, read_settings_in_force
 from wesher.owner.report.devices import Device, Mesh, group_by
@@ -124,7 +124,9 @@ def _read_settings(mesh: Mesh) -> Iterator[tuple[Device, Mapping[str, str]]]:
         if not one.silence and {*one.drift} <= {"owner"}:
             yield node, survey.file.select(node.name)
         elif one.verdict is Verdict.WIDE_OPEN:  # and it may know any guest
-            yield node, {GUESTS: ",".join(map(str, mesh.inventory.guest_addresses))}
+            guests = ",".join(map(str, mesh.inventory.guest_addresses))
+            nets = ",".join(str(served.net) for served in mesh.inventory.guest_nets.values())
+            yield node, {GUESTS: guests, ACCEPT_ROUTES: nets}
 
 
 def _find_open_ports(rules: _Rules, source: str) -> Ports:

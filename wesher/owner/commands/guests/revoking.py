@@ -135,6 +135,7 @@ class GuestRevocation:
             self._record(shared)
             confirmed = self._retire(shared)
             self._report(confirmed)
+            self._warn_of_former_hubs(confirmed)
             unconfirmed = [served for served in self.guests if not self._is_confirmed(served, confirmed)]
             if unconfirmed:
                 self._stop_admitting(shared.addresses, cut_off)
@@ -213,8 +214,22 @@ class GuestRevocation:
             own = [guest for via, guest in self.guests if via == node]
             if served := [guest.name for guest in own if guest.public_key in keys]:
                 terminal.show(f"{node} has cut off {abbreviate_list(served, 20)}, along with any open connections.")
-            if others := [guest.name for guest in own if guest.public_key not in keys]:
+            if others := sorted({guest.name for guest in own}.difference(served)):  # a name may have had several keys
                 terminal.show(f"{node} was not serving {abbreviate_list(others, 20)}, and never will again.")
+
+    def _warn_of_former_hubs(self, confirmed: Collection[str]) -> None:
+        """Name the nodes that were down when the guests moved, and so still advertise their network."""
+        for member in census.list_others(census.list_running(self.facts).values(), confirmed):
+            names = []
+            for via, guest in self.guests:
+                is_advertised = guest.address is not None and any(guest.address in net for net in member.subnets)
+                if is_advertised and via != member.name.raw:
+                    names.append(guest.name)
+            if names:
+                terminal.warn(
+                    f"when {member.name} is back, it may serve {abbreviate_list(names, 20)} again, until you run: "
+                    "wesher-owner apply"
+                )
 
     def _is_confirmed(self, served: ServedGuest, confirmed: Collection[str]) -> bool:
         """If the file doesn't know the guest's network, any node could be serving it."""
