@@ -10,9 +10,10 @@ import pytest
 from privhelper.owner import certificate_statement
 from tests.lab import pages
 from tests.unit.owner.desk import Desk, Run
-from tests.unit.owner.fake_hosts import FakeHost
+from tests.unit.owner.fake_hosts import TIMED_OUT, FakeHost
 from tests.unit.owner.model.edits import make_guest_key
 from wesher.common.admission.token import decode_token, encode_token
+from wesher.common.rpc.protocol import Refusal, encode
 from wesher.owner.process import Outcome
 
 CAROL = '["@carol"]\nmembers = ["carol-*"]\n["web1*"]\nallow = ["@carol:8443"]'
@@ -166,3 +167,16 @@ def test_a_name_that_no_node_can_have_gets_no_token(company: Desk, options: str)
     done = company.run(f"invite {options}")
     assert done.status in (1, 2)
     assert not done.out
+
+
+def test_apply_names_the_command_that_a_rebuilt_node_needs_first(company: Desk) -> None:
+    rebuilt = company.add_new_host("db1")
+    rebuilt.faults["GetPlan"] = lambda: Outcome(0, encode(Refusal(text="--allow requires --owner")), "")
+    assert "wesher-owner add db1" in company.run("apply").screen
+
+
+def test_a_laptop_is_not_called_offline_if_no_node_could_be_asked(company: Desk, laptop: FakeHost) -> None:
+    for host in company.network.hosts.values():
+        host.faults[""] = lambda: TIMED_OUT
+    (row,) = re.findall("carol-laptop .*", company.run("status").out)
+    assert "offline" not in row

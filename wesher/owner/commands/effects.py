@@ -145,7 +145,8 @@ def _describe_source(pattern: str, rule: AccessRule, old: Rules, names: Collecti
     """Return one of the rule's names or patterns, with the nodes that lacked its rights under the `old` rules."""
     if not (matching := [name for name in names if matches([pattern], name)]):
         groups = (name for name, members in inventory.groups.items() if pattern not in members)
-        return f"{pattern} (no node yet{suggest(pattern, [*inventory.nodes, *groups])})"
+        nodes = (name for name in inventory.nodes if name not in rule.names)
+        return f"{pattern} (no node yet{suggest(pattern, [*nodes, *groups])})"
     gaining = abbreviate_list([name for name in matching if not policy.allows_all(old, name, rule)])
     return f"{pattern} ({gaining or 'no other node yet'})" if pattern.endswith("*") else pattern
 

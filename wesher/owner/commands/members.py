@@ -63,6 +63,7 @@ class Verdict(StrEnum):
 
 class Silence(StrEnum):
     OFFLINE = "offline"
+    UNASKED = "no node could be asked"
     GO = "Go node"
     NO_ANSWER = "online, but does not answer"
 
@@ -209,6 +210,8 @@ def check_members(session: Session, file: MeshFile, facts: Mapping[str, Facts], 
             drift = ["allow"] if wanted else []
             assignments = _list_assignments(file, member, None)
             return Finding(member, Verdict.WIDE_OPEN, drift=drift, is_waived=is_waived, assignments=assignments)
+        if not nodes:
+            return Finding(member, Verdict.UNKNOWN, Silence.UNASKED, is_waived=is_waived)
         if answer is None or (rules := answer.rules) is None:
             is_live = member.is_live and answer is None
             silence = Silence.GO if member.is_go else Silence.NO_ANSWER if is_live else Silence.OFFLINE

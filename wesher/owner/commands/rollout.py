@@ -214,6 +214,11 @@ class Rollout:
             return NodePlan(request, answer, effects.Update.of(dict(facts.settings), changes))
         except (KeyError, ValueError):
             raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
+        except HostError as error:
+            is_outsider = self.file.inventory.owners and not facts.is_member  # as after a rebuild
+            if is_outsider and not isinstance(error, Unreachable):
+                raise HostError(f"it is not in the mesh; run: wesher-owner add {host.name}") from None
+            raise
 
     def _select_wanted(self, facts: Facts) -> dict[str, str]:
         """Return all the settings that the node would have with the file applied."""

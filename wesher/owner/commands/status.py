@@ -199,7 +199,8 @@ def _add_guest_findings(report: NodeReport, survey: Survey, down: Set[str]) -> N
 
     guests = name_guests(survey.file.inventory, report.name)
     if report.name in down:
-        return replace(report, problems=[f"it is down, which cuts off {guests}", *report.problems])
+        problem = f"it is down, which cuts off {guests}; to replace it, see docs/guides/phones.md#when-the-hub-is-gone"
+        return replace(report, problems=[problem, *report.problems])
     if report.state == "no answer":
         return replace(report, problems=[*report.problems, f"if it is down, that cuts off {guests}"])
     if check.is_failure:

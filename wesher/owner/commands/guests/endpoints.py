@@ -202,7 +202,10 @@ class _EndpointTest:
         """Return what the handshakes say about the endpoint, which has these addresses."""
         endpoint = self._endpoint
         if not addresses:
-            text = f"the guest-endpoint {endpoint} does not resolve on this computer, so {self._guests} may be cut off"
+            text = (
+                f"the guest-endpoint {endpoint} does not resolve on this computer, so {self._guests} may be cut off; "
+                "if it has a typo, correct it in the mesh file and on each device"
+            )
             return EndpointCheck(Result.SILENT, text)
 
         silent = [address for address in addresses if address in self._silent]
