@@ -196,6 +196,8 @@ class Promises(RuleBasedStateMachine):
         """Bob does it, from the main branch, and merges the result. A stolen host comes first."""
         world, team = self.world, self.team
         name = min(world.stolen, default=name)
+        if name == GATEWAY and not _suits_gateway(world.history[-1]):
+            return
         self.has_rebuilt = True
         self.recover()
         team.install(name)
@@ -549,9 +551,7 @@ class Promises(RuleBasedStateMachine):
             if is_taken or device.key in world.witnesses or device.address in revoked_addresses:
                 return False
 
-        gateway = meaning.select_settings(file, GATEWAY)
-        has_office_rule = any(OFFICE in rule for rule in gateway.get("allow", ()))
-        return OFFICE in gateway.get("routes", ()) or not has_office_rule
+        return _suits_gateway(file)
 
     def _can_provide_key(self, person: str, file: Tables) -> bool:
         """Return whether the hub has the file's guest-key, or the person can give it that."""
@@ -595,6 +595,13 @@ def _is_valid(file: Tables, *, check_assertions: bool = True) -> bool:
     except ValueError:
         return False
     return True
+
+
+def _suits_gateway(file: Tables) -> bool:
+    """The gateway refuses a rule for a subnet that it doesn't advertise."""
+    gateway = meaning.select_settings(file, GATEWAY)
+    has_office_rule = any(OFFICE in rule for rule in gateway.get("allow", ()))
+    return OFFICE in gateway.get("routes", ()) or not has_office_rule
 
 
 def _list_changed_settings(old: Tables, new: Tables, node: str) -> set[str]:
