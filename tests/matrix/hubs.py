@@ -16,6 +16,7 @@ import tomlkit
 
 from tests.e2e.guests import FILE, connect
 from tests.lab import Node, bound, pages, until
+from tests.lab.terminal import run_on_terminal
 from tests.matrix.checks import HEAL_S, Checks
 from tests.matrix.computer import Computer
 from tests.matrix.guides import run_as_owner
@@ -79,7 +80,9 @@ def _rebuild(world: World, computer: Computer) -> None:
         _get_cloud(world).open_tcp_port(22)
         computer.run("sudo nft add rule inet filter input tcp dport 22 accept")
         owner.machine.write("/root/.ssh/config", f"Host {computer.name}\nHostName {world.get_contact(computer.name)}\n")
-        owner.run_on_terminal(f"cd ~/local; {add} --at {world.get_contact(owner.name)}", typed="y\n" * 3)
+        adding = f"cd ~/local; TERM=dumb {add} --at {world.get_contact(owner.name)}"
+        done = run_on_terminal(owner.machine.command("sh", "-c", adding), {r"\[y/N\] ": "y"}, 60)
+        assert done.status == 0, done.screen
     run_as_owner(owner, apply)
     owner.run("rm ~/.ssh/config")  # later logins go through the mesh again
 
