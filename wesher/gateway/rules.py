@@ -205,8 +205,7 @@ def _list_arriving_rules(
         addresses, mark = _format_set([guest.address for guest in forwarding.guests]), f"{FILTERED_MARK:#x}"
         yield f"iifname {_quote(GUESTS_INTERFACE)} meta mark set meta mark | {mark}"
         yield f"ct direction reply ct original {family} saddr {addresses} meta mark set meta mark | {mark}"
-        # A WireGuard packet sent through its own tunnel would make that tunnel loop.
-        yield f"iifname {_quote(GUESTS_INTERFACE)} udp dport {forwarding.guests_port} {_IS_WIREGUARD} drop"
+        yield from _list_loop_rules(family, forwarding)
         # An ICMP error about another host's connection would pass as a reply, and an untracked packet skips all NAT.
         yield f"iifname {_quote(GUESTS_INTERFACE)} ct state invalid,related,untracked drop"
         if family == "ip":  # with a source route among the options, the destination is only the first hop
@@ -228,6 +227,20 @@ def _list_arriving_rules(
         senders = '!= "lo"' if forwarding.guests_mesh else _format_tunnels(forwarding.overlays)
         yield f"iifname {senders} {family} daddr {forwarding.guests_net} drop"
     yield from _list_guest_rules(family, forwarding, own_addresses, translated)
+
+
+def _list_loop_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
+    """Yield the rules that keep WireGuard's packets out of their own tunnel, which would then loop.
+
+    The payload only decides for other destinations, because a rule sees just the first of several datagrams that the
+    kernel has merged. DNS queries are redirected before WireGuard could get them.
+    """
+    to_port = f"iifname {_quote(GUESTS_INTERFACE)} udp dport {forwarding.guests_port}"
+    if forwarding.guests_port == 53 and _match_queries(family, forwarding):
+        yield f"{to_port} {family} daddr != {forwarding.guests_address} fib daddr type local drop"
+    else:
+        yield f"{to_port} fib daddr type local drop"
+    yield f"{to_port} {_IS_WIREGUARD} drop"
 
 
 def _list_expiry_rules(match: str, guests: Sequence[Guest]) -> Iterator[str]:

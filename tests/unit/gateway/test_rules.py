@@ -30,6 +30,7 @@ table ip wesher {
     type filter hook prerouting priority dstnat - 10
     iifname "wesher-guests" meta mark set meta mark | 0x1000
     ct direction reply ct original ip saddr { 172.31.87.2, 172.31.87.3 } meta mark set meta mark | 0x1000
+    iifname "wesher-guests" udp dport 51821 fib daddr type local drop
     iifname "wesher-guests" udp dport 51821 @th,64,32 { 0x1000000, 0x2000000, 0x3000000, 0x4000000 } drop
     iifname "wesher-guests" ct state invalid,related,untracked drop
     iifname "wesher-guests" ip hdrlength > 5 drop
