@@ -11,7 +11,6 @@ from typing import Final
 
 import pytest
 
-from tests.e2e.diagnosis import why
 from tests.e2e.guests import FILE, LINK, look_up
 from tests.e2e.test_guests import overlay_address
 from tests.e2e.test_served_guests import ANNA, BOB, SERVE, Scene, ask, hub, receive_source, send, served, tell
@@ -74,7 +73,8 @@ def test_open_connections_stop_by_themselves_and_stay_stopped_until_access_is_ex
     assert [guest.is_expired for guest in ask(hub, GetFacts()).guests] == [True, False]
     assert [guest["expired"] for guest in json.loads(hub.wesher("status", "--json").stdout)["guests"]] == [True, False]
     assert "expired" in hub.wesher("guest", "list").stdout
-    assert why(hub, "anna").text == expect_cause(Fault.GUEST_EXPIRED, name="anna")
+    steps = hub.wesher("why", "anna", check=False).stdout  # after 20 s, it rightly misses the watcher too
+    assert expect_cause(Fault.GUEST_EXPIRED, name="anna").is_in(steps)
 
     hub.run("nft", "flush", "ruleset")
     assert send(anna, database, target) is None

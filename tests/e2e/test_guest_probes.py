@@ -32,6 +32,11 @@ DEADLINES: Final = "/run/wesher.guests.probes"
 SLEEP_UNTIL_TOLD: Final = b'#!/bin/sh\necho "$1" >/run/delay\nuntil [ -e /run/time-is-up ]; do /bin/sleep 0.1; done\n'
 
 
+def hold_timers(hub: Node) -> None:
+    hub.run("mount", "-t", "tmpfs", "tmpfs", "/usr/local/sbin")
+    hub.write("/usr/local/sbin/sleep", SLEEP_UNTIL_TOLD, 0o755)
+
+
 def admit(hub: Node, probe: Probe, unit: str = "wesher") -> ProbeAdmission:
     admission = ask(hub, AdmitProbe(public_key=probe.public_key, preshared_key=probe.preshared_key), unit)
     assert isinstance(admission, ProbeAdmission), admission
@@ -81,6 +86,7 @@ def test_a_probe_disturbs_neither_the_guests_nor_another_probe(make_lab: Callabl
     tell(hub, SERVE)
     guests = read_allowed_ips(hub)
     file = hub.read(FILE)
+    hold_timers(hub)  # in an emulator, these requests outlast a probe
 
     first, second = Probe(), Probe()
     admit(hub, first)
@@ -100,8 +106,7 @@ def test_a_probe_that_nobody_dismisses_is_removed_by_its_timer_or_the_next_probe
 ) -> None:
     (hub,) = make_lab(1).nodes
     tell(hub, SERVE)
-    hub.run("mount", "-t", "tmpfs", "tmpfs", "/usr/local/sbin")
-    hub.write("/usr/local/sbin/sleep", SLEEP_UNTIL_TOLD, 0o755)
+    hold_timers(hub)
 
     stale, fresh = Probe(), Probe()
     admit(hub, stale)
