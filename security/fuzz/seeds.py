@@ -41,6 +41,8 @@ from wesher.common.wire.extensions import (
     HandshakeReport,
     HandshakeRequest,
     MemberDigest,
+    OwnerDigest,
+    RevocationDigests,
     RulesReport,
     RulesRequest,
     StatementList,
@@ -152,6 +154,7 @@ def _extensions() -> Iterator[bytes]:
         [HandshakeReport((Handshake("node-b", 42), Handshake("\udc80", None))), HandshakeReport(())]
     )
     yield encode_extensions([StatementList(_STATEMENTS), CertificateDigest(bytes(32)), MemberDigest(bytes(32))])
+    yield encode_extensions([RevocationDigests((OwnerDigest(b"ours", bytes(16)), OwnerDigest(b"more", bytes(16))))])
 
 
 def _traversal_messages() -> Iterator[bytes]:

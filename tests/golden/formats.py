@@ -40,7 +40,15 @@ from wesher.common.wire.endpoint import Endpoint
 from wesher.common.wire.envelope import Envelope, GossipKey
 from wesher.common.wire.extensions import KeyPhase
 from wesher.common.wire.keyring import Keyring
-from wesher.common.wire.knock import ApprovalRequest, DoorAnswer, encode_knock, encode_request, read_knock, read_request
+from wesher.common.wire.knock import (
+    ApprovalRequest,
+    DoorAnswer,
+    Knock,
+    encode_knock,
+    encode_request,
+    read_knock,
+    read_request,
+)
 from wesher.common.wire.packet import decrypt_packet, encrypt_packet
 from wesher.common.wire.stream import StreamReader, encrypt_stream
 
@@ -145,6 +153,10 @@ _STREAMS: Final = {
     "push/pull": messages.PushPull(True, (_MEMBER,), b"user state"),
     "error": messages.ErrorReply("refused"),
 }
+REVOCATION_DIGESTS: Final = extensions.RevocationDigests(
+    (extensions.OwnerDigest(DIGEST[:4], DIGEST[16:]), extensions.OwnerDigest(DIGEST[4:8], DIGEST[:16]))
+)
+
 _EXTENSIONS: Final = {
     "forget": extensions.ForgetMessage("db1", 9),
     "cluster key": extensions.KeyRecord(CLUSTER_KEY, 200_000_000, 3600, KeyPhase.INSTALLED),
@@ -153,6 +165,7 @@ _EXTENSIONS: Final = {
     "statements": extensions.StatementList(STATEMENTS),
     "certificate digest": extensions.CertificateDigest(DIGEST),
     "member digest": extensions.MemberDigest(DIGEST),
+    "revocation digests": REVOCATION_DIGESTS,
     "tunnel request": extensions.TunnelRequest("db1"),
     "access request": extensions.TunnelRequest("db1", IPv4Address("192.168.7.9")),
     "tunnel report": extensions.TunnelReport(5, 1, 2, 3, True, IPV4, "PEER_WEAK_KEY", ((22, 22), (8000, 8080))),
@@ -235,7 +248,10 @@ WIRE: Final = {
     **_make_examples("metadata", _METADATA, metadata.encode, metadata.decode),
     "envelope: request": Example(b"message", _seal, _open),
     "envelope: answer": Example(b"message", *(partial(step, request_nonce=DIGEST[:24]) for step in (_seal, _open))),
-    "knock": Example(PUBLIC_KEY, encode_knock, read_knock),
+    "knock": Example(Knock(PUBLIC_KEY), lambda knock: encode_knock(*knock), read_knock),
+    "knock with digests": Example(
+        Knock(PUBLIC_KEY, REVOCATION_DIGESTS), lambda knock: encode_knock(*knock), read_knock
+    ),
     "approval request": Example(ApprovalRequest("web-1", PUBLIC_KEY, SENDER.public_key), encode_request, read_request),
     "answer to a knock": Example(DoorAnswer(CHAIN, STATEMENTS), bytes, DoorAnswer.from_bytes),
     "carrier: preamble": Example(

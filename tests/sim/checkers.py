@@ -224,7 +224,7 @@ def datagram(node: Node, data: bytes) -> Iterator[str]:
         yield f"a datagram of {len(data)} bytes"
     try:
         plain = node.keyring.decrypt(data, b"")
-        is_readable = plain[0] not in (MessageType.ENVELOPE, MessageType.KNOCK)
+        is_readable = plain[0] not in (MessageType.ENVELOPE, MessageType.KNOCK, MessageType.KNOCK_WITH_DIGESTS)
         damage = decode_packet(plain).damage if is_readable else ()
     except WireError as error:
         yield f"a datagram that cannot be opened: {error}"

@@ -11,7 +11,7 @@ from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
-from tests.sim.world.meter import measure, start_idle_mesh
+from tests.sim.world.meter import SETTLE_S, measure, start_idle_mesh
 from tests.sim.world.second_day import OFFICE, UNTIL_IDLE_S, World
 from tests.sim.world.traffic import Traffic
 from wesher.agent.swim.probing.idleness import IDLE_WATCH_S
@@ -39,6 +39,25 @@ def test_an_idle_laptop_in_a_mesh_of_14_keeps_to_its_budget(
     world = start_idle_mesh(cluster, public, 14 - public, has_owner=has_owner)
     traffic = measure(world, world.computers[public:], 300)
     assert budget_mb_per_h / 2 < sum(traffic.values()) < budget_mb_per_h, traffic
+
+
+@pytest.mark.parametrize(("public", "count"), [(1, 100), pytest.param(2, 1000, marks=pytest.mark.full)])
+def test_revocations_add_at_most_a_tenth_to_the_idle_traffic_of_any_node(
+    cluster: Cluster, public: int, count: int
+) -> None:
+    world = start_idle_mesh(cluster, public, 3, has_owner=True)
+    groups = world.computers[:public], world.computers[public:]
+    before = [sum(measure(world, group, 240).values()) for group in groups]
+
+    assert cluster.owner is not None
+    cluster.publish(world.hub, *(cluster.owner.revoke(number.to_bytes(32)) for number in range(count)))
+    cluster.run(SETTLE_S + 60)
+
+    for computer in world.computers:
+        assert computer.agent is not None
+        assert len(computer.agent.core.local_node.ownership.revoked) == count
+    for group, usual in zip(groups, before, strict=True):
+        assert sum(measure(world, group, 240).values()) < 1.1 * usual
 
 
 def test_a_laptop_that_asks_for_revocations_at_a_servers_second_address_is_idle_too(cluster: Cluster) -> None:

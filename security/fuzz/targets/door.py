@@ -8,6 +8,7 @@ Promises:
 
 - The node raises nothing, and decompresses nothing.
 - Its members, statements, broadcasts and what it knows about its own address stay as they were.
+- Its door tells all revocations to any caller, unless their digests show that they have them or another owner.
 - Its waiting list holds only names that an owner could sign.
 - The agent hears only of statements to check and of failed requests. A node that awaits approval also believes the
   answer to its own address request, having nobody better to ask.
@@ -23,8 +24,9 @@ from unittest.mock import patch
 
 from security.fuzz.tape import Tape
 from tests.lab.compression import compress_message
-from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, Machine, Network, make_keys
+from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, Machine, Network, make_keys, make_ownership
 from tests.lab.owner import Owner
+from wesher.agent.mesh.revocation_digests import hash_revocations
 from wesher.agent.swim.event import Event, PushPullFinished, StatementsReceived, ViewQueryFinished
 from wesher.agent.swim.io import ALL_ON_LINK
 from wesher.agent.swim.member import Member
@@ -42,13 +44,21 @@ from wesher.common.wire.extensions import (
     StatementList,
     encode_extensions,
 )
-from wesher.common.wire.knock import ApprovalRequest, DoorAnswer, encode_knock, encode_request
+from wesher.common.wire.knock import (
+    ApprovalRequest,
+    DoorAnswer,
+    encode_knock,
+    encode_request,
+    is_door_answer,
+    read_knock,
+)
 from wesher.common.wire.messages import Ack, Dead, ErrorReply, IndirectPing, Ping, PushPull, Suspect, UserMessage
 from wesher.common.wire.view_query import HANDSHAKE_REQUEST, make_view_query
 
 _TOKEN, _FORGER = Owner(b"t" * 32), Owner(b"f" * 32)
 _VICTIM, _KNOWN, _THIRD, _THIEF = map(make_keys, ("victim", "known", "third-node", "thief"))
-_SAVED: Final = (*_KNOWN.chain, *_THIRD.chain, OWNER.revoke(_THIEF.public_key), OWNER.revoke(_TOKEN.public_key))
+_REVOCATIONS: Final = (OWNER.revoke(_THIEF.public_key), OWNER.revoke(_TOKEN.public_key))
+_SAVED: Final = (*_KNOWN.chain, *_THIRD.chain, *_REVOCATIONS)
 _WELCOME: Final = _KNOWN.seal(join_compound([encode(_KNOWN.alive()), encode(_THIRD.alive())]), _VICTIM)
 
 _DISGUISES: Final = (
@@ -66,6 +76,13 @@ _EXTENSIONS: Final = (
     AddressReport(OUTSIDE.ip, is_reached=False),
 )
 _ADDRESS_REQUEST: Final = AddressRequest(OUTSIDE.ip, "victim")
+_DIGESTS: Final = (
+    make_ownership(_KNOWN, *_REVOCATIONS).revocation_digests,
+    make_ownership(_KNOWN, _REVOCATIONS[1]).revocation_digests,
+    make_ownership(_KNOWN, *_FORGERIES, owners=(_FORGER, OWNER)).revocation_digests,
+    make_ownership(_KNOWN, *_FORGERIES, owners=(_FORGER,)).revocation_digests,
+)
+"""Those of a node that has all revocations, one, none, and another owner's."""
 
 MESSAGES: Final = (
     encode(Ping(1, "victim")),
@@ -84,6 +101,7 @@ MESSAGES: Final = (
     encode_knock(_THIEF.public_key),
     *(bytes(DoorAnswer(keys.chain, _FORGERIES)) for keys in _DISGUISES[:4]),
     encode_request(ApprovalRequest("known", _THIEF.public_key, _THIEF.gossip.public_key)),
+    *(encode_knock(_THIEF.public_key, digests) for digests in _DIGESTS),
 )
 """What the attacker says, unless the tape spells it out. A fuzzer would take long to find these."""
 
@@ -125,7 +143,8 @@ def _move(network: Network, victim: Machine, tape: Tape) -> None:
         case 1:
             network.send(victim, _say(tape), local_ip=ALL_ON_LINK[4])
         case 2:
-            network.ask(victim, _say(tape))
+            request = _say(tape)
+            _check_door(request, network.ask(victim, request))
         case 3:
             victim.node.join([OUTSIDE], network.now)
         case 4:
@@ -135,6 +154,18 @@ def _move(network: Network, victim: Machine, tape: Tape) -> None:
         case _:
             victim.node.join([_KNOWN.at], network.now)  # the attacker has taken over a member's address
     network.settle()
+
+
+def _check_door(request: bytes, answer: bytes | None) -> None:
+    if answer is None or not is_door_answer(answer):
+        return
+    knock = read_knock(request)
+    if knock is not None and knock.digests is not None:
+        shown = [entry for entry in knock.digests.owners if OWNER.public_key.startswith(entry.owner_id)]
+        complete = hash_revocations(OWNER.public_key, _REVOCATIONS)
+        if all(entry == complete for entry in shown):
+            return
+    assert set(_REVOCATIONS) <= set(DoorAnswer.from_bytes(answer).statements)
 
 
 def _say(tape: Tape, request: bytes = b"") -> bytes:

@@ -151,7 +151,7 @@ SETS: Final = {
             "Outbox.member_digest: 0 -> *": "this only saves computing the same digest again",
             "Prober._try_source: member is not None and * -> self._address_book.*": "the address book checks that too",
             "Streams._encode_request: * and * -> exchange.purpose is StreamPurpose.JOIN": "a join has an endpoint",
-            "Streams._on_answer: * -> exchange.is_brief and read_member_digest(*": "a push/pull has an endpoint",
+            "Streams._on_answer: * -> do_members_differ or do_revocations_differ": "a push/pull has an endpoint",
             "PacketRelay.pause: now < at -> now <= at": "a pause that is over has no effect",
             "Node._follow_up_push_pull: * -> not result.join and *": "only a hidden node ever skips a push/pull",
             "_handle_reply: * is not None and * -> * == *": "a stream ping always has its probe",

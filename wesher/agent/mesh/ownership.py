@@ -26,6 +26,7 @@ from privhelper.options import Pinned
 from privhelper.owner import Proof, get_prefix_length, is_certified, is_signed
 from privhelper.protocol import Peer
 from privhelper.rules import is_low_order, needs_certificate
+from wesher.agent.mesh.revocation_digests import RevocationsByOwner, do_digests_agree
 from wesher.common.admission.own_certificate import find_approved_name
 from wesher.common.admission.statements import (
     MAX_WRONG_SIGNATURES,
@@ -42,11 +43,12 @@ from wesher.common.wire.extensions import (
     CertificateDigest,
     Chain,
     ExtensionMessage,
+    RevocationDigests,
     SignedStatement,
     StatementList,
     make_statement_lists,
 )
-from wesher.common.wire.knock import ApprovalRequest
+from wesher.common.wire.knock import ApprovalRequest, Knock
 from wesher.common.wire.limits import MAX_SENT_STATEMENTS
 
 MAX_EXPIRED_CALLERS: Final = 3  # they are only for a message
@@ -71,6 +73,7 @@ class Ownership:
         self.public_key = public_key
         self.gossip_key = gossip_key
         self.statements = Statements()
+        self._revocations_by_owner = RevocationsByOwner(pinned.owners)
         self._pinned = pinned
         self._address = address
         self._own: dict[Certificate, None] = {}  # for any address, even if revoked
@@ -296,13 +299,17 @@ class Ownership:
         return self._add_own_certificates(statements) or bool(added)
 
     def _add_signed(self, statements: Sequence[SignedStatement], max_wrong: float) -> list[SignedStatement]:
-        added, wrong = [], 0
+        added = []
+        wrong = 0
         for signed in dict.fromkeys(statements):
-            if self._is_signed(signed):
-                if self.statements.add(signed):
-                    added.append(signed)
-            elif (wrong := wrong + 1) >= max_wrong:
-                break
+            if not self._is_signed(signed):
+                wrong += 1
+                if wrong >= max_wrong:
+                    break
+            elif self.statements.add(signed):
+                added.append(signed)
+                if signed in self.statements.revocations:
+                    self._revocations_by_owner.add(self._find_signer(signed), signed)
         return added
 
     def _add_own_certificates(self, statements: Sequence[SignedStatement]) -> bool:
@@ -315,22 +322,58 @@ class Ownership:
         self._choose_certificate()
         return bool(new)
 
-    def list_for_knock(self, public_key: bytes | None) -> list[SignedStatement]:
-        """Return what anybody with the cluster key may learn: the revocations, and the certificates for one key."""
-        theirs = [one.chain[0] for one in self.statements.certificates if one.public_key == public_key]
-        return [*theirs, *reversed(self.statements.revocations)][:MAX_SENT_STATEMENTS]
-
     @property
     def digest(self) -> bytes:
         return self.statements.digest
 
-    def list_for_push_pull(self, their_digest: bytes | None) -> list[ExtensionMessage]:
-        """Return the revocations and the digest of the approvals. The answer to a request with another digest also has
-        the approvals themselves."""
-        statements = self.statements
-        approvals = () if their_digest in (None, statements.digest) else reversed(statements.approvals)
-        sent = [*reversed(statements.revocations), *approvals][:MAX_SENT_STATEMENTS]
-        return [CertificateDigest(statements.digest), *make_statement_lists(sent)]
+    @property
+    def revocation_digests(self) -> RevocationDigests | None:
+        """What this node sends in place of its revocations, or None while it has none, which costs even less."""
+        if not self.statements.revocations:
+            return None
+        return self._revocations_by_owner.digests
+
+    def list_for_knock(self, knock: Knock | None) -> list[SignedStatement]:
+        """Return what anybody with the cluster key may learn: the certificates for the key in their knock, and the
+        revocations, unless the knock shows that they have them."""
+        statements: list[SignedStatement] = []
+        if knock is not None:
+            certificates = self.statements.certificates
+            statements += [theirs.chain[0] for theirs in certificates if theirs.public_key == knock.public_key]
+        if knock is None or not self._has_same_revocations(knock.digests):
+            statements += reversed(self.statements.revocations)
+        return statements[:MAX_SENT_STATEMENTS]
+
+    def list_for_request(self, *, with_revocations: bool) -> list[ExtensionMessage]:
+        """Return the statements' part of a push/pull request: the digest of the approvals, and either the revocations
+        or their digests."""
+        messages: list[ExtensionMessage] = [CertificateDigest(self.statements.digest)]
+        if with_revocations:
+            messages += make_statement_lists([*reversed(self.statements.revocations)][:MAX_SENT_STATEMENTS])
+        elif self.revocation_digests is not None:
+            messages.append(self.revocation_digests)
+        return messages
+
+    def list_for_answer(
+        self, approval_digest: bytes | None, revocation_digests: RevocationDigests | None
+    ) -> list[ExtensionMessage]:
+        """Return the statements' part of the answer to a push/pull that had these digests.
+
+        It has the revocations unless the requester is known to have them, and the approvals if they are known to
+        differ. If the revocations differ, this node's digests tell the requester to send its own.
+        """
+        messages: list[ExtensionMessage] = [CertificateDigest(self.statements.digest)]
+        statements: list[SignedStatement] = []
+        if not self._has_same_revocations(revocation_digests):
+            statements += reversed(self.statements.revocations)
+            if revocation_digests is not None:
+                messages.append(self._revocations_by_owner.digests)
+        if approval_digest not in (None, self.statements.digest):
+            statements += reversed(self.statements.approvals)
+        return [*messages, *make_statement_lists(statements[:MAX_SENT_STATEMENTS])]
+
+    def _has_same_revocations(self, theirs: RevocationDigests | None) -> bool:
+        return theirs is not None and do_digests_agree(self._revocations_by_owner.digests, theirs)
 
     def list_missing(self, answer: Sequence[ExtensionMessage]) -> list[SignedStatement]:
         """Return the latest MAX_PUSHED_APPROVALS approvals that are missing from the answer to a push/pull."""
@@ -361,3 +404,8 @@ class Ownership:
         return self.has_owner and is_signed(
             self._pinned.owners, self._pinned.overlay_net, signed.statement, signed.signature
         )
+
+    def _find_signer(self, signed: SignedStatement) -> bytes:
+        """Return the key of the owner who has signed a statement that `_is_signed` accepts."""
+        net = self._pinned.overlay_net
+        return next(key for key in self._pinned.owners if is_signed((key,), net, signed.statement, signed.signature))

@@ -23,14 +23,14 @@ from wesher.agent.swim.waiting_list import WaitingList
 from wesher.common.wire import envelope as envelopes
 from wesher.common.wire.envelope import Envelope, GossipKey
 from wesher.common.wire.errors import WireError
-from wesher.common.wire.extensions import Chain, ExtensionMessage, SignedStatement
-from wesher.common.wire.knock import ApprovalRequest, DoorAnswer, encode_knock, encode_request, read_knock
+from wesher.common.wire.extensions import Chain, ExtensionMessage, RevocationDigests, SignedStatement
+from wesher.common.wire.knock import ApprovalRequest, DoorAnswer, Knock, encode_knock, encode_request, read_knock
 from wesher.common.wire.messages import MessageType
 
 MAX_CHECKS_PER_S: Final = 100
 """Unknown certificates that are checked in datagrams. Forged ones cost a stranger nothing, and would fill a core."""
 
-_OWN_TYPES: Final = bytes([MessageType.ENVELOPE, MessageType.KNOCK, MessageType.DOOR_ANSWER])
+_OWN_TYPES: Final = (MessageType.ENVELOPE, MessageType.KNOCK, MessageType.KNOCK_WITH_DIGESTS, MessageType.DOOR_ANSWER)
 
 
 class Authority(Protocol):
@@ -46,13 +46,18 @@ class Authority(Protocol):
     def admits_unsigned(self) -> bool: ...
     @property
     def digest(self) -> bytes: ...
+    @property
+    def revocation_digests(self) -> RevocationDigests | None: ...
     def authenticate(self, chain: Chain) -> bytes | None: ...
     def is_verified(self, chain: Chain) -> bool: ...
     def has_statement(self, signed: SignedStatement) -> bool: ...
     def find_gossip_key(self, name: str, meta: bytes) -> bytes | None: ...
-    def list_for_knock(self, public_key: bytes | None) -> Sequence[SignedStatement]: ...
+    def list_for_knock(self, knock: Knock | None) -> Sequence[SignedStatement]: ...
     def list_missing(self, answer: Sequence[ExtensionMessage]) -> Sequence[SignedStatement]: ...
-    def list_for_push_pull(self, their_digest: bytes | None) -> Sequence[ExtensionMessage]: ...
+    def list_for_request(self, *, with_revocations: bool) -> Sequence[ExtensionMessage]: ...
+    def list_for_answer(
+        self, approval_digest: bytes | None, revocation_digests: RevocationDigests | None
+    ) -> Sequence[ExtensionMessage]: ...
 
 
 class Letter(NamedTuple):
@@ -92,7 +97,9 @@ class Door:
 
     def knock(self) -> bytes:
         request = self.authority.approval_request
-        return encode_knock(self.authority.public_key) if request is None else encode_request(request)
+        if request is not None:
+            return encode_request(request)
+        return encode_knock(self.authority.public_key, self.authority.revocation_digests)
 
     def answer(self, request: bytes) -> bytes:
         """Return the answer to a stranger's `request`. If that is a knock, it includes the stranger's certificate."""

@@ -63,6 +63,7 @@ from wesher.common.wire.extensions import (
     HandshakeRequest,
     KeyRecord,
     MemberDigest,
+    RevocationDigests,
     RulesReport,
     RulesRequest,
     SignedStatement,
@@ -660,6 +661,7 @@ class Node:
                     StatementList()
                     | CertificateDigest()
                     | MemberDigest()
+                    | RevocationDigests()
                     | HandshakeRequest()
                     | HandshakeReport()
                     | TunnelRequest()

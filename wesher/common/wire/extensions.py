@@ -32,11 +32,14 @@ They travel in user messages and in a push/pull's user state, which the Go weshe
                                  gateways …                        who may do what there, as `RulesReport` explains
                                                                    the last four are lists, with one of gateways for
                                                                    each subnet. A subnet: 4 or 16 bytes | netmask u8
+    revocation digests  kind 16: (owner, 4 bytes | hash, 16 bytes) …
+                                                                   for each of the sender's owners: the start of their
+                                                                   key, and a hash of the revocations that they signed
     list                count u8 | (length u8 | item) …
 
 A node with more than MAX_HANDSHAKES tunnels sends several reports. Addresses are 16 bytes, with IPv4 in mapped form.
 
-Only a mesh with an owner uses kinds 5, 6, 14 and 15. docs/internals/compatibility.md has all kinds that are taken.
+Only a mesh with an owner uses kinds 5, 6 and 14 to 16. docs/internals/compatibility.md has all kinds that are taken.
 
 An unknown kind comes from a later version, and becomes an UnknownExtension rather than an error. All other checks are
 strict, because only wesher writes this format. A payload that does not begin with "wesher" belongs to another
@@ -65,6 +68,8 @@ from wesher.common.wire.limits import (
     MAX_OWNERS,
     MAX_STATEMENTS,
     MAX_UNSIGNED,
+    OWNER_ID_SIZE,
+    REVOCATION_DIGEST_SIZE,
     SIGNATURE_SIZE,
 )
 
@@ -84,6 +89,7 @@ _ADDRESS_REPORT: Final = 12
 _ACCESS_REQUEST: Final = 13
 _RULES_REQUEST: Final = 14
 _RULES_REPORT: Final = 15
+_REVOCATION_DIGESTS: Final = 16
 _HEADER: Final = struct.Struct(">BH")
 _INCARNATION: Final = struct.Struct(">I")
 _KEY_RECORD: Final = struct.Struct(">IIB32s")
@@ -95,6 +101,7 @@ _UNFILTERED: Final = 0xFF  # in place of the number of port ranges
 _TCP_RESULTS: Final = (False, True, None)
 _ADDRESS_REPORT_BODY: Final = struct.Struct(">16sB")
 _RULES: Final = struct.Struct(">32sBB")
+_OWNER_DIGEST: Final = struct.Struct(f"{OWNER_ID_SIZE}s{REVOCATION_DIGEST_SIZE}s")
 _OWNER_BYTES: Final = 32
 _SETTING_NAME: Final = re.compile(rb"[!-~]{1,64}")  # what the settings accept as a node's name, or a pattern
 MAX_REFUSAL_BYTES: Final = 100  # bytes of the fault that explains why a member has no tunnel
@@ -172,6 +179,32 @@ class MemberDigest:
     """A hash of DIGEST_SIZE bytes, which marks a brief push/pull (streams/push_pull.py)."""
 
     digest: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerDigest:
+    """A hash of the revocations that one owner has signed."""
+
+    owner_id: bytes  # the first OWNER_ID_SIZE bytes of the owner's public key
+    digest: bytes  # REVOCATION_DIGEST_SIZE bytes
+
+
+@dataclass(frozen=True, slots=True)
+class RevocationDigests:
+    """What a node sends in place of its revocations: a digest for each of its 1 to MAX_OWNERS owners."""
+
+    owners: tuple[OwnerDigest, ...]
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> RevocationDigests:
+        """Decode what `__bytes__` returns. Raise WireError if the size is wrong."""
+        count, surplus = divmod(len(data), _OWNER_DIGEST.size)
+        if surplus or not 1 <= count <= MAX_OWNERS:
+            raise WireError(Reason.MALFORMED, f"revocation digests of {len(data)} bytes")
+        return cls(tuple(OwnerDigest(owner_id, digest) for owner_id, digest in _OWNER_DIGEST.iter_unpack(data)))
+
+    def __bytes__(self) -> bytes:
+        return b"".join(_OWNER_DIGEST.pack(entry.owner_id, entry.digest) for entry in self.owners)
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,6 +329,7 @@ ExtensionMessage = (
     | StatementList
     | CertificateDigest
     | MemberDigest
+    | RevocationDigests
     | HandshakeRequest
     | HandshakeReport
     | TunnelRequest
@@ -372,6 +406,8 @@ def _encode(message: ExtensionMessage) -> bytes:
             kind = _CERTIFICATE_DIGEST
         case MemberDigest(body):
             kind = _MEMBER_DIGEST
+        case RevocationDigests():
+            kind, body = _REVOCATION_DIGESTS, bytes(message)
         case HandshakeRequest():
             kind, body = _HANDSHAKE_REQUEST, b""
         case HandshakeReport(tunnels):
@@ -463,6 +499,8 @@ def _decode(kind: int, body: bytes) -> ExtensionMessage:
         if len(body) != DIGEST_SIZE:
             raise WireError(Reason.MALFORMED, f"a digest of {len(body)} bytes")
         return CertificateDigest(body) if kind == _CERTIFICATE_DIGEST else MemberDigest(body)
+    if kind == _REVOCATION_DIGESTS:
+        return RevocationDigests.from_bytes(body)
     if kind == _TUNNEL_REQUEST:
         return TunnelRequest(_decode_name(body))
     if kind == _ACCESS_REQUEST:

@@ -2,6 +2,8 @@
 
     knock           f1 | the WireGuard key of the node that knocks, 32
     request         the same, followed by | its gossip key, 32 | its name      a knock that also asks for approval
+    with digests    f3 | the WireGuard key, 32 | the body of an extension message of kind 16
+                                                                               a knock from a node that has revocations
     door's answer   f2 | extension messages of kind 5: first the sender's own certificate, then other statements
 
 Anybody with the cluster key can read and forge these, which does no harm because each statement is signed, and a
@@ -21,6 +23,7 @@ from wesher.common.wire.codec import decode_packet_message, decode_stream_messag
 from wesher.common.wire.errors import Reason, WireError
 from wesher.common.wire.extensions import (
     Chain,
+    RevocationDigests,
     SignedStatement,
     StatementList,
     decode_extensions,
@@ -40,17 +43,32 @@ before decoding. Other long pings aren't decoded at all: nine kilobytes of neste
 _KNOCK: Final = re.compile(bytes([MessageType.KNOCK]) + rb"(.{32})(?:(.{32})([!-~]{1,64}))?", re.DOTALL)
 """The name in a request has to be one that an owner could sign."""
 
+_KNOCK_WITH_DIGESTS: Final = re.compile(bytes([MessageType.KNOCK_WITH_DIGESTS]) + rb"(.{32})(.*)", re.DOTALL)
+
 _MAX_ANSWER_MESSAGES: Final = 1 + ceil(MAX_SENT_STATEMENTS / MAX_STATEMENTS)
 
 
-def encode_knock(public_key: bytes) -> bytes:
-    return bytes([MessageType.KNOCK]) + public_key
+class Knock(NamedTuple):
+    """The WireGuard key of a node that knocks, and the digests of its revocations, if it has any."""
+
+    public_key: bytes
+    digests: RevocationDigests | None = None
 
 
-def read_knock(data: bytes) -> bytes | None:
-    """Return the WireGuard key in a knock or a request, or None if `data` is something else."""
-    found = _KNOCK.fullmatch(data)
-    return found[1] if found else None
+def encode_knock(public_key: bytes, digests: RevocationDigests | None = None) -> bytes:
+    if digests is None:
+        return bytes([MessageType.KNOCK]) + public_key
+    return bytes([MessageType.KNOCK_WITH_DIGESTS]) + public_key + bytes(digests)
+
+
+def read_knock(data: bytes) -> Knock | None:
+    """Return the knock or the start of the request in `data`, or None if `data` is something else."""
+    if match := _KNOCK.fullmatch(data):
+        return Knock(match[1])
+    if match := _KNOCK_WITH_DIGESTS.fullmatch(data):
+        with suppress(WireError):
+            return Knock(match[1], RevocationDigests.from_bytes(match[2]))
+    return None
 
 
 class ApprovalRequest(NamedTuple):

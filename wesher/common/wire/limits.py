@@ -36,6 +36,13 @@ SIGNATURE_SIZE: Final = 64
 DIGEST_SIZE: Final = 32
 """Bytes of the hash by which two nodes compare their sets of certificates."""
 
+REVOCATION_DIGEST_SIZE: Final = 16
+"""Bytes of the hash of one owner's revocations. Only that owner can sign any, so nobody else can search for a pair of
+sets that collide."""
+
+OWNER_ID_SIZE: Final = 4
+"""Bytes at the start of an owner's public key that say whose revocations a digest covers."""
+
 NONCE_SIZE: Final = 12
 """Bytes of AES-GCM's nonce. It is sent in cleartext, after the version byte of the encryption."""
 
@@ -116,7 +123,7 @@ MAX_USER_STATE_BYTES: Final = 1024 * 1024
 
 MAX_EXTENSION_MESSAGES: Final = 104
 """Extension messages that are read from one user state. A push/pull has up to 12 cluster keys, 64 forget messages,
-two digests and 24 lists of statements."""
+three digests and 24 lists of statements."""
 
 MAX_FORGET_MESSAGES: Final = 64
 """Forget messages that this node keeps and sends. Each comes from a `wesher forget`, and is at most a day old."""

@@ -34,9 +34,10 @@ class MessageType(IntEnum):
     NACK = 11
     HAS_CRC = 12
     ERROR = 13
-    ENVELOPE = 240  # this and the next two are wesher's own (envelope.py, knock.py)
+    ENVELOPE = 240  # this and the next three are wesher's own (envelope.py, knock.py)
     KNOCK = 241
     DOOR_ANSWER = 242
+    KNOCK_WITH_DIGESTS = 243
     HAS_LABEL = 244
 
 

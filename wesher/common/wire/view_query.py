@@ -23,6 +23,7 @@ from wesher.common.wire.extensions import (
     HandshakeReport,
     HandshakeRequest,
     MemberDigest,
+    RevocationDigests,
     RulesReport,
     RulesRequest,
     TunnelReport,
@@ -82,6 +83,11 @@ def read_reports(answer: PushPull) -> tuple[tuple[Handshake, ...] | None, Tunnel
 def read_digest(request: PushPull) -> bytes | None:
     found = (one.digest for one in decode_user_state(request.user_state) if isinstance(one, CertificateDigest))
     return next(found, None)
+
+
+def read_revocation_digests(message: PushPull) -> RevocationDigests | None:
+    extensions = decode_user_state(message.user_state)
+    return next((extension for extension in extensions if isinstance(extension, RevocationDigests)), None)
 
 
 def read_member_digest(message: PushPull) -> bytes | None:

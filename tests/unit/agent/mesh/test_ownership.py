@@ -22,6 +22,7 @@ from wesher.common.admission.statements import (
     read_statement,
 )
 from wesher.common.wire.extensions import SignedStatement
+from wesher.common.wire.knock import Knock
 
 SECOND, STRANGER, TOKEN = Owner(b"\2" * 32), Owner(b"\3" * 32), Owner(b"\4" * 32)
 A, B, C = map(make_keys, "abc")
@@ -464,7 +465,7 @@ def test_the_checked_certificates_of_former_members_are_forgotten():
 
 
 def list_pushed(node: Ownership, their_digest: bytes | None) -> list[SignedStatement]:
-    _, *lists = node.list_for_push_pull(their_digest)
+    _, *lists = node.list_for_answer(their_digest, None)
     return [signed for one in lists for signed in one.statements]
 
 
@@ -478,12 +479,12 @@ def test_approvals_are_sent_only_in_answer_to_another_digest():
 def test_a_member_is_sent_the_latest_approvals_that_its_answer_lacks():
     approvals = [make_keys(f"n{number}").chain[0] for number in range(MAX_PUSHED_APPROVALS + 2)]
     node, other = start(*approvals), start(approvals[-1])
-    assert node.list_missing(other.list_for_push_pull(node.digest)) == approvals[1:-1]
+    assert node.list_missing(other.list_for_answer(node.digest, None)) == approvals[1:-1]
 
 
 def test_no_approvals_are_sent_to_a_member_with_the_same_digest_or_none():
     node = start(*A.chain)
-    assert node.list_missing(node.list_for_push_pull(node.digest)) == node.list_missing([]) == []
+    assert node.list_missing(node.list_for_answer(node.digest, None)) == node.list_missing([]) == []
 
 
 def test_what_matters_most_is_sent_and_saved_if_there_are_too_many_statements(monkeypatch):
@@ -491,7 +492,7 @@ def test_what_matters_most_is_sent_and_saved_if_there_are_too_many_statements(mo
     monkeypatch.setattr(module, "MAX_NODES", 2)
     oldest, older, newest = (OWNER.revoke(bytes([number]) * 32) for number in range(3))
     node = start(*A.chain, oldest, older, newest)
-    assert node.list_for_knock(A.public_key) == [*A.chain, newest]
+    assert node.list_for_knock(Knock(A.public_key)) == [*A.chain, newest]
     assert list_pushed(node, start().digest) == [newest, older]
     assert node.saved_statements == (*C.chain, oldest)
 

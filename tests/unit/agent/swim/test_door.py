@@ -149,9 +149,10 @@ def test_a_strangers_datagram_to_the_link_brings_one_knock_per_second(network, a
     def call() -> list[bytes]:
         return [one.plain for one in network.send(alpha, b"anything", local_ip=ALL_ON_LINK[4])]
 
-    assert (call(), call()) == ([encode_knock(A.public_key)], [])
+    knock = encode_knock(A.public_key, alpha.ownership.revocation_digests)
+    assert (call(), call()) == ([knock], [])
     network.now += 1
-    assert call() == [encode_knock(A.public_key)]
+    assert call() == [knock]
 
 
 def test_a_strangers_address_request_is_answered_without_telling_the_agent(network, alpha):
@@ -306,7 +307,8 @@ def test_a_request_is_repeated_only_once(network, alpha):
     shown = iter([B, C, B])
     network.outsider = lambda _: bytes(DoorAnswer(next(shown).chain))
     network.join(alpha, OUTSIDE)
-    assert (list_requests(network, alpha), list_failures(alpha)) == ([KNOCK, ENVELOPE], [TurnedAway.NOT_ACCEPTED])
+    assert list_requests(network, alpha) == [MessageType.KNOCK_WITH_DIGESTS, ENVELOPE]
+    assert list_failures(alpha) == [TurnedAway.NOT_ACCEPTED]
 
 
 @pytest.mark.parametrize("unsigned", [(), ALL])
@@ -333,7 +335,7 @@ def test_a_node_without_a_certificate_sends_only_knocks_and_address_requests(net
     bravo.node.start_view_query(A.at, network.now)
     bravo.node.announce_on_link()
     network.run(70)
-    assert {read_knock(one.plain) for one in network.sent if one.sender is bravo} == {B.public_key}
+    assert {read_knock(one.plain).public_key for one in network.sent if one.sender is bravo} == {B.public_key}
     bravo.node.start_view_query(A.at, network.now, AddressRequest(A.at.ip, "bravo"))
     network.settle()
     assert bravo.events[-1].address == AddressReport(B.at.ip, is_reached=True)

@@ -84,7 +84,8 @@ def test_a_set_that_is_too_large_still_makes_a_push_pull_and_its_revocations_com
     for number in range(MAX_SENT_STATEMENTS):
         statement = certificate_statement("n" * 64, number.to_bytes(32), bytes(32), A.address) + bytes(12)
         assert ownership.statements.add(SignedStatement(statement, bytes(64)))
-    _digest, *lists = ours = ownership.list_for_push_pull(bytes(32))
+    ours = ownership.list_for_answer(bytes(32), make_ownership(A, OWNER.revoke(bytes(32))).revocation_digests)
+    _approval_digest, _revocation_digests, *lists = ours
     keys = [KeyRecord(bytes(32), 1, 1, KeyPhase.USED)] * MAX_HELD_KEYS
     messages = (*keys, *[ForgetMessage("n" * MAX_NAME_BYTES, 1)] * MAX_FORGET_MESSAGES, *ours)
     received = decode_stream_message(encode(PushPull(False, (), encode_extensions(messages))))

@@ -84,6 +84,8 @@ def follow_the_page(inputs: dict[str, bytes]) -> dict[str, bytes]:
         header, nonce = b"\xf0\1" + v[f"{sender}_certificate"], v[f"{kind}_nonce"]
         v[f"{kind}_envelope"] = header + nonce + encrypt_xchacha(v[key], nonce, v[kind], header + bound)
     v["knock"] = b"\xf1" + public_key_of(v["alice_wireguard"])
+    digest = blake2b(v["revocation"][1:], digest_size=16).digest()
+    v["knock_with_digests"] = b"\xf3" + public_key_of(v["bob_wireguard"]) + OWNER.public_key[:4] + digest
     v["door_answer"] = (
         b"\xf2wesher\1" + make_list(v["bob_certificate"]) + make_list(v["alice_certificate"] + v["revocation"])
     )
@@ -123,6 +125,7 @@ def test_wesher_writes_and_reads_the_vectors():
     bob = make_door("bob", read_signed("alice_certificate"), read_signed("revocation"), nonce=v["ack_nonce"])
 
     assert (alice.knock(), bob.answer(v["knock"])) == (v["knock"], v["door_answer"])
+    assert bob.knock() == v["knock_with_digests"]
     assert bytes(alice.seal(v["ping"], v["bob_gossip_public"])) == v["ping_envelope"]
     letter = bob.admit_request(v["ping_envelope"])
     assert letter.message == v["ping"]

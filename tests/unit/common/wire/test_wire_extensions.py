@@ -22,6 +22,8 @@ from wesher.common.wire.extensions import (
     KeyPhase,
     KeyRecord,
     MemberDigest,
+    OwnerDigest,
+    RevocationDigests,
     RulesReport,
     SignedStatement,
     StatementList,
@@ -69,6 +71,8 @@ REPORTS = st.builds(
 SIGNED = st.builds(SignedStatement, st.binary(min_size=1, max_size=255), st.binary(min_size=64, max_size=64))
 DIGESTS = st.binary(min_size=32, max_size=32)
 OWNED = st.builds(StatementList, st.lists(SIGNED, max_size=5).map(tuple)) | st.builds(CertificateDigest, DIGESTS)
+OWNER_DIGESTS = st.builds(OwnerDigest, st.binary(min_size=4, max_size=4), st.binary(min_size=16, max_size=16))
+REVOCATION_DIGESTS = st.builds(RevocationDigests, st.lists(OWNER_DIGESTS, min_size=1, max_size=4).map(tuple))
 UNKNOWNS = st.builds(UnknownExtension, st.integers(100, 255), st.binary(max_size=50))
 FORGET_BYTES = b"wesher\x01" + b"\x01\x00\x0a\x00\x01\x02\x03node-b"
 
@@ -102,6 +106,7 @@ def test_a_key_record_has_a_fixed_format():
         | REPORTS
         | OWNED
         | st.builds(MemberDigest, DIGESTS)
+        | REVOCATION_DIGESTS
         | UNKNOWNS,
         min_size=1,
         max_size=MAX_EXTENSION_MESSAGES,
@@ -200,6 +205,11 @@ def test_short_statements_do_not_raise_that_number():
 @pytest.mark.parametrize("size", [0, 31, 33])
 def test_a_digest_has_32_bytes(size):
     assert get_error_code(encode_extensions([CertificateDigest(bytes(size))])) == "malformed"
+
+
+@pytest.mark.parametrize("size", [0, 19, 21, 100])
+def test_revocation_digests_have_20_bytes_for_each_of_one_to_four_owners(size):
+    assert get_error_code(encode_extensions([UnknownExtension(16, bytes(size))])) == "malformed"
 
 
 @pytest.mark.parametrize(("statement", "signature"), [(b"", 64), (b"x" * 256, 64), (b"x", 63), (b"x", 65)])

@@ -56,6 +56,7 @@ from wesher.common.wire.view_query import (
     read_address_report,
     read_member_digest,
     read_reports,
+    read_revocation_digests,
     read_rules_report,
 )
 
@@ -106,6 +107,7 @@ class Streams:
         key: bytes | None = None,
         is_exact: bool = False,
         is_brief: bool = False,
+        sends_revocations: bool = False,
     ) -> list[StreamResult]:
         """Start a push/pull, encrypted with `key` or the primary key. Return its failure if too many streams are open,
         and otherwise an empty list. With `is_exact`, take no detour (swim/address_book.py)."""
@@ -114,6 +116,7 @@ class Streams:
         if exchange is None:
             return [PushPullFinished(to.endpoint, join, "too many streams")]
         exchange.is_brief = is_brief
+        exchange.sends_revocations = sends_revocations
         return []
 
     def start_view_query(
@@ -216,11 +219,16 @@ class Streams:
             return encode(Ping(stream, exchange.report_request.name))
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
             return encode(make_view_query(exchange.report_request))
-        if exchange.is_brief:
-            return self._outbox.encode_brief_push_pull((), user_state=self._server.make_user_state(is_brief=True))
         if exchange.purpose is StreamPurpose.JOIN and exchange.endpoint is not None:
-            return self._outbox.encode_join(exchange.endpoint, user_state=self._server.make_user_state())
-        return self._outbox.encode_push_pull(join=False, user_state=self._server.make_user_state())
+            user_state = self._server.make_request_state(is_brief=False, with_revocations=True)
+            return self._outbox.encode_join(exchange.endpoint, user_state=user_state)
+
+        user_state = self._server.make_request_state(
+            is_brief=exchange.is_brief, with_revocations=exchange.sends_revocations
+        )
+        if exchange.is_brief:
+            return self._outbox.encode_brief_push_pull((), user_state=user_state)
+        return self._outbox.encode_push_pull(join=False, user_state=user_state)
 
     def _on_data(self, stream: int, data: bytes, now: float) -> list[StreamResult]:
         """Buffer `data`. Once the message is complete, serve it or take it as the answer, and close the stream unless
@@ -271,11 +279,21 @@ class Streams:
             return self._finish(stream, failure)
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
             return self._finish(stream, "", message)
-        if exchange.is_brief and exchange.endpoint and read_member_digest(message) != self._outbox.member_digest:
+
+        do_members_differ = exchange.is_brief and read_member_digest(message) != self._outbox.member_digest
+        do_revocations_differ = self._asks_for_revocations(exchange, message)
+        if exchange.endpoint is not None and (do_members_differ or do_revocations_differ):
             self._close(stream)
             to = Correspondent(exchange.endpoint, exchange.gossip_key)
-            return [message, *self.start_push_pull(to, now, join=False)]
+            return [message, *self.start_push_pull(to, now, join=False, sends_revocations=do_revocations_differ)]
         return [message, *self._finish(stream, "", message)]
+
+    def _asks_for_revocations(self, exchange: ActiveStream, answer: PushPull) -> bool:
+        """Return whether `answer` asks for revocations that its request lacked. If the request had them, asking is
+        ignored, or a hostile member could keep this node sending them forever."""
+        if self._door is None or exchange.purpose is StreamPurpose.JOIN or exchange.sends_revocations:
+            return False
+        return read_revocation_digests(answer) is not None
 
     def _on_unsealed_answer(
         self, stream: int, exchange: ActiveStream, message: StreamMessage | None, now: float
@@ -310,6 +328,7 @@ class Streams:
             )
             if again is not None:
                 again.endpoint, again.is_repeated, again.is_knock = exchange.endpoint, True, not has_certificate
+                again.sends_revocations = exchange.sends_revocations
                 self._close(stream)
                 return []
         return self._finish(stream, TurnedAway.NOT_APPROVED if theirs is None else TurnedAway.NOT_ACCEPTED)

@@ -3,6 +3,9 @@
 In a quiet mesh both lists are the same, so a regular push/pull with a hidden node at either end is *brief*. The request
 has a digest in place of the members, and the answer has a digest and the sender's own entry. The rest of the user state
 is as usual. If the digests differ, a full push/pull follows at once.
+
+In a mesh with an owner, every regular request also has digests in place of the revocations. If those differ, the answer
+has the responder's revocations, and a full push/pull with the requester's follows at once. A join always has them.
 """
 
 from __future__ import annotations

@@ -46,6 +46,7 @@ from wesher.common.wire.view_query import (
     find_report_request,
     read_digest,
     read_member_digest,
+    read_revocation_digests,
 )
 
 if TYPE_CHECKING:
@@ -162,12 +163,12 @@ class StreamServer:
                 if node in ("", self._identity.name):
                     self._reply(stream, exchange, encode(Ack(seq_no)))
             case PushPull() if read_member_digest(message) is not None:
-                user_state = self.make_user_state(message, is_brief=True)
+                user_state = self._make_answer_state(message, is_brief=True)
                 answer = self._outbox.encode_brief_push_pull([self._identity.name], user_state=user_state)
                 self._reply(stream, exchange, answer)
             case PushPull():
                 # Unless answers are deferred, the answer comes before the merge, as in memberlist.
-                user_state = self.make_user_state(message)
+                user_state = self._make_answer_state(message, is_brief=False)
                 answer = self._outbox.encode_push_pull(join=message.join, user_state=user_state, gone=exchange.gone)
                 self._reply(stream, exchange, answer)
             case UserMessage() | ErrorReply() | Ack():
@@ -181,15 +182,26 @@ class StreamServer:
             message = bytes(self._door.seal(message, exchange.gossip_key, exchange.request_nonce))
         self.rate_limit.count(exchange.source, self._outbox.send_stream(stream, message, exchange.reader.key))
 
-    def make_user_state(self, request: PushPull | None = None, *, is_brief: bool = False) -> bytes:
-        """Return the extension messages for a push/pull, or for the answer to `request`: cluster keys, forget messages,
-        and the owners' statements."""
+    def make_request_state(self, *, is_brief: bool, with_revocations: bool) -> bytes:
+        """Return the user state of a push/pull that this node starts."""
+        messages = self._list_own_state(is_brief=is_brief)
+        if self._door is not None:
+            messages += self._door.authority.list_for_request(with_revocations=with_revocations)
+        return encode_extensions(messages)
+
+    def _make_answer_state(self, request: PushPull, *, is_brief: bool) -> bytes:
+        messages = self._list_own_state(is_brief=is_brief)
+        if self._door is not None:
+            messages += self._door.authority.list_for_answer(read_digest(request), read_revocation_digests(request))
+        return encode_extensions(messages)
+
+    def _list_own_state(self, *, is_brief: bool) -> list[ExtensionMessage]:
+        """Return what both sides of a push/pull send in any mesh: cluster keys, forget messages, and in a brief one,
+        the digest of the members."""
         messages: list[ExtensionMessage] = [*self.key_records, *self._forget_store.list_messages()]
         if is_brief:
             messages.append(MemberDigest(self._outbox.member_digest))
-        if self._door is not None:
-            messages += self._door.authority.list_for_push_pull(None if request is None else read_digest(request))
-        return encode_extensions(messages)
+        return messages
 
     def _close(self, stream: int) -> None:
         self._outbox.add_action(CloseStream(stream))

@@ -69,6 +69,7 @@ class ActiveStream:
     gossip_key: bytes | None = None  # the other node's, if the request and its answer travel in envelopes
     request_nonce: bytes = b""  # that of the request's envelope
     chain: Chain = ()  # the certificate on the answer's envelope
+    sends_revocations: bool = False  # the push/pull has the revocations themselves, instead of their digests
     is_knock: bool = False  # a knock is sent instead of the request
     is_repeated: bool = False  # this is the second attempt, after the first one got the door's answer
 
