@@ -18,6 +18,9 @@ from tests.sim.world.internet import Kind
 from tests.sim.world.owned import PREFIX, OwnedWorld
 from tests.sim.world.second_day import World
 from tests.sim.world.traffic import Traffic
+from wesher.agent.core import TRIM_INTERVAL_S
+from wesher.common.caches import MAX_ENTRIES_PER_NODE
+from wesher.common.wire import codec
 
 WEEKS: Final = 5  # with fewer, a count that merely fluctuates too often rises every week
 WEEK_S: Final = 7 * 86_400  # longer than anything is remembered on purpose
@@ -113,3 +116,22 @@ def test_nothing_keeps_growing_from_week_to_week(cluster: Cluster, kind: type[Wo
 
 def is_growing(sizes: list[int]) -> bool:
     return all(later >= earlier + MIN_GROWTH for earlier, later in pairwise(sizes))
+
+
+def test_names_that_have_left_gossip_do_not_stay_in_the_caches_of_push_pulls(cluster: Cluster) -> None:
+    """The agents still remember these names, and will for days."""
+    world = World(cluster, Kind.PUBLIC, (4,))
+    world.add_computer(world.add_site(Kind.PUBLIC, (4,)))
+    world.set_up()
+    for _ in range(12):
+        visitor = world.add_computer(world.add_site(Kind.PUBLIC, (4,)))
+        world.join(visitor)
+        world.expect_healing()
+        visitor.power_off()
+        world.computers.remove(visitor)
+
+    cluster.run(2 * TRIM_INTERVAL_S)
+
+    assert len(world.hub.agent.core.known_nodes.nodes) == 13
+    for cache in (codec._recall_node_state, codec._write_node_state):
+        assert cache.cache_info().currsize <= MAX_ENTRIES_PER_NODE * len(world.computers)

@@ -148,9 +148,9 @@ class Core:
     async def keep_trimming_caches(self) -> None:
         while True:
             await asyncio.sleep(TRIM_INTERVAL_S)
-            metadata = self.known_nodes.get_metadata(self.node.members())
-            self.local_node.ownership.keep_verified(metadata)
-            trim_caches(len(metadata), is_signed)
+            members = self.node.members()
+            self.local_node.ownership.keep_verified(self.known_nodes.get_metadata(members))
+            trim_caches(len(members), is_signed)
 
     def on_event(self, event: Event) -> None:
         """Update the known nodes, and schedule a save and a check of the metadata format where `event` needs them."""

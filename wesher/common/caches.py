@@ -2,6 +2,9 @@
 
 They have room for the largest mesh. In a small one, they would therefore spend weeks filling up with nodes that have
 restarted or gone, so the agent empties any cache that has outgrown its mesh.
+
+Only the members of gossip count towards that size. The agent remembers former members for days, but never lists them in
+a push/pull, and the little that it computes about them is cheap to compute again.
 """
 
 from collections.abc import Callable
@@ -28,8 +31,8 @@ def cache_per_node(function: Callable[..., _T]) -> "_lru_cache_wrapper[_T]":
     return cached
 
 
-def trim_caches(node_count: int, *others: "_lru_cache_wrapper[Any]") -> None:
-    """Empty each cache, ours and these `others`, that has more entries than so many nodes can be using."""
+def trim_caches(member_count: int, *others: "_lru_cache_wrapper[Any]") -> None:
+    """Empty each cache, ours and these `others`, that has more entries than so many members can be using."""
     for cache in (*_caches, *others):
-        if cache.cache_info().currsize > MAX_ENTRIES_PER_NODE * node_count:
+        if cache.cache_info().currsize > MAX_ENTRIES_PER_NODE * member_count:
             cache.cache_clear()

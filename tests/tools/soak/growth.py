@@ -18,21 +18,15 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from wesher.common.caches import MAX_ENTRIES_PER_NODE
-
 CHECKED_PROGRAMS: Final = ("agent", "helper", "log process")
 """wireguard-go is measured too, but it belongs to another project."""
 
 MAX_GROWTH_KB: Final = 1024
 """kB by which the memory of a process may grow between the two quarters."""
 
-CACHE_ENTRY_KB: Final = 2.7
-"""One entry in each of the three large caches: decoded metadata, and push/pull entries as read and as written."""
-
-MAX_GROWTH_PER_NAME_KB: Final = 6 + MAX_ENTRIES_PER_NODE * CACHE_ENTRY_KB
+MAX_GROWTH_PER_NAME_KB: Final = 6
 """kB by which an agent may grow for each name that has gone meanwhile. A name takes 0.4 kB in the state file, and 2.5
-kB while the file is written. The allocator and other records of the name need as much again. Each name also lets the
-caches grow further before they are emptied."""
+kB while the file is written. The allocator and other records of the name need as much again."""
 
 MAX_GROWTH_PER_EVENT_KB: Final = 0.6
 """What one disturbance adds to the history that `wesher events` shows, until that is full: 1.4 entries of 0.43 kB."""
