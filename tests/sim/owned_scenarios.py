@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from tests.lab.owner import Owner
@@ -12,6 +13,7 @@ from tests.sim.scenarios import GREETING, PROBE, RETRY, SPREAD, STREAM, SUSPICIO
 from tests.sim.world.owned import owned_second_day
 from tests.sim.world.thief import a_thief_lies
 from wesher.agent.discovery.join import KNOCK_INTERVAL_S
+from wesher.common.wire.extensions import SignedStatement
 
 _UNAFFECTED_BY_AN_OWNER: Final = (
     scenarios.start_together,
@@ -85,12 +87,14 @@ def members_are_signed_and_evicted(cluster: Cluster) -> None:
                 cluster.report(f"the owner revokes {machine.name}")
                 admitted.pop(machine, None)
                 revoked.append(machine)
-                cluster.publish(rng.choice(list(admitted)), owner.revoke(machine.node_key))
+                orphans = _list_orphans(revoked, admitted)
+                cluster.publish(rng.choice(list(admitted)), owner.revoke(machine.node_key), *orphans)
             case "revoke token":
                 cluster.report("the owner revokes the token, and makes another")
                 revoked += [one for one, signer in admitted.items() if signer is token]
                 admitted = {one: signer for one, signer in admitted.items() if signer is not token}
-                cluster.publish(rng.choice(list(admitted)), owner.revoke(token.public_key))
+                orphans = _list_orphans(revoked, admitted)
+                cluster.publish(rng.choice(list(admitted)), owner.revoke(token.public_key), *orphans)
                 token = Owner(rng.randbytes(32), owner.net)
             case "crash" if not any(one.disk.is_full for one in machines):  # it could be a statement's only holder
                 cluster.report(f"{machine.name} crashes")
@@ -113,6 +117,18 @@ def members_are_signed_and_evicted(cluster: Cluster) -> None:
     bound = GREETING + join_wait(GREETING) + PROBE + RETRY + STREAM + SUSPICION + SPREAD + SYNC + KNOCK_INTERVAL_S
     cluster.converge(admitted, within=bound, gone={machine.name for machine in machines if machine not in admitted})
     cluster.until(lambda: not any(map(_has_tunnels, revoked)), within=RETRY, what="revoked nodes close their tunnels")
+
+
+def _list_orphans(revoked: Iterable[Machine], admitted: Iterable[Machine]) -> list[SignedStatement]:
+    """Return the statements that only revoked machines hold. Nobody will listen to those, so the owner has to deliver
+    these statements again."""
+    safe = set(_list_statements(admitted))
+    return [signed for signed in _list_statements(revoked) if signed not in safe]
+
+
+def _list_statements(machines: Iterable[Machine]) -> list[SignedStatement]:
+    agents = [machine.agent for machine in machines if machine.agent is not None]
+    return [signed for agent in agents for signed in agent.core.local_node.ownership.statements]
 
 
 def _has_tunnels(machine: Machine) -> bool:
