@@ -49,7 +49,9 @@ def test_nothing_is_forwarded_and_only_a_listed_host_may_prompt(desk: Desk, monk
             assert ("-oBatchMode=yes" in words, options["variables"]["SSH_ASKPASS"]) == (True, "false")
 
 
-def test_logins_take_eight_at_a_time_each_with_a_socket_that_is_closed_after_an_interruption(desk: Desk) -> None:
+def test_eight_logins_at_a_time_pass_a_proxy_each_with_a_socket_that_is_closed_after_an_interruption(
+    desk: Desk,
+) -> None:
     hosts, room, crowded = desk.own(*(f"db{number}" for number in range(12))), threading.Semaphore(8), []
 
     def log_in() -> None:
@@ -62,12 +64,28 @@ def test_logins_take_eight_at_a_time_each_with_a_socket_that_is_closed_after_an_
 
     for host in hosts:
         host.faults["probe"] = log_in
+        desk.network.configurations[host.name] = "proxycommand ssh bastion nc %h %p\n"
     desk.append('["*"]\nmtu = 1380')
     desk.network.calls.clear()
     desk.on_question = interrupt
     assert (desk.run("apply").status, crowded) == (130, [False] * 12)
     closed = {words[1] for words, _ in desk.network.calls if "-Oexit" in words}
     assert (len(closed), Path(closed.pop().partition("=")[2]).parent.exists()) == (12, False)
+
+
+@pytest.mark.parametrize("route", ["", "proxyjump bastion\n"], ids=["direct", "through a jump host"])
+def test_more_than_ten_logins_run_at_once_if_no_sshd_gets_more_than_one(desk: Desk, route: str) -> None:
+    hosts = desk.own(*(f"db{number}" for number in range(12)))
+    desk.add_host("bastion", is_joined=False)
+    everybody = threading.Barrier(len(hosts), timeout=30)
+
+    def log_in() -> None:
+        everybody.wait()
+
+    for host in hosts:
+        host.faults["probe"] = log_in
+        desk.network.configurations[host.name] = route
+    desk.succeed("plan")
 
 
 def test_every_word_arrives_as_it_was_typed(desk: Desk) -> None:

@@ -38,7 +38,7 @@ def may_need_terminal(host: Host, probe: Outcome) -> bool:
 
 def may_be_limited(host: Host, probe: Outcome, *, any_works: bool) -> bool:
     """A rate limit looks like a closed port, and sshd's MaxStartups like a proxy that has failed without a word."""
-    is_busy = _is_dropped(probe) and (any_works or not _has_opaque_proxy(host))
+    is_busy = _is_dropped(probe) and (any_works or not has_opaque_proxy(host))
     return probe.status == SSH_FAILED and (is_busy or bool(REFUSED.search(probe.errors)))
 
 
@@ -46,7 +46,7 @@ def _is_dropped(probe: Outcome) -> bool:
     return bool(probe.error_lines) and all(map(_DROPPED.search, probe.error_lines))
 
 
-def _has_opaque_proxy(host: Host) -> bool:
+def has_opaque_proxy(host: Host) -> bool:
     return any(hop.is_opaque for hop in host.route)
 
 
@@ -99,7 +99,7 @@ def _explain_ssh(host: Host, errors: str) -> str:
         return (
             f"the login did not finish; if it waits for you, as in a browser, let it show its prompts: {allow_prompts}"
         )
-    if _has_opaque_proxy(host) and not allows_prompts and not _NO_CONNECTION.search(errors):
+    if has_opaque_proxy(host) and not allows_prompts and not _NO_CONNECTION.search(errors):
         return (
             f"ssh may not ask you anything behind this proxy; if `ssh {host.login.destination}` does, and you trust "
             f"the proxy's prompts, {allow_prompts}"

@@ -31,6 +31,7 @@ from wesher.owner.remote.connection import (
 from wesher.owner.remote.login_errors import (
     NO_GREETING,
     PROMPTS_VARIABLE,
+    has_opaque_proxy,
     judge_probe,
     may_be_limited,
     may_need_terminal,
@@ -42,8 +43,12 @@ from wesher.owner.remote.watchlist import Objection, Suspect, Watchlist
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
-MAX_LOGINS: Final = 8
-"""At a time. sshd, which may be the hosts' jump host, starts to refuse them at ten."""
+MAX_LOGINS: Final = 32
+"""At a time. However many hosts are behind a jump host, it gets only one (connection.py)."""
+
+MAX_OPAQUE_LOGINS: Final = 8
+"""The same for hosts behind a ProxyCommand. That may log in to a jump host each time, and sshd starts to refuse logins
+at ten."""
 
 _MAX_COMMANDS: Final = 48  # at a time; each takes three file descriptors, and macOS allows 256
 _RETRY_INTERVAL_S: Final = 1.0
@@ -192,8 +197,14 @@ class Session:
         hosts, has_terminal = [self.hosts[name] for name in names], terminal.has_terminal()
         listed = (host for host in hosts if has_terminal and host.connection.allows_prompts and host.route)
         probes = {host.name: _probe_on_terminal(host) for host in listed}
-        others = [name for name in names if name not in probes]
-        for name, probe in self.each("logging in", _probe_quietly, others, MAX_LOGINS).items():
+
+        is_opaque, _ = self.try_each(has_opaque_proxy, (name for name in names if name not in probes))
+        opaque = [name for name in is_opaque if is_opaque[name]]
+        others = [name for name in is_opaque if not is_opaque[name]]
+        quiet_probes = self.each("logging in", _probe_quietly, others, MAX_LOGINS)
+        quiet_probes |= self.each("logging in", _probe_quietly, opaque, MAX_OPAQUE_LOGINS)
+
+        for name, probe in quiet_probes.items():
             host = self.hosts[name]
             probes[name] = _probe_on_terminal(host) if has_terminal and may_need_terminal(host, probe) else probe
         return {name: probes[name] for name in names}
