@@ -230,7 +230,7 @@ class FakeHost:
     def _take_upgrade_step(self, step: list[str]) -> Iterator[str]:
         match step:
             case ["tunnels"]:
-                yield from (f"tunnel {one.name}" for one in self._list_members() if one.name.raw not in self.lost)
+                yield from self._test_tunnels()
             case ["plan", _] if self.is_container:
                 yield "skip"
             case ["plan", release]:
@@ -245,6 +245,25 @@ class FakeHost:
                 yield "done"
             case ["undo"]:
                 yield "failed"
+
+    def _test_tunnels(self) -> Iterator[str]:
+        """Two hidden nodes use the first public one as their relay."""
+        hidden = {host.name for host in self.network.hosts.values() if host.is_hidden}
+        relay = next((host.name for host in self.network.hosts.values() if not host.is_hidden), None)
+        for member in self._list_members():
+            if member.name.raw in self.lost:
+                continue
+            yield f"tunnel {member.name}"
+            if {self.name, member.name.raw} <= hidden:
+                yield f"relayed {member.name} {relay}"
+            else:
+                yield f"independent {member.name}"
+
+    def fall_silent(self) -> None:
+        """Answer neither logins nor packets from now on, without leaving the mesh."""
+        self.faults = {"": lambda: TIMED_OUT}
+        for host in self.network.hosts.values():
+            host.lost.add(self.name)
 
     def _answer(self, request: Any) -> object:
         if type(request).__module__ == diagnosis.__name__:

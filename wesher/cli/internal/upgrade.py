@@ -104,11 +104,24 @@ def undo() -> None:
 def tunnels(daemon: Daemon) -> None:
     """List the nodes that answer through their tunnels.
 
-    Those that have left or been revoked are listed as gone.
+    Each is listed again with its relay, or as independent if its tunnel needs no third node. Those that have left or
+    been revoked are listed as gone.
     """
-    for name, proof in prove_tunnels(list_expected_tunnels(daemon.get(NodeStatus)).values(), daemon).items():
-        if proof.works:
-            click.echo(f"upgrade tunnel {name}")
+    status = daemon.get(NodeStatus)
+    peers = list_expected_tunnels(status)
+    for name, proof in prove_tunnels(peers.values(), daemon).items():
+        if not proof.works:
+            continue
+        click.echo(f"upgrade tunnel {name}")
+
+        peer = peers[name]
+        # Two nodes behind NAT gossip through a public one, even if their tunnel is direct.
+        has_public_end = not (status.node.hidden and peer.is_hidden)
+        if peer.relay is not None:
+            click.echo(f"upgrade relayed {name} {peer.relay}")
+        elif peer.path == "direct" and has_public_end:
+            click.echo(f"upgrade independent {name}")
+
     for member in daemon.get(MemberList).members:
         if member.state in ("left", "revoked"):
             click.echo(f"upgrade gone {member.name}")

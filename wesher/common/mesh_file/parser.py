@@ -150,8 +150,7 @@ class MeshFile:
         return self.has_rules and ALLOW not in self.select_written(node_name)
 
     def may_relay(self, node_name: str) -> bool:
-        selected = self.select_written(node_name)
-        return all(check_settings({one: selected.get(one, "")}).can_relay for one in _RELAY_VARIABLES)
+        return allows_relaying(self.select_written(node_name))
 
     def list_doubts(self, names: Collection[str]) -> Iterator[str]:
         """Yield a warning for each section that is probably misspelled, given the `names` that the mesh knows."""
@@ -196,6 +195,11 @@ def decode_mesh_file(content: bytes) -> str:
     except UnicodeDecodeError as error:
         number = len(content[: error.start + 1].splitlines())
         raise ValueError(f"line {number}: this is not UTF-8 text") from None
+
+
+def allows_relaying(settings: Mapping[str, str]) -> bool:
+    """Return whether a public node with these settings is a relay. Raises ValueError."""
+    return all(check_settings({variable: settings.get(variable, "")}).can_relay for variable in _RELAY_VARIABLES)
 
 
 def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFile:

@@ -28,7 +28,7 @@ from wesher.owner.commands.reach import describe_reach
 from wesher.owner.commands.releases import UPLOAD_TIMEOUT_S, Release, fetch_installer
 from wesher.owner.commands.signing import Signing, check_is_owner
 from wesher.owner.commands.status import list_drift
-from wesher.owner.commands.tunnels import list_tunnels
+from wesher.owner.commands.tunnels import read_tunnels
 from wesher.owner.local.project import Project, list_logins, parse_hosts, write_logins
 from wesher.owner.remote.session import Session, check_name, read_running, require_running, retry
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, Host, HostError, InContainer, NotInstalled
@@ -289,7 +289,7 @@ class Adding:
             if is_alone:
                 works = retry(GOSSIP_TIMEOUT_S, lambda: read_running(host).is_approved)
             else:
-                works = bool(retry(GOSSIP_TIMEOUT_S, lambda: list_tunnels(host)))
+                works = bool(retry(GOSSIP_TIMEOUT_S, lambda: read_tunnels(host).working))
             if not works:
                 raise HostError(f"it has no working tunnel; see: wesher-owner run {host.name} status --check")
 

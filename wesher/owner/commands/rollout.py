@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, NoReturn
+from itertools import groupby
+from typing import NamedTuple, NoReturn
 
 from wesher.common.config.changes import BY_VARIABLE, Change
 from wesher.common.config.mistakes import NAME_PATTERN
@@ -26,7 +27,8 @@ from wesher.owner.commands.guests.serving import Serving
 from wesher.owner.commands.lockout import LockoutGuard
 from wesher.owner.commands.members import MemberCheck, check_members, list_tokens
 from wesher.owner.commands.status import find_deviations, list_setting_drift, select_changes
-from wesher.owner.commands.tunnels import TunnelWatch, quote_losses
+from wesher.owner.commands.tunnels import MAX_RETRIES, TunnelWatch, reporting_losses
+from wesher.owner.commands.turns import choose_turn, list_redundant_groups
 from wesher.owner.guests.changes import ServingPlan, make_request
 from wesher.owner.guests.history import GuestHistory
 from wesher.owner.guests.rights import drop_guest_nets
@@ -35,8 +37,6 @@ from wesher.owner.local.project import Project, Selection, list_logins
 from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import CHANGE_TIMEOUT_S, TEST_TIMEOUT_S, Host, HostError, Unreachable
 from wesher.owner.terminal import noting
-
-NODES_PER_TURN: Final = 8
 
 
 class NodePlan(NamedTuple):
@@ -338,7 +338,7 @@ class Rollout:
             self.session.require(self.serving.plans, "a guest may still have its tunnel")
             self.serving.prepare()
             if self.settable:
-                self._roll_out(sorted(self.settable, key=self._rank), opened)
+                self._roll_out(opened)
         except CommandError as error:
             if self.may_fall_back:
                 self._close(error, self._plan_closing(), withdrawn)
@@ -366,41 +366,73 @@ class Rollout:
             raise CommandError(f"recreate the containers of {abbreviate_list(self.containers)}, as shown above")
         self.members.require()
 
-    def _roll_out(self, chosen: Sequence[str], may_open: Collection[str]) -> None:
-        """Change one node first, and then the others in turns. This computer may be the way to them, so it is last.
-        Raises CommandError as soon as a turn fails or breaks a tunnel."""
-        session = self.session
-        here = [name for name in chosen if session.hosts[name].login.is_local]
-        remote = [name for name in chosen if name not in here]
-        turns = [remote[:1], *(remote[at : at + NODES_PER_TURN] for at in range(1, len(remote), NODES_PER_TURN)), here]
-        watch = TunnelWatch.begin(session, session.working)
+    def _roll_out(self, may_open: Collection[str]) -> None:
+        """Change the nodes in turns. This computer may be the way to the others, so it is last. Raises CommandError as
+        soon as a turn fails or breaks a tunnel."""
+        watch = TunnelWatch.begin(self.session, self.session.working)
+        local = [name for name in self.settable if self.session.hosts[name].login.is_local]
+        remote = [name for name in self.settable if name not in local]
 
-        def change(host: Host) -> Done:
-            request, answer, _ = self.plans[host.name]
-            digest, opens = answer.digest or "", host.name in may_open
-            order = Apply(
-                values=request.values,
-                non_relays=request.non_relays,
-                cut_off=request.cut_off,
-                digest=digest,
-                may_open=opens,
-            )
-            return host.ask(order, Done, CHANGE_TIMEOUT_S)
+        waiting = sorted(remote, key=self._rank)
+        turn_count = 0
+        while waiting:
+            stages = [list(stage) for _, stage in groupby(waiting, key=self._rank)]
+            groups = list_redundant_groups(self.facts[name] for name in remote if name not in watch.absent)
+            turn = choose_turn(stages, groups, turn_count)
+            waiting = [name for name in waiting if name not in turn]
+            if present := watch.leave_out_absent(turn):
+                self._take_turn(present, watch, may_open)
+                turn_count += 1
 
-        for turn in filter(None, turns):
-            with noting("apply did not finish. A node that has begun keeps its new settings only if they work."):
-                for name, done in session.each("trying its new settings", change, turn).items():
-                    self.applied.append(name)
-                    terminal.quote(name, done.warnings)
-                if lost := [name for name in turn if isinstance(session.failures.get(name), Unreachable)]:
-                    raise CommandError(f"lost the connection to {abbreviate_list(lost)}")
-            session.require(turn, "apply has stopped")
-            if losses := watch.await_recovery():
-                quote_losses(losses)
+        if local:
+            self._take_turn(local, watch, may_open)
+
+    def _take_turn(self, turn: Sequence[str], watch: TunnelWatch, may_open: Collection[str]) -> None:
+        """Change these nodes at the same time, and test the tunnels. Raises CommandError.
+
+        A node rolls back if it loses any tunnel, since it can't know why. So it tries again if a peer was only asleep.
+        """
+        self._send_settings(turn, may_open)
+        losses = watch.await_recovery(turn, self.applied)
+
+        for _ in range(MAX_RETRIES):
+            failed = [name for name in turn if name in self.session.failures]
+            if not (failed and losses.is_only_sleep):
+                break
+            for name in failed:
+                del self.session.failures[name]
+            self._send_settings(failed, may_open)
+            losses = watch.await_recovery(turn, self.applied)
+
+        with reporting_losses(losses):
+            self.session.require(turn, "apply has stopped")
+            if losses.may_be_due_to_change:
                 raise CommandError(
                     f"stopped after changing {abbreviate_list(turn)}; if the new settings are the cause, apply the "
                     "previous file again"
                 )
+
+    def _send_settings(self, names: Sequence[str], may_open: Collection[str]) -> None:
+        """Have these nodes try their new settings, and set aside those that fail. Raises CommandError if one can't be
+        heard from, because its outcome is then unknown."""
+
+        def change(host: Host) -> Done:
+            request, answer, _ = self.plans[host.name]
+            order = Apply(
+                values=request.values,
+                non_relays=request.non_relays,
+                cut_off=request.cut_off,
+                digest=answer.digest or "",
+                may_open=host.name in may_open,
+            )
+            return host.ask(order, Done, CHANGE_TIMEOUT_S)
+
+        with noting("apply did not finish. A node that has begun keeps its new settings only if they work."):
+            for name, done in self.session.each("trying its new settings", change, names).items():
+                self.applied.append(name)
+                terminal.quote(name, done.warnings)
+            if lost := [name for name in names if isinstance(self.session.failures.get(name), Unreachable)]:
+                raise CommandError(f"lost the connection to {abbreviate_list(lost)}")
 
     @contextmanager
     def reporting(self, *, as_json: bool) -> Iterator[None]:

@@ -3,57 +3,117 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from typing import Final
 
+from wesher.common.output.messages import CommandError
 from wesher.common.wording.text import SHOWN_NAME, abbreviate_list
 from wesher.owner import terminal
+from wesher.owner.commands.losses import Losses, Survey, Tunnels, find_losses
 from wesher.owner.remote.session import Session, retry
-from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
+from wesher.owner.remote.ssh import ANSWER_TIMEOUT_S, TEST_TIMEOUT_S, Host, Unreachable
 
 RECOVERY_TIMEOUT_S: Final = 30.0
 """How long the tunnels of other nodes may take to recover from a restart of their relay."""
 
+MAX_RETRIES: Final = 2
+"""How often a node tries a change again, if each time another node falls asleep and so spoils its trial."""
 
-def list_tunnels(host: Host, kinds: str = "tunnel") -> set[str]:
-    """Return the nodes that answer through their tunnels. This is a step of `wesher upgrade`, which every release has.
-    Raises HostError."""
+
+def read_tunnels(host: Host) -> Tunnels:
+    """Have a node test its tunnels. This is a step of `wesher upgrade`, which every release has. Raises HostError."""
     output = host.run_ok(["wesher", "upgrade", "tunnels"], timeout_s=TEST_TIMEOUT_S).output.decode("latin-1")
-    return {*re.findall(rf"(?m)^upgrade (?:{kinds}) ({SHOWN_NAME})$", output)}
+
+    def find_names(kind: str) -> set[str]:
+        return set(re.findall(rf"(?m)^upgrade {kind} ({SHOWN_NAME})$", output))
+
+    return Tunnels(
+        working=find_names("tunnel"),
+        gone=find_names("gone"),
+        independent=find_names("independent"),
+        relays=dict(re.findall(rf"(?m)^upgrade relayed ({SHOWN_NAME}) ({SHOWN_NAME})$", output)),
+    )
 
 
-@dataclass(frozen=True, slots=True)
+def _check_login(host: Host) -> None:
+    host.run_ok(["true"], timeout_s=ANSWER_TIMEOUT_S)
+
+
+@dataclass(eq=False)
 class TunnelWatch:
-    """`before` are the tunnels that worked, by the node that has tested them."""
+    """Has some nodes test their tunnels before a change, and after each of its turns.
+
+    baseline    the tunnels that worked last, by the node that has tested them
+    absent      the nodes that have gone offline since the login, but not because of the change
+    """
 
     session: Session
-    before: Mapping[str, Collection[str]]
+    baseline: Mapping[str, Tunnels] = field(default_factory=dict)
+    absent: set[str] = field(default_factory=set)
 
     @classmethod
     def begin(cls, session: Session, names: Iterable[str]) -> TunnelWatch:
+        watch = cls(session)
         names = [name for name in names if name not in session.failures]
-        if not names:
-            return cls(session, {})
-        with terminal.step(abbreviate_list(names), "testing the tunnels"):
-            found, _ = session.try_each(list_tunnels, names)
-        return cls(session, {name: tunnels for name, tunnels in found.items() if tunnels})
+        if names:
+            with terminal.step(abbreviate_list(names), "testing the tunnels"):
+                survey = watch._survey(names)
+            watch._set_baseline(survey)
+            watch.absent.update(name for name in survey.unreachable if not survey.has_sign_of(name))
+        return watch
 
-    def await_recovery(self) -> dict[str, str]:
-        """Return what each node has lost, if that doesn't come back in time."""
-        if not self.before:
-            return {}
-        with terminal.step(abbreviate_list([*self.before]), "testing the tunnels"):
-            return retry(RECOVERY_TIMEOUT_S, self._find_losses, lambda losses: not losses)
+    def leave_out_absent(self, names: Collection[str]) -> list[str]:
+        """Set aside those of these nodes that are still absent, like any that was offline at the login. Return the
+        others."""
+        _, errors = self.session.try_each(_check_login, self.absent.intersection(names))
+        offline = [name for name, error in errors.items() if isinstance(error, Unreachable)]
+        for name in offline:
+            self.session.add_failure(name, Unreachable("it has gone offline, so it was left out"))
+        return [name for name in names if name not in offline]
 
-    def _find_losses(self) -> dict[str, str]:
-        """No change on another node makes one leave the mesh, or has it revoked, so one that is gone is no loss."""
-        found, silent = self.session.try_each(lambda host: list_tunnels(host, "tunnel|gone"), self.before)
-        lost = {name: sorted({*self.before[name]} - tunnels) for name, tunnels in found.items()}
-        losses = {name: f"has lost its tunnel to {abbreviate_list(peers)}" for name, peers in lost.items() if peers}
-        return losses | dict.fromkeys(silent, "has stopped answering")
+    def await_recovery(self, turn: Collection[str], changed: Collection[str]) -> Losses:
+        """Return what is lost after changing the nodes in `turn`, if it doesn't come back in time, and name any nodes
+        that are asleep. `changed` is as for `find_losses`."""
+        if not self.baseline:
+            return Losses()
+
+        def judge(survey: Survey) -> Losses:
+            return find_losses(self.baseline, survey, turn, changed)
+
+        with terminal.step(abbreviate_list([*self.baseline]), "testing the tunnels"):
+            survey = retry(RECOVERY_TIMEOUT_S, lambda: self._survey(self.baseline), lambda now: judge(now).is_empty)
+        losses = judge(survey)
+
+        if not losses.may_be_due_to_change:
+            self._set_baseline(survey)
+            self.absent.update(losses.asleep)
+            for name in losses.asleep:
+                terminal.warn(f"{name} has gone offline, even for unchanged nodes; going on without it")
+        return losses
+
+    def _survey(self, names: Iterable[str]) -> Survey:
+        tunnels, errors = self.session.try_each(read_tunnels, names)
+        unreachable = [name for name, error in errors.items() if isinstance(error, Unreachable)]
+        failed = [name for name in errors if name not in unreachable]
+        return Survey(tunnels, unreachable, failed)
+
+    def _set_baseline(self, survey: Survey) -> None:
+        self.baseline = {name: tunnels for name, tunnels in survey.tunnels.items() if tunnels.working}
 
 
-def quote_losses(losses: Mapping[str, str]) -> None:
-    for name, loss in losses.items():
-        terminal.quote(name, [loss])
+@contextmanager
+def reporting_losses(losses: Losses) -> Iterator[None]:
+    """If the block raises CommandError, quote what each node has lost, and add which nodes may just be asleep."""
+    try:
+        yield
+    except CommandError as error:
+        for name, peers in losses.lost.items():
+            terminal.quote(name, [f"has lost its tunnel to {abbreviate_list([*peers])}"])
+        for name in losses.silent:
+            terminal.quote(name, ["has stopped answering"])
+        if losses.doubtful:
+            names = abbreviate_list([*losses.doubtful])
+            error.add_note(f"No node reaches {names}, which may just be asleep. If so, run the same command again.")
+        raise

@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple, NoReturn
 
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import GetIdentity, Identity, Trying
@@ -17,8 +18,9 @@ from wesher.common.wording.text import abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census
 from wesher.owner.commands.identity import IDENTITY_TIMEOUT_S
+from wesher.owner.commands.losses import Losses
 from wesher.owner.commands.releases import UPLOAD_TIMEOUT_S, Release
-from wesher.owner.commands.tunnels import TunnelWatch, quote_losses
+from wesher.owner.commands.tunnels import MAX_RETRIES, TunnelWatch, reporting_losses
 from wesher.owner.local.project import Project, select_logins
 from wesher.owner.remote.session import Session, read_running, retry
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
@@ -26,6 +28,11 @@ from wesher.owner.terminal import noting
 
 TRIAL_TIMEOUT_S: Final = 360.0
 """How long a node may take to try a release and to go back."""
+
+MAX_WITNESSES: Final = 3
+"""The unchanged public nodes that test their tunnels around an upgrade, to tell whether a lost node is only asleep."""
+
+_STOPPED: Final = "no further nodes were upgraded"
 
 _PLAN: Final = re.compile(r"skip|(current|(?:amd64|arm64)\.(?:run|deb|rpm)) (public|hidden)")
 
@@ -51,15 +58,7 @@ def upgrade(project: Project, paths: Sequence[str]) -> None:
             terminal.warn(f"cannot log in as root to {abbreviate_list([*session.failures])}, which will be left out")
         _await_open_trials(session)
         plans = session.each("planning", lambda host: _plan(host, release))
-        hidden, public = (
-            [name for name, one in plans.items() if one.need and one.is_public is kind] for kind in (False, True)
-        )
-        for name in (*hidden, *public):  # the others may only be reachable through the public ones
-            if plans[name].need != "current":
-                is_local = session.hosts[name].login.is_local
-                dependents = [*hidden, *public] if is_local else hidden if plans[name].is_public else []
-                _upgrade_node(session, name, release, plans[name].need, [one for one in dependents if one != name])
-            terminal.show(f"{name} runs wesher {release.version}")
+        _Upgrade(session, release, plans).run()
         if skipped := [name for name, one in plans.items() if not one.need]:
             terminal.show(f"These nodes have to be upgraded in another way: {', '.join(skipped)}")
         nodes, _ = session.try_each(read_running, session.working)
@@ -112,32 +111,109 @@ def _plan(host: Host, release: Release) -> UpgradePlan:
     return UpgradePlan(found[1] or "", found[2] == "public")
 
 
-def _upgrade_node(session: Session, name: str, release: Release, need: str, dependents: Sequence[str]) -> None:
-    """The new release must let us log in afresh, and keep up the tunnels of the nodes that depend on this one."""
-    watch, stopped = TunnelWatch.begin(session, dependents), "no further nodes were upgraded"
-    losses: Mapping[str, str] = {}
+@dataclass(eq=False)
+class _Upgrade:
+    """Upgrades one node at a time, by its plan."""
 
-    def start(host: Host) -> None:
-        host.run_ok(["wesher", "upgrade", "start", release.version], release.files[need], UPLOAD_TIMEOUT_S)
+    session: Session
+    release: Release
+    plans: Mapping[str, UpgradePlan]
+    changed: list[str] = field(default_factory=list)
 
-    with noting(f"{name} goes back to its previous release by itself, unless it has already completed the upgrade."):
-        session.one(f"sending wesher {release.version}", start, name, stopped)
-        answer = session.one("trying the release", lambda host: _await_stage(host, "wait", ["ready"]), name, stopped)
-        if answer.text == "ready":
-            losses = watch.await_recovery()
-            session.hosts[name].connection.close()
-            session.hosts[name].reconnect()
-            activity, step = ("going back", "undo") if losses else ("confirming the release", "keep")
-            answer = session.one(activity, lambda host: _await_stage(host, step), name, stopped)
-    terminal.quote(name, answer.remarks)
-    if losses:
-        quote_losses(losses)
-        error = CommandError(f"this happened during the trial of {name}, so its upgrade was cancelled, and {stopped}")
-        error.add_note(
-            "That has not brought the tunnels back, so the cause may lie elsewhere; see: wesher-owner status"
-            if watch.await_recovery()
-            else "The tunnels are back. If another node was restarting just then, run the same command again."
-        )
-        raise error
-    if answer.text != "done":
-        raise CommandError(f"the upgrade of {name} has failed, so {stopped}")
+    @property
+    def hidden(self) -> list[str]:
+        return [name for name, plan in self.plans.items() if plan.need and not plan.is_public]
+
+    @property
+    def public(self) -> list[str]:
+        return [name for name, plan in self.plans.items() if plan.need and plan.is_public]
+
+    def run(self) -> None:
+        """Raises CommandError as soon as a node fails or breaks a tunnel. One that has gone offline is set aside."""
+        for name in (*self.hidden, *self.public):  # the others may only be reachable through the public ones
+            if self.plans[name].need != "current":
+                watch = TunnelWatch.begin(self.session, self._list_observers(name))
+                if not watch.leave_out_absent([name]):
+                    continue
+                self._upgrade_node(name, watch)
+            terminal.show(f"{name} runs wesher {self.release.version}")
+
+    def _list_dependents(self, name: str) -> list[str]:
+        """Return the nodes whose tunnels may depend on this one. This computer may be the way to all of them."""
+        if self.session.hosts[name].login.is_local:
+            return [other for other in (*self.hidden, *self.public) if other != name]
+        return self.hidden if self.plans[name].is_public else []
+
+    def _list_observers(self, name: str) -> list[str]:
+        others = [other for other in self.public if other != name and other not in self.session.failures]
+        witnesses = [other for other in others if other not in self.changed]
+        return [*dict.fromkeys((name, *self._list_dependents(name), *witnesses[:MAX_WITNESSES]))]
+
+    def _upgrade_node(self, name: str, watch: TunnelWatch) -> None:
+        """Have a node try the release, and again if a node that has fallen asleep may have spoilt the trial. Raises
+        CommandError unless it keeps the release."""
+        self.changed.append(name)
+        for retries_left in reversed(range(MAX_RETRIES + 1)):
+            absent_before = set(watch.absent)
+            answer = self._try_release(name, watch)
+            if answer.text == "done":
+                terminal.quote(name, answer.remarks)
+                return
+
+            losses = watch.await_recovery([name], self.changed)
+            has_new_sleeper = watch.absent != absent_before
+            if losses.may_be_due_to_change or not has_new_sleeper or not retries_left:
+                terminal.quote(name, answer.remarks)
+                with reporting_losses(losses):
+                    raise CommandError(f"the upgrade of {name} has failed, so {_STOPPED}")
+
+    def _try_release(self, name: str, watch: TunnelWatch) -> Answer:
+        """Take a node through a trial, and return its last answer. The new release must let us log in afresh, and keep
+        up the tunnels of the nodes that depend on this one. Raises CommandError if it hasn't kept them up."""
+        host = self.session.hosts[name]
+        version = self.release.version
+        file = self.release.files[self.plans[name].need]
+
+        def start(host: Host) -> None:
+            host.run_ok(["wesher", "upgrade", "start", version], file, UPLOAD_TIMEOUT_S)
+
+        with noting(
+            f"{name} goes back to its previous release by itself, unless it has already completed the upgrade."
+        ):
+            self.session.one(f"sending wesher {version}", start, name, _STOPPED)
+            answer = self._await_step(name, "trying the release", "wait", ["ready"])
+            if answer.text != "ready":
+                return answer
+
+            losses = Losses()
+            if self._list_dependents(name):
+                losses = watch.await_recovery([name], self.changed)
+            host.connection.close()
+            host.reconnect()
+            if losses.may_be_due_to_change:
+                answer = self._await_step(name, "going back", "undo")
+            else:
+                answer = self._await_step(name, "confirming the release", "keep")
+
+        if losses.may_be_due_to_change:
+            terminal.quote(name, answer.remarks)
+            self._report_cancellation(name, losses, watch)
+        return answer
+
+    def _await_step(self, name: str, activity: str, step: str, stages: Collection[str] = ()) -> Answer:
+        return self.session.one(activity, lambda host: _await_stage(host, step, stages), name, _STOPPED)
+
+    def _report_cancellation(self, name: str, losses: Losses, watch: TunnelWatch) -> NoReturn:
+        """Raise CommandError with the `losses` during a node's trial, and whether going back has helped."""
+        remaining = watch.await_recovery([name], self.changed)
+        error = CommandError(f"this happened during the trial of {name}, so its upgrade was cancelled, and {_STOPPED}")
+        if remaining.is_empty:
+            error.add_note(
+                "The tunnels are back. If another node was restarting just then, run the same command again."
+            )
+        else:
+            error.add_note(
+                "That has not brought the tunnels back, so the cause may lie elsewhere; see: wesher-owner status"
+            )
+        with reporting_losses(replace(losses, doubtful=remaining.doubtful)):
+            raise error

@@ -1,0 +1,114 @@
+"""Whether a change has cost any tunnels, or a laptop has merely fallen asleep meanwhile.
+
+To the nodes that were just changed, the two look alike. So a node that has vanished only counts as asleep if all of
+this holds:
+
+- The command hasn't changed that node itself.
+- It doesn't answer its login, and no node has a tunnel to it any more.
+- An unchanged node has lost it too, although that tunnel depended on no changed node. A node that has rolled back is
+  unchanged again.
+- So has a node outside the latest turn, although that tunnel depended on no node in the turn. This is usually the same
+  node, and matters because even a change that was rolled back has restarted its node.
+
+So the command has to stop if it has just changed the only public node, or if no unchanged node is left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True)
+class Tunnels:
+    """One node's test of its tunnels.
+
+    working        the peers that have answered
+    gone           those that have left or been revoked, which no change on another node can cause
+    independent    the working ones whose tunnels need no third node
+    relays         for each working one whose tunnel is relayed, the relay
+    """
+
+    working: Collection[str] = frozenset()
+    gone: Collection[str] = frozenset()
+    independent: Collection[str] = frozenset()
+    relays: Mapping[str, str] = field(default_factory=dict)
+
+    def avoids(self, peer: str, nodes: Collection[str]) -> bool:
+        """Return whether the tunnel to `peer` is known to work without any of these `nodes`."""
+        if peer in self.relays:
+            return self.relays[peer] not in nodes
+        return peer in self.independent
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """The `tunnels` of the nodes that have tested them. The others are `unreachable` over ssh, or have `failed`."""
+
+    tunnels: Mapping[str, Tunnels]
+    unreachable: Collection[str] = ()
+    failed: Collection[str] = ()
+
+    def has_sign_of(self, name: str) -> bool:
+        """Return whether the node has answered its login, or anybody through a tunnel."""
+        if name in self.tunnels or name in self.failed:
+            return True
+        return any(name in tunnels.working for tunnels in self.tunnels.values())
+
+
+@dataclass(frozen=True, slots=True)
+class Losses:
+    """What has stopped working.
+
+    lost        for each node, the peers that it has lost, apart from those that are asleep
+    silent      the nodes that no longer test their tunnels, likewise
+    asleep      the nodes that have vanished, but not because of the change
+    doubtful    the other nodes that have vanished, which may be either asleep or cut off
+    """
+
+    lost: Mapping[str, Collection[str]] = field(default_factory=dict)
+    silent: Collection[str] = ()
+    asleep: Collection[str] = ()
+    doubtful: Collection[str] = ()
+
+    @property
+    def may_be_due_to_change(self) -> bool:
+        return bool(self.lost or self.silent)
+
+    @property
+    def is_only_sleep(self) -> bool:
+        return bool(self.asleep) and not self.may_be_due_to_change
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.may_be_due_to_change or self.asleep)
+
+
+def find_losses(
+    before: Mapping[str, Tunnels], after: Survey, turn: Collection[str], changed: Collection[str]
+) -> Losses:
+    """Compare the nodes' tunnels from `before` and `after` the change of those in `turn`.
+
+    `changed` are the nodes of this turn and all earlier ones that have kept their change, or may have.
+    """
+    lost = {name: _list_lost(before[name], tunnels) for name, tunnels in after.tunnels.items()}
+    silent = {*after.unreachable, *after.failed}
+    vanished = {name for name in silent.union(*lost.values()) if not after.has_sign_of(name)}
+
+    def is_lost_apart_from(nodes: Collection[str], name: str) -> bool:
+        witnesses = (witness for witness, peers in lost.items() if name in peers and witness not in nodes)
+        return any(before[witness].avoids(name, nodes) for witness in witnesses)
+
+    untouched = vanished.difference(changed, turn)
+    asleep = {name for name in untouched if is_lost_apart_from(changed, name) and is_lost_apart_from(turn, name)}
+
+    return Losses(
+        lost={name: sorted(peers - asleep) for name, peers in lost.items() if peers - asleep},
+        silent=sorted(silent - asleep),
+        asleep=sorted(asleep),
+        doubtful=sorted(vanished - asleep),
+    )
+
+
+def _list_lost(before: Tunnels, after: Tunnels) -> set[str]:
+    return set(before.working).difference(after.working, after.gone)

@@ -1,0 +1,62 @@
+"""Which nodes a rollout changes at the same time.
+
+Every node tests all its tunnels after each turn, so a large mesh can't afford many turns. They start small, while a
+mistake is still likely, and then grow.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from typing import Final
+
+from wesher.common.mesh_file.parser import allows_relaying
+from wesher.common.rpc.protocol import Facts
+
+TURN_SIZES: Final = (1, 8, 16, 32, 48)
+"""The most nodes in each turn. The last size repeats."""
+
+
+def list_redundant_groups(nodes: Iterable[Facts]) -> list[set[str]]:
+    """Return the groups of two or more `nodes` that stand in for each other: the relays, and each subnet's gateways.
+
+    The healthy gateways of a subnet form a group of their own too, because the others can't take over from them.
+    """
+    groups: defaultdict[Hashable, set[str]] = defaultdict(set)
+    for node in nodes:
+        if node.running is None:
+            continue
+        name = node.name.raw
+        if not node.running.is_hidden and _is_relay(dict(node.settings)):
+            groups["relays"].add(name)
+        for route in node.running.routes:
+            groups["gateways", route.subnet].add(name)
+            if route.is_healthy:
+                groups["healthy gateways", route.subnet].add(name)
+    return [group for group in groups.values() if len(group) > 1]
+
+
+def _is_relay(settings: Mapping[str, str]) -> bool:
+    try:
+        return allows_relaying(settings)
+    except ValueError:  # the node isn't running with these settings, so it may be one
+        return True
+
+
+def choose_turn(stages: Iterable[Sequence[str]], groups: Collection[set[str]], number: int) -> list[str]:
+    """Return the nodes for the turn with this `number`, counting from 0, from those in the `stages` that still wait.
+
+    The turn never has a whole group of `list_redundant_groups`. A node may share it with one of an earlier stage, but
+    never goes before that one.
+    """
+    size = TURN_SIZES[min(number, len(TURN_SIZES) - 1)]
+    turn: list[str] = []
+    for stage in stages:
+        for name in stage:
+            if len(turn) == size:
+                return turn
+            if not any(group <= {*turn, name} for group in groups):
+                turn.append(name)
+        if not set(stage) <= set(turn):
+            break
+    return turn
