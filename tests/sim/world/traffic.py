@@ -32,6 +32,11 @@ class Traffic:
     def stop(self) -> None:
         self.ends_at = -inf
 
+    def forget(self) -> None:
+        """Disregard all pings so far, such as those that had to find a path first."""
+        self._sent_at.clear()
+        self._answered_at = []
+
     def list_pauses(self, min_s: float = 0.0) -> list[float]:
         """Return how long each run of lost pings has lasted, if longer than `min_s`. The last second doesn't count."""
         times = [self._sent_at[0] - self._interval_s, *sorted(self._answered_at), self._sent_at[-1] - 1]
