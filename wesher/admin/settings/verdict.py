@@ -74,15 +74,20 @@ def find_regression(before: Observation, after: Observation) -> str:
     if before.has_tunnel and not after.has_gossip:
         has_moved = after.gossip_addr != before.gossip_addr
         return f"no other node reaches this one at {after.gossip_addr}" if has_moved else "no other node answers"
-    lost = (
-        *(client for client, source in before.routes.items() if after.routes.get(client) != source),
-        *(client for client in after.stranded if client not in before.stranded),
-        *(client for client in before.advertised if client not in after.advertised),
-    )
+
+    # A laptop that has fallen asleep leaves its connections behind, either stranded or without any route.
+    connected = [client for client in before.routes if client not in before.stranded]
+    lost = [client for client in connected if _is_cut_off(client, before, after)]
     if not lost:
         return ""
     carrier = before.carriers.get(lost[0])
     return f"{lost[0]} is cut off" if carrier is None else f"{lost[0]}, through the tunnel to {carrier}, is cut off"
+
+
+def _is_cut_off(client: Client, before: Observation, after: Observation) -> bool:
+    if after.routes.get(client) != before.routes[client] or client in after.stranded:
+        return True
+    return client in before.advertised and client not in after.advertised
 
 
 def list_new_faults(before: Observation, after: Observation) -> list[Fault]:

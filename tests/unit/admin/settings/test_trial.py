@@ -51,7 +51,7 @@ SILENT = replace(GOOD, has_gossip=False)
         (GOOD, replace(GOOD, stranded={INSIDE}), f"{INSIDE} is cut off"),
         (GOOD, replace(GOOD, routes={OUTSIDE: PUBLIC}), f"{INSIDE} is cut off"),
         (replace(GOOD, advertised={INSIDE}), GOOD, f"{INSIDE} is cut off"),
-        (Observation(), replace(GOOD, stranded={INSIDE}), f"{INSIDE} is cut off"),
+        (Observation(routes=GOOD.routes), replace(GOOD, stranded={INSIDE}), f"{INSIDE} is cut off"),
         (replace(GOOD, stranded={INSIDE}), replace(GOOD, stranded={INSIDE}), ""),
         (ALONE, replace(ALONE, routes={OUTSIDE: OVERLAY}), f"{OUTSIDE} is cut off"),
         (ALONE, replace(ALONE, problems={Fault.NO_ANSWER: "not yet"}), ""),
@@ -60,6 +60,14 @@ SILENT = replace(GOOD, has_gossip=False)
 )
 def test_what_worked_before_must_work_afterwards(before: Observation, after: Observation, regression: str) -> None:
     assert find_regression(before, after) == regression
+
+
+@pytest.mark.parametrize("has_route_before", [False, True])
+def test_the_stale_connection_of_a_sleeping_laptop_is_no_loss_whether_its_route_comes_or_goes(has_route_before) -> None:
+    """A restart sets up the laptop's tunnel again, and the agent gives that up a little later."""
+    stranded, blocked = replace(GOOD, stranded={INSIDE}), replace(GOOD, routes={OUTSIDE: PUBLIC})
+    before, after = (stranded, blocked) if has_route_before else (blocked, stranded)
+    assert find_regression(before, after) == ""
 
 
 def test_a_failed_node_with_the_same_address_does_not_make_a_login_count_as_lost(
