@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.e2e.mesh import peer_keys, start
 from tests.interop import silent_members
 from tests.lab import Lab, Router, until, wesher_command
+from tests.tools.bench import fleet
 from tests.tools.bench.crowd import Crowd
 from tests.tools.bench.events import SLOT_S, Timetable
 from tests.tools.bench.first_ping import make_server
@@ -146,3 +151,15 @@ def test_a_limit_is_met_only_by_measured_values(ours: list[float | str], passes:
     values = {OURS: ours, REFERENCE: [1]}
     columns = {title: [Result("time, s", value, limit=6) for value in column] for title, column in values.items()}
     assert len(list(list_violations(make_rows(columns)))) == (0 if passes else 1)
+
+
+def test_the_model_of_a_fleet_waits_far_less_than_twice_as_long_for_twice_as_many_hosts() -> None:
+    """Its time is virtual, and so the same on every machine."""
+
+    def model(hosts: int) -> dict[str, float]:
+        command = [sys.executable, Path(fleet.__file__).with_name("fleet_model.py"), str(hosts), "2"]
+        return json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+
+    small, large = model(24), model(48)
+    for command in ("plan", "apply", "guest add"):
+        assert small[command] < large[command] < 1.5 * small[command]

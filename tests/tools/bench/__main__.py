@@ -23,7 +23,7 @@ from tests.tools.bench.machine import Machine, inspect_machine
 from tests.tools.bench.measurements import COMPARISON, Turn, list_measurements, run_batch, take_turns
 from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Contender, Program
-from tests.tools.bench.releases import CHECKOUT, export, find_commit, provide_releases
+from tests.tools.bench.releases import CHECKOUT, Release, export, find_commit, provide_releases
 from tests.tools.bench.table import Result, Row, list_violations, make_rows, make_table
 from tests.tools.bench.tailscale import Tailscale
 
@@ -156,9 +156,11 @@ def list_contenders(options: argparse.Namespace, work: Path) -> list[Contender]:
     if isinstance(options.against, str):
         checkouts.append(export(options.against, work / "reference"))
     built = iter(provide_releases(checkouts, work) if checkouts else ())
-    contenders: list[Contender] = [Program(str(options.wesher or next(built)), is_ours=True)]
+    ours = Release(str(options.wesher)) if options.wesher else next(built)
+    contenders: list[Contender] = [Program(ours.program, is_ours=True, installer=ours.installer)]
     if options.against:
-        contenders.append(Program(next(built, str(options.against)), is_ours=False))
+        reference = next(built, Release(str(options.against)))
+        contenders.append(Program(reference.program, is_ours=False, installer=reference.installer))
     if options.nebula:
         contenders += [Nebula(str(options.nebula), has_relay) for has_relay in (True, False)]
     if options.tailscale:

@@ -1,7 +1,11 @@
-"""Time `wesher-owner status`, `report` and `plan` over many simulated hosts, behind a script in place of ssh."""
+"""Time `wesher-owner status`, `report` and `plan` over many simulated hosts, behind a script in place of ssh.
+
+Commands that change the hosts would take too long that way, so fleet_model.py runs those in virtual time.
+"""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -68,6 +72,16 @@ def measure_fleet(program: Program, *, size: int, silent: int) -> Iterator[Resul
                 size,
                 limit=MAX_REPORT_RATIO,
             )
+
+
+def measure_fleet_model(program: Program, *, size: int, guests: int) -> Iterator[Result]:
+    """The program's own Python runs the model, so that it is about that release's commands."""
+    python = Path(program.path).with_name("python")
+    model = Path(__file__).with_name("fleet_model.py")
+    done = subprocess.run([python, "-I", model, str(size), str(guests)], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    for command, seconds in json.loads(done.stdout).items():
+        yield Result(f"modelled wait of wesher-owner {command}, s", seconds, size)
 
 
 def _write_hosts(directory: Path, names: list[str], answering: list[str]) -> None:

@@ -8,17 +8,27 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import pairwise
+from multiprocessing.pool import ThreadPool
 from threading import Semaphore
 from typing import Final
 
+from tests.e2e.mesh import INTERFACE
+from tests.e2e.owned_mesh import OWNER, publish
 from tests.lab import Lab, Node, until
 from tests.lab.internet import make_public
 from tests.lab.routers import Router
 from tests.tools.bench.node import Contender, Program, list_processes, read_status_mb
 from tests.tools.bench.table import Result
+from wesher.admin.control.client import get
+from wesher.admin.control.command_answers import StatementSet
+from wesher.admin.control.daemon import Daemon
+from wesher.common.admission.statements import Statements
 
 SETTLE_S: Final = 150  # until push/pulls have slowed down
 IDLE_S: Final = 240  # two rounds of those, and of WireGuard's handshakes
+
+REVOCATIONS: Final = 100
+MAX_REVOCATIONS_RATIO: Final = 1.1
 
 _STARTING: Final = Semaphore(2)  # the meshes idle side by side, but starting all at once would starve their nodes
 
@@ -42,6 +52,35 @@ def measure_idle_traffic(
     whose = f"an idle node behind NAT{', with an owner' * has_owner}"
     yield Result(f"traffic of {whose}, MB/h", traffic, size)
     yield Result(f"anonymous memory of {whose}, MB", memory, size)
+
+
+def measure_revocations(
+    program: Program, size: int, *, settle_s: float = SETTLE_S, idle_s: float = IDLE_S
+) -> Iterator[Result]:
+    """Compare two meshes with an owner, side by side: a new one, and one that has had many machines come and go."""
+
+    def start_mesh(revocations: int, server: Node, laptops: Sequence[Node]) -> None:
+        program.start_mesh(server, laptops, has_owner=True)
+        for number in range(revocations):
+            publish(server, OWNER.revoke(number.to_bytes(32)))
+        for laptop in laptops:
+            until(lambda node=laptop: count_revocations(node) == revocations, 120, f"{laptop.name} has them all")
+
+    def measure(revocations: int) -> float:
+        traffic, _ = measure_laptops(partial(start_mesh, revocations), size, settle_s, idle_s)
+        return traffic
+
+    with ThreadPool(2) as pool:
+        new, aged = pool.map(measure, (0, REVOCATIONS))
+    yield Result("traffic of an idle node behind NAT, after no revocations, MB/h", new, size)
+    yield Result(f"traffic of an idle node behind NAT, after {REVOCATIONS} revocations, MB/h", aged, size)
+    limit = MAX_REVOCATIONS_RATIO if idle_s >= IDLE_S else None  # a shorter time may or may not include a poll
+    yield Result(f"  ratio of {REVOCATIONS} revocations to none", aged / new, size, limit=limit)
+
+
+def count_revocations(node: Node) -> int:
+    daemon = Daemon(f"{node.inside.root}/run/wesher", INTERFACE)
+    return len(Statements(get(daemon.socket_path, StatementSet, 10).statements).revocations)
 
 
 def measure_laptops(start_mesh: StartMesh, size: int, settle_s: float, idle_s: float) -> tuple[float, float]:

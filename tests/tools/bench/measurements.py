@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 from tests.lab import Kind
 from tests.tools.bench.events import ABSENCES_S, RETAINED_S, measure_events
 from tests.tools.bench.first_ping import measure_first_ping
-from tests.tools.bench.fleet import measure_fleet
+from tests.tools.bench.fleet import measure_fleet, measure_fleet_model
 from tests.tools.bench.helper import measure_helper, measure_helper_start
-from tests.tools.bench.idle_traffic import measure_idle_traffic
+from tests.tools.bench.idle_traffic import measure_idle_traffic, measure_revocations
 from tests.tools.bench.large_mesh import measure_large_join, measure_large_mesh
 from tests.tools.bench.modules import measure_modules
 from tests.tools.bench.nat_traversal import measure_busy_pairs, measure_quiet_pairs, measure_two_homes
@@ -24,6 +24,7 @@ from tests.tools.bench.node import Contender, Program, measure_commands, measure
 from tests.tools.bench.relay import measure_packet_cost
 from tests.tools.bench.table import Result
 from tests.tools.bench.tailscale import Tailscale
+from tests.tools.bench.team import measure_team
 from tests.tools.bench.throughput import measure_direct_transfer, measure_relayed_transfer, measure_transfer_without_udp
 
 SMALL: Final = 10  # up to this size, a mesh is measured three times
@@ -47,6 +48,10 @@ def is_not_go(contender: Contender) -> bool:
 
 def is_this_wesher(contender: Contender) -> bool:
     return is_wesher(contender) and is_not_go(contender)
+
+
+def is_installable(contender: Contender) -> bool:
+    return isinstance(contender, Program) and contender.installer is not None
 
 
 def is_ours(contender: Contender) -> bool:
@@ -104,6 +109,22 @@ def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Meas
         ),
         "fleet": Measurement(
             is_this_wesher, [partial(measure_fleet, size=200, silent=5)], [partial(measure_fleet, size=8, silent=1)]
+        ),
+        "fleet-model": Measurement(
+            is_this_wesher,
+            [partial(measure_fleet_model, size=200, guests=100)],
+            [partial(measure_fleet_model, size=12, guests=2)],
+        ),
+        "team": Measurement(
+            is_installable,
+            [partial(measure_team, rounds=3, transfer_s=5)],
+            [partial(measure_team, rounds=1, transfer_s=1)],
+        ),
+        "revocations": Measurement(
+            is_this_wesher,
+            [partial(measure_revocations, size=4)] * 3,
+            [partial(measure_revocations, size=4, settle_s=0, idle_s=20)],
+            is_side_by_side=True,
         ),
         "nat-traversal": Measurement(
             lambda contender: is_not_go(contender) and not has_peer_relay(contender),

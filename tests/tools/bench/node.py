@@ -39,10 +39,12 @@ sys.exit(status != 0)
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """The path of a `wesher`: ours, which is under test, or the reference, which is Go's or another version."""
+    """The path of a `wesher`: ours, which is under test, or the reference, which is Go's or another version. If
+    the benchmark has built it, `installer` is its .run file."""
 
     path: str
     is_ours: bool
+    installer: Path | None = None
 
     tcp_port: ClassVar[int] = 7946
     tunnel_program: ClassVar[str] = "wireguard-go"

@@ -10,7 +10,7 @@ import re
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from tests.lab.namespaces import LIBC
 
@@ -22,6 +22,13 @@ FIRST_NUMBER: Final = 900_001
 """The build number of the first release. No installed one has it, so each gets a directory of its own."""
 
 _GIT: Final = ("git", "-c", f"safe.directory={CHECKOUT}", "-C", str(CHECKOUT))
+
+
+class Release(NamedTuple):
+    """The path of a `wesher` that can run here, and the .run file that it came from, if that is known."""
+
+    program: str
+    installer: Path | None = None
 
 
 def find_commit(name: str) -> str | None:
@@ -39,18 +46,18 @@ def export(commit: str, directory: Path) -> Path:
     return directory
 
 
-def provide_releases(checkouts: Sequence[Path], work: Path) -> list[str]:
-    """Return the path of each checkout's `wesher`. They last as long as this process and the directory `work` do."""
-    homes = [build(checkout, number, work) for number, checkout in enumerate(checkouts, FIRST_NUMBER)]
+def provide_releases(checkouts: Sequence[Path], work: Path) -> list[Release]:
+    """Return a release of each checkout. They last as long as this process and the directory `work` do."""
+    releases = [build(checkout, number, work) for number, checkout in enumerate(checkouts, FIRST_NUMBER)]
     if LIBC.unshare(CLONE_NEWNS) != 0:
         raise OSError(ctypes.get_errno(), "unshare")
     subprocess.run(["mount", "--make-rprivate", "/"], check=True)
     subprocess.run(["mount", "-t", "overlay", "-o", f"lowerdir={work}/opt:/opt", "overlay", "/opt"], check=True)
-    return [f"{home}/bin/wesher" for home in homes]
+    return releases
 
 
-def build(checkout: Path, number: int, work: Path) -> str:
-    """Build a release, unpack it below `work`, and return the directory that it must run from."""
+def build(checkout: Path, number: int, work: Path) -> Release:
+    """Build a release, and unpack it below `work`. It only runs once that is laid over /opt."""
     output, inputs = work / f"out-{number}", INPUTS / hash_dependencies(checkout)
     architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
     options = ["--output", output, "--inputs", inputs, "--number", str(number)]
@@ -60,7 +67,7 @@ def build(checkout: Path, number: int, work: Path) -> str:
     (home,) = re.findall(r"^home=(.+)$", header.decode(), re.MULTILINE)
     Path(f"{work}{home}").mkdir(parents=True)
     subprocess.run(["tar", "-xzC", f"{work}{home}"], input=archive, check=True)
-    return str(home)
+    return Release(f"{home}/bin/wesher", installer)
 
 
 def hash_dependencies(checkout: Path) -> str:
