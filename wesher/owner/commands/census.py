@@ -1,4 +1,4 @@
-"""What the nodes say about the mesh, compared with the file: its owners, and the members that have no login."""
+"""What the running nodes say about the mesh's owners and members, and how that compares with the mesh file."""
 
 from __future__ import annotations
 
@@ -17,34 +17,59 @@ _BY_LIVENESS: Final = ("alive", "suspect", "failed", "absent", "left", "revoked"
 _HOST_NAME: Final = re.compile("[A-Za-z0-9._-]{1,64}")  # nothing that a shell would interpret
 
 
-def list_running(facts: Mapping[str, Facts]) -> dict[str, Running]:
-    return {name: one.running for name, one in facts.items() if one.running is not None}
+def list_running(facts: Mapping[str, Facts | None]) -> dict[str, Running]:
+    """Return the state of each node on which wesher is running. The facts of a host without wesher are None."""
+    nodes = {}
+    for name, host_facts in facts.items():
+        if host_facts is not None and host_facts.running is not None:
+            nodes[name] = host_facts.running
+    return nodes
 
 
 def list_members(node: Running) -> list[Member]:
-    """A node that waits for its approval lists the contact in its token as a member too, but knows no key for it."""
+    """Return the members that a node really knows. While it waits for its approval, it also lists the contact from its
+    token, but without a key, and that one is left out."""
     is_waiting = node.owners and node.unsigned != "all" and not node.is_approved
-    return [one for one in node.members if one.public_key or not is_waiting]
+    if is_waiting:
+        return [member for member in node.members if member.public_key]
+    return list(node.members)
+
+
+def chain_members(nodes: Iterable[Running]) -> Iterator[Member]:
+    """Yield every entry of each node's member list, so the same member usually comes several times."""
+    for node in nodes:
+        yield from node.members
 
 
 def list_others(nodes: Iterable[Running], known: Collection[str]) -> list[Member]:
-    """Return the members apart from the `known` names, each as the node sees it that finds it most alive."""
-    best: dict[str, Member] = {}
-    for member in (one for node in nodes for one in list_members(node) if one.name.raw not in known):
-        other = best.setdefault(member.name.raw, member)
-        if _BY_LIVENESS.index(member.state) < _BY_LIVENESS.index(other.state):
-            best[member.name.raw] = member
-    return [best[name] for name in sorted(best) if best[name].state != "revoked"]
+    """Return the members apart from the `known` names and the revoked ones, sorted by name. Where the nodes disagree
+    about a member, the most alive view of it counts."""
+    most_alive: dict[str, Member] = {}
+    for node in nodes:
+        for member in list_members(node):
+            name = member.name.raw
+            if name in known:
+                continue
+            if name not in most_alive or _is_more_alive(member, most_alive[name]):
+                most_alive[name] = member
+
+    members = [most_alive[name] for name in sorted(most_alive)]
+    return [member for member in members if member.state != "revoked"]
+
+
+def _is_more_alive(member: Member, other: Member) -> bool:
+    return _BY_LIVENESS.index(member.state) < _BY_LIVENESS.index(other.state)
 
 
 def list_unlisted(nodes: Iterable[Running], inventory: Inventory) -> list[Member]:
-    """Return the members that the file has forgotten. Nobody logs in to Go nodes, or to those that a token admits."""
-    others = list_others(nodes, inventory.nodes)
-    return [one for one in others if one.is_expected and not one.token and not one.is_go]
+    """Return the members that the file has forgotten. Go nodes and those that a token has admitted don't count, because
+    nobody logs in to them."""
+    members = list_others(nodes, inventory.nodes)
+    return [member for member in members if member.is_expected and not member.token and not member.is_go]
 
 
 def describe_unlisted(members: Collection[Member]) -> str:
-    names = abbreviate_list([one.name for one in members])
+    names = abbreviate_list([member.name for member in members])
     return (
         f"the mesh file has no login for {names}; if your copy is up to date, add one with `wesher-owner add`, or "
         "write ssh = false in its section"
@@ -53,26 +78,42 @@ def describe_unlisted(members: Collection[Member]) -> str:
 
 def require_all_listed(nodes: Iterable[Running], inventory: Inventory) -> None:
     """Raise CommandError if the file omits a node, because a check that skips one must not pass."""
-    if unlisted := list_unlisted(nodes, inventory):
+    unlisted = list_unlisted(nodes, inventory)
+    if unlisted:
         raise CommandError(describe_unlisted(unlisted))
 
 
 def list_names(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
-    """Return the names of all nodes, safe to show."""
-    return [*inventory.nodes, *(str(one.name) for one in list_others(nodes, inventory.nodes))]
+    """Return the names of all nodes in the file or in the mesh, escaped so that they are safe to show."""
+    names = list(inventory.nodes)
+    names += [str(member.name) for member in list_others(nodes, inventory.nodes)]
+    return names
 
 
 def list_other_owners(nodes: Iterable[Running], inventory: Inventory) -> list[OwnerEntry]:
     """Return the owners that some node has and the file lacks."""
-    keys = dict.fromkeys(key for node in nodes for key in node.owners)
-    return [OwnerEntry(key) for key in keys if key not in inventory.owner_keys]
+    keys: list[bytes] = []
+    for node in nodes:
+        keys += node.owners
+    return [OwnerEntry(key) for key in dict.fromkeys(keys) if key not in inventory.owner_keys]
+
+
+def list_unanimous_owners(owners: Iterable[OwnerEntry], nodes: Collection[Running]) -> list[OwnerEntry]:
+    """Return those of the `owners` that every node has."""
+    unanimous = []
+    for owner in owners:
+        if all(owner.key in node.owners for node in nodes):
+            unanimous.append(owner)
+    return unanimous
 
 
 def compare_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterator[str]:
     """Describe each owner on whom the nodes and the file disagree. Either may be out of date, so no fix copies the
     file's whole list."""
+    if not inventory.owners:
+        return
     yield from _describe_missing_owners(nodes, inventory)
-    for owner in list_other_owners(nodes.values(), inventory) if inventory.owners else ():
+    for owner in list_other_owners(nodes.values(), inventory):
         obeying = abbreviate_list([name for name, node in nodes.items() if owner.key in node.owners])
         yield (
             f"{owner} is an owner of {obeying}, but is not in the mesh file; if your copy is up to date, run: "
@@ -82,7 +123,8 @@ def compare_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterat
 
 def _describe_missing_owners(nodes: Mapping[str, Running], inventory: Inventory) -> Iterator[str]:
     for owner in inventory.owners:
-        if lacking := [name for name, node in nodes.items() if owner.key not in node.owners]:
+        lacking = [name for name, node in nodes.items() if owner.key not in node.owners]
+        if lacking:
             yield (
                 f"{owner} is in the mesh file, but is not an owner of {abbreviate_list(lacking)}, and may have been "
                 "removed; update your copy or, if they should be one, pass their key to `wesher-owner owners add`"
@@ -92,18 +134,23 @@ def _describe_missing_owners(nodes: Mapping[str, Running], inventory: Inventory)
 def require_current_owners(nodes: Mapping[str, Running], inventory: Inventory) -> None:
     """Raise CommandError unless the file's owners are fit to give to a new node.
 
-    An old checkout or a reverted commit needs no `trust`, and would bring back an owner who has left. One node that
-    lacks an owner is enough, since the others may have missed the removal. It takes all of them to claim a further one.
+    An old checkout or a reverted commit needs no `trust`, and would bring back an owner who has left. So it is an error
+    if even one node lacks an owner of the file, since the others may have missed the removal. An owner that the file
+    lacks is only an error if all the nodes have them.
     """
-    owned = {name: node for name, node in nodes.items() if node.owners}
-    others = list_other_owners(owned.values(), inventory)
-    is_behind = any(all(one.key in node.owners for node in owned.values()) for one in others)
-    for difference in (compare_owners if is_behind else _describe_missing_owners)(owned, inventory):
-        raise CommandError(difference)
+    owned_nodes = {name: node for name, node in nodes.items() if node.owners}
+    other_owners = list_other_owners(owned_nodes.values(), inventory)
+    if list_unanimous_owners(other_owners, owned_nodes.values()):
+        differences = list(compare_owners(owned_nodes, inventory))
+    else:
+        differences = list(_describe_missing_owners(owned_nodes, inventory))
+    if differences:
+        raise CommandError(differences[0])
 
 
 def quote_unsigned(nodes: Mapping[str, Running]) -> None:
-    """The file has no say in this setting, which gives the rights of some names to anyone with the cluster key."""
+    """Point out each node's `unsigned` setting, if it has one. That gives the rights of some names to anyone with the
+    cluster key, and the file has no say in it."""
     for name, node in nodes.items():
         if node.unsigned:
             terminal.quote(name, [f"it accepts these names without approval: {node.unsigned}"])
@@ -114,11 +161,17 @@ def list_go_names(nodes: Collection[Running], inventory: Inventory) -> set[str]:
 
     Anyone with the cluster key can pose as a Go node with a name that is unsigned, so one that has the name of a login,
     a guest or an approved node doesn't count. Access rules ignore case, and so does this comparison."""
-    taken = {name.lower() for name in (*inventory.logins, *inventory.guests)}
+    taken_names = {name.lower() for name in (*inventory.logins, *inventory.guests)}
     for node in nodes:
-        taken.update(certificate.name.lower() for certificate in Statements(node.statements).certificates)
-    names = {member.name.raw for node in nodes for member in node.members if member.is_go}
-    return {name for name in names if name.lower() not in taken and name != "all"}
+        for certificate in Statements(node.statements).certificates:
+            taken_names.add(certificate.name.lower())
+
+    go_names = set()
+    for member in chain_members(nodes):
+        name = member.name.raw
+        if member.is_go and name.lower() not in taken_names and name != "all":
+            go_names.add(name)
+    return go_names
 
 
 def make_unsigned_fix(unsigned: Collection[str], go_names: Collection[str]) -> str:
@@ -129,16 +182,26 @@ def make_unsigned_fix(unsigned: Collection[str], go_names: Collection[str]) -> s
     surplus = [name for name in unsigned if name not in go_names]
     if not surplus:
         return ""
-    if len(surplus) < len(unsigned) and all(_HOST_NAME.fullmatch(name) for name in surplus):
+    has_go_name = len(surplus) < len(unsigned)
+    if has_go_name and all(_HOST_NAME.fullmatch(name) for name in surplus):
         return f"--force unsigned-={','.join(surplus)}"
     return "--force unsigned="
 
 
 def find_gap(nodes: Mapping[str, Running], signers: Collection[bytes] | None = None) -> str:
-    """Name two nodes of which one doesn't see the other alive, and approved by one of any `signers`."""
+    """Return a sentence about the first node that doesn't see another one alive, or "" if all see each other. With
+    `signers`, they must also see each other as approved by one of those."""
     for name, node in nodes.items():
-        alive = (one for one in node.members if one.state == "alive")
-        seen = {one.name.raw for one in alive if signers is None or one.signer in signers}
-        if other := next((one for one in nodes if one != name and one not in seen), None):
-            return f"{name} cannot see {other}" + ("" if signers is None else " as an approved node")
+        seen = set()
+        for member in node.members:
+            is_accepted = signers is None or member.signer in signers
+            if member.state == "alive" and is_accepted:
+                seen.add(member.name.raw)
+
+        for other in nodes:
+            if other == name or other in seen:
+                continue
+            if signers is None:
+                return f"{name} cannot see {other}"
+            return f"{name} cannot see {other} as an approved node"
     return ""
