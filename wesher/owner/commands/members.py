@@ -1,7 +1,7 @@
-"""Whether the file is in force on the members that have no login: laptops, instances and pods.
+"""Check whether the mesh file is in force on the members that have no login: laptops, instances and pods.
 
-A node that we are logged in to asks them for a report on their rules. No third node can answer for a member, but either
-of the two could lie, so this finds a machine that was forgotten, and not one that is hostile.
+A node that we are logged in to asks them for a report on their rules. No third node can answer for a member, but the
+member or the asking node could lie, so this finds a machine that was forgotten, and not one that is hostile.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
@@ -45,11 +46,12 @@ _DRIFT_NOTES: Final = {
 }
 
 MAX_ASKING_S: Final = 180.0
-"""For all the members that one node asks. It could otherwise invent thousands, and hold up a change for hours."""
+"""How long one node may take to ask all of its members. It could otherwise invent thousands, and hold up a change for
+hours."""
 
 
 class NotInForce(CommandError):
-    """Only somebody else can bring these members into line with the file."""
+    """Some members without a login may differ from the file, and only somebody else can bring them into line."""
 
     exit_status = 6
 
@@ -62,6 +64,8 @@ class Verdict(StrEnum):
 
 
 class Silence(StrEnum):
+    """Why a member has reported no rules."""
+
     OFFLINE = "offline"
     UNASKED = "no node could be asked"
     GO = "Go node"
@@ -79,12 +83,24 @@ class Assignment(NamedTuple):
         return f"{self.setting}{self.operator}{shlex.quote(self.value)}"
 
 
+class _Fix(NamedTuple):
+    """A sentence that says what to do about a member, and the lines to paste."""
+
+    text: str
+    commands: tuple[str, ...] = ()
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`drift` are the settings that differ from the file. A member may be wide open and have none.
+    """How one member compares with the file.
 
-    `unsigned_fix` and `assignments` are what `wesher set` needs there to repair `unsigned`, and the access rules with
-    all that follows from the guests."""
+    drift             the settings that differ; a member that is wide open on purpose has none
+    other_owners      the owners that it has and the file lacks
+    missing_owners    the file's owners that it lacks
+    is_waived         whether --allow-drift excuses it
+    unsigned_fix      the arguments of `wesher set` that repair its `unsigned`
+    assignments       those that repair its access rules, and the settings that follow from the guests
+    """
 
     member: Member
     verdict: Verdict
@@ -98,7 +114,7 @@ class Finding:
 
     @property
     def label(self) -> str:
-        """Its name, or the pattern of its token."""
+        """The pattern of the token that has admitted the member, or else its name."""
         token = self.member.token
         return f"{Name(token.raw[:-1])}*" if token else str(self.member.name)
 
@@ -110,146 +126,260 @@ class Finding:
     def is_failure(self) -> bool:
         return self.is_doubtful and not self.is_waived
 
+    def to_json(self) -> dict[str, object]:
+        return {
+            "name": str(self.member.name),
+            "token": self.label if self.member.token else None,
+            "rules": self.verdict,
+            "reason": self.silence,
+            "drift": None if self.silence else self.drift,
+            "waived": self.is_waived,
+        }
+
     def __str__(self) -> str:
-        is_meant = self.verdict is Verdict.WIDE_OPEN and not self.drift
-        causes = [text for setting, text in _DRIFT_NOTES.items() if setting in self.drift]
-        notes = self.silence, "as in the file" * is_meant, *causes, "waived" * (self.is_doubtful and self.is_waived)
-        return f"{self.verdict} ({'; '.join(filter(None, notes))})" if any(notes) else self.verdict
+        notes: list[str] = []
+        if self.silence:
+            notes.append(self.silence)
+        if self.verdict is Verdict.WIDE_OPEN and not self.drift:
+            notes.append("as in the file")
+        notes += [text for setting, text in _DRIFT_NOTES.items() if setting in self.drift]
+        if self.is_doubtful and self.is_waived:
+            notes.append("waived")
+
+        if not notes:
+            return self.verdict
+        return f"{self.verdict} ({'; '.join(notes)})"
 
 
 @dataclass(frozen=True, slots=True)
 class MemberCheck:
-    """`tokens` are patterns such as `web-*`, including those that have no node at the moment."""
+    """The result of `check_members`. `tokens` are patterns such as `web-*`, including those that have no node at the
+    moment."""
 
     file: MeshFile
     findings: Sequence[Finding] = ()
     tokens: Sequence[str] = ()
 
-    def _summarise(self, label: str, findings: Sequence[Finding]) -> Span:
-        if not findings:
-            return Span("no nodes" + "; the file leaves them wide open" * is_wide_open(self.file.select_rules(label)))
-        names: dict[str, list[Name]] = {}
-        for one in findings:
-            names.setdefault(str(one), []).append(one.member.name)
-        counted = "; ".join(f"{len(own)} {text}: {abbreviate_list(own, 3)}" for text, own in names.items())
-        colour = Colour.WRONG if any(one.is_failure for one in findings) else None
-        return Span(counted if label.endswith("*") else str(findings[0]), colour)
-
     def describe(
         self, headings: Sequence[str] = (), list_cells: Callable[[str, list[Member]], Sequence[object]] = lambda *_: ()
     ) -> list[terminal.Shown]:
-        """Return a table and the fixes. Given a line's label and members, `list_cells` fills any further `headings`."""
-        groups: dict[str, list[Finding]] = {token: [] for token in self.tokens}
-        for one in self.findings:
-            groups.setdefault(one.label, []).append(one)
-        rows = [
-            (label, *list_cells(label, [one.member for one in own]), self._summarise(label, own))
-            for label, own in sorted(groups.items())
-        ]
+        """Return a table with one row for each member or token, followed by the fixes.
+
+        The table has a further column for each of the `headings`. Given a row's label and members, `list_cells` returns
+        its cells in those columns.
+        """
+        findings_by_label: dict[str, list[Finding]] = {token: [] for token in self.tokens}
+        for finding in self.findings:
+            findings_by_label.setdefault(finding.label, []).append(finding)
+        if not findings_by_label:
+            return []
+
+        rows = []
+        for label, findings in sorted(findings_by_label.items()):
+            members = [finding.member for finding in findings]
+            rows.append((label, *list_cells(label, members), self._summarise(label, findings)))
         table = terminal.Table(("NO LOGIN", *headings, "RULES, BY THEIR OWN WORD"), rows)
-        return ["", table, *self._describe_fixes()] if rows else []
+        return ["", table, *self._describe_fixes()]
+
+    def _summarise(self, label: str, findings: Sequence[Finding]) -> Span:
+        """Return the last cell of a row: a member's verdict, or how many of a token's nodes have each verdict."""
+        if not findings:
+            if is_wide_open(self.file.select_rules(label)):
+                return Span("no nodes; the file leaves them wide open")
+            return Span("no nodes")
+
+        has_failure = any(finding.is_failure for finding in findings)
+        colour = Colour.WRONG if has_failure else None
+        is_token = label.endswith("*")
+        if not is_token:
+            return Span(str(findings[0]), colour)
+
+        names_by_verdict: dict[str, list[Name]] = {}
+        for finding in findings:
+            names_by_verdict.setdefault(str(finding), []).append(finding.member.name)
+        counts = [f"{len(names)} {verdict}: {abbreviate_list(names, 3)}" for verdict, names in names_by_verdict.items()]
+        return Span("; ".join(counts), colour)
 
     def _describe_fixes(self) -> Iterator[str]:
-        """Members share a fix if it is the same."""
-        names: dict[tuple[str, ...], list[Name]] = {}
-        for one in (one for one in self.findings if one.is_failure):
-            for fix in _list_fixes(self.file, one):
-                names.setdefault(fix, []).append(one.member.name)
-        for (text, *commands), own in names.items():
-            yield from ("", f"{abbreviate_list(own)}: {text}", *(f"    {command}" for command in commands))
+        """Yield the lines that show each fix once, after the names of all the members that need it."""
+        names_by_fix: dict[_Fix, list[Name]] = {}
+        for finding in self.findings:
+            if finding.is_failure:
+                for fix in _list_fixes(self.file, finding):
+                    names_by_fix.setdefault(fix, []).append(finding.member.name)
+
+        for fix, names in names_by_fix.items():
+            yield ""
+            yield f"{abbreviate_list(names)}: {fix.text}"
+            for command in fix.commands:
+                yield f"    {command}"
 
     def to_json(self) -> list[dict[str, object]]:
-        return [
-            {
-                "name": str(one.member.name),
-                "token": one.member.token and one.label,
-                "rules": one.verdict,
-                "reason": one.silence,
-                "drift": None if one.silence else one.drift,
-                "waived": one.is_waived,
-            }
-            for one in self.findings
-        ]
+        return [finding.to_json() for finding in self.findings]
 
     def require(self) -> None:
         """Raise NotInForce if any finding is a failure."""
-        if labels := sorted({one.label for one in self.findings if one.is_failure}):
-            verb = "is not" if all(one.drift for one in self.findings if one.is_failure) else "may not be"
-            waivable = [one.label for one in self.findings if one.is_failure and not one.other_owners]
-            waiver = f", or accept it for now, as in --allow-drift {shlex.quote(waivable[0])}" if waivable else ""
-            raise NotInForce(f"the file {verb} in force on {abbreviate_list(labels)}; fix that as shown above{waiver}")
+        failures = [finding for finding in self.findings if finding.is_failure]
+        if not failures:
+            return
+
+        labels = sorted({failure.label for failure in failures})
+        is_certain = all(failure.drift for failure in failures)
+        verb = "is not" if is_certain else "may not be"
+        message = f"the file {verb} in force on {abbreviate_list(labels)}; fix that as shown above"
+
+        waivable = [failure.label for failure in failures if not failure.other_owners]
+        if waivable:
+            message += f", or accept it for now, as in --allow-drift {shlex.quote(waivable[0])}"
+        raise NotInForce(message)
 
 
 def list_tokens(nodes: Iterable[Running], inventory: Inventory) -> list[str]:
     """Return the patterns of the tokens that aren't revoked. The `nodes` must have been asked for their statements."""
-    signed = pool_statements(nodes, inventory.owner_keys, inventory.net) if inventory.net else ()
-    return sorted({f"{Name(one.prefix)}*" for one in Statements(signed).tokens})
+    if not inventory.net:
+        return []
+    signed = pool_statements(nodes, inventory.owner_keys, inventory.net)
+    return sorted({f"{Name(token.prefix)}*" for token in Statements(signed).tokens})
 
 
 def check_members(session: Session, file: MeshFile, facts: Mapping[str, Facts], selection: Selection) -> MemberCheck:
-    """Have the running nodes ask the selected members that have no login. Raises CommandError if a word of the
-    `selection` matches nothing."""
-    inventory, logins, nodes = file.inventory, list_logins(file.inventory), census.list_running(facts)
-    known = {name: Member(name=Name(name), state="absent") for name in inventory.nodes if name not in logins}
-    known |= {one.name.raw: one for one in census.list_others(nodes.values(), logins)}
+    """Have the running nodes ask the selected members that have no login, and compare the answers with the file.
+    Raises CommandError if a word of the `selection` matches nothing."""
+    inventory = file.inventory
+    logins = list_logins(inventory)
+    nodes = census.list_running(facts)
+    members = _list_members_without_login(inventory, nodes.values(), logins)
     tokens = list_tokens(nodes.values(), inventory)
-    selection.check([*logins, *known, *tokens], inventory.guests)
+    selection.check([*logins, *members, *tokens], inventory.guests)
     census.quote_unsigned(nodes)
-    members = [one for name, one in known.items() if matches(selection.patterns, name) and selection.is_affected(name)]
-    has_owner = bool(inventory.owners) or any(node.owners for node in nodes.values())
-    asked = {one.name for one in members if has_owner and one.is_live and not one.is_go}
-    answers = _ask(session, nodes, asked, {name for name in asked if not matches(selection.waived, name.raw)})
-    # An owner that any node lacks may have been removed, so no fix must bring them back.
-    current = [one for one in inventory.owners if all(one.key in node.owners for node in nodes.values())]
-    go_names = census.list_go_names(nodes.values(), inventory)
 
-    def judge(member: Member) -> Finding:
-        name, answer = member.name.raw, answers.get(member.name)
-        wanted, is_waived = tuple(file.select_rules(name)), matches(selection.waived, name)
-        if not has_owner and member.is_live and not member.is_go:  # it can't have any rules
-            drift = ["allow"] if wanted else []
-            assignments = _list_assignments(file, member, None)
+    selected_members = [
+        member for name, member in members.items() if matches(selection.patterns, name) and selection.is_affected(name)
+    ]
+    selected_tokens = [token for token in tokens if overlaps(selection.patterns, token)]
+
+    judge = _Judge(file, nodes.values(), selection.waived)
+    answers: dict[Name, AskedMember] = {}
+    if judge.has_owner:
+        asked = {member.name for member in selected_members if _can_answer(member)}
+        awaited = {name for name in asked if not matches(selection.waived, name.raw)}
+        answers = _Inquiry(session, nodes, asked, awaited).run()
+
+    findings = [judge.assess(member, answers.get(member.name)) for member in selected_members]
+    return MemberCheck(file, findings, selected_tokens)
+
+
+def _list_members_without_login(
+    inventory: Inventory, nodes: Iterable[Running], logins: Collection[str]
+) -> dict[str, Member]:
+    """Return them by name. One that is in the file, but that no node knows, has the state "absent"."""
+    members = {name: Member(name=Name(name), state="absent") for name in inventory.nodes if name not in logins}
+    for member in census.list_others(nodes, logins):
+        members[member.name.raw] = member
+    return members
+
+
+def _can_answer(member: Member) -> bool:
+    return member.is_live and not member.is_go
+
+
+class _Judge:
+    """Compares what a member reports with the `file`. `waived` are the patterns of --allow-drift."""
+
+    def __init__(self, file: MeshFile, nodes: Collection[Running], waived: Sequence[str]) -> None:
+        inventory = file.inventory
+        self._file = file
+        self._nodes = nodes
+        self._waived = waived
+        self._go_names = census.list_go_names(nodes, inventory)
+        self.has_owner = bool(inventory.owners) or any(node.owners for node in nodes)
+
+        # An owner that any node lacks may have been removed, so no fix must bring them back.
+        self._current_owners = census.list_unanimous_owners(inventory.owners, nodes)
+
+    def assess(self, member: Member, answer: AskedMember | None) -> Finding:
+        """Return the finding for a member, whether or not it has answered."""
+        name = member.name.raw
+        is_waived = matches(self._waived, name)
+        if not self.has_owner and _can_answer(member):  # without an owner, it can't have any rules
+            drift = ["allow"] if self._file.select_rules(name) else []
+            assignments = _list_assignments(self._file, member, None)
             return Finding(member, Verdict.WIDE_OPEN, drift=drift, is_waived=is_waived, assignments=assignments)
-        if not nodes:
-            return Finding(member, Verdict.UNKNOWN, Silence.UNASKED, is_waived=is_waived)
-        if answer is None or (rules := answer.rules) is None:
-            is_live = member.is_live and answer is None
-            silence = Silence.GO if member.is_go else Silence.NO_ANSWER if is_live else Silence.OFFLINE
-            return Finding(member, Verdict.UNKNOWN, silence, is_waived=is_waived)
-        others = [key for key in rules.owners if inventory.owners and key not in inventory.owner_keys]
-        missing = [one for one in current if one.key not in rules.owners]
-        unsigned_fix = census.make_unsigned_fix([unsigned.raw for unsigned in rules.unsigned], go_names)
-        drift = _compare_rules(file, name, rules)
-        if others or missing:
+
+        if answer is None or answer.rules is None:
+            return Finding(member, Verdict.UNKNOWN, self._explain_silence(member, answer), is_waived=is_waived)
+        return self._assess_report(member, answer.rules, is_waived=is_waived)
+
+    def _explain_silence(self, member: Member, answer: AskedMember | None) -> Silence:
+        """Return why a member has reported no rules. An `answer` without any means that it has gone offline."""
+        if not self._nodes:
+            return Silence.UNASKED
+        if member.is_go:
+            return Silence.GO
+        if member.is_live and answer is None:
+            return Silence.NO_ANSWER
+        return Silence.OFFLINE
+
+    def _assess_report(self, member: Member, reported: ReportedRules, *, is_waived: bool) -> Finding:
+        """Return the finding for a member that has reported its rules, its owners and its `unsigned`."""
+        other_owners = self._list_other_owners(reported)
+        missing_owners = [owner for owner in self._current_owners if owner.key not in reported.owners]
+        unsigned_fix = census.make_unsigned_fix([name.raw for name in reported.unsigned], self._go_names)
+
+        drift = []
+        setting = _find_differing_setting(self._file, member.name.raw, reported)
+        if setting:
+            drift.append(setting)
+        if other_owners or missing_owners:
             drift.append("owner")
         if unsigned_fix:
             drift.append("unsigned")
-        verdict = Verdict.WIDE_OPEN if rules.is_wide_open else Verdict.DIFFERING if drift else Verdict.MATCHING
+
+        if reported.is_wide_open:
+            verdict = Verdict.WIDE_OPEN
+        elif drift:
+            verdict = Verdict.DIFFERING
+        else:
+            verdict = Verdict.MATCHING
+
         return Finding(
             member,
             verdict,
             drift=drift,
-            other_owners=others,
-            missing_owners=missing,
-            is_waived=is_waived and not others,
+            other_owners=other_owners,
+            missing_owners=missing_owners,
+            is_waived=is_waived and not other_owners,
             unsigned_fix=unsigned_fix,
-            assignments=_list_assignments(file, member, rules),
+            assignments=_list_assignments(self._file, member, reported),
         )
 
-    selected_tokens = [one for one in tokens if overlaps(selection.patterns, one)]
-    return MemberCheck(file, [*map(judge, members)], selected_tokens)
+    def _list_other_owners(self, reported: ReportedRules) -> list[bytes]:
+        """Return the member's owners that the file lacks. A file without any owners has no say in this."""
+        inventory = self._file.inventory
+        if not inventory.owners:
+            return []
+        return [key for key in reported.owners if key not in inventory.owner_keys]
 
 
-def _compare_rules(file: MeshFile, name: str, reported: ReportedRules) -> list[str]:
-    """Return the first of a member's allow, guests and accept-routes that differs from the file, as a list. One digest
-    covers both the rules and the guests, so `allow` may stand for either."""
-    rules, guests = tuple(file.select_rules(name)), tuple(file.select_guests(name))
-    if reported.digest == digest_rules(rules, guests):
-        wanted = _find_guest_gateways(_list_file_routes(file, name), guests)
-        actual = _find_guest_gateways(_list_reported_routes(reported), guests)
-        return [] if actual == wanted else ["accept-routes"]
-    is_open_as_meant = reported.has_guests and reported.is_wide_open and not rules
-    return ["guests" if is_open_as_meant or reported.digest == digest_rules(rules) else "allow"]
+def _find_differing_setting(file: MeshFile, name: str, reported: ReportedRules) -> str | None:
+    """Return the first of a member's allow, guests and accept-routes that differs from the file. One digest covers
+    both the rules and the guests, so `allow` may stand for either."""
+    rules = tuple(file.select_rules(name))
+    guests = tuple(file.select_guests(name))
+
+    if reported.digest != digest_rules(rules, guests):
+        is_open_as_meant = reported.is_wide_open and not rules
+        if is_open_as_meant and reported.has_guests:
+            return "guests"
+        if reported.digest == digest_rules(rules):  # the right rules, but no guests
+            return "guests"
+        return "allow"
+
+    wanted_gateways = _find_guest_gateways(_list_file_routes(file, name), guests)
+    actual_gateways = _find_guest_gateways(_list_reported_routes(reported), guests)
+    if actual_gateways != wanted_gateways:
+        return "accept-routes"
+    return None
 
 
 def _list_file_routes(file: MeshFile, name: str) -> Sequence[AcceptedSubnet]:
@@ -258,127 +388,180 @@ def _list_file_routes(file: MeshFile, name: str) -> Sequence[AcceptedSubnet]:
 
 
 def _list_reported_routes(reported: ReportedRules) -> Sequence[AcceptedSubnet]:
-    return [
-        AcceptedSubnet(route.subnet, tuple(name.raw for name in route.gateways)) for route in reported.accept_routes
-    ]
+    routes = []
+    for route in reported.accept_routes:
+        gateways = tuple(name.raw for name in route.gateways)
+        routes.append(AcceptedSubnet(route.subnet, gateways))
+    return routes
 
 
 def _find_guest_gateways(routes: Iterable[AcceptedSubnet], guests: Sequence[GuestAddress]) -> dict[Network, set[str]]:
     """Return the accepted subnets that hold any of these guests, each with the nodes that can send as them."""
-    return {
-        subnet: {name.lower() for name in gateways}
-        for subnet, gateways in routes
-        if any(guest.address in subnet for guest in guests)
-    }
+    gateways_by_subnet = {}
+    for subnet, gateways in routes:
+        if any(guest.address in subnet for guest in guests):
+            gateways_by_subnet[subnet] = {name.lower() for name in gateways}
+    return gateways_by_subnet
 
 
 def list_ignoring(session: Session, nodes: Mapping[str, Running], owner: bytes, skipped: Collection[str]) -> list[Name]:
-    """Return the other members that say they don't have this `owner`. Each is asked only once."""
-    others = census.list_others(nodes.values(), {*nodes, *skipped})
-    answers = _ask(session, nodes, {one.name for one in others if one.is_live and not one.is_go}, awaited=set())
-    return [name for name, one in answers.items() if one.rules and owner not in one.rules.owners]
+    """Return the members that say they don't have this `owner`, apart from the `nodes` and the `skipped` names. Each is
+    asked only once."""
+    members = census.list_others(nodes.values(), {*nodes, *skipped})
+    asked = {member.name for member in members if _can_answer(member)}
+    answers = _Inquiry(session, nodes, asked, awaited=set()).run()
+    return [name for name, answer in answers.items() if answer.rules and owner not in answer.rules.owners]
 
 
-def _ask(
-    session: Session, nodes: Mapping[str, Running], names: set[Name], awaited: set[Name]
-) -> dict[Name, AskedMember]:
-    """Return each member's report, or word that it has gone offline. Until the `awaited` ones have either, every node
-    that sees a silent member takes its turn, public ones first."""
-    witnesses: dict[Name, list[str]] = {name: [] for name in sorted(names)}
-    for witness in sorted(nodes, key=lambda name: nodes[name].is_hidden):
-        for member in (one for one in nodes[witness].members if one.is_live and one.name in names):
-            witnesses[member.name].append(witness)
-    answers, tries = dict[Name, AskedMember](), Counter[Name]()
+class _Inquiry:
+    """Has the `nodes` ask the `asked` members for their rules.
 
-    def ask_once() -> bool:
-        turns = {name: own[tries[name] % len(own)] for name, own in witnesses.items() if name not in answers}
-        tries.update(turns.keys())
+    A member's witnesses are the nodes that see it live. In each round, the next witness of every silent member asks it,
+    public ones first. The rounds go on until the `awaited` members have answered or gone offline, or time is up.
+    """
 
-        def ask(host: Host) -> None:
-            own = [name for name, witness in turns.items() if witness == host.name]
-            deadline = time.monotonic() + MAX_ASKING_S
-            for start in range(0, len(own), MAX_ASKED_MEMBERS):
-                if time.monotonic() > deadline:
-                    raise HostError("it takes too long to ask the members that it lists")
-                request = AskMembers(names=tuple(own[start : start + MAX_ASKED_MEMBERS]))
-                found = host.ask(request, RulesReports, TEST_TIMEOUT_S).members
-                answers.update({one.name: one for one in found if one.name in own and (one.rules or not one.is_live)})
+    def __init__(self, session: Session, nodes: Mapping[str, Running], asked: set[Name], awaited: set[Name]) -> None:
+        self._session = session
+        self._awaited = awaited
+        self._answers: dict[Name, AskedMember] = {}
+        self._tries: Counter[Name] = Counter()
 
-        for witness, error in session.try_each(ask, {*turns.values()})[1].items():
+        self._witnesses: dict[Name, list[str]] = {name: [] for name in sorted(asked)}
+        public_first = sorted(nodes, key=lambda name: nodes[name].is_hidden)
+        for witness in public_first:
+            for member in nodes[witness].members:
+                if member.is_live and member.name in asked:
+                    self._witnesses[member.name].append(witness)
+
+    def run(self) -> dict[Name, AskedMember]:
+        """Return each member's report, or word that it has gone offline. Those that stay silent are left out."""
+        if self._witnesses:
+            with terminal.step("members without a login", "asking for their rules"):
+                retry(SILENCE_TIMEOUT_S, self._run_round)
+        return self._answers
+
+    def _run_round(self) -> bool:
+        """Have each silent member asked once more, and return whether all the awaited answers are there."""
+        turns: dict[Name, str] = {}
+        for name, witnesses in self._witnesses.items():
+            if name not in self._answers:
+                turns[name] = witnesses[self._tries[name] % len(witnesses)]
+                self._tries[name] += 1
+
+        _, failures = self._session.try_each(partial(self._ask_through, turns=turns), set(turns.values()))
+        for witness, error in failures.items():
             terminal.quote(witness, error.lines)
-        return awaited <= answers.keys()
+        return self._awaited <= self._answers.keys()
 
-    if names:
-        with terminal.step("members without a login", "asking for their rules"):
-            retry(SILENCE_TIMEOUT_S, ask_once)
-    return answers
+    def _ask_through(self, host: Host, turns: Mapping[Name, str]) -> None:
+        """Have one witness ask the members that `turns` assigns to it, in batches. Raises HostError if it fails, or
+        takes too long."""
+        names = [name for name, witness in turns.items() if witness == host.name]
+        deadline = time.monotonic() + MAX_ASKING_S
+        for start in range(0, len(names), MAX_ASKED_MEMBERS):
+            if time.monotonic() > deadline:
+                raise HostError("it takes too long to ask the members that it lists")
+
+            batch = tuple(names[start : start + MAX_ASKED_MEMBERS])
+            reports = host.ask(AskMembers(names=batch), RulesReports, TEST_TIMEOUT_S)
+            for answer in reports.members:
+                is_conclusive = answer.rules is not None or not answer.is_live
+                if is_conclusive and answer.name in names:
+                    self._answers[answer.name] = answer
 
 
 def _list_assignments(file: MeshFile, member: Member, reported: ReportedRules | None) -> list[Assignment]:
-    """Return what gives a member the file's rules and guests. It keeps any other routes that aren't in their way.
+    """Return the arguments of `wesher set` that give a member the file's rules and guests.
 
     What is set or added comes from the file alone, so a node that lies about the member can't open anything."""
-    name = member.name.raw
-    selected = file.select(name)
-    assignments = [Assignment("allow", "=", selected.get(ALLOW, ""))]
-    if GUESTS in selected or (reported and reported.has_guests):
-        assignments.append(Assignment("guests", "=", selected.get(GUESTS, "")))
-    wanted = _list_file_routes(file, name)
-    if GUESTS not in selected or not wanted:
-        return assignments
-
-    # `wesher set` refuses routes that overlap, and guests in a subnet that the node both advertises and accepts.
-    accepted = _list_reported_routes(reported) if reported else []
-    guest_nets = _find_guest_gateways(wanted, file.select_guests(name))
-    for subnet in member.subnets:
-        if any(subnet.overlaps(net) for net in guest_nets):
-            assignments.append(Assignment("routes", "-=", str(subnet)))
-    for route in accepted:
-        if route not in wanted and any(route.network.overlaps(other.network) for other in wanted):
-            assignments.append(Assignment("accept-routes", "-=", str(route.network)))
-    assignments.append(Assignment("accept-routes", "+=", selected[ACCEPT_ROUTES]))
+    settings = file.select(member.name.raw)
+    assignments = [Assignment("allow", "=", settings.get(ALLOW, ""))]
+    if GUESTS in settings:
+        assignments.append(Assignment("guests", "=", settings[GUESTS]))
+        assignments += _list_route_assignments(file, member, reported)
+    elif reported and reported.has_guests:
+        assignments.append(Assignment("guests", "=", ""))
     return assignments
 
 
-def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[tuple[str, ...]]:
-    """Yield each as a sentence, followed by its commands."""
-    rules, is_replaceable = file.select(finding.member.name.raw).get(ALLOW), bool(finding.member.token)
-    action = "update the user data or ConfigMap, and run this there:" if is_replaceable else "run this there:"
+def _list_route_assignments(file: MeshFile, member: Member, reported: ReportedRules | None) -> Iterator[Assignment]:
+    """Yield the arguments that make a member accept the file's routes. It keeps any others that aren't in their way."""
+    name = member.name.raw
+    wanted_routes = _list_file_routes(file, name)
+    if not wanted_routes:
+        return
+
+    # `wesher set` refuses guests in a subnet that the node both advertises and accepts.
+    guest_nets = _find_guest_gateways(wanted_routes, file.select_guests(name))
+    for subnet in member.subnets:
+        if any(subnet.overlaps(net) for net in guest_nets):
+            yield Assignment("routes", "-=", str(subnet))
+
+    # It also refuses accepted routes that overlap.
+    if reported:
+        for route in _list_reported_routes(reported):
+            if route not in wanted_routes and any(route.network.overlaps(wanted.network) for wanted in wanted_routes):
+                yield Assignment("accept-routes", "-=", str(route.network))
+
+    yield Assignment("accept-routes", "+=", file.select(name)[ACCEPT_ROUTES])
+
+
+def _list_fixes(file: MeshFile, finding: Finding) -> Iterator[_Fix]:
+    """Yield a fix for each thing that is wrong with a member, in the order in which to apply them."""
+    action = "run this there:"
+    if finding.member.token:  # such a node may be replaced at any time, so its template must change too
+        action = "update the user data or ConfigMap, and run this there:"
+
     if finding.silence:
-        yield (
+        yield _Fix(
             "its wesher may be too old or not approved, its firewall may drop the question, or another node may have "
             "advertised a false address for it; to learn more, run there:",
-            "sudo wesher status --check",
+            ("sudo wesher status --check",),
         )
-    if finding.unsigned_fix:  # first, because `wesher set` refuses rules and gateways that `unsigned` would undermine
-        yield (
+
+    # This comes before the rules, because `wesher set` refuses rules and gateways that `unsigned` would undermine.
+    if finding.unsigned_fix:
+        yield _Fix(
             f"anyone with the cluster key can connect under a name that is not a Go node's; {action}",
-            f"sudo wesher set {finding.unsigned_fix}",
+            (f"sudo wesher set {finding.unsigned_fix}",),
         )
-    if "allow" in finding.drift and rules is None:
-        yield ('the file says nothing about the rules there; add them, or write allow = "" if there should be none',)
-    elif {"allow", "guests", "accept-routes"}.intersection(finding.drift):
-        aim = (
-            "to open EVERY port, as the file says"
-            if is_wide_open(parse_rules(rules or ""))
-            else "to set the file's rules"
-        )
-        aim = aim if "allow" in finding.drift else "to admit exactly the file's guests"
-        yield f"{aim}, run this there:", f"sudo wesher set {' '.join(map(str, finding.assignments))}"
-        if is_replaceable:
-            values = {name: value for name, operator, value in finding.assignments if operator != "-="}
-            yield (
-                "for new instances, put the current mesh file into the user data. For pods, set this in wesher's "
-                "ConfigMap instead, and restart them:",
-                *(f"{SETTABLE[name].env_var}={value}" for name, value in values.items()),
-            )
+    yield from _list_rule_fixes(file, finding)
+
     for owner in finding.missing_owners:
-        yield (
+        yield _Fix(
             f"the revocations and approvals of {owner} are ignored; {action}",
-            f"sudo wesher set owner+={describe_value((owner.key,))}",
+            (f"sudo wesher set owner+={describe_value((owner.key,))}",),
         )
     for key in finding.other_owners:
-        yield (
+        yield _Fix(
             f"the owner {OwnerEntry(key)} is not in the file; if your copy is up to date, {action}",
-            f"sudo wesher set --force owner-={describe_value((key,))}",
+            (f"sudo wesher set --force owner-={describe_value((key,))}",),
+        )
+
+
+def _list_rule_fixes(file: MeshFile, finding: Finding) -> Iterator[_Fix]:
+    """Yield the fixes for a member whose rules, guests or accepted routes differ from the file."""
+    if {"allow", "guests", "accept-routes"}.isdisjoint(finding.drift):
+        return
+
+    file_rules = file.select(finding.member.name.raw).get(ALLOW)
+    if "allow" not in finding.drift:
+        aim = "to admit exactly the file's guests"
+    elif file_rules is None:
+        yield _Fix('the file says nothing about the rules there; add them, or write allow = "" if there should be none')
+        return
+    elif is_wide_open(parse_rules(file_rules)):
+        aim = "to open EVERY port, as the file says"
+    else:
+        aim = "to set the file's rules"
+    arguments = " ".join(map(str, finding.assignments))
+    yield _Fix(f"{aim}, run this there:", (f"sudo wesher set {arguments}",))
+
+    if finding.member.token:
+        values = {setting: value for setting, operator, value in finding.assignments if operator != "-="}
+        variables = tuple(f"{SETTABLE[setting].env_var}={value}" for setting, value in values.items())
+        yield _Fix(
+            "for new instances, put the current mesh file into the user data. For pods, set this in wesher's "
+            "ConfigMap instead, and restart them:",
+            variables,
         )
