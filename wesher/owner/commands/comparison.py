@@ -1,11 +1,14 @@
-"""`plan --against`: what a pull request would change. It reads two files and runs nothing, so both may be hostile."""
+"""`plan --against`: what a pull request would change. It only reads two mesh files and runs nothing, so it is safe even
+if both are hostile."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from privhelper.addressing import Network
+from privhelper.options import AccessRule
 from wesher.common.access.policy import describe_target, list_gains
 from wesher.common.config.changes import BY_VARIABLE
 from wesher.common.config.options import NOBODY
@@ -19,70 +22,108 @@ from wesher.owner.local.project import Project
 from wesher.owner.local.trust import list_regrouped, list_untrusted
 
 
+class _Difference(NamedTuple):
+    """A row of the table of what changes apart from the nodes' settings. The fields are those of --json."""
+
+    what: str
+    old: str
+    new: str
+
+
 def compare(project: Project, old_path: str, *, as_json: bool) -> None:
-    """Raises ProblemFound if the files differ, or CommandError if they can't be compared.
-    The old one's assertions may fail, since the change may be their fix."""
-    new, old = project.read(), replace(project, path=old_path).read(check_assertions=False)
-    inventory, names = new.inventory, [*new.inventory.nodes]
+    """Show how the project's mesh file differs from the one at `old_path`. Raises ProblemFound if they differ, or
+    CommandError if they can't be compared."""
+    new = project.read()
+    old = replace(project, path=old_path).read(check_assertions=False)  # the change may be the fix for one that fails
+    names = list(new.inventory.nodes)
+
     updates = dict(list_updates(old, new))
-    entries = list(_list_resets(old, new))
-    entries += _compare_guests_routes(old, new)
-    entries += _compare_inventories(old.inventory, inventory)  # last, because it has a key for each new guest
-    assertions = [*dict.fromkeys(_list_deleted_assertions(old, new))]
-    # Only the nodes know the tokens, so whatever a section or a rule names may exist.
-    named = {name for pattern in new.patterns for rule in new.select_rules(pattern) for name in rule.names}
-    named.update(*(one.patterns for one in new.sections))
-    for mistake in new.list_idle_assertions(sorted(named - {"*", ""})) if names else ():
-        raise CommandError(mistake)
+    differences = list(_list_resets(old, new))
+    differences += _compare_guests_routes(old, new)
+    differences += _compare_inventories(old.inventory, new.inventory)  # last, because it has a key for each new guest
+    deleted_assertions = list(dict.fromkeys(_list_deleted_assertions(old, new)))
+
+    _refuse_idle_assertions(new)
     for doubt in dict.fromkeys(new.list_doubts(())):
         terminal.warn(doubt)
+
     if as_json:
+        updates_json = [{"name": name, **update.to_json(new, names)} for name, update in updates.items()]
         result = {
-            "nodes": [{"name": name, **one.to_json(new, names)} for name, one in updates.items()],
-            "inventory": [{"what": what, "old": before, "new": after} for what, before, after in entries],
-            "deleted_assertions": [{"nodes": nodes, "text": text} for nodes, text in assertions],
+            "nodes": updates_json,
+            "inventory": [difference._asdict() for difference in differences],
+            "deleted_assertions": [{"nodes": nodes, "text": text} for nodes, text in deleted_assertions],
         }
         terminal.show_json(result)
     else:
-        shown = terminal.join_paragraphs(
+        paragraphs = terminal.join_paragraphs(
             describe_effects(updates, new, names),
-            [terminal.Table(("NODES", "DELETED ASSERTION"), assertions)],
-            [terminal.Table(("WHAT", "NOW", "NEW"), entries)],
-            describe_settings(updates, inventory),
+            [terminal.Table(("NODES", "DELETED ASSERTION"), deleted_assertions)],
+            [terminal.Table(("WHAT", "NOW", "NEW"), differences)],
+            describe_settings(updates, new.inventory),
         )
-        terminal.show(*shown)
-    if entries or updates or assertions:
+        terminal.show(*paragraphs)
+
+    if differences or updates or deleted_assertions:
         raise ProblemFound
     terminal.say(f"{project.path} is valid, its assertions hold, and it changes nothing from {old_path}.")
 
 
-def _compare_inventories(old: Inventory, new: Inventory) -> Iterator[tuple[str, str, str]]:
-    yield from list_untrusted(old, new)
-    yield from list_regrouped(old, new)
+def _refuse_idle_assertions(file: MeshFile) -> None:
+    """Raise CommandError for an assertion that can't fail because it matches no node, unless the file lists none."""
+    if not file.inventory.nodes:
+        return
+
+    # Only the nodes know the tokens, so whatever a section or a rule names may exist.
+    possible_names: set[str] = set()
+    for pattern in file.patterns:
+        for rule in file.select_rules(pattern):
+            possible_names.update(rule.names)
+    for section in file.sections:
+        possible_names.update(section.patterns)
+
+    mistakes = list(file.list_idle_assertions(sorted(possible_names - {"*", ""})))
+    if mistakes:
+        raise CommandError(mistakes[0])
+
+
+def _compare_inventories(old: Inventory, new: Inventory) -> Iterator[_Difference]:
+    """Yield the changes that would need `trust`, then those to the groups, and then those to the nodes' addresses."""
+    for row in list_untrusted(old, new):
+        yield _Difference(*row)
+    for row in list_regrouped(old, new):
+        yield _Difference(*row)
+
     for name in {**old.addresses, **new.addresses}:
-        if (before := old.addresses.get(name, "-")) != (after := new.addresses.get(name, "-")):
-            yield f"address of {name}", str(before), str(after)
+        before = old.addresses.get(name, "-")
+        after = new.addresses.get(name, "-")
+        if before != after:
+            yield _Difference(f"address of {name}", str(before), str(after))
 
 
-def _compare_guests_routes(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str, str]]:
-    """Yield how the routes change on the devices that are in both files, and what those gain by that."""
-    old_routes, new_routes = _select_all_routes(old), _select_all_routes(new)
-    rerouted: dict[tuple[str, str], list[str]] = {}
-    gaining: dict[str, list[str]] = {}
+def _compare_guests_routes(old: MeshFile, new: MeshFile) -> Iterator[_Difference]:
+    """Yield how the routes change on the guests that are in both files, and what those gain by that."""
+    old_routes = _select_all_routes(old)
+    new_routes = _select_all_routes(new)
+    names_by_rerouting: dict[tuple[str, str], list[str]] = {}
+    names_by_gain: dict[str, list[str]] = {}
     for name, entry in new.inventory.guests.items():
         old_name = _find_old_name(old.inventory, name, entry.public_key)
         if old_name is None:
             continue
-        before, after = old_routes[old_name], new_routes[name]
-        if set(before) != set(after) and not entry.has_exit:  # a device with an exit routes everything anyway
-            rerouted.setdefault((_format_networks(before), _format_networks(after)), []).append(name)
-        for target in describe_new_subnets(new, name, before, after):
-            gaining.setdefault(target, []).append(name)
 
-    for (now, then), names in rerouted.items():
-        yield f"routes to edit on {', '.join(names)}", now, then
-    for target, names in gaining.items():
-        yield f"access of {', '.join(names)}", "-", f"opens {target}"
+        before = old_routes[old_name]
+        after = new_routes[name]
+        if set(before) != set(after) and not entry.has_exit:  # a device with an exit routes everything anyway
+            rerouting = _format_networks(before), _format_networks(after)
+            names_by_rerouting.setdefault(rerouting, []).append(name)
+        for gain in describe_new_subnets(new, name, before, after):
+            names_by_gain.setdefault(gain, []).append(name)
+
+    for (old_text, new_text), names in names_by_rerouting.items():
+        yield _Difference(f"routes to edit on {', '.join(names)}", old_text, new_text)
+    for gain, names in names_by_gain.items():
+        yield _Difference(f"access of {', '.join(names)}", "-", f"opens {gain}")
 
 
 def _select_all_routes(file: MeshFile) -> dict[str, tuple[Network, ...]]:
@@ -106,46 +147,76 @@ def _find_old_name(old: Inventory, name: str, public_key: bytes) -> str | None:
 
 def list_updates(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, Update]]:
     """Yield the kinds of node whose settings differ between the files, each with a label."""
-    for label, pattern in _list_nodes(old, new):
+    for label, pattern in _list_kinds_of_node(old, new):
         update = Update.between(old.select(pattern), new.select(pattern))
         if update.changes:
             yield label, update
 
 
-def _list_resets(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str, str]]:
+def _list_resets(old: MeshFile, new: MeshFile) -> Iterator[_Difference]:
     """Yield the keys that appear or disappear with an empty value. Such a key resets whatever has been set by hand,
     whereas a setting that the file doesn't mention is left alone."""
-    nodes: dict[tuple[str, str, str], list[str]] = {}
-    for label, pattern in _list_nodes(old, new):
-        before, after = old.select_written(pattern), new.select_written(pattern)
-        for variable in sorted(before.keys() ^ after.keys()):
-            if before.get(variable) or after.get(variable):
-                continue
-            reset = f"reset, so {WIDE_OPEN}" if variable == ALLOW else "reset to its default"
-            states = ("left as it is", reset) if variable in after else (reset, "left as it is")
-            nodes.setdefault((BY_VARIABLE[variable].name, *states), []).append(label)
-    for (setting, now, then), labels in nodes.items():
-        yield f"{setting} of {', '.join(labels)}", now, then
+    labels_by_reset: dict[_Difference, list[str]] = {}
+    for label, pattern in _list_kinds_of_node(old, new):
+        before = old.select_written(pattern)
+        after = new.select_written(pattern)
+        in_one_file_only = before.keys() ^ after.keys()
+        for variable in sorted(in_one_file_only):
+            has_value = before.get(variable) or after.get(variable)
+            if not has_value:
+                reset = _describe_reset(variable, is_added=variable in after)
+                labels_by_reset.setdefault(reset, []).append(label)
+
+    for reset, labels in labels_by_reset.items():
+        yield _Difference(f"{reset.what} of {', '.join(labels)}", reset.old, reset.new)
 
 
-def _list_nodes(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str]]:
-    """Yield a label and a name for each kind of node that either file tells apart. A pattern stands for the nodes that
-    neither file lists, such as those of a token."""
-    patterns = sorted(dict.fromkeys((*new.patterns, *old.patterns)), key=lambda one: (one.endswith("*"), one == "*"))
+def _describe_reset(variable: str, *, is_added: bool) -> _Difference:
+    """Return the row for an empty key that is added to the file, or else deleted from it."""
+    setting = BY_VARIABLE[variable].name
+    reset = f"reset, so {WIDE_OPEN}" if variable == ALLOW else "reset to its default"
+    if is_added:
+        return _Difference(setting, "left as it is", reset)
+    return _Difference(setting, reset, "left as it is")
+
+
+def _list_kinds_of_node(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str]]:
+    """Yield a label, and a name or pattern, for each kind of node that either file tells apart. A pattern stands for
+    the nodes that neither file lists, such as those of a token."""
+    patterns = list(dict.fromkeys((*new.patterns, *old.patterns)))
+    patterns.sort(key=lambda pattern: (pattern.endswith("*"), pattern == "*"))  # names first, and "*" last
+
     for pattern in patterns:
-        has_narrower = pattern.endswith("*") and any(one != pattern and matches([pattern], one) for one in patterns)
-        if has_narrower:
-            yield f"other {'nodes' if pattern == '*' else pattern}", pattern
-        else:
+        if not _has_narrower(pattern, patterns):
             yield pattern, pattern
+        elif pattern == "*":
+            yield "other nodes", pattern
+        else:
+            yield f"other {pattern}", pattern
+
+
+def _has_narrower(pattern: str, patterns: Sequence[str]) -> bool:
+    """Return whether another of the `patterns` stands for some of this one's nodes."""
+    if not pattern.endswith("*"):
+        return False
+    return any(other != pattern and matches([pattern], other) for other in patterns)
 
 
 def _list_deleted_assertions(old: MeshFile, new: MeshFile) -> Iterator[tuple[str, str]]:
     """Yield the nodes and the text of whatever is no longer asserted, even if only a group has shrunk."""
     for section in old.sections:
-        for pattern in section.patterns if section.assertions else ():
-            remaining = [one for other in new.sections if matches(other.patterns, pattern) for one in other.assertions]
+        for pattern in section.patterns:
             for kind, assertion in section.assertions:
-                same = [rule for its_kind, rule in remaining if its_kind == kind]
-                for lost in list_gains(same or [NOBODY], [assertion]):
+                remaining = _select_assertions(new, pattern, kind)
+                # Read as access rules, what the old assertion allows beyond the remaining ones is what was deleted.
+                for lost in list_gains(remaining or [NOBODY], [assertion]):
                     yield pattern, f"{kind}: {describe_target(lost)} from {', '.join(lost.names)}"
+
+
+def _select_assertions(file: MeshFile, pattern: str, wanted_kind: str) -> list[AccessRule]:
+    """Return the assertions of one kind, must-allow or must-deny, that apply to all the nodes of `pattern`."""
+    assertions = []
+    for section in file.sections:
+        if section.assertions and matches(section.patterns, pattern):
+            assertions += [rule for kind, rule in section.assertions if kind == wanted_kind]
+    return assertions

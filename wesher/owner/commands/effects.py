@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
 from privhelper.options import AccessRule
@@ -26,7 +26,13 @@ WIDE_OPEN: Final = "every node can reach every port"
 
 _MAX_PRESENT_CHARS: Final = 2000  # a node chooses this text
 
-_T = TypeVar("_T")
+
+class _SettingRow(NamedTuple):
+    """A setting's name, its present value and its new one, as the table shows them."""
+
+    setting: str
+    old: str
+    new: str
 
 
 class Exposure(NamedTuple):
@@ -38,9 +44,11 @@ class Exposure(NamedTuple):
 
     @classmethod
     def read(cls, settings: Mapping[str, str]) -> Exposure:
-        """Raises ValueError if the rules are invalid."""
-        routes, guests = (Settings(settings).parse_if_valid(name) or () for name in ("routes", "guests"))
-        return cls(parse_rules(settings.get(ALLOW, "")), [one.network for one in routes], guests)
+        """Return the exposure of a node with these settings. Raises ValueError if the rules are invalid."""
+        routes = Settings(settings).parse_if_valid("routes") or ()
+        guests = Settings(settings).parse_if_valid("guests") or ()
+        rules = parse_rules(settings.get(ALLOW, ""))
+        return cls(rules, [route.network for route in routes], guests)
 
 
 class Update(NamedTuple):
@@ -52,15 +60,21 @@ class Update(NamedTuple):
 
     @classmethod
     def of(cls, settings: Mapping[str, str], changes: Sequence[Change]) -> Update:
-        """`settings` supply the values that stay. Raises ValueError."""
-        old = {**settings, **{one.option.env_var: one.old for one in changes}}
-        new = {**settings, **{one.option.env_var: one.new for one in changes}}
+        """Return the update that makes these `changes`, while the rest of the `settings` stay. Raises ValueError if the
+        old or the new rules are invalid."""
+        old = dict(settings)
+        new = dict(settings)
+        for change in changes:
+            old[change.option.env_var] = change.old
+            new[change.option.env_var] = change.new
         return cls(changes, Exposure.read(old), Exposure.read(new))
 
     @classmethod
     def between(cls, old: Mapping[str, str], new: Mapping[str, str]) -> Update:
-        """Both are what a mesh file has for the node."""
-        return cls.of(old, list_changes(old, {**dict.fromkeys(old, ""), **new}))
+        """Return the update from what one mesh file has for a node to what another has. A setting that only the `old`
+        one has is reset."""
+        resets = dict.fromkeys(old, "")
+        return cls.of(old, list_changes(old, {**resets, **new}))
 
     @property
     def turns_filtering_off(self) -> bool:
@@ -68,99 +82,187 @@ class Update(NamedTuple):
 
     def to_json(self, file: MeshFile, names: Collection[str]) -> dict[str, object]:
         return {
-            "changes": [{"setting": one.option.name, "old": one.old, "new": one.new} for one in self.changes],
-            "effects": [one.strip() for one in list_effects(self, file, names)],
+            "changes": [{"setting": option.name, "old": old, "new": new} for option, old, new in self.changes],
+            "effects": [effect.strip() for effect in list_effects(self, file, names)],
             "turns_filtering_off": self.turns_filtering_off,
         }
 
 
 def list_effects(update: Update, file: MeshFile, names: Collection[str]) -> Iterator[str]:
-    """`names` are those of the nodes in the mesh."""
-    inventory, old, new = file.inventory, update.old.rules, update.new.rules
-    names, subnets = [*names, *inventory.guests], drop_guest_nets(update.new.subnets, inventory)
-    kept = [one for one in subnets if one in update.old.subnets]
-    added = [one for one in subnets if one not in kept]
-    also = _mention_subnets(kept)
+    """Yield a line for each thing that the update opens or closes. `names` are those of the nodes in the mesh."""
+    wording = _EffectWording(update, file, names)
+    yield from wording.describe_rule_changes()
+    yield from wording.describe_gaining_guests()
+    yield from wording.describe_dropped_guests()
+    yield from wording.describe_added_subnets()
+    yield from _describe_moved_ports(update.changes)
 
-    def describe(rule: AccessRule, preposition: str, before: Rules = (NOBODY,)) -> str:
-        sources = ", ".join(_describe_source(one, rule, before, names, inventory) for one in rule.names)
-        return f"{describe_target(rule)} {preposition} {sources}{'' if rule.destination else also}"
 
-    if update.turns_filtering_off:
-        yield f"TURNS FILTERING OFF: {WIDE_OPEN}{also}"
-    elif new and not old:
-        yield "closes every port" if NOBODY in new else "turns filtering on, and accepts only:"
-        yield from (f"  {describe(one, 'from')}" for one in new if one != NOBODY)
-    else:
-        for gain in list_gains(old, new):
-            nodes = "+".join(name for name in gain.names if name not in inventory.guests)
-            if nodes and gain.destination not in added:  # guests and new subnets follow in full
-                yield f"opens {describe(gain._replace(pattern=nodes), 'to', old)}"
-        for lost in list_gains(new, old):
-            yield f"no longer allows {describe_target(lost)} from {describe_sources(lost, inventory)}"
-    yield from _list_guest_effects(update, file, kept)
-    for subnet in added:
-        rules = policy.restrict_to_subnet(new, subnet)
-        yield f"opens the subnet {subnet}:" if rules else f"advertises the subnet {subnet}, which no rule opens"
-        yield from (f"  {describe(one, 'to')}" for one in rules)
-    for option, before, after in update.changes:
-        if option.name in SHARED_PORTS and (port := after or option.default) != (before or option.default):
-            yield f"opens port {port} to every node, because no rule applies to wesher's own ports"
+class _EffectWording:
+    """Puts the effects of one node's update into words. `names` are those of the nodes in the mesh."""
+
+    def __init__(self, update: Update, file: MeshFile, names: Collection[str]) -> None:
+        self._update = update
+        self._file = file
+        self._inventory = file.inventory
+        self._device_names = [*names, *file.inventory.guests]
+
+        subnets = drop_guest_nets(update.new.subnets, file.inventory)
+        self._kept_subnets = [subnet for subnet in subnets if subnet in update.old.subnets]
+        self._added_subnets = [subnet for subnet in subnets if subnet not in update.old.subnets]
+
+    def describe_rule_changes(self) -> Iterator[str]:
+        """Yield what the new access rules open and close."""
+        old_rules = self._update.old.rules
+        new_rules = self._update.new.rules
+        if self._update.turns_filtering_off:
+            yield f"TURNS FILTERING OFF: {WIDE_OPEN}{_mention_subnets(self._kept_subnets)}"
+        elif new_rules and not old_rules:
+            yield from self._describe_first_rules(new_rules)
+        else:
+            yield from self._describe_gains(old_rules, new_rules)
+            for lost in list_gains(new_rules, old_rules):
+                yield f"no longer allows {describe_target(lost)} from {describe_sources(lost, self._inventory)}"
+
+    def _describe_first_rules(self, rules: Rules) -> Iterator[str]:
+        """Yield what stays open on a node that has had no rules so far."""
+        if NOBODY in rules:
+            yield "closes every port"
+        else:
+            yield "turns filtering on, and accepts only:"
+        for rule in rules:
+            if rule != NOBODY:
+                yield f"  {self._describe_rule(rule, 'from')}"
+
+    def _describe_gains(self, old_rules: Rules, new_rules: Rules) -> Iterator[str]:
+        """Yield what the new rules open to nodes. Guests and added subnets are left out, since they follow in full."""
+        for gain in list_gains(old_rules, new_rules):
+            node_pattern = "+".join(name for name in gain.names if name not in self._inventory.guests)
+            if node_pattern and gain.destination not in self._added_subnets:
+                gain_of_nodes = gain._replace(pattern=node_pattern)
+                yield f"opens {self._describe_rule(gain_of_nodes, 'to', old_rules)}"
+
+    def describe_gaining_guests(self) -> Iterator[str]:
+        """Yield what the update opens to guests, or would open if their serving node could reach it."""
+        for (rule, via), names in _group_guest_gains(self._update, self._inventory).items():
+            noun = "guest" if len(names) == 1 else "guests"
+            opening = f"{describe_target(rule)} to {', '.join(names)} ({noun} of {via})"
+            reach = list_reach(self._file, via)
+
+            if rule.destination is None:
+                reached_subnets = [subnet for subnet in self._kept_subnets if _overlaps_any(subnet, reach)]
+                yield f"opens {opening}{_mention_subnets(reached_subnets)}"
+            elif _overlaps_any(rule.destination, reach):
+                yield f"opens {opening}"
+            else:
+                yield f"would open {opening}, if {via} accepted that subnet"
+
+    def describe_dropped_guests(self) -> Iterator[str]:
+        """Yield a line about the guests that the node stops knowing, if there are any."""
+        old_names = {guest.name for guest in self._update.old.guests}
+        new_names = {guest.name for guest in self._update.new.guests}
+        dropped_names = sorted(old_names - new_names)
+        if not dropped_names:
+            return
+
+        listed = abbreviate_list(dropped_names, 20)
+        if self._update.new.rules:
+            yield f"no longer admits {listed}"
+        else:
+            yield f"has no rules, so it is up to the serving node to keep out {listed}"
+
+    def describe_added_subnets(self) -> Iterator[str]:
+        """Yield each subnet that the node starts to advertise, followed by the rules that open it."""
+        for subnet in self._added_subnets:
+            rules = policy.restrict_to_subnet(self._update.new.rules, subnet)
+            if rules:
+                yield f"opens the subnet {subnet}:"
+            else:
+                yield f"advertises the subnet {subnet}, which no rule opens"
+            for rule in rules:
+                yield f"  {self._describe_rule(rule, 'to')}"
+
+    def _describe_rule(self, rule: AccessRule, preposition: str, old_rules: Rules = (NOBODY,)) -> str:
+        """Return words such as `port 5432 to web* (web1, web2), also in 192.168.7.0/24`."""
+        sources = ", ".join(self._describe_source(pattern, rule, old_rules) for pattern in rule.names)
+        text = f"{describe_target(rule)} {preposition} {sources}"
+        if not rule.destination:
+            text += _mention_subnets(self._kept_subnets)
+        return text
+
+    def _describe_source(self, pattern: str, rule: AccessRule, old_rules: Rules) -> str:
+        """Return one of the rule's names or patterns. A pattern is followed by the devices that lacked these rights
+        under the `old_rules`. If nothing matches, say so, and suggest what may have been meant."""
+        matching_names = [name for name in self._device_names if matches([pattern], name)]
+        if not matching_names:
+            candidates = [name for name in self._inventory.nodes if name not in rule.names]
+            candidates += [group for group, members in self._inventory.groups.items() if pattern not in members]
+            return f"{pattern} (no node yet{suggest(pattern, candidates)})"
+
+        if not pattern.endswith("*"):
+            return pattern
+        gaining_names = [name for name in matching_names if not policy.allows_all(old_rules, name, rule)]
+        listed = abbreviate_list(gaining_names) or "no other node yet"
+        return f"{pattern} ({listed})"
+
+
+def _group_guest_gains(update: Update, inventory: Inventory) -> dict[tuple[AccessRule, str], list[str]]:
+    """Return the names of the guests that gain access, grouped by what they gain and by their serving node.
+
+    A new guest gains rights without any change to the rules if a pattern matches its name.
+    """
+    old_guests = set(update.old.guests)
+    new_rules = update.new.rules or [AccessRule("*")]
+    names_by_gain: dict[tuple[AccessRule, str], list[str]] = {}
+    for guest in update.new.guests:
+        is_unaffected = guest in old_guests and update.old.rules == update.new.rules
+        if is_unaffected or guest.name not in inventory.guests:
+            continue
+
+        old_rights = update.old.rules if guest in old_guests else [NOBODY]
+        new_rights = [rule._replace(pattern=guest.name) for rule in new_rules if matches(rule.names, guest.name)]
+        via = inventory.guests[guest.name].via
+        for gain in dict.fromkeys(list_gains(old_rights, new_rights)):
+            nameless_gain = gain._replace(pattern="")
+            names_by_gain.setdefault((nameless_gain, via), []).append(guest.name)
+    return names_by_gain
+
+
+def _describe_moved_ports(changes: Sequence[Change]) -> Iterator[str]:
+    """Yield a line for each of wesher's own two ports that gets another number."""
+    for change in changes:
+        if change.option.name not in SHARED_PORTS:
+            continue
+        old_port = change.old or change.option.default
+        new_port = change.new or change.option.default
+        if new_port != old_port:
+            yield f"opens port {new_port} to every node, because no rule applies to wesher's own ports"
+
+
+def _overlaps_any(subnet: Network, networks: Iterable[Network]) -> bool:
+    return any(subnet.overlaps(network) for network in networks)
 
 
 def _mention_subnets(subnets: Sequence[Network]) -> str:
-    return f", also in {', '.join(map(str, subnets))}" if subnets else ""
-
-
-def _list_guest_effects(update: Update, file: MeshFile, subnets: Sequence[Network]) -> Iterator[str]:
-    """A guest gains rights without any change to the rules if a pattern matches its name."""
-    inventory = file.inventory
-    known, gaining = {*update.old.guests}, dict[tuple[AccessRule, str], list[str]]()
-    for guest in (one for one in update.new.guests if one.name in inventory.guests):
-        if guest in known and update.old.rules == update.new.rules:
-            continue
-        rules = (rule for rule in update.new.rules or [AccessRule("*")] if matches(rule.names, guest.name))
-        own = [rule._replace(pattern=guest.name) for rule in rules]
-        for gain in dict.fromkeys(list_gains(update.old.rules if guest in known else [NOBODY], own)):
-            gaining.setdefault((gain._replace(pattern=""), inventory.guests[guest.name].via), []).append(guest.name)
-    for (rule, via), names in gaining.items():
-        who = f"{', '.join(names)} ({'guest' if len(names) == 1 else 'guests'} of {via})"
-        opening, reach = f"{describe_target(rule)} to {who}", list_reach(file, via)
-        if rule.destination is None:
-            yield f"opens {opening}{_mention_subnets([one for one in subnets if any(map(one.overlaps, reach))])}"
-        elif any(map(rule.destination.overlaps, reach)):
-            yield f"opens {opening}"
-        else:
-            yield f"would open {opening}, if {via} accepted that subnet"
-    if gone := sorted({one.name for one in known} - {one.name for one in update.new.guests}):
-        listed = abbreviate_list(gone, 20)
-        yield (
-            f"no longer admits {listed}"
-            if update.new.rules
-            else f"has no rules, so it is up to the serving node to keep out {listed}"
-        )
-
-
-def _describe_source(pattern: str, rule: AccessRule, old: Rules, names: Collection[str], inventory: Inventory) -> str:
-    """Return one of the rule's names or patterns, with the nodes that lacked its rights under the `old` rules."""
-    if not (matching := [name for name in names if matches([pattern], name)]):
-        groups = (name for name, members in inventory.groups.items() if pattern not in members)
-        nodes = (name for name in inventory.nodes if name not in rule.names)
-        return f"{pattern} (no node yet{suggest(pattern, [*nodes, *groups])})"
-    gaining = abbreviate_list([name for name in matching if not policy.allows_all(old, name, rule)])
-    return f"{pattern} ({gaining or 'no other node yet'})" if pattern.endswith("*") else pattern
+    if not subnets:
+        return ""
+    return f", also in {', '.join(map(str, subnets))}"
 
 
 def describe_sources(rule: AccessRule, inventory: Inventory) -> str:
-    """Return the name of the group that has exactly the rule's names, or else those."""
-    groups = (group for group, members in inventory.groups.items() if {*map(str.lower, members)} == {*rule.names})
-    return next(groups, rule.pattern) if len(rule.names) > 1 else rule.pattern
+    """Return the rule's names and patterns or, if it has several and a group has exactly those, the group's name."""
+    if len(rule.names) > 1:
+        for group, members in inventory.groups.items():
+            if {member.lower() for member in members} == set(rule.names):
+                return group
+    return rule.pattern
 
 
 def _describe_value(change: Change, text: str, inventory: Inventory) -> str:
+    """Return `text`, the old or the new value of a change, for a table. Rules show the names of their groups."""
     if change.option.name != "allow" or not text:
         return change.describe(text).replace(",", ", ")
-    rules = (rule._replace(pattern=describe_sources(rule, inventory)) for rule in parse_rules(text))
+    rules = [rule._replace(pattern=describe_sources(rule, inventory)) for rule in parse_rules(text)]
     return ", ".join(describe_value((rule,)) for rule in rules)
 
 
@@ -171,32 +273,40 @@ def describe_changes(updates: Mapping[str, Update], file: MeshFile, names: Colle
 
 def describe_effects(updates: Mapping[str, Update], file: MeshFile, names: Collection[str]) -> list[terminal.Shown]:
     """Return a table of what the updates open and close. Nodes share their rows if they have the same effects."""
-    effects = _group({name: [tuple(list_effects(update, file, names))] for name, update in updates.items()})
+    nodes_by_effects: dict[tuple[str, ...], list[str]] = {}
+    for node, update in updates.items():
+        effects = tuple(list_effects(update, file, names))
+        nodes_by_effects.setdefault(effects, []).append(node)
+
     rows = []
-    for texts, nodes in effects.items():
-        for number, text in enumerate(texts):
-            colour = Colour.WRONG if text.startswith("TURNS") else None
-            rows.append((nodes if number == 0 else "", Span(text, colour)))
+    for effects, nodes in nodes_by_effects.items():
+        label = ", ".join(nodes)
+        for effect in effects:
+            colour = Colour.WRONG if effect.startswith("TURNS") else None
+            rows.append((label, Span(effect, colour)))
+            label = ""  # only the first of their rows names the nodes
     return [terminal.Table(("NODES", "EFFECT"), rows)]
 
 
 def describe_settings(updates: Mapping[str, Update], inventory: Inventory) -> list[terminal.Shown]:
     """Return a table of the settings that change. Those that merely follow from the guests are only named, because
     their effects say the same in words."""
-    rows_by_node: dict[str, list[tuple[str, str, str]]] = {}
-    derived_by_node: dict[str, list[str]] = {}
+    nodes_by_row: dict[_SettingRow, list[str]] = {}
+    nodes_by_derived: dict[str, list[str]] = {}
     for node, update in updates.items():
+        derived_settings = []
         for change in update.changes:
             if _follows_from_guests(change, inventory):
-                derived_by_node.setdefault(node, []).append(change.option.name)
+                derived_settings.append(change.option.name)
             else:
-                rows_by_node.setdefault(node, []).append(_describe_change(change, inventory))
+                nodes_by_row.setdefault(_describe_change(change, inventory), []).append(node)
+        if derived_settings:
+            nodes_by_derived.setdefault(" and ".join(derived_settings), []).append(node)
 
-    rows = [(nodes, *row) for row, nodes in _group(rows_by_node).items()]
+    rows = [(", ".join(nodes), *row) for row, nodes in nodes_by_row.items()]
     shown: list[terminal.Shown] = [terminal.Table(("NODES", "SETTING", "NOW", "NEW"), rows)]
-    if derived_by_node:
-        settings = _group({node: [" and ".join(names)] for node, names in derived_by_node.items()})
-        places = [f"{names} on {nodes}" for names, nodes in settings.items()]
+    if nodes_by_derived:
+        places = [f"{settings} on {', '.join(nodes)}" for settings, nodes in nodes_by_derived.items()]
         shown.append(f"Settings that change to match the guests: {'; '.join(places)}")
     return shown
 
@@ -217,8 +327,7 @@ def _follows_from_guests(change: Change, inventory: Inventory) -> bool:
     return bool(differing) and differing <= derived
 
 
-def _describe_change(change: Change, inventory: Inventory) -> tuple[str, str, str]:
-    """Return the setting's name, its present value and its new one."""
+def _describe_change(change: Change, inventory: Inventory) -> _SettingRow:
     old = shorten(_describe_value(change, change.old, inventory), _MAX_PRESENT_CHARS)
     if change.old != change.new:
         new = _describe_value(change, change.new, inventory)
@@ -226,22 +335,19 @@ def _describe_change(change: Change, inventory: Inventory) -> tuple[str, str, st
         new = "the same, but from the file"
     else:
         new = "the same, but no longer from the file"
-    return change.option.name, old, new
-
-
-def _group(items: Mapping[str, Iterable[_T]]) -> dict[_T, str]:
-    names: dict[_T, list[str]] = {}
-    for name, own in items.items():
-        for item in own:
-            names.setdefault(item, []).append(name)
-    return {item: ", ".join(holders) for item, holders in names.items()}
+    return _SettingRow(change.option.name, old, new)
 
 
 def confirm_opening(names: Sequence[str], consented: Collection[str], problem: str, *, yes: bool) -> None:
-    """Raise CommandError unless the user agrees to these nodes having no filter. --yes only means not to ask."""
-    if missing := [name for name in names if name not in consented]:
-        listed, option = ", ".join(missing), " ".join(f"--open {name}" for name in missing)
-        if yes or not terminal.has_terminal():
-            raise CommandError(f"nothing was changed, because {problem} {listed}; if you want that, pass {option}")
-        question = f"Let every node reach every port of {listed}?"
-        terminal.confirm(question, f"WARNING: {problem} {listed}.", no="nothing was changed")
+    """Raise CommandError unless the user agrees to these nodes having no filter. The `consented` ones were passed to
+    --open. --yes is no consent here: it only means not to ask."""
+    unconfirmed = [name for name in names if name not in consented]
+    if not unconfirmed:
+        return
+
+    listed = ", ".join(unconfirmed)
+    if yes or not terminal.has_terminal():
+        options = " ".join(f"--open {name}" for name in unconfirmed)
+        raise CommandError(f"nothing was changed, because {problem} {listed}; if you want that, pass {options}")
+    question = f"Let every node reach every port of {listed}?"
+    terminal.confirm(question, f"WARNING: {problem} {listed}.", no="nothing was changed")
