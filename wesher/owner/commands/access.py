@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
 from wesher.common.config.expiry import format_expiry
@@ -22,49 +23,75 @@ from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands import census, firewalls
 from wesher.owner.commands.effects import Exposure, describe_sources
-from wesher.owner.commands.members import MemberCheck, Verdict, check_members
+from wesher.owner.commands.members import Finding, MemberCheck, Verdict, check_members
 from wesher.owner.commands.status import find_deviations, list_setting_drift
 from wesher.owner.guests.expiry import find_expiry_problem
 from wesher.owner.guests.rights import KnownGuests, ServedGuest, drop_guest_nets, list_served, read_settings_in_force
 from wesher.owner.local.project import Project, Selection, expand_word, list_logins
 from wesher.owner.remote.session import read_facts, require_running
-from wesher.owner.remote.ssh import Host
+from wesher.owner.remote.ssh import Host, HostError
 
 _MAX_NAMES: Final = 400  # in one cell
 
 
 class Permission(NamedTuple):
-    """The fields are those of --json. `rule` is None if the node has no rules."""
+    """Whom one access rule of a node admits, and to what. The fields are those of --json."""
 
     node: str
     destination: str | None
     ports: str | None
-    rule: str | None
+    rule: str | None  # None if the node has no rules, and "none" if they admit nobody
     admits: Sequence[str]
     subnets: Sequence[str]  # that a rule without a destination opens too
 
     @property
     def row(self) -> tuple[str, ...]:
+        """The cells of its row in the table."""
         if self.rule == "none":
             return self.node, "", "none", "none", "nobody"
-        who = abbreviate_list(self.admits, _MAX_NAMES) or "nobody yet"
-        destination = self.destination or (f"itself, {', '.join(self.subnets)}" if self.subnets else "")
-        return self.node, destination, self.ports or "all", self.rule or "no rules: wide open", who
+
+        if self.destination:
+            destination = self.destination
+        elif self.subnets:
+            destination = f"itself, {', '.join(self.subnets)}"
+        else:
+            destination = ""
+        ports = self.ports or "all"
+        rule = self.rule or "no rules: wide open"
+        admitted = abbreviate_list(self.admits, _MAX_NAMES) or "nobody yet"
+        return self.node, destination, ports, rule, admitted
 
 
 class Target(NamedTuple):
-    """A node, or those of a token that have the same rules. `peers` are the other members."""
+    """What the question is about: one node, or all the nodes of a token that have the same rules."""
 
     label: str
     exposure: Exposure
     addresses: Sequence[Network]
-    peers: Sequence[Member]
+    peers: Sequence[Member]  # the members that could connect to it
     names: Sequence[str]
     guests: KnownGuests
 
 
+class Question(NamedTuple):
+    """One argument of the command: a name, pattern or group, with the port that follows it, if any."""
+
+    word: str
+    port: int | None
+
+    @classmethod
+    def parse(cls, argument: str) -> Question:
+        """Read NODE or NODE:PORT. Raises CommandError if the port is invalid."""
+        word, colon, port = argument.partition(":")
+        if not colon:
+            return cls(word, None)
+        if not re.fullmatch("[1-9][0-9]{0,4}", port) or int(port) > 65535:
+            raise CommandError("write NODE:PORT with a port number from 1 to 65535, such as db1:5432")
+        return cls(word, int(port))
+
+
 class Sources(NamedTuple):
-    """The devices that the question is about. `word` is the value of --from, if any."""
+    """The devices whose access is shown: those that match `word`, which is the value of --from, or else all."""
 
     word: str
     patterns: Sequence[str]
@@ -72,30 +99,45 @@ class Sources(NamedTuple):
 
     @classmethod
     def find(cls, word: str, inventory: Inventory, facts: Mapping[str, Facts]) -> Sources:
-        """Raises CommandError if `word` matches no device, or a typo would pass for a proof."""
+        """Return the devices that `word` stands for. Raises CommandError if it is no group and matches no device,
+        because a typo would otherwise pass for proof that nothing is open."""
         patterns = expand_word(inventory, word or "*")
-        guests = [one for one in list_served(facts) if matches(patterns, one.guest.name.raw)]
-        known = [*census.list_names(census.list_running(facts).values(), inventory), *inventory.guests]
-        if not guests and word not in inventory.groups and not any(matches(patterns, name) for name in known):
-            raise CommandError(f"no node or guest matches {word}{suggest(word, (*known, *inventory.groups))}")
+        guests = [served for served in list_served(facts) if matches(patterns, served.guest.name.raw)]
+        if guests or word in inventory.groups:
+            return cls(word, patterns, guests)
+
+        nodes = census.list_running(facts)
+        names = [*census.list_names(nodes.values(), inventory), *inventory.guests]
+        if not any(matches(patterns, name) for name in names):
+            suggestion = suggest(word, (*names, *inventory.groups))
+            raise CommandError(f"no node or guest matches {word}{suggestion}")
         return cls(word, patterns, guests)
 
     def list_notes(self, inventory: Inventory) -> Iterator[str]:
-        for via in dict.fromkeys([*inventory.guest_nets, *(served.via for served in self.guests)]):
-            own = [one.guest for one in self.guests if one.via == via]
-            yield from _describe_expiries(own)
-            if leaving := [one.name for one in own if one.has_exit and not one.is_expired]:
+        """Yield what the table can't show about each serving node's guests: their expiry, their exit, and that the
+        node can pose as them."""
+        serving_nodes = list(inventory.guest_nets)
+        serving_nodes += [served.via for served in self.guests]
+        for via in dict.fromkeys(serving_nodes):
+            guests = [served.guest for served in self.guests if served.via == via]
+            yield from _describe_expiries(guests)
+
+            exit_users = [guest.name for guest in guests if guest.has_exit and not guest.is_expired]
+            if exit_users:
                 yield (
-                    f"{via} is the exit node of {abbreviate_list(leaving)}. An exit also leads to the other nodes' "
+                    f"{via} is the exit node of {abbreviate_list(exit_users)}. An exit also leads to the other nodes' "
                     f"public addresses, where no access rule applies, and a firewall that trusts {via}'s address lets "
                     "these guests in too."
                 )
-            if own or (matches(self.patterns, via) and inventory.list_guests_of(via)):
+
+            is_source_with_guests = matches(self.patterns, via) and inventory.list_guests_of(via)
+            if guests or is_source_with_guests:
                 yield f"Root on {via} can pose as any guest that it serves."
 
 
 def _describe_expiries(guests: Sequence[Guest]) -> Iterator[str]:
-    if expired := [guest.name for guest in guests if guest.is_expired]:
+    expired = [guest.name for guest in guests if guest.is_expired]
+    if expired:
         yield f"The access of {abbreviate_list(expired, _MAX_NAMES)} has expired."
     for guest in guests[:_MAX_NAMES]:
         if guest.expires_at is not None and not guest.is_expired:
@@ -103,155 +145,319 @@ def _describe_expiries(guests: Sequence[Guest]) -> Iterator[str]:
 
 
 def access(project: Project, words: Sequence[str], source: str, *, as_json: bool) -> None:
-    """Every node is asked, because each only knows its own guests."""
+    """Show who can reach the nodes or ports in `words`, or with a `source`, what that can reach of them.
+
+    Every node is asked, because each only knows its own guests. Raises CommandError if the result may be incomplete.
+    """
     file = project.read_trusted()
-    questions = [*map(_split_port, words)] or [("*", None)]
-    selection, inventory = Selection.parse(file.inventory, [word for word, _ in questions]), file.inventory
+    inventory = file.inventory
+    questions = [Question.parse(word) for word in words or ["*"]]
+    selection = Selection.parse(inventory, [question.word for question in questions])
+
     with project.open_session() as session:
         session.log_in(list_logins(inventory))
         facts = session.each("reading its state", _read_running_facts)
         nodes = census.list_running(facts)
         sources = Sources.find(source, inventory, facts)
         members = check_members(session, file, facts, selection)
-        targets = [_make_target(facts[name]) for name in selection.chosen if name in facts]
+
+        chosen_facts = {name: facts[name] for name in selection.chosen if name in facts}
+        targets = [_make_target(node_facts) for node_facts in chosen_facts.values()]
         targets += _list_member_targets(members, nodes)
-        found, answers = list[Permission](), list[str]()
+
+        report = _Report(inventory, facts, session.failures, sources, members)
         for target in targets:
-            asked = (
-                port for word, port in questions if any(matches(selection.words[word], one) for one in target.names)
-            )
-            for port in [*dict.fromkeys(asked)] or [None]:
-                permissions = [*_list_permissions(target, sources, inventory, port)]
-                found += [one for one in permissions if one not in found]
-                is_complete = not session.failures.keys() & inventory.guest_nets.keys()
-                if port is not None and is_complete:
-                    answers.append(_answer(target, port, permissions, facts, source))
-        if source and targets and not (found or answers or session.failures):
-            answers.append(f"No port of {abbreviate_list([one.label for one in targets])} is open to {source}.")
+            for port in _list_asked_ports(target, questions, selection):
+                report.add(target, port)
         if as_json:
-            errors = {name: str(error) for name, error in session.failures.items()}
-            rules = [one._asdict() for one in found]
-            terminal.show_json({"rules": rules, "members": members.to_json(), "errors": errors})
+            terminal.show_json(report.to_json())
         else:
-            table = terminal.Table(("NODE", "DESTINATION", "PORTS", "RULE", "ADMITS"), [one.row for one in found])
-            terminal.show(*answers, *[""] * bool(answers and found), table, *members.describe())
-            if notes := [*sources.list_notes(inventory)]:
-                terminal.show("", *notes)
-        chosen = {name: facts[name] for name in selection.chosen if name in facts}
-        _warn_of_other_holders(file, chosen)
-        for node in facts.values():
-            if problem := find_expiry_problem(inventory, node):
-                terminal.warn(problem)
-        firewalls.quote_closed_ports(file, chosen, with_notes=True)
+            report.show(targets)
+
+        _warn_of_other_holders(file, chosen_facts)
+        _warn_of_expiry_problems(inventory, facts)
+        firewalls.quote_closed_ports(file, chosen_facts, with_notes=True)
         session.require(session.hosts, "rules and guests may be missing")
         if not words:
             census.require_all_listed(nodes.values(), inventory)
 
 
+def _list_asked_ports(target: Target, questions: Sequence[Question], selection: Selection) -> list[int | None]:
+    """Return the ports of the target that the user has asked about. None stands for all of them."""
+    ports = []
+    for question in questions:
+        patterns = selection.words[question.word]
+        is_about_target = any(matches(patterns, name) for name in target.names)
+        if is_about_target and question.port not in ports:
+            ports.append(question.port)
+    return ports or [None]
+
+
+@dataclass(eq=False)
+class _Report:
+    """Collects the rows of the table, and a sentence for each port that the user has asked about."""
+
+    inventory: Inventory
+    facts: Mapping[str, Facts]
+    failures: Mapping[str, HostError]
+    sources: Sources
+    members: MemberCheck
+    _permissions: list[Permission] = field(default_factory=list)
+    _answers: list[str] = field(default_factory=list)
+
+    def add(self, target: Target, port: int | None) -> None:
+        """Add who can reach this port of the target, or any of its ports."""
+        permissions = list(_list_permissions(target, self.sources, self.inventory, port))
+        new_permissions = [permission for permission in permissions if permission not in self._permissions]
+        self._permissions += new_permissions
+
+        # If a serving node has failed, its guests are missing, and a port could wrongly be called closed.
+        knows_all_guests = set(self.failures).isdisjoint(self.inventory.guest_nets)
+        if port is not None and knows_all_guests:
+            self._answers.append(self._describe_port(target, port, permissions))
+
+    def _describe_port(self, target: Target, port: int, permissions: Sequence[Permission]) -> str:
+        """Return a sentence that says who can reach one port."""
+        subject = f"Port {port} of {target.label}"
+        if _is_wesher_port(port, self.facts):
+            return f"{subject} is one of wesher's own, to which no access rule applies."
+
+        names: list[str] = []
+        for permission in permissions:
+            names += permission.admits
+        admitted = abbreviate_list(list(dict.fromkeys(names)), _MAX_NAMES)
+        if not admitted:
+            source = self.sources.word or "all other nodes"
+            return f"{subject} is closed to {source}."
+
+        target_facts = self.facts.get(target.label)
+        if target_facts and target_facts.ingress:
+            dropping = target_facts.ingress.list_dropping(port)
+            if dropping:
+                firewall = dropping[0].name
+                return f"{subject} would be open to {admitted}, but its firewall ({firewall}) closes it for TCP."
+        return f"{subject} is open to {admitted}."
+
+    def to_json(self) -> dict[str, object]:
+        return {
+            "rules": [permission._asdict() for permission in self._permissions],
+            "members": self.members.to_json(),
+            "errors": {name: str(error) for name, error in self.failures.items()},
+        }
+
+    def show(self, targets: Sequence[Target]) -> None:
+        """Print the sentences, the table, the members without a login, and the notes about guests."""
+        sentences = list(self._answers)
+        is_all_closed = not self._permissions and not self.failures
+        if self.sources.word and targets and is_all_closed and not sentences:
+            labels = abbreviate_list([target.label for target in targets])
+            sentences.append(f"No port of {labels} is open to {self.sources.word}.")
+
+        rows = [permission.row for permission in self._permissions]
+        table = terminal.Table(("NODE", "DESTINATION", "PORTS", "RULE", "ADMITS"), rows)
+        if sentences and rows:
+            sentences.append("")
+        terminal.show(*sentences, table, *self.members.describe())
+
+        notes = list(self.sources.list_notes(self.inventory))
+        if notes:
+            terminal.show("", *notes)
+
+
+def _is_wesher_port(port: int, facts: Mapping[str, Facts]) -> bool:
+    """Return whether wesher itself uses the port. All nodes have the same two, so any node's settings will do."""
+    for node_facts in facts.values():
+        settings = Settings(dict(node_facts.settings))
+        if any(settings.parse_if_valid(name) == port for name in SHARED_PORTS):
+            return True
+    return False
+
+
 def _warn_of_other_holders(file: MeshFile, facts: Mapping[str, Facts]) -> None:
     """Warn of the nodes where somebody else may hold the rights that the table shows for a node or a guest."""
     for name, node in census.list_running(facts).items():
-        if text := find_deviations(file.inventory, name, node).get("unsigned"):
-            terminal.warn(text)
-        if node.guests and {"guests", "accept-routes"}.intersection(list_setting_drift(file, facts[name])):
-            terminal.warn(f"the guests of {name}, or their gateways, differ from the file; see: wesher-owner plan")
+        deviations = find_deviations(file.inventory, name, node)
+        warning = deviations.get("unsigned")
+        if warning:
+            terminal.warn(warning)
+        if node.guests:
+            drift = list_setting_drift(file, facts[name])
+            if "guests" in drift or "accept-routes" in drift:
+                terminal.warn(f"the guests of {name}, or their gateways, differ from the file; see: wesher-owner plan")
 
 
-def _split_port(word: str) -> tuple[str, int | None]:
-    name, colon, port = word.partition(":")
-    if colon and not (re.fullmatch("[1-9][0-9]{0,4}", port) and int(port) <= 65535):
-        raise CommandError("write NODE:PORT with a port number from 1 to 65535, such as db1:5432")
-    return name, int(port) if colon else None
-
-
-def _answer(
-    target: Target, port: int, permissions: Sequence[Permission], facts: Mapping[str, Facts], source: str
-) -> str:
-    """Say who can reach one port. All nodes have the same ports for wesher itself."""
-    subject, own = f"Port {port} of {target.label}", facts.get(target.label)
-    admitted = abbreviate_list([*dict.fromkeys(name for one in permissions for name in one.admits)], _MAX_NAMES)
-    if any(
-        Settings(dict(one.settings)).parse_if_valid(name) == port for one in facts.values() for name in SHARED_PORTS
-    ):
-        return f"{subject} is one of wesher's own, to which no access rule applies."
-    if not admitted:
-        return f"{subject} is closed to {source or 'all other nodes'}."
-    if dropping := own and own.ingress and own.ingress.list_dropping(port):
-        return f"{subject} would be open to {admitted}, but its firewall ({dropping[0].name}) closes it for TCP."
-    return f"{subject} is open to {admitted}."
+def _warn_of_expiry_problems(inventory: Inventory, facts: Mapping[str, Facts]) -> None:
+    for node_facts in facts.values():
+        if problem := find_expiry_problem(inventory, node_facts):
+            terminal.warn(problem)
 
 
 def _read_running_facts(host: Host) -> Facts:
-    require_running(facts := read_facts(host, with_statements=True))
+    facts = read_facts(host, with_statements=True)
+    require_running(facts)
     return facts
 
 
 def _make_target(facts: Facts) -> Target:
+    """Return the target for a running node that we are logged in to."""
     node = require_running(facts)
-    name, settings = facts.name.raw, read_settings_in_force(facts)
-    unclaimed = sorted({*node.unsigned.split(",")} - {"", "all", *(one.name.raw for one in node.members)})
-    peers = [*node.members, *(Member(name=Name(one), state="left") for one in unclaimed)]
+    name = facts.name.raw
+    settings = read_settings_in_force(facts)
+
+    # Anyone with the cluster key can take a name in `unsigned`, so it is a peer even while no member has it.
+    member_names = {member.name.raw for member in node.members}
+    unclaimed_names = set(node.unsigned.split(",")) - {"", "all"} - member_names
+    peers = list(node.members)
+    peers += [Member(name=Name(unclaimed), state="left") for unclaimed in sorted(unclaimed_names)]
+
     return Target(
-        name, Exposure.read(settings), [ip_network(node.address)], peers, [name], KnownGuests.read(name, settings)
+        label=name,
+        exposure=Exposure.read(settings),
+        addresses=[ip_network(node.address)],
+        peers=peers,
+        names=[name],
+        guests=KnownGuests.read(name, settings),
     )
 
 
 def _list_member_targets(members: MemberCheck, nodes: Mapping[str, Running]) -> Iterator[Target]:
-    """A digest only reveals a member's rules if they are the file's, or wide open. Even the file's rules don't say who
-    is admitted if a name in them, or a guest's address, may be somebody else's."""
+    """Yield the targets for the members without a login whose rules are known. The nodes of a token share one if their
+    rules, subnets and guests are the same."""
     groups: dict[str, dict[Exposure, list[Member]]] = {}
-    for one in members.findings:
-        is_known = not one.silence and {"allow", "unsigned", "accept-routes"}.isdisjoint(one.drift)
-        if one.verdict is Verdict.WIDE_OPEN or is_known:
-            rules = () if "allow" in one.drift else members.file.select_rules(one.member.name.raw)
-            # One that is wide open may know any guest, and otherwise the digest has shown which.
-            guests = list_admitted(rules, members.file.inventory.guest_addresses)
-            exposure = Exposure(rules, one.member.subnets, () if rules and "guests" in one.drift else tuple(guests))
-            groups.setdefault(one.label, {}).setdefault(exposure, []).append(one.member)
-    # No node lists itself, and there may be only one with a login.
-    everyone = {
-        Name(name): Member(name=Name(name), state="alive", signer=node.owners[0] if node.owners else None)
-        for name, node in nodes.items()
-    }
-    everyone |= {one.name: one for one in census.list_others(nodes.values(), ())}
-    for label, by_exposure in groups.items():
-        for exposure, own in by_exposure.items():
-            peers = [one for one in everyone.values() if [one] != own]
-            text = f"{label} ({abbreviate_list([one.name for one in own], 3)})" if own[0].token else label
-            addresses = [ip_network(one.address) for one in own if one.address]
-            known = KnownGuests(label, {one.address: one.name for one in exposure.guests}, ())
-            yield Target(text, exposure, addresses, peers, [one.name.raw for one in own], known)
+    for finding in members.findings:
+        exposure = _infer_exposure(members.file, finding)
+        if exposure is not None:
+            members_by_exposure = groups.setdefault(finding.label, {})
+            members_by_exposure.setdefault(exposure, []).append(finding.member)
+
+    everyone = _list_everyone(nodes)
+    for label, members_by_exposure in groups.items():
+        for exposure, group in members_by_exposure.items():
+            yield _make_member_target(label, exposure, group, everyone)
+
+
+def _infer_exposure(file: MeshFile, finding: Finding) -> Exposure | None:
+    """Return the rules, subnets and guests of a member without a login, or None if its report doesn't reveal them.
+
+    It only reports a digest, which reveals its rules if they are the file's, or wide open. Even the file's rules don't
+    say who is admitted if a name in them, or a guest's address, may be somebody else's.
+    """
+    is_known = not finding.silence and {"allow", "unsigned", "accept-routes"}.isdisjoint(finding.drift)
+    if not is_known and finding.verdict is not Verdict.WIDE_OPEN:
+        return None
+
+    member = finding.member
+    rules = () if "allow" in finding.drift else file.select_rules(member.name.raw)
+    if rules and "guests" in finding.drift:  # the digest has shown that it knows no guest
+        return Exposure(rules, member.subnets)
+
+    # One that is wide open may know any guest, and otherwise the digest has shown that it has the file's.
+    guests = list_admitted(rules, file.inventory.guest_addresses)
+    return Exposure(rules, member.subnets, tuple(guests))
+
+
+def _list_everyone(nodes: Mapping[str, Running]) -> list[Member]:
+    """Return all members of the mesh, including the `nodes`. No node lists itself, and there may be only one with a
+    login, so each starts with an entry that is made up here."""
+    everyone: dict[Name, Member] = {}
+    for name, node in nodes.items():
+        signer = node.owners[0] if node.owners else None
+        everyone[Name(name)] = Member(name=Name(name), state="alive", signer=signer)
+    for member in census.list_others(nodes.values(), ()):
+        everyone[member.name] = member
+    return list(everyone.values())
+
+
+def _make_member_target(label: str, exposure: Exposure, group: Sequence[Member], everyone: Sequence[Member]) -> Target:
+    """Return the target for one member without a login, or for a `group` of a token's nodes."""
+    names = [member.name for member in group]
+    shown_label = label
+    if group[0].token:
+        shown_label += f" ({abbreviate_list(names, 3)})"
+
+    peers = everyone  # the nodes of a larger group can connect to each other
+    if len(group) == 1:
+        peers = [member for member in everyone if member != group[0]]
+
+    guest_names: dict[Address, str] = {guest.address: guest.name for guest in exposure.guests}
+    return Target(
+        label=shown_label,
+        exposure=exposure,
+        addresses=[ip_network(member.address) for member in group if member.address],
+        peers=peers,
+        names=[name.raw for name in names],
+        guests=KnownGuests(label, guest_names, unfiltered=()),
+    )
 
 
 def _list_permissions(target: Target, sources: Sources, inventory: Inventory, port: int | None) -> Iterator[Permission]:
-    """A node that is offline counts, because it has its rights again when it returns. A `port` is one of the node
-    itself."""
-    own_addresses = [None, *(one.network_address for one in target.addresses)]
-    for rule in target.exposure.rules or [AccessRule("*")]:
-        if port and not any(is_open_to(rule, address, port) for address in own_addresses):
+    """Yield a permission for each of the target's rules. With a `port`, only the rules count that open it on the node
+    itself, and with --from, only those that admit any of the sources."""
+    rules = target.exposure.rules or [AccessRule("*")]
+    for rule in rules:
+        if port and not _opens_port(rule, target, port):
             continue
-        subnets = (
-            () if port or rule.destination or rule == NOBODY else drop_guest_nets(target.exposure.subnets, inventory)
-        )
+
+        subnets: list[Network] = []
+        if not port and not rule.destination and rule != NOBODY:
+            subnets = drop_guest_nets(target.exposure.subnets, inventory)
         reached = [rule.destination] if rule.destination else [*target.addresses, *subnets]
-        admitted = [*_list_nodes(target, sources, rule, inventory), *_list_guests(target, sources, rule, reached)]
+
+        admitted = list(_list_admitted_nodes(target, sources, rule, inventory))
+        admitted += _list_admitted_guests(target, sources, rule, reached)
         if sources.word and not admitted:
             continue
-        text = (describe_sources(rule, inventory) or "none") if target.exposure.rules else None
-        destination = None if rule.destination is None else str(rule.destination)
+
         yield Permission(
-            target.label, destination, join_ports(rule.ports) or None, text, admitted, [*map(str, subnets)]
+            node=target.label,
+            destination=str(rule.destination) if rule.destination else None,
+            ports=join_ports(rule.ports) or None,
+            rule=_describe_rule(target, rule, inventory),
+            admits=admitted,
+            subnets=[str(subnet) for subnet in subnets],
         )
 
 
-def _list_nodes(target: Target, sources: Sources, rule: AccessRule, inventory: Inventory) -> Iterator[str]:
-    for peer in (one for one in target.peers if one.state != "revoked"):
-        if matches_name(rule.names, peer.name.raw) and matches(sources.patterns, peer.name.raw):
-            is_unapproved = inventory.owners and not peer.signer and peer.state != "absent"
-            yield f"{peer.name}" + (" (not approved)" if is_unapproved else "")
+def _opens_port(rule: AccessRule, target: Target, port: int) -> bool:
+    """Return whether the rule opens this port of the target itself, rather than only of a subnet behind it."""
+    if is_open_to(rule, None, port):
+        return True
+    return any(is_open_to(rule, net.network_address, port) for net in target.addresses)
 
 
-def _list_guests(target: Target, sources: Sources, rule: AccessRule, reached: Sequence[Network]) -> Iterator[str]:
-    for one in sources.guests:
-        if (name := target.guests.identify(one)) and matches_name(rule.names, name) and one.is_routed_to(reached):
-            yield f"{one.guest.name} ({'its own guest' if one.via == target.label else f'guest of {one.via}'})"
+def _describe_rule(target: Target, rule: AccessRule, inventory: Inventory) -> str | None:
+    """Return the value of `Permission.rule`."""
+    if not target.exposure.rules:
+        return None
+    return describe_sources(rule, inventory) or "none"
+
+
+def _list_admitted_nodes(target: Target, sources: Sources, rule: AccessRule, inventory: Inventory) -> Iterator[str]:
+    """Yield the nodes among the `sources` that the rule admits. One that is offline counts, because it has its rights
+    again when it returns."""
+    for peer in target.peers:
+        if peer.state == "revoked":
+            continue
+        if not matches_name(rule.names, peer.name.raw) or not matches(sources.patterns, peer.name.raw):
+            continue
+
+        is_unapproved = inventory.owners and not peer.signer and peer.state != "absent"
+        if is_unapproved:
+            yield f"{peer.name} (not approved)"
+        else:
+            yield str(peer.name)
+
+
+def _list_admitted_guests(
+    target: Target, sources: Sources, rule: AccessRule, reached: Sequence[Network]
+) -> Iterator[str]:
+    """Yield the guests among the `sources` that the rule admits, and that are routed to a network in `reached`."""
+    for served in sources.guests:
+        name = target.guests.identify(served)
+        if not name or not matches_name(rule.names, name) or not served.is_routed_to(reached):
+            continue
+
+        if served.via == target.label:
+            yield f"{served.guest.name} (its own guest)"
+        else:
+            yield f"{served.guest.name} (guest of {served.via})"
