@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, is_derived
 from wesher.common.access.policy import parse_rules
@@ -44,10 +44,10 @@ _MAX_INSTALLATIONS: Final = 4  # at a time
 class Choices:
     """The options that `add` and `init` share."""
 
-    releases: Sequence[str] = ()
-    installer_from: str = ""
+    releases: Sequence[str] = ()  # the paths of release files
+    installer_from: str = ""  # the node whose own copy of wesher is installed instead
     inviter: Inviter = field(default_factory=Inviter)
-    may_open: Sequence[str] = ()
+    may_open: Sequence[str] = ()  # the nodes that may join without access rules
     yes: bool = False
 
     def read_release(self, project: Project, inventory: Inventory) -> Release | None:
@@ -55,156 +55,229 @@ class Choices:
         if self.installer_from and (inventory.publisher or self.releases):
             reason = "the mesh file names a publisher" if inventory.publisher else "you have passed --release"
             raise CommandError(f"{reason}, so no node's copy is installed; leave out --installer-from")
-        return Release.read(project, self.releases, inventory.publisher) if self.releases else None
-
-    def find_default_release(self, found: Mapping[str, Facts | None]) -> Release | None:
-        """Return this computer's own if any host needs one. Raises CommandError if there is none."""
-        bare = [name for name, facts in found.items() if not facts]
-        if not bare or self.installer_from:
+        if not self.releases:
             return None
-        if (release := Release.pack_own()) is None:
+        return Release.read(project, self.releases, inventory.publisher)
+
+    def find_default_release(self, facts: Mapping[str, Facts | None]) -> Release | None:
+        """Return this computer's own release if any host lacks wesher, unless that is to come from a node. Raises
+        CommandError if this computer has none."""
+        bare_hosts = _list_bare_hosts(facts)
+        if not bare_hosts or self.installer_from:
+            return None
+
+        release = Release.pack_own()
+        if release is None:
             raise CommandError(
-                f"wesher is not installed on {abbreviate_list(bare)}; pass a release file, as in --release "
+                f"wesher is not installed on {abbreviate_list(bare_hosts)}; pass a release file, as in --release "
                 "~/Downloads/wesher-*.run, or run a node's own copy there as root, with --installer-from NODE"
             )
         return release
 
 
+def _list_bare_hosts(facts: Mapping[str, Facts | None]) -> list[str]:
+    """Return the hosts on which wesher isn't installed."""
+    return [name for name, host_facts in facts.items() if host_facts is None]
+
+
 def add(project: Project, words: Sequence[str], choices: Choices) -> None:
+    """Add the hosts in `words` to the mesh and to its file. Raises CommandError if any of them fails."""
     hosts = parse_hosts(project.read_trusted().inventory, words)
     file = project.read_trusted(write_logins(hosts))
     check_is_owner(project.key, file.inventory)
     release = choices.read_release(project, file.inventory)
+
     with project.open_session() as session:
         session.log_in(hosts)
-        found = session.each("looking for wesher", inspect_host, hosts)
+        facts = session.each("looking for wesher", inspect_host, hosts)
         session.require(hosts, "nothing was changed")
-        release = release or choices.find_default_release(found)
+        if release is None:
+            release = choices.find_default_release(facts)
         with noting("add did not finish. Run the same command again."):
-            Adding(project, session, file, choices, release).run(found)
+            Adding(project, session, file, choices, release).run(facts)
 
 
 def inspect_host(host: Host) -> Facts | None:
-    """Return None if wesher isn't installed. A member that is only restarting must not be taken for a new host."""
-    ask = partial(host.ask, GetFacts(with_statements=True), Facts)
+    """Return the host's facts, or None if wesher isn't installed."""
     try:
-        facts = ask()
+        facts = host.ask(GetFacts(with_statements=True), Facts)
     except NotInstalled:
         return None
-    return retry(START_TIMEOUT_S, ask, lambda one: one.running) if facts.is_member and not facts.running else facts
+    if facts.is_member and not facts.running:  # a member that is only restarting must not be taken for a new host
+        return _await_start(host)
+    return facts
+
+
+def _await_start(host: Host) -> Facts:
+    """Return the host's facts as soon as wesher runs there, or as they are when time is up."""
+    ask_for_facts = partial(host.ask, GetFacts(with_statements=True), Facts)
+    return retry(START_TIMEOUT_S, ask_for_facts, is_good=lambda facts: facts.running)
 
 
 def explain_failed_join(errors: Iterable[str], at: str) -> Iterator[str]:
     """Yield the `errors` of `wesher join`. It advises a new token if it can't reach a node, but our user has never
-    handled one, so that fix is replaced."""
-    first = "if --at is right," if at else "if the node has another, public address, pass it to --at; otherwise"
-    fixes = {
-        "no node responded (": f"{first} check the firewalls at both ends. To see which ports to open, run this on "
-        "that node: sudo wesher check",
-        "route to any node": "pass --at with an address of a node that this host has a route to",
-    }
+    handled one, so that fix is replaced. `at` is the value of --at."""
     for line in errors:
         cause, _, advice = line.partition("); ")
-        fix = next((fix for words, fix in fixes.items() if words in cause), None)
-        yield from [f"{cause})", fix] if fix and "token" in advice else [line]
+        fix = _find_join_fix(cause, at)
+        if fix and "token" in advice:
+            yield f"{cause})"
+            yield fix
+        else:
+            yield line
+
+
+def _find_join_fix(cause: str, at: str) -> str | None:
+    """Return our own fix if the `cause` of a failed join is that no node could be reached."""
+    if "no node responded (" in cause:
+        opening = "if --at is right," if at else "if the node has another, public address, pass it to --at; otherwise"
+        return (
+            f"{opening} check the firewalls at both ends. To see which ports to open, run this on that node: "
+            "sudo wesher check"
+        )
+    if "route to any node" in cause:
+        return "pass --at with an address of a node that this host has a route to"
+    return None
+
+
+class _Mesh(NamedTuple):
+    """The mesh as it is before any host is added."""
+
+    signing: Signing
+    other_facts: dict[str, Facts]  # of the nodes that the user hasn't named
+    joined_facts: dict[str, Facts]  # of the named hosts that are approved already
+    nodes: dict[str, Running]  # the running ones among both
 
 
 @dataclass(eq=False)
 class Adding:
+    """Installs wesher on new hosts, has them join, and approves them. `init` uses this too."""
+
     project: Project
     session: Session
     file: MeshFile  # with the new nodes
     choices: Choices
     release: Release | None
-    _addresses: dict[str, Address] = field(default_factory=dict)
+    _addresses: dict[str, Address] = field(default_factory=dict)  # those that this command has chosen
 
-    def run(self, found: Mapping[str, Facts | None], founder: str = "") -> None:
-        """`found` are the new hosts. If there is no mesh yet, the `founder` among them starts it."""
-        session, inventory, names = self.session, self.file.inventory, [*found]
-        session.log_in(list_logins(inventory))
-        others = session.survey([one for one in session.hosts if one not in found], with_statements=True)
-        members = census.list_running(others)
-        present = census.list_running({name: facts for name, facts in found.items() if facts})
-        signing = Signing.open(self.project.key, inventory, members | present)
-        # These only get a login. Anything else would be a change without a trial.
-        joined = [name for name, node in present.items() if signing.find_certificate(name, node.public_key)]
-        members |= {name: present[name] for name in joined}
-        census.require_current_owners(members, inventory)
+    def run(self, hosts: Mapping[str, Facts | None], founder: str = "") -> None:
+        """Add the `hosts`, each of which comes with the result of `inspect_host`. If there is no mesh yet, the
+        `founder` among them starts it. Raises CommandError if any of them fails."""
+        session = self.session
+        mesh = self._survey_mesh(hosts)
+        census.require_current_owners(mesh.nodes, self.file.inventory)
         if not founder:
-            signing.check_is_obeyed(members.values())
-        reach: Sequence[terminal.Shown] = ()
-        if new := {name: facts for name, facts in found.items() if name not in joined}:
-            in_mesh = others | {name: facts for name, facts in found.items() if facts and name in joined}
-            reach = self._prepare(signing, new, describe_reach([*new], self.file, in_mesh))
-            self._install([name for name, facts in new.items() if facts is None], members)
-            others |= session.each(
-                "reading its firewall", lambda host: host.ask(GetFacts(net=inventory.net), Facts), names
-            )
-            session.require(names, "nothing was signed")
-            firewalls.confirm_lost_logins(self.file, session.hosts, others, new)
-            self._bring_up(new, members, founder)
-        facts = session.each("checking its settings", partial(self._check, new=new), names)
-        session.require(names, "nothing was signed")
-        firewalls.quote_closed_ports(self.file, facts, with_notes=True)
-        signing.nodes = members | census.list_running(facts)
-        for name, node in census.list_running(facts).items():
-            if name in joined and (free := signing.resolve_conflict(name, node.address)):
-                self._addresses[name] = free
-            if name not in self._addresses:
-                signing.approve_in_place(name, node)
-            else:
-                signing.approve(name, node.public_key or b"", node.gossip_key or b"", self._addresses[name])
-        signed = signing.sign(reach=reach, yes=self.choices.yes)
-        self.project.edit(write_logins({name: session.hosts[name].login for name in names}))
-        signing.deliver(session, signed)
-        self._await_tunnels(facts, is_alone=len(signing.nodes) == 1)
+            mesh.signing.check_is_obeyed(mesh.nodes.values())
 
-    def _prepare(
-        self, signing: Signing, new: Mapping[str, Facts | None], reach: Sequence[terminal.Shown]
-    ) -> Sequence[terminal.Shown]:
-        """Refuse what can't work, and ask about the settings. No node's text is among what is shown. What the new hosts
-        will `reach` belongs to the first question, so return it if there are no settings to ask about."""
-        file, owners = self.file, self.file.inventory.owner_keys
-        for name, facts in new.items():
-            signing.ledger.check_name(name)
-            self._addresses[name] = signing.choose_address(name, self._addresses.values())
-            if facts and facts.running and facts.running.owners and not {*facts.running.owners} & {*owners}:
-                login = self.session.hosts[name].login
-                fix = login.adapt_commands(f"sudo wesher set --force owner={describe_value(owners)}")
-                raise CommandError(f"{name} has other owners. If it belongs to this mesh, run this on it first: {fix}")
-        updates = {name: effects.Update.between({}, file.select(name)) for name in new}
-        if any(one.changes for one in updates.values()):
-            shown = effects.describe_changes(updates, file, census.list_names(signing.nodes.values(), file.inventory))
-            question = f"Set up {abbreviate_list([*new])} with these settings?"
-            terminal.confirm(question, *shown, "", *reach, is_given=self.choices.yes, no="nothing was changed")
-            reach = ()
-        overlooked = [name for name in new if file.overlooks(name)]
+        # A host that is approved already only gets a login. Anything else would be a change without a trial.
+        new_hosts = {name: facts for name, facts in hosts.items() if name not in mesh.joined_facts}
+        unshown_reach: Sequence[terminal.Shown] = ()
+        if new_hosts:
+            unshown_reach = self._prepare(mesh, new_hosts)
+            self._install(_list_bare_hosts(new_hosts), mesh.nodes)
+            self._confirm_lost_logins(mesh, hosts, new_hosts)
+            self._bring_up(new_hosts, mesh.nodes, founder)
+
+        facts = session.each("checking its settings", partial(self._check, new_hosts=new_hosts), hosts)
+        session.require(hosts, "nothing was signed")
+        firewalls.quote_closed_ports(self.file, facts, with_notes=True)
+
+        self._approve(mesh, census.list_running(facts))
+        signed = mesh.signing.sign(reach=unshown_reach, yes=self.choices.yes)
+        self.project.edit(write_logins({name: session.hosts[name].login for name in hosts}))
+        mesh.signing.deliver(session, signed)
+        self._await_tunnels(facts, is_alone=len(mesh.signing.nodes) == 1)
+
+    def _survey_mesh(self, hosts: Mapping[str, Facts | None]) -> _Mesh:
+        """Log in to the file's other nodes, read their state, and see which of the `hosts` are approved already."""
+        inventory = self.file.inventory
+        self.session.log_in(list_logins(inventory))
+        other_names = [name for name in self.session.hosts if name not in hosts]
+        other_facts = self.session.survey(other_names, with_statements=True)
+        signing = Signing.open(self.project.key, inventory, census.list_running({**other_facts, **hosts}))
+
+        joined_facts = {}
+        for name, facts in hosts.items():
+            if facts and facts.running and signing.find_certificate(name, facts.running.public_key):
+                joined_facts[name] = facts
+        return _Mesh(signing, other_facts, joined_facts, nodes=census.list_running(other_facts | joined_facts))
+
+    def _prepare(self, mesh: _Mesh, new_hosts: Mapping[str, Facts | None]) -> Sequence[terminal.Shown]:
+        """Choose the new hosts' addresses, refuse what can't work, and ask about their settings.
+
+        The table of what they will reach belongs to the command's first question. If there are no settings to ask
+        about, return that table, so that the caller can show it before signing.
+        """
+        names = list(new_hosts)
+        reach = describe_reach(names, self.file, mesh.other_facts | mesh.joined_facts)
+        for name, facts in new_hosts.items():
+            mesh.signing.ledger.check_name(name)
+            self._addresses[name] = mesh.signing.choose_address(name, self._addresses.values())
+            if facts and facts.running:
+                self._refuse_other_owners(name, facts.running)
+
+        updates = {name: effects.Update.between({}, self.file.select(name)) for name in names}
+        if any(update.changes for update in updates.values()):
+            self._confirm_settings(updates, mesh.signing.nodes.values(), reach)
+            reach = []
+
+        overlooked = [name for name in names if self.file.overlooks(name)]
         problem = "the file has access rules, but none for"
         effects.confirm_opening(overlooked, self.choices.may_open, problem, yes=self.choices.yes)
         return reach
 
-    def _install(self, bare: Sequence[str], members: Collection[str]) -> None:
+    def _refuse_other_owners(self, name: str, node: Running) -> None:
+        """Raise CommandError if the host has owners, and none of them is in the file."""
+        owner_keys = self.file.inventory.owner_keys
+        if node.owners and set(node.owners).isdisjoint(owner_keys):
+            login = self.session.hosts[name].login
+            fix = login.adapt_commands(f"sudo wesher set --force owner={describe_value(owner_keys)}")
+            raise CommandError(f"{name} has other owners. If it belongs to this mesh, run this on it first: {fix}")
+
+    def _confirm_settings(
+        self, updates: Mapping[str, effects.Update], nodes: Iterable[Running], reach: Sequence[terminal.Shown]
+    ) -> None:
+        """Raise CommandError unless the user agrees to the settings. No node's text is among what is shown."""
+        changes = effects.describe_changes(updates, self.file, census.list_names(nodes, self.file.inventory))
+        question = f"Set up {abbreviate_list(list(updates))} with these settings?"
+        terminal.confirm(question, *changes, "", *reach, is_given=self.choices.yes, no="nothing was changed")
+
+    def _install(self, bare_hosts: Sequence[str], nodes: Collection[str]) -> None:
+        """Install wesher from the release or, without one, from the node that --installer-from names."""
         session = self.session
         if self.release is not None:
-            session.each(f"installing wesher {self.release.version}", self.release.install, bare, _MAX_INSTALLATIONS)
-        elif bare:
-            if (source := self.choices.installer_from) not in members:
+            activity = f"installing wesher {self.release.version}"
+            session.each(activity, self.release.install, bare_hosts, _MAX_INSTALLATIONS)
+        elif bare_hosts:
+            source = self.choices.installer_from
+            if source not in nodes:
                 raise CommandError(f"{source} is not a node of the mesh that answers; see: wesher-owner status")
             installer = session.one("packing its wesher", fetch_installer, source, "nothing was changed")
             install = partial(Host.run_ok, words=["sh"], data=installer, timeout_s=UPLOAD_TIMEOUT_S)
-            session.each(f"installing the wesher of {source}", install, bare, _MAX_INSTALLATIONS)
-        session.require(bare, "nothing was signed")
+            session.each(f"installing the wesher of {source}", install, bare_hosts, _MAX_INSTALLATIONS)
+        session.require(bare_hosts, "nothing was signed")
 
-    def _bring_up(self, new: Collection[str], members: Mapping[str, Running], founder: str) -> None:
-        session, consequence = self.session, "nothing was signed"
-        if founder in new:
-            members = {founder: session.one("starting the mesh", self._found, founder, consequence)}
-        if others := [name for name in new if name != founder]:
-            invitation = self.choices.inviter.fetch(session, self.file, members)
-            session.each("joining", partial(self._join, invitation=invitation), others)
-            session.require(others, consequence)
+    def _confirm_lost_logins(self, mesh: _Mesh, hosts: Collection[str], new_hosts: Collection[str]) -> None:
+        """Read the firewalls of the `hosts`, and ask the user about each login that the new ones would break."""
+        request = GetFacts(net=self.file.inventory.net)
+        facts = self.session.each("reading its firewall", lambda host: host.ask(request, Facts), hosts)
+        self.session.require(hosts, "nothing was signed")
+        firewalls.confirm_lost_logins(self.file, self.session.hosts, mesh.other_facts | facts, new_hosts)
 
-    def _found(self, host: Host) -> Running:
+    def _bring_up(self, new_hosts: Collection[str], nodes: Mapping[str, Running], founder: str) -> None:
+        """Start the mesh on the `founder`, if there is one, and have the other new hosts join it."""
+        session = self.session
+        consequence = "nothing was signed"
+        if founder in new_hosts:
+            nodes = {founder: session.one("starting the mesh", self._start_mesh, founder, consequence)}
+
+        joiners = [name for name in new_hosts if name != founder]
+        if joiners:
+            invitation = self.choices.inviter.fetch(session, self.file, nodes)
+            session.each("joining", partial(self._join, invitation=invitation), joiners)
+            session.require(joiners, consequence)
+
+    def _start_mesh(self, host: Host) -> Running:
         facts = host.ask(GetFacts(), Facts)
         self._enrol(host, facts)
         if facts.running is None:
@@ -212,99 +285,137 @@ class Adding:
         return retry(START_TIMEOUT_S, lambda: read_running(host))
 
     def _join(self, host: Host, invitation: Invitation) -> None:
-        """`wesher join` refuses to take a host out of another mesh, so one that may be in any gets that first."""
+        """Give a host its settings, and have it join the mesh. Raises HostError if that fails."""
         facts = host.ask(GetFacts(), Facts)
-        node, values = facts.running, self.file.select(host.name)
         if facts.is_container:
-            if node is None or not node.owners:
+            if facts.running is None or not facts.running.owners:
                 raise InContainer(
                     "it runs in containers; start them with a token from `wesher-owner invite`, as described in "
                     "docs/guides/containers.md#add-a-node, and run this command again"
                 )
             self._enrol(host, facts)
             return
-        is_unattached = not facts.is_member or (node is not None and not node.owners and not node.members)
-        if is_unattached:
+
+        if _is_unattached(facts):
             self._enrol(host, facts)
-        token = encode_token(
-            replace(invitation, hosts_suffix=values.get("WESHER_HOSTS_SUFFIX", invitation.hosts_suffix))
-        )
-        done = host.run(
-            ["wesher", "join", f"--owner={describe_value(invitation.owners)}"], token.encode(), CHANGE_TIMEOUT_S
-        )
-        if done.status and "revoked the token that admitted" not in done.errors:  # then it only lacks an approval
-            raise HostError(*explain_failed_join(done.error_lines, self.choices.inviter.at))
+            self._run_join(host, invitation)
+            return
+
+        # `wesher join` refuses to take a host out of another mesh, so it runs before any setting is changed.
+        facts = self._run_join(host, invitation)
+        if require_running(facts).is_approved:
+            check_name(host, facts)
+        self._enrol(host, facts)
+
+    def _run_join(self, host: Host, invitation: Invitation) -> Facts:
+        """Run `wesher join`, and return the host's new facts. Raises HostError unless wesher then runs."""
+        hosts_suffix = self.file.select(host.name).get("WESHER_HOSTS_SUFFIX", invitation.hosts_suffix)
+        token = encode_token(replace(invitation, hosts_suffix=hosts_suffix))
+        command = ["wesher", "join", f"--owner={describe_value(invitation.owners)}"]
+        outcome = host.run(command, token.encode(), CHANGE_TIMEOUT_S)
+
+        lacks_only_approval = "revoked the token that admitted" in outcome.errors
+        if outcome.status and not lacks_only_approval:
+            raise HostError(*explain_failed_join(outcome.error_lines, self.choices.inviter.at))
+
         facts = host.ask(GetFacts(), Facts)
         if facts.running is None:  # without systemd, `join` says how to start it
-            raise HostError(*done.output.decode("latin-1").splitlines(), "once wesher runs, repeat this command")
-        if not is_unattached:
-            if facts.running.is_approved:
-                check_name(host, facts)
-            self._enrol(host, facts)
+            raise HostError(*outcome.output.decode("latin-1").splitlines(), "once wesher runs, repeat this command")
+        return facts
 
     def _enrol(self, host: Host, facts: Facts) -> None:
-        inventory, name, address = self.file.inventory, host.name, self._addresses[host.name]
+        """Send a host its settings from the file, and its identity: its owners, overlay net, address and name."""
+        inventory = self.file.inventory
         assert inventory.net is not None  # noqa: S101 - the ledger has it
+        name = host.name
+        address = self._addresses[name]
+
         identity = {
             "WESHER_OWNER": describe_value(inventory.owner_keys),
             "WESHER_OVERLAY_NET": str(inventory.net),
             "WESHER_ADDRESS": "" if is_derived(inventory.net, name.encode(), address) else str(address),
-            "WESHER_UNSIGNED": "" if dict(facts.settings).get("WESHER_UNSIGNED") == "all" else None,
-            "WESHER_NODE_NAME": None if facts.name.raw == name else name,
         }
+        if dict(facts.settings).get("WESHER_UNSIGNED") == "all":
+            identity["WESHER_UNSIGNED"] = ""
+        if facts.name.raw != name:
+            identity["WESHER_NODE_NAME"] = name
+
         request = Enrol(
             values=tuple(self.file.select(name).items()),
-            identity=tuple((variable, value) for variable, value in identity.items() if value is not None),
+            identity=tuple(identity.items()),
             may_open=name in self.choices.may_open,
         )
-        terminal.quote(name, host.ask(request, Done, CHANGE_TIMEOUT_S).warnings)
+        answer = host.ask(request, Done, CHANGE_TIMEOUT_S)
+        terminal.quote(name, answer.warnings)
 
-    def _check(self, host: Host, new: Collection[str]) -> Facts:
-        """Return the facts of a node that runs as it must before it may have a tunnel."""
-        inventory, request = self.file.inventory, GetFacts(with_statements=True)
-        facts = retry(START_TIMEOUT_S, lambda: host.ask(request, Facts), lambda one: one.running)
-        node = require_running(check_name(host, facts))
+    def _check(self, host: Host, new_hosts: Collection[str]) -> Facts:
+        """Return a node's facts. Raises HostError unless it runs as it must before it may have a tunnel: with the
+        file's name, owners and overlay net and, if it is new, with its access rules."""
+        inventory = self.file.inventory
+        facts = check_name(host, _await_start(host))
+        node = require_running(facts)
+
         owners = describe_value(inventory.owner_keys)
         if not node.owners and dict(facts.settings).get("WESHER_OWNER") == owners:  # it was started by hand
             raise HostError("it does not run with its new settings yet; restart wesher there, and repeat this command")
-        if (
-            not node.owners
-            or not {*node.owners} <= {*inventory.owner_keys}
-            or None in (node.public_key, node.gossip_key)
-        ):
+        has_our_owners = bool(node.owners) and set(node.owners) <= set(inventory.owner_keys)
+        has_keys = node.public_key is not None and node.gossip_key is not None
+        if not has_our_owners or not has_keys:
             raise HostError(
                 f"its owners are not those in the file; run this there: sudo wesher set --force owner={owners}"
             )
+
         if node.net != inventory.net:
             raise HostError(f"its overlay net is {node.net}, and the file's is {inventory.net}")
         if node.unsigned == "all":
             raise HostError("it admits anyone with the cluster key; run this there: sudo wesher set --force unsigned=")
+
         rules = self.file.select(host.name).get(ALLOW)
-        if host.name in new and rules and parse_rules(rules) != parse_rules(node.allow):
+        if host.name in new_hosts and rules and parse_rules(rules) != parse_rules(node.allow):
             raise HostError("it does not run with its access rules yet; restart wesher there, and repeat this command")
         return facts
 
-    def _await_tunnels(self, facts: Mapping[str, Facts], *, is_alone: bool) -> None:
-        def await_tunnel(host: Host) -> None:
-            if is_alone:
-                works = retry(GOSSIP_TIMEOUT_S, lambda: read_running(host).is_approved)
-            else:
-                works = bool(retry(GOSSIP_TIMEOUT_S, lambda: read_tunnels(host).working))
-            if not works:
-                raise HostError(f"it has no working tunnel; see: wesher-owner run {host.name} status --check")
+    def _approve(self, mesh: _Mesh, named_nodes: Mapping[str, Running]) -> None:
+        """Add an approval for each node that the user has named to the batch that is about to be signed. One that is
+        approved already keeps its address, unless that is approved for another node too."""
+        signing = mesh.signing
+        signing.nodes = {**mesh.nodes, **named_nodes}
+        for name, node in named_nodes.items():
+            if name in mesh.joined_facts:
+                free_address = signing.resolve_conflict(name, node.address)
+                if free_address is not None:
+                    self._addresses[name] = free_address
 
-        for name in self.session.each("waiting for its first tunnel", await_tunnel, facts):
-            node = require_running(facts[name])
-            rules = "" if node.allow else f"; it has no access rules, so {effects.WIDE_OPEN} of it"
-            terminal.show(f"{name} is in the mesh, at {self._addresses.get(name, node.address)}{rules}")
-            census.quote_unsigned({name: node})
-            if (guests := self.file.inventory.list_guests_of(name)) and facts[name].guest_interface is None:
-                self._warn_of_guests(name, [*guests])
-            elif list_drift(self.file, facts[name]):
-                terminal.warn(f"the settings of {name} differ from the file; run: wesher-owner apply {name}")
+            if name in self._addresses:
+                signing.approve(name, node.public_key or b"", node.gossip_key or b"", self._addresses[name])
+            else:
+                signing.approve_in_place(name, node)
+
+    def _await_tunnels(self, facts: Mapping[str, Facts], *, is_alone: bool) -> None:
+        """Wait until each node has a working tunnel, and report on it. Raises CommandError if one gets none."""
+        wait = partial(_await_tunnel, is_alone=is_alone)
+        for name in self.session.each("waiting for its first tunnel", wait, facts):
+            self._report(name, facts[name])
         self.session.require(facts, "the approval is out, but the command has failed")
 
+    def _report(self, name: str, facts: Facts) -> None:
+        """Say that a node is in the mesh, and what is left to do for it."""
+        node = require_running(facts)
+        address = self._addresses.get(name, node.address)
+        message = f"{name} is in the mesh, at {address}"
+        if not node.allow:
+            message += f"; it has no access rules, so {effects.WIDE_OPEN} of it"
+        terminal.show(message)
+        census.quote_unsigned({name: node})
+
+        guests = list(self.file.inventory.list_guests_of(name))
+        if guests and facts.guest_interface is None:
+            self._warn_of_guests(name, guests)
+        elif list_drift(self.file, facts):
+            terminal.warn(f"the settings of {name} differ from the file; run: wesher-owner apply {name}")
+
     def _warn_of_guests(self, name: str, guests: Sequence[str]) -> None:
+        """Say what it takes for a rebuilt node to serve its guests again."""
         if self.file.inventory.guest_nets[name].key:
             terminal.warn(f"{name} lacks the key that its guests know; to give it that, run: wesher-owner apply")
         else:
@@ -312,3 +423,21 @@ class Adding:
                 f"{name} serves its guests again once you run `wesher-owner apply`, but with a new key, so the "
                 f"configuration on {abbreviate_list(guests)} must then be edited; {NEW_CONFIG_HINT}"
             )
+
+
+def _is_unattached(facts: Facts) -> bool:
+    """Return whether the host is certainly in no mesh: it isn't a member, or runs alone and without an owner."""
+    if not facts.is_member:
+        return True
+    node = facts.running
+    return node is not None and not node.owners and not node.members
+
+
+def _await_tunnel(host: Host, *, is_alone: bool) -> None:
+    """Raise HostError unless the node gets a working tunnel in time. The mesh's only node merely needs its approval."""
+    if is_alone:
+        is_ready = retry(GOSSIP_TIMEOUT_S, lambda: read_running(host).is_approved)
+    else:
+        is_ready = bool(retry(GOSSIP_TIMEOUT_S, lambda: read_tunnels(host).working))
+    if not is_ready:
+        raise HostError(f"it has no working tunnel; see: wesher-owner run {host.name} status --check")

@@ -13,24 +13,29 @@ from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.rpc.protocol import Facts
 from wesher.common.service.instance import Settings
 from wesher.owner import terminal
+from wesher.owner.commands import census
 from wesher.owner.local.this_node import find_local_name, has_own_hosts_line
 from wesher.owner.remote.ssh import Host
 
 
 def quote_closed_ports(file: MeshFile, facts: Mapping[str, Facts], *, with_notes: bool = False) -> None:
-    """Judge each node's firewall by the rules and assertions that the file has for it."""
-    for name, own in facts.items():
-        settings, asserted = _predict_settings(file, name, own), file.select_required(name)
-        rules, is_gateway = settings.parse_if_valid("allow") or (), bool(settings.get_explicit("routes"))
-        if own.ingress is not None:
-            has_owner = bool(settings.get_explicit("owner"))
-            is_in_force = own.running is None or not is_wide_open(parse_rules(own.running.allow))
-            found = own.ingress.judge(
-                rules, has_owner=has_owner, is_gateway=is_gateway, asserted=asserted, is_in_force=is_in_force
-            )
-            terminal.quote(
-                name, (f"warning: {text}" for level, text in found if with_notes or level is not Severity.NOTE)
-            )
+    """Warn where a node's own firewall closes what the file's rules and assertions open. The findings that are mere
+    notes are only included `with_notes`."""
+    for name, node_facts in facts.items():
+        if node_facts.ingress is None:
+            continue
+
+        settings = _predict_settings(file, name, node_facts)
+        node = node_facts.running
+        findings = node_facts.ingress.judge(
+            settings.parse_if_valid("allow") or (),
+            has_owner=bool(settings.get_explicit("owner")),
+            is_gateway=bool(settings.get_explicit("routes")),
+            asserted=file.select_required(name),
+            is_in_force=node is None or not is_wide_open(parse_rules(node.allow)),
+        )
+        warnings = [f"warning: {text}" for severity, text in findings if with_notes or severity is not Severity.NOTE]
+        terminal.quote(name, warnings)
 
 
 def confirm_lost_logins(
@@ -38,58 +43,106 @@ def confirm_lost_logins(
 ) -> None:
     """Raise CommandError unless the user accepts each login that the `new` nodes would break.
 
-    Once both ends are in the mesh, a node's name resolves to its overlay address, so ssh arrives from another address
-    and on another interface than the ones that the firewall knows.
+    A login's source is the machine that resolves its host name: this computer, or the last jump host. Once both ends
+    are in the mesh, a node's name resolves to its overlay address, so ssh arrives from another address and on another
+    interface than the ones that the firewall knows.
     """
-    members = {one.name.raw for own in facts.values() if own.running for one in own.running.members if one.is_live}
-    here = next((name for name, host in hosts.items() if host.login.is_local), None) or find_local_name()
+    members = census.chain_members(census.list_running(facts).values())
+    mesh_names = {member.name.raw for member in members if member.is_live}
+    mesh_names.update(facts)
+    local_name = _find_local_node(hosts)
+
     warnings: list[str] = []
-    for name, own in facts.items():
+    for name, node_facts in facts.items():
         host = hosts[name]
-        source = _find_jump_node(host, hosts) if host.proxy else here
-        if source not in (*members, *facts) or source == name or not {source, name} & {*new}:
+        source = _find_jump_node(host, hosts) if host.proxy else local_name
+        is_between_nodes = source in mesh_names and source != name
+        has_new_end = source in new or name in new
+        if not is_between_nodes or not has_new_end:
             continue
-        if _is_redirected(host, _predict_settings(file, source, facts.get(source))):
-            warnings += _explain_lost_login(host, source, own, _predict_settings(file, name, own))
-        elif (
-            own.ingress
-            and own.ingress.list_dropping(port := int(host.configuration.get("port", 22)))
-            and not host.login.is_local
-        ):
-            terminal.warn(
-                f"the firewall of {name} closes port {port} to other nodes, so you will not be able to log in by its "
-                f"name in the mesh; `ssh {host.login.destination}` is not affected"
-            )
+
+        source_settings = _predict_settings(file, source, facts.get(source))
+        if _is_redirected(host, source_settings):
+            warnings += _explain_lost_login(host, source, node_facts, _predict_settings(file, name, node_facts))
+        else:
+            _warn_of_closed_ssh_port(host, node_facts)
+
     if warnings:
         no = "no host has joined; fix that, or give its address for the login, as in NAME=USER@ADDRESS"
         terminal.confirm("Go on anyway?", warnings=warnings, no=no)
 
 
 def _predict_settings(file: MeshFile, name: str, facts: Facts | None) -> Settings:
-    kept = {variable: value for variable, value in facts.settings if variable not in facts.from_file} if facts else {}
-    return Settings(kept | file.select(name))
+    """Return the settings that a node will have once the file is applied. Those that were set by hand stay, unless the
+    file overrides them."""
+    set_by_hand: dict[str, str] = {}
+    if facts:
+        set_by_hand = {variable: value for variable, value in facts.settings if variable not in facts.from_file}
+    return Settings(set_by_hand | file.select(name))
+
+
+def _find_local_node(hosts: Mapping[str, Host]) -> str:
+    """Return the name that this computer has, or would have, as a node."""
+    for name, host in hosts.items():
+        if host.login.is_local:
+            return name
+    return find_local_name()
 
 
 def _find_jump_node(host: Host, hosts: Mapping[str, Host]) -> str:
     """Return the node that is the last jump host, and so resolves the name, or ""."""
-    last = re.sub(r".*[,@]|:\d+$", "", host.configuration.get("proxyjump", ""))
-    return next((name for name, other in hosts.items() if last in (name, other.login.host)), "")
+    # This strips all earlier hops, the user and the port.
+    last_hop = re.sub(r".*[,@]|:\d+$", "", host.configuration.get("proxyjump", ""))
+    for name, other in hosts.items():
+        if last_hop in (name, other.login.host):
+            return name
+    return ""
 
 
 def _is_redirected(host: Host, resolver: Settings) -> bool:
-    """Return whether a node with the settings `resolver` writes the name that ssh uses into its hosts file."""
-    used, suffix = host.configuration.get("hostname", "").lower(), resolver.get_text("hosts-suffix")
-    written = f"{host.name}.{suffix}" if suffix and "." not in host.name else host.name
-    return used == written.lower() and (bool(host.proxy) or not has_own_hosts_line(used))
+    """Return whether the name that ssh uses will point into the mesh, because a node with the settings `resolver`
+    writes it into its hosts file."""
+    ssh_name = host.configuration.get("hostname", "").lower()
+    suffix = resolver.get_text("hosts-suffix")
+    mesh_name = host.name
+    if suffix and "." not in host.name:
+        mesh_name += f".{suffix}"
+
+    if ssh_name != mesh_name.lower():
+        return False
+    if host.proxy:  # the jump host resolves the name, so this computer's hosts file has no say
+        return True
+    return not has_own_hosts_line(ssh_name)
+
+
+def _get_ssh_port(host: Host) -> int:
+    return int(host.configuration.get("port", 22))
 
 
 def _explain_lost_login(host: Host, source: str, facts: Facts, settings: Settings) -> Iterator[str]:
-    port, rules = int(host.configuration.get("port", 22)), settings.parse_if_valid("allow") or ()
+    """Yield each reason why a login from the node `source` would fail once it comes through the mesh."""
+    port = _get_ssh_port(host)
+    rules = settings.parse_if_valid("allow") or ()
     loss = f"`ssh {host.login.destination}` will stop working, because that name will point into the mesh, and"
-    if not allows_all(rules, source, AccessRule("", ((port, port),))):
+
+    ssh_access = AccessRule("", ports=((port, port),))
+    if not allows_all(rules, source, ssh_access):
         yield f"{loss} the access rules of {host.name} lack {source}:{port}; add that to them first"
-    if ingress := facts.ingress:
-        for firewall in ingress.list_dropping(port):
-            fix = ingress.explain_opening(firewall, rules, port)
+
+    if facts.ingress:
+        for firewall in facts.ingress.list_dropping(port):
+            fix = facts.ingress.explain_opening(firewall, rules, port)
             cause = f"the firewall of {host.name} ({firewall.name}) closes port {port} to other nodes"
             yield f"{loss} {cause}. On that host, {fix}"
+
+
+def _warn_of_closed_ssh_port(host: Host, facts: Facts) -> None:
+    """Warn if the host's firewall would drop a login through the mesh, although the present one doesn't go that way."""
+    if not facts.ingress:
+        return
+    port = _get_ssh_port(host)
+    if facts.ingress.list_dropping(port) and not host.login.is_local:
+        terminal.warn(
+            f"the firewall of {host.name} closes port {port} to other nodes, so you will not be able to log in by its "
+            f"name in the mesh; `ssh {host.login.destination}` is not affected"
+        )
