@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import ip_address, ip_network
+from typing import Final
 
 from privhelper.addressing import Address, Network, derive, is_derived
 from wesher.common.admission.encoding import encode_key, parse_node_keys
@@ -37,6 +38,8 @@ from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host, HostError
 from wesher.owner.signing.token_ranges import MAX_HOST_BITS
 
+_MAX_TOKEN_OUTPUT_BYTES: Final = 1 << 14  # the token is looked for in this much of the end of a node's output
+
 
 @dataclass(frozen=True, slots=True)
 class Inviter:
@@ -46,39 +49,64 @@ class Inviter:
     at: str = ""
 
     def fetch(self, session: Session, file: MeshFile, nodes: Mapping[str, Running]) -> Invitation:
-        """Get the cluster key and the contacts from a node, or raise CommandError. It has no say about the owners, the
-        net, the new node's name, or the ports, which no access rule filters."""
+        """Return an invitation with the cluster key and the contacts from one of the `nodes`. Raises CommandError if
+        none supplies them, or if the file's owners are out of date.
+
+        That node has no say about the owners, the net, the new node's name, or the ports, which no access rule filters.
+        """
         inventory = file.inventory
         census.require_current_owners(nodes, inventory)
-        names = sorted(nodes, key=lambda name: (not nodes[name].is_approved, nodes[name].is_hidden))
-        for name in (one for one in names if self.via in ("", one)):
-            for found in session.each(
-                "creating a token", partial(self._ask, values=file.select(name)), [name]
-            ).values():
-                net = str(inventory.net or found.overlay_net)
+
+        for name in self._list_candidates(nodes):
+            answers = session.each("creating a token", partial(self._ask, file_settings=file.select(name)), [name])
+            if name in answers:
+                invitation = answers[name]
                 return replace(
-                    found, overlay_net=net, owners=inventory.owner_keys, grant=None, needs_rules=False, node_name=""
+                    invitation,
+                    overlay_net=str(inventory.net or invitation.overlay_net),
+                    owners=inventory.owner_keys,
+                    grant=None,
+                    needs_rules=False,
+                    node_name="",
                 )
         raise CommandError(f"cannot get a token from {self.via or 'any node'}; see: wesher-owner status")
 
-    def _ask(self, host: Host, values: Mapping[str, str]) -> Invitation:
+    def _list_candidates(self, nodes: Mapping[str, Running]) -> list[str]:
+        """Return the nodes to ask for a token: approved ones first, and among those, the public ones."""
+        if self.via:
+            return [name for name in nodes if name == self.via]
+        return sorted(nodes, key=lambda name: (not nodes[name].is_approved, nodes[name].is_hidden))
+
+    def _ask(self, host: Host, file_settings: Mapping[str, str]) -> Invitation:
+        """Run `wesher invite` on a node. Raises HostError unless it prints a token with the file's ports."""
+        command = ["wesher", "invite"]
         at = self.at or find_public_address(host)
-        output = host.run_ok(["wesher", "invite", *[f"--at={at}"] * bool(at)], timeout_s=TEST_TIMEOUT_S).output
+        if at:
+            command.append(f"--at={at}")
+        output = host.run_ok(command, timeout_s=TEST_TIMEOUT_S).output
+
         try:
-            found = decode_token(output[-(1 << 14) :].decode("latin-1"))
+            invitation = decode_token(output[-_MAX_TOKEN_OUTPUT_BYTES:].decode("latin-1"))
         except ValueError:
             raise HostError("it has printed no token") from None
-        for name, port in (("cluster-port", found.cluster_port), ("wireguard-port", found.wireguard_port)):
-            if port != int(values.get(SETTABLE[name].env_var) or SETTABLE[name].default):
+
+        ports = {"cluster-port": invitation.cluster_port, "wireguard-port": invitation.wireguard_port}
+        for name, port in ports.items():
+            option = SETTABLE[name]
+            file_port = int(file_settings.get(option.env_var) or option.default)
+            if port != file_port:
                 raise HostError(f'it uses another port than the file; if all nodes do, put {name} = {port} into ["*"]')
-        return found
+        return invitation
 
 
 def find_public_address(host: Host) -> str:
-    """A server in a cloud doesn't know its public address, but ssh does."""
-    with suppress(ValueError):
-        if not host.proxy and not is_private(address := ip_address(host.configuration.get("hostname", ""))):
-            return str(address)
+    """Return the public IP address that ssh connects to directly, or "". A server in a cloud doesn't know that address
+    itself."""
+    with suppress(ValueError):  # ssh has a name for the host
+        if not host.proxy:
+            address = ip_address(host.configuration.get("hostname", ""))
+            if not is_private(address):
+                return str(address)
     return ""
 
 
@@ -92,10 +120,14 @@ def survey_mesh(session: Session, inventory: Inventory) -> dict[str, Facts]:
 
 
 def invite(project: Project, inviter: Inviter) -> None:
+    """Print a token with which a machine joins, and then waits for `approve`. Raises CommandError if no node supplies
+    one."""
     file = project.read_trusted()
     require_net(file.inventory)
     with project.open_session() as session:
-        invitation = inviter.fetch(session, file, census.list_running(survey_mesh(session, file.inventory)))
+        nodes = census.list_running(survey_mesh(session, file.inventory))
+        invitation = inviter.fetch(session, file, nodes)
+
     _show_token(invitation, file)
     terminal.say(
         "On the new host, run `sudo wesher set --file` with the mesh file, then `sudo wesher join` with the token.",
@@ -105,14 +137,14 @@ def invite(project: Project, inviter: Inviter) -> None:
 
 def invite_by_name(project: Project, inviter: Inviter, name: str) -> None:
     """Print a token with which a machine joins under this name, and then waits for `approve` like any other. Raises
-    CommandError."""
+    CommandError if a guest has the name, or if no node supplies a token."""
     file = project.read_trusted()
     inventory = file.inventory
     require_net(inventory)
     if name.lower() in inventory.guests:
         raise CommandError(f"{name} is already the name of a guest; choose another")
-    if listed := inventory.find_node(name):
-        name = listed
+    if listed_name := inventory.find_node(name):
+        name = listed_name
         terminal.warn(f"the file already has a node called {name}, and approving another machine would lock it out")
 
     with project.open_session() as session:
@@ -132,27 +164,38 @@ def invite_by_name(project: Project, inviter: Inviter, name: str) -> None:
 def invite_machines(
     project: Project, inviter: Inviter, prefix: str, wanted: Network | None, expires_at: int, *, yes: bool
 ) -> None:
-    """The token's key is created here, so no node ever sees it."""
+    """Print a token with which machines approve themselves, under any name that starts with `prefix`.
+
+    Their addresses come from the `wanted` range, or else from a free one. The token never expires if `expires_at` is 0.
+    Its key is created here, so no node ever sees it.
+    """
     file = project.read_trusted()
     inventory = file.inventory
     check_is_owner(project.key, inventory)
+
     with project.open_session() as session:
         facts = survey_mesh(session, inventory)
-        signing = Signing.open(project.key, inventory, nodes := census.list_running(facts))
+        nodes = census.list_running(facts)
+        signing = Signing.open(project.key, inventory, nodes)
         invitation = inviter.fetch(session, file, nodes)
-        used = {
-            *(net for one in facts.values() for net in one.networks),
-            *(net for one in census.list_others(nodes.values(), ()) for net in one.subnets),
-            *map(ip_network, inventory.addresses.values()),
-        }
-        grant = Grant.make_unsigned(prefix, signing.ledger.choose_token_range(prefix, wanted, used), expires_at)
-        key, until = encode_key(grant.public_key), f" until {format_date(expires_at)}" if expires_at else ""
+
+        addresses = signing.ledger.choose_token_range(prefix, wanted, _list_used_networks(facts, inventory))
+        grant = Grant.make_unsigned(prefix, addresses, expires_at)
+        key = encode_key(grant.public_key)
+        until = f" until {format_date(expires_at)}" if expires_at else ""
+        decision = Decision(
+            statement=grant.signed.statement,
+            line=f"signed {prefix}* {grant.addresses} {key}",
+            row=(f"admit{until}", f"any {prefix}*", grant.addresses, f"key {key}"),
+        )
+
         signing.warnings += _list_token_warnings(signing, grant, file)
-        row = f"admit{until}", f"any {prefix}*", grant.addresses, f"key {key}"
-        signing.add(Decision(grant.signed.statement, f"signed {prefix}* {grant.addresses} {key}", row))
+        signing.add(decision)
         (signed,) = signing.sign(reach=describe_reach([f"{prefix}*"], file, facts), yes=yes)
         signing.deliver(session, [signed])
-    _show_token(replace(invitation, grant=replace(grant, signature=signed.signature)), file)
+
+    signed_grant = replace(grant, signature=signed.signature)
+    _show_token(replace(invitation, grant=signed_grant), file)
     terminal.say(
         f"Anyone who has this token can join as any {prefix}*{until}. Treat it like a password.",
         "Give each instance the mesh file first, with `wesher set --file`. That sets its access rules and its owners.",
@@ -163,6 +206,19 @@ def invite_machines(
         )
 
 
+def _list_used_networks(facts: Mapping[str, Facts], inventory: Inventory) -> set[Network]:
+    """Return what a token's range should avoid: the hosts' own networks, the advertised subnets, and the addresses that
+    the file fixes."""
+    networks: set[Network] = set()
+    for node_facts in facts.values():
+        networks.update(node_facts.networks)
+    for member in census.list_others(census.list_running(facts).values(), ()):
+        networks.update(member.subnets)
+    for address in inventory.addresses.values():
+        networks.add(ip_network(address))
+    return networks
+
+
 def _show_token(invitation: Invitation, file: MeshFile) -> None:
     terminal.show(encode_token(replace(invitation, needs_rules=file.has_rules)))
     if is_output_exposed():
@@ -170,86 +226,128 @@ def _show_token(invitation: Invitation, file: MeshFile) -> None:
 
 
 def _list_token_warnings(signing: Signing, grant: Grant, file: MeshFile) -> Iterator[str]:
-    ledger, addresses = signing.ledger, grant.addresses
-    if addresses.num_addresses > min(1 << MAX_HOST_BITS, ledger.net.num_addresses // 4):
+    """Yield what the user should know about a new token's range and access rules before signing it."""
+    ledger = signing.ledger
+    addresses = grant.addresses
+    usual_max_size = min(1 << MAX_HOST_BITS, ledger.net.num_addresses // 4)
+    if addresses.num_addresses > usual_max_size:
         yield "this range is larger than any that wesher would choose"
-    if names := sorted(Name(name) for one, name in ledger.list_taken_addresses("").items() if one in addresses):
-        yield f"this range includes the address of {abbreviate_list(names)}"
-    others = {one.prefix for one in ledger.list_tokens() if one.addresses.overlaps(addresses)} - {grant.prefix}
-    for prefix in sorted(others):
+
+    holders = [Name(name) for address, name in ledger.list_taken_addresses("").items() if address in addresses]
+    if holders:
+        yield f"this range includes the address of {abbreviate_list(sorted(holders))}"
+
+    overlapping_prefixes = {token.prefix for token in ledger.list_tokens() if token.addresses.overlaps(addresses)}
+    for prefix in sorted(overlapping_prefixes - {grant.prefix}):
         yield f"this range overlaps that of a revoked token for {Name(prefix)}*; check that its nodes are gone"
+
     if file.overlooks(f"{grant.prefix}*"):
         yield f'the mesh file has no access rules for these nodes; add a section ["{grant.prefix}*"]'
 
 
 def list_tokens(project: Project) -> None:
+    """Print a table of the tokens that aren't revoked, each with the number of its live nodes."""
     inventory = project.read_trusted().inventory
     with project.open_session() as session:
         nodes = census.list_running(survey_mesh(session, inventory))
-    tokens = Statements(pool_statements(nodes.values(), inventory.owner_keys, require_net(inventory))).tokens
-    live = (one for one in census.list_others(nodes.values(), ()) if one.is_live)
-    counts, rows = Counter(one.token_key for one in live), {}
-    for one in sorted(tokens, key=lambda token: token.prefix):
-        key, expiry = encode_key(one.public_key), format_date(one.expires_at) if one.expires_at else "never"
-        rows[key] = f"{Name(one.prefix)}*", one.addresses, key, counts[one.public_key], expiry
-    table = terminal.Table(("FOR", "RANGE", "KEY", "NODES", "EXPIRES"), [*rows.values()])
-    terminal.show(table if rows else "there are no tokens")
+
+    signed = pool_statements(nodes.values(), inventory.owner_keys, require_net(inventory))
+    tokens = sorted(Statements(signed).tokens, key=lambda token: token.prefix)
+    if not tokens:
+        terminal.show("there are no tokens")
+        return
+
+    members = census.list_others(nodes.values(), ())
+    node_counts = Counter(member.token_key for member in members if member.is_live)
+    rows_by_key = {}  # so that a token with several signatures only gets one
+    for token in tokens:
+        key = encode_key(token.public_key)
+        expiry = format_date(token.expires_at) if token.expires_at else "never"
+        rows_by_key[key] = f"{Name(token.prefix)}*", token.addresses, key, node_counts[token.public_key], expiry
+    terminal.show(terminal.Table(("FOR", "RANGE", "KEY", "NODES", "EXPIRES"), list(rows_by_key.values())))
 
 
 def approve(project: Project, name: str, proof: str, address: Address | None, *, yes: bool) -> None:
-    """Approve a node without logging in to it. `proof` is a fingerprint, which makes it harmless that any node may
-    supply the keys, or the keys themselves. Raises CommandError."""
+    """Approve a node without logging in to it, and add it to the file.
+
+    `proof` is either the node's keys or their fingerprint. With a fingerprint, the keys come from the mesh, and it
+    doesn't matter which node supplies them. Raises CommandError if no such node is waiting, or if its address is taken.
+    """
     file = project.read_trusted()
     inventory = file.inventory
     check_is_owner(project.key, inventory)
     try:
-        fingerprint, name = read_fingerprint(proof), check_node_name(name)
-        typed = [] if fingerprint else [parse_node_keys(proof)]
+        fingerprint = read_fingerprint(proof) or ""
+        check_node_name(name)
+        typed_keys = None if fingerprint else parse_node_keys(proof)
     except ValueError as error:
         raise CommandError(str(error)) from None
 
-    def list_node(editor: Editor) -> None:
+    def write_node(editor: Editor) -> None:
         if inventory.find_node(name) is None:
-            editor.set_value(name, "ssh", False)
+            editor.set_value(name, "ssh", value=False)
 
-    project.read_trusted(list_node)  # a file that can't be edited stops us before we sign
+    project.read_trusted(write_node)  # a file that can't be edited stops us before we sign
     with project.open_session() as session:
         facts = survey_mesh(session, inventory)
         signing = Signing.open(project.key, inventory, census.list_running(facts))
-        own = address or derive(signing.ledger.net, name.encode(), 0)
-        (keys,) = typed or [_find_keys(signing, name, fingerprint or "", own)]
-        address = address or inventory.addresses.get(name.lower()) or own
-        if address == own and (holder := signing.ledger.list_taken_addresses(name).get(own)):
-            words = f"{name} {drop_address(fingerprint) if fingerprint else proof} {signing.choose_address(name)}"
-            raise CommandError(f"{own} belongs to {Name(holder)}; run: wesher-owner approve {words}")
-        signing.approve(name, *keys, address, countersign=True)
-        needs_address = address != own and not is_derived(signing.ledger.net, name.encode(), address)
-        preparations = _describe_preparations(file, name, address if needs_address else None)
+        net = signing.ledger.net
+
+        # The node is expected at the address that the user has typed, or else at the one that follows from its name.
+        # The fingerprint is checked against that, even if the file gives the node another.
+        expected_address = address or derive(net, name.encode(), 0)
+        public_key, gossip_key = typed_keys or _find_keys(signing, name, fingerprint, expected_address)
+        if address is None:
+            address = inventory.addresses.get(name.lower(), expected_address)
+        if address == expected_address:
+            _refuse_taken_address(signing, name, address, proof=drop_address(fingerprint) if fingerprint else proof)
+        signing.approve(name, public_key, gossip_key, address, countersign=True)
+
+        needs_setting = address != expected_address and not is_derived(net, name.encode(), address)
+        preparations = _describe_preparations(file, name, address if needs_setting else None)
         signed = signing.sign(*preparations, reach=describe_reach([name], file, facts), yes=yes)
-        project.edit(list_node)
+        project.edit(write_node)
         signing.deliver(session, signed)
     terminal.show(f"{name} is approved, and gets its tunnels as soon as it is in contact with the mesh.")
 
 
 def _find_keys(signing: Signing, name: str, fingerprint: str, address: Address) -> tuple[bytes, bytes]:
-    offered = {
-        *((one.public_key, one.gossip_key) for node in signing.nodes.values() for one in node.applicants),
-        *((one.public_key, one.gossip_key) for one in signing.ledger.statements.certificates if one.name == name),
-    }
-    for keys in offered:
-        if matches_fingerprint(fingerprint, name, *keys, address):
-            return keys
+    """Return the public key and the gossip key that match the fingerprint, from a node that waits for its approval or
+    from an earlier certificate for this name. Raises CommandError if there are none."""
+    candidates: set[tuple[bytes, bytes]] = set()
+    for node in signing.nodes.values():
+        candidates.update((applicant.public_key, applicant.gossip_key) for applicant in node.applicants)
+    for certificate in signing.ledger.statements.certificates:
+        if certificate.name == name:
+            candidates.add((certificate.public_key, certificate.gossip_key))
+
+    for public_key, gossip_key in candidates:
+        if matches_fingerprint(fingerprint, name, public_key, gossip_key, address):
+            return public_key, gossip_key
     raise CommandError(
         f"no node named {name} with this fingerprint is waiting; compare it with `sudo wesher status` on that node, "
         "and if it is right, pass the long KEY that is shown there instead"
     )
 
 
+def _refuse_taken_address(signing: Signing, name: str, address: Address, proof: str) -> None:
+    """Raise CommandError if the address is another node's. The error has the command that approves this node, with its
+    `proof`, at a free address."""
+    holder = signing.ledger.list_taken_addresses(name).get(address)
+    if holder:
+        arguments = f"{name} {proof} {signing.choose_address(name)}"
+        raise CommandError(f"{address} belongs to {Name(holder)}; run: wesher-owner approve {arguments}")
+
+
 def _describe_preparations(file: MeshFile, name: str, address: Address | None) -> Iterator[str]:
-    values = file.select(name)
-    words = [f"{BY_VARIABLE[variable].name}={value}" for variable, value in values.items() if value]
-    if words := [*words, *[f"address={address}"] * bool(address)]:
+    """Yield the lines that say what to set on a node before it is approved: the file's settings, and any `address`."""
+    settings = file.select(name)
+    arguments = [f"{BY_VARIABLE[variable].name}={value}" for variable, value in settings.items() if value]
+    if address:
+        arguments.append(f"address={address}")
+
+    if arguments:
         yield f"This command does not log in to {name}. Before you sign, make sure that this has been run there:"
-        yield f"    sudo wesher set {shlex.join(words)}"
-    if not values.get(ALLOW):
+        yield f"    sudo wesher set {shlex.join(arguments)}"
+    if not settings.get(ALLOW):
         yield f"The file has no access rules for {name}, so unless it has its own, {WIDE_OPEN} of it."
