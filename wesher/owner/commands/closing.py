@@ -26,7 +26,8 @@ _MAX_RESTARTS: Final = 8  # at a time
 
 @dataclass(eq=False)
 class Closing:
-    """`select_wanted` returns all the settings that a node should have."""
+    """Takes access away on several nodes: first call `plan`, and then `carry_out`. Given a node's facts,
+    `select_wanted` returns all the settings that it should have."""
 
     session: Session
     guard: LockoutGuard
@@ -35,7 +36,7 @@ class Closing:
     left: list[str] = field(default_factory=list)  # the nodes on which something remains open
 
     def plan(self, nodes: Iterable[Facts]) -> None:
-        """Work out what these nodes would close. One that can't is set aside in the session."""
+        """Fill `updates` with what each of these nodes would close. A node that can't is set aside in the session."""
         for node in nodes:
             try:
                 changes = self._narrow(node)
@@ -44,8 +45,7 @@ class Closing:
                 continue
 
             settings = dict(node.settings)
-            wanted = self.select_wanted(node)
-            if leaves_open(settings | changes, wanted) or self.guard.keep_guests(node, wanted) != wanted:
+            if self._stays_partly_open(node, settings | changes):
                 self.left.append(node.name.raw)
             if changes:
                 self.updates[node.name.raw] = Update.of(settings, list_changes(settings, changes))
@@ -56,16 +56,24 @@ class Closing:
             del self.updates[name]
             self._give_up(name, refusal)
 
+    def _stays_partly_open(self, node: Facts, narrowed: Mapping[str, str]) -> bool:
+        """Return whether the node still allows more than it should with the `narrowed` settings, or has to keep a guest
+        that one of our logins comes from."""
+        wanted = self.select_wanted(node)
+        if leaves_open(narrowed, wanted):
+            return True
+        return self.guard.keep_guests(node, wanted) != wanted
+
     def carry_out(self) -> list[str]:
-        """Return the nodes that have closed something."""
+        """Make the planned changes, and return the nodes that have closed something."""
         activity = "taking access away"
         terminal.announce(list(self.updates), activity)
 
         def close(host: Host) -> Done:
             with terminal.track(host.name, activity):
-                order, warnings = self._ask_for_plan(host)
+                request, warnings = self._ask_for_plan(host)
                 terminal.quote(host.name, warnings)
-                return host.ask(order, Done, CHANGE_TIMEOUT_S)
+                return host.ask(request, Done, CHANGE_TIMEOUT_S)
 
         answers, failures = self.session.try_each(close, self.updates, _MAX_RESTARTS)
         for name, answer in answers.items():
@@ -93,10 +101,12 @@ class Closing:
         return Apply(values=values, cut_off=cut_off, digest=plan.digest or ""), plan.warnings
 
     def _narrow(self, node: Facts) -> dict[str, str]:
-        """Return the node's changes. Raises HostError if it can't have them."""
+        """Return the part of the node's change that takes access away. Raises HostError if that would cut off one of
+        our logins, if the node runs in containers, or if its settings can't be read."""
         present = {variable: value for variable, value in node.settings if variable in BY_VARIABLE}
         try:
-            changes = narrow(present, self.guard.keep_guests(node, self.select_wanted(node)))
+            wanted = self.guard.keep_guests(node, self.select_wanted(node))
+            changes = narrow(present, wanted)
             if changes:
                 self.guard.check_settings(node, present | changes, node.guests)
         except ValueError:

@@ -15,7 +15,7 @@ _REGROUPED_WARNING: Final = "these are not the devices that you have added, or r
 
 @dataclass(frozen=True, slots=True)
 class Consent:
-    """The methods raise CommandError unless the user agrees."""
+    """Asks the user for their consent. The methods raise CommandError unless the user agrees."""
 
     yes: bool
     regrouped: Sequence[tuple[str, str, str]] = ()  # how the groups differ from those that the user has reviewed
@@ -24,7 +24,7 @@ class Consent:
     def require(
         self, question: str, *parts: terminal.Shown, warnings: Sequence[str] = (), no: str = "nothing was changed"
     ) -> None:
-        """Show the `parts`, and ask. --yes doesn't count for a group that has changed (F-210)."""
+        """Show the `parts`, and ask. --yes doesn't count if a group has changed since the user's review (F-210)."""
         shown = list(parts)
         if self.note:
             shown.append(self.note)
@@ -37,9 +37,11 @@ class Consent:
         """Ask about the guests, and about the keys that `signing` would revoke."""
         rows: list[Sequence[object]] = []
         for via, guest in guests.guests:
-            rows.append(("revoke", guest.name, guest.address or "", f"guest of {via}" if via else "guest"))
+            details = f"guest of {via}" if via else "guest"
+            rows.append(("revoke", guest.name, guest.address or "", details))
         if signing is not None:
             rows += [decision.row for decision in signing.decisions]
+
         shown: list[terminal.Shown] = [terminal.Table(("ACTION", "DEVICE", "ADDRESS", "DETAILS"), rows)]
         shown += guests.warn_of_own_login()
 

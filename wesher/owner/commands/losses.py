@@ -1,4 +1,4 @@
-"""Whether a change has cost any tunnels, or a laptop has merely fallen asleep meanwhile.
+"""Tell whether a change has cost any tunnels, or a laptop has merely fallen asleep meanwhile.
 
 To the nodes that were just changed, the two look alike. So a node that has vanished only counts as asleep if all of
 this holds:
@@ -43,14 +43,15 @@ class Tunnels:
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The `tunnels` of the nodes that have tested them. The others are `unreachable` over ssh, or have `failed`."""
+    """One round of tests. `tunnels` has the result of each node that has run its test. The other nodes are
+    `unreachable` over ssh, or have `failed` in another way."""
 
     tunnels: Mapping[str, Tunnels]
     unreachable: Collection[str] = ()
     failed: Collection[str] = ()
 
     def has_sign_of(self, name: str) -> bool:
-        """Return whether the node has answered its login, or anybody through a tunnel."""
+        """Return whether the node shows a sign of life: it has answered its login, or any node through a tunnel."""
         if name in self.tunnels or name in self.failed:
             return True
         return any(name in tunnels.working for tunnels in self.tunnels.values())
@@ -61,7 +62,7 @@ class Losses:
     """What has stopped working.
 
     lost        for each node, the peers that it has lost, apart from those that are asleep
-    silent      the nodes that no longer test their tunnels, likewise
+    silent      the nodes that no longer test their tunnels, also apart from those that are asleep
     asleep      the nodes that have vanished, but not because of the change
     doubtful    the other nodes that have vanished, which may be either asleep or cut off
     """
@@ -93,14 +94,14 @@ def find_losses(
     """
     lost = {name: _list_lost(before[name], tunnels) for name, tunnels in after.tunnels.items()}
     silent = {*after.unreachable, *after.failed}
-    vanished = {name for name in silent.union(*lost.values()) if not after.has_sign_of(name)}
+    silent_or_lost = silent.union(*lost.values())
+    vanished = {name for name in silent_or_lost if not after.has_sign_of(name)}
 
-    def is_lost_apart_from(nodes: Collection[str], name: str) -> bool:
-        witnesses = (witness for witness, peers in lost.items() if name in peers and witness not in nodes)
-        return any(before[witness].avoids(name, nodes) for witness in witnesses)
-
-    untouched = vanished.difference(changed, turn)
-    asleep = {name for name in untouched if is_lost_apart_from(changed, name) and is_lost_apart_from(turn, name)}
+    asleep = set()
+    for name in vanished.difference(changed, turn):
+        witnesses = {witness: before[witness] for witness, peers in lost.items() if name in peers}
+        if _is_loss_unrelated(name, witnesses, changed) and _is_loss_unrelated(name, witnesses, turn):
+            asleep.add(name)
 
     return Losses(
         lost={name: sorted(peers - asleep) for name, peers in lost.items() if peers - asleep},
@@ -108,6 +109,12 @@ def find_losses(
         asleep=sorted(asleep),
         doubtful=sorted(vanished - asleep),
     )
+
+
+def _is_loss_unrelated(name: str, witnesses: Mapping[str, Tunnels], suspects: Collection[str]) -> bool:
+    """Return whether a node other than the `suspects` has lost a tunnel to `name` that depended on none of them.
+    `witnesses` are all the nodes that have lost it, with the tunnels that they had before."""
+    return any(witness not in suspects and tunnels.avoids(name, suspects) for witness, tunnels in witnesses.items())
 
 
 def _list_lost(before: Tunnels, after: Tunnels) -> set[str]:
