@@ -391,8 +391,8 @@ def _make_member_target(label: str, exposure: Exposure, group: Sequence[Member],
 
 
 def _list_permissions(target: Target, sources: Sources, inventory: Inventory, port: int | None) -> Iterator[Permission]:
-    """Yield a permission for each of the target's rules. With a `port`, only the rules count that open it on the node
-    itself, and with --from, only those that admit any of the sources."""
+    """Yield a permission for each of the target's rules. With a `port`, skip the rules that don't open it on the
+    node itself. With --from, skip those that admit none of the `sources`."""
     rules = target.exposure.rules or [AccessRule("*")]
     for rule in rules:
         if port and not _opens_port(rule, target, port):

@@ -171,7 +171,7 @@ class Adding:
 
         # A host that is approved already only gets a login. Anything else would be a change without a trial.
         new_hosts = {name: facts for name, facts in hosts.items() if name not in mesh.joined_facts}
-        unshown_reach: Sequence[terminal.Shown] = ()
+        unshown_reach: Sequence[terminal.Shown] = ()  # what they will reach, unless the user has seen that table
         if new_hosts:
             unshown_reach = self._prepare(mesh, new_hosts)
             self._install(_list_bare_hosts(new_hosts), mesh.nodes)

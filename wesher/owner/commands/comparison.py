@@ -70,7 +70,7 @@ def compare(project: Project, old_path: str, *, as_json: bool) -> None:
 
 
 def _refuse_idle_assertions(file: MeshFile) -> None:
-    """Raise CommandError for an assertion that can't fail because it matches no node, unless the file lists none."""
+    """Raise CommandError if an assertion matches no node, and so can't fail. A file without nodes isn't checked."""
     if not file.inventory.nodes:
         return
 
@@ -208,7 +208,7 @@ def _list_deleted_assertions(old: MeshFile, new: MeshFile) -> Iterator[tuple[str
         for pattern in section.patterns:
             for kind, assertion in section.assertions:
                 remaining = _select_assertions(new, pattern, kind)
-                # Read as access rules, what the old assertion allows beyond the remaining ones is what was deleted.
+                # Assertions have the form of access rules, so `list_gains` finds the part that no remaining one covers.
                 for lost in list_gains(remaining or [NOBODY], [assertion]):
                     yield pattern, f"{kind}: {describe_target(lost)} from {', '.join(lost.names)}"
 

@@ -252,7 +252,7 @@ def _owns_other_mesh(project: Project, inventory: Inventory, net: Network) -> bo
 
 
 def _find_common_net(nodes: Mapping[str, Running], wanted_net: Network | None) -> Network:
-    """Return the nodes' overlay net. Raises CommandError unless all have the same, which is any `wanted_net`."""
+    """Return the nodes' overlay net. Raises CommandError if they disagree, or if there is a different `wanted_net`."""
     nets = [node.net for node in nodes.values()]
     net = wanted_net or nets[0]
     for name, node in nodes.items():

@@ -245,7 +245,8 @@ class IdentityChange:
         return after, self.address
 
     def follow_login(self, before: Identity, address: Address | None) -> Login:
-        """Return the login for the future, since ssh may have found the node by its former name or address."""
+        """Return the login for the future, since ssh may have found the node by its former name or address.
+        `address` is its present one if the user has typed or signed that, and otherwise None."""
         login = self.host.login
         if not self.is_through_mesh:
             return login
@@ -297,7 +298,8 @@ class IdentityChange:
         return any(record.names.get(key) == self.host.name for key in replaced_keys)
 
     def _settle_record(self, signing: Signing, identity: Identity, other_nodes: Mapping[str, Running]) -> None:
-        """Record how an interrupted change has ended, and see to it that the other nodes have its revocation."""
+        """Finish any change that was interrupted: note in the owner's record which key the node has given up, and send
+        that key's revocation to the other nodes that lack it. If no node has the revocation, only warn."""
         ledger = signing.ledger
         abandoned_keys = self._list_abandoned_keys(signing, identity)
         lines = [f"revoked {key}" for key in abandoned_keys if key not in ledger.record.revoked]

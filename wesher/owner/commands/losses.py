@@ -90,7 +90,8 @@ def find_losses(
 ) -> Losses:
     """Compare the nodes' tunnels from `before` and `after` the change of those in `turn`.
 
-    `changed` are the nodes of this turn and all earlier ones that have kept their change, or may have.
+    `changed` are the nodes of this turn and all earlier ones that have kept their change, or may have. A node that
+    shows no sign of life any more only counts as asleep if neither those nor the `turn` can explain that.
     """
     lost = {name: _list_lost(before[name], tunnels) for name, tunnels in after.tunnels.items()}
     silent = {*after.unreachable, *after.failed}

@@ -311,7 +311,7 @@ class _Judge:
         return self._assess_report(member, answer.rules, is_waived=is_waived)
 
     def _explain_silence(self, member: Member, answer: AskedMember | None) -> Silence:
-        """Return why a member has reported no rules. An `answer` without any means that it has gone offline."""
+        """Return why a member has reported no rules. If there is an `answer`, it says that the member is offline."""
         if not self._nodes:
             return Silence.UNASKED
         if member.is_go:

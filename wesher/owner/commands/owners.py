@@ -124,7 +124,8 @@ def _report_remaining_work(nodes: Mapping[str, Running], inventory: Inventory, c
     """Say what is left to do once the `nodes` have their new owners. Raises CommandError if a node with a login was
     missed.
 
-    `change` are the arguments of `wesher set` that do the same by hand, and `command` those of `wesher-owner owners`.
+    `change` has the arguments with which `wesher set` makes the same change by hand. `command` has those with which
+    `wesher-owner owners` repeats this run.
     """
     for difference in census.compare_owners(nodes, inventory):
         terminal.warn(difference)
@@ -287,8 +288,9 @@ def _revoke_again(signing: Signing, leaver: OwnerEntry, leavers_statements: Stat
     """Revoke the keys that only the leaver has revoked. The nodes forget a revocation along with its signer, and a
     stolen machine still has its certificate.
 
-    Warn of such a key that is still in use. A node that accepts a revocation drops the approval, so if that is left,
-    the leaver may have planted the revocation on a node that missed their removal, for us to make it count everywhere.
+    Warn if such a key is still in use. A node that accepts a revocation drops the key's approval, so a remaining
+    approval is suspicious: the leaver may have planted the revocation on a node that missed their removal, hoping that
+    we would sign it, and so make it count everywhere.
     """
     statements = signing.ledger.statements
     nodes = signing.nodes.values()
