@@ -64,60 +64,79 @@ class Row(NamedTuple):
 def describe_reach(
     newcomers: Sequence[str], file: MeshFile, facts: Mapping[str, Facts], *, formerly: str = ""
 ) -> list[terminal.Shown]:
-    """Return a table of what the other nodes open to the `newcomers`, and why. A newcomer is a name, or the pattern of
-    a token. `facts` must include the statements, and `formerly` is a name that is about to leave the mesh."""
+    """Return a table of what the other nodes open to the `newcomers`, and why.
+
+    A newcomer is a name, or the pattern of a token. `facts` must include the signed statements, and `formerly` is a
+    name that is about to leave the mesh.
+    """
     destinations = [node for node in _list_destinations(newcomers, file, facts) if node.name != formerly]
-    if not any(_is_other(newcomer, node.name) for newcomer in newcomers for node in destinations):
+    if not any(_has_other_machine(newcomers, node.name) for node in destinations):
         return []
 
+    parts: list[terminal.Shown] = []
+    table = _make_table(destinations, newcomers, file)
+    if table.rows:
+        parts.append(table)
+    else:
+        parts.append(f"No node opens a port to {abbreviate_list(newcomers)}.")
+
+    unchecked = [node.label for node in destinations if node.facts is None and node.name not in newcomers]
+    if unchecked:
+        parts.append(f"This goes by the file for {abbreviate_list(unchecked)}, whose own settings were not read.")
+    return [*parts, ""]
+
+
+def _make_table(destinations: Sequence[Destination], newcomers: Sequence[str], file: MeshFile) -> terminal.Table:
+    """Return the newcomers' rights. Destinations that grant the same right for the same reason share a row."""
     labels_by_line: dict[tuple[str, str], list[str]] = {}
     for destination in destinations:
         for line in _list_lines(destination, newcomers, file):
             labels_by_line.setdefault(line, []).append(destination.label)
 
     max_names = len(file.inventory.nodes) + _MAX_UNLISTED_NAMES
-    rows = [(abbreviate_list(labels, max_names), *line) for line, labels in labels_by_line.items()]
-    shown: list[terminal.Shown] = [terminal.Table(("NODES", "EFFECT", "REASON"), rows)]
-    if not rows:
-        shown = [f"No node opens a port to {abbreviate_list(newcomers)}."]
-    if unchecked := [node.label for node in destinations if node.facts is None and node.name not in newcomers]:
-        shown.append(f"This goes by the file for {abbreviate_list(unchecked)}, whose own settings were not read.")
-    return [*shown, ""]
+    rows = []
+    for (effect, reason), labels in labels_by_line.items():
+        rows.append((abbreviate_list(labels, max_names), effect, reason))
+    return terminal.Table(("NODES", "EFFECT", "REASON"), rows)
 
 
-def _is_other(newcomer: str, destination: str) -> bool:
-    """Return whether the two stand for different machines, as they do if both are the pattern of one token."""
-    return newcomer.endswith("*") or newcomer.lower() != destination.lower()
+def _has_other_machine(newcomers: Sequence[str], destination: str) -> bool:
+    """Return whether the `newcomers` include a machine other than the `destination` itself. A token's pattern always
+    does, even if it is the destination too, because it stands for many machines."""
+    return any(newcomer.endswith("*") or newcomer.lower() != destination.lower() for newcomer in newcomers)
 
 
 def _list_destinations(newcomers: Sequence[str], file: MeshFile, facts: Mapping[str, Facts]) -> list[Destination]:
-    """Return the file's nodes, the tokens, and the remaining members."""
+    """Return everything that a newcomer might reach: the file's nodes, the tokens, and the remaining members."""
     inventory = file.inventory
     nodes = census.list_running(facts).values()
-    members = {member.name.raw: member for member in census.list_others(nodes, facts)}
+    unsurveyed_members = {member.name.raw: member for member in census.list_others(nodes, facts)}
 
     tokens = list_tokens(nodes, inventory)
     tokens += [newcomer for newcomer in newcomers if newcomer.endswith("*")]
+
+    # A section can give some of a token's nodes other settings than the rest, so it is a destination of its own.
     narrower_sections = [pattern for pattern in file.patterns if matches(tokens, pattern)]
     labels = {name: name for name in (*inventory.nodes, *tokens, *narrower_sections)}
-    for name, member in members.items():
+    for name, member in unsurveyed_members.items():
         if member.subnets or not matches(tokens, name):  # otherwise its token stands for it
             labels.setdefault(name, str(Name(name)))
 
-    return [
-        Destination(name, label, facts.get(name), members[name].subnets if name in members else ())
-        for name, label in labels.items()
-    ]
+    destinations = []
+    for name, label in labels.items():
+        advertised = unsurveyed_members[name].subnets if name in unsurveyed_members else ()
+        destinations.append(Destination(name, label, facts.get(name), advertised))
+    return destinations
 
 
 def _list_lines(destination: Destination, newcomers: Sequence[str], file: MeshFile) -> list[tuple[str, str]]:
-    """Return the effect and the reason of each right that a newcomer has there."""
+    """Return the effect and the reason of each right that a newcomer has at the destination."""
     lines = []
     for row in _list_rows(destination, file):
         pattern = row.right.pattern or "*"
         holders = [newcomer for newcomer in newcomers if overlaps([pattern], newcomer)]
         # A destination that is new itself stays among several holders, so that all of them can share one line.
-        if any(_is_other(holder, destination.name) for holder in holders):
+        if _has_other_machine(holders, destination.name):
             lines.append((_describe_effect(row.right, holders), _describe_reason(row, holders)))
     return list(dict.fromkeys(lines))
 
@@ -127,23 +146,26 @@ def _list_rows(destination: Destination, file: MeshFile) -> Iterator[Row]:
     inventory = file.inventory
     facts = destination.facts
     from_file = file.select(destination.name)
-    written = _read_rights(from_file, destination.advertised, inventory)
-    if facts is None:
-        in_force = coming = written
+    in_file = _read_rights(from_file, destination.advertised, inventory)
+
+    if facts is None:  # we can only go by the file
+        in_force = coming = in_file
     else:
         saved = dict(facts.settings)
-        applied = saved | dict.fromkeys(facts.from_file, "") | from_file
+        resets = dict.fromkeys(facts.from_file, "")  # `apply` resets what an earlier version of the file has set
+        after_apply = saved | resets | from_file
         in_force = _read_rights(read_settings_in_force(facts), (), inventory)
-        coming = _read_rights(saved, (), inventory) | _read_rights(applied, (), inventory)
+        coming = _read_rights(saved, (), inventory) | _read_rights(after_apply, (), inventory)
 
     for right, names in (in_force | coming).items():
         if right not in in_force:
             origin = "not in force yet"
-        elif right not in written:
+        elif right not in in_file:
             origin = "in force, but not in the file"
         else:
             origin = ""
-        yield Row(right, _find_groups(right.pattern, names, inventory), origin, is_in_file=right in written)
+        groups = _find_groups(right.pattern, names, inventory)
+        yield Row(right, groups, origin, is_in_file=right in in_file)
 
 
 def _read_rights(settings: Mapping[str, str], advertised: Sequence[Network], inventory: Inventory) -> Rights:
@@ -152,18 +174,35 @@ def _read_rights(settings: Mapping[str, str], advertised: Sequence[Network], inv
         exposure = Exposure.read(settings)
     except ValueError:
         return {}
-    subnets = tuple(drop_guest_nets(dict.fromkeys((*exposure.subnets, *advertised)), inventory))
+    unique_subnets = dict.fromkeys((*exposure.subnets, *advertised))
+    subnets = tuple(drop_guest_nets(unique_subnets, inventory))
+    return _read_port_rights(exposure, subnets) | _read_gateway_rights(settings)
 
+
+def _read_port_rights(exposure: Exposure, subnets: tuple[Network, ...]) -> Rights:
+    """Return the ports that a node opens to other nodes. A rule without a destination covers its `subnets` too."""
     rights: Rights = {}
     if not exposure.rules:
-        rights[Right(None, describe_target(AccessRule("*")), subnets)] = ()
-    for rule in leave_out_guests(exposure.rules, exposure.guests):
-        for pattern in filter(None, rule.names):
-            rights[Right(pattern, describe_target(rule), () if rule.destination else subnets)] = rule.names
+        everything = describe_target(AccessRule("*"))
+        rights[Right(None, everything, subnets)] = ()
 
+    for rule in leave_out_guests(exposure.rules, exposure.guests):
+        covered_subnets = () if rule.destination else subnets
+        for pattern in rule.names:
+            if pattern:
+                rights[Right(pattern, describe_target(rule), covered_subnets)] = rule.names
+    return rights
+
+
+def _read_gateway_rights(settings: Mapping[str, str]) -> Rights:
+    """Return whom a node accepts as a gateway, for each subnet in its accept-routes."""
+    rights: Rights = {}
     for accepted in Settings(settings).parse_if_valid("accept-routes") or ():
-        for gateway in accepted.gateways or [None]:
-            rights[Right(gateway, str(accepted.network), is_gateway=True)] = ()
+        subnet = str(accepted.network)
+        if not accepted.gateways:
+            rights[Right(None, subnet, is_gateway=True)] = ()
+        for gateway in accepted.gateways:
+            rights[Right(gateway, subnet, is_gateway=True)] = ()
     return rights
 
 
@@ -178,32 +217,41 @@ def _find_groups(pattern: str | None, names: Collection[str], inventory: Invento
 
 
 def _describe_effect(right: Right, holders: Sequence[str]) -> str:
+    """Return words such as `accepts web1 as a gateway to 10.0.0.0/24`, for the newcomers that hold the right."""
     who = ", ".join(holders)
     if _is_narrower(right, holders):
         who = f"some of {who}"
     if right.is_gateway:
         return f"accepts {who} as a gateway to {right.target}"
+
     effect = f"opens {right.target} to {who}"
     if right.subnets:
-        effect += f", also in {', '.join(map(str, right.subnets))}"
+        subnets = ", ".join(map(str, right.subnets))
+        effect += f", also in {subnets}"
     return effect
 
 
 def _describe_reason(row: Row, holders: Sequence[str]) -> str:
-    """Return words such as `matches web* (@servers) in allow`."""
-    right = row.right
-    if right.pattern is None:
-        reason = "accept-routes names no gateway" if right.is_gateway else "no access rules"
+    """Return why the holders have a right, and how the node differs from the file, if it does."""
+    if row.right.pattern is not None:
+        reason = _describe_match(row, row.right.pattern, holders)
+    elif row.right.is_gateway:
+        reason = "accept-routes names no gateway"
     else:
-        is_chosen_by_node = _is_narrower(right, holders) and not row.is_in_file
-        pattern = "a narrower pattern" if is_chosen_by_node else right.pattern
-        if row.groups:
-            pattern += f" ({', '.join(row.groups)})"
-        setting = "accept-routes" if right.is_gateway else "allow"
-        reason = f"matches {pattern} in {setting}"
+        reason = "no access rules"
     return f"{reason}; {row.origin}" if row.origin else reason
 
 
+def _describe_match(row: Row, pattern: str, holders: Sequence[str]) -> str:
+    """Return words such as `matches web* (@servers) in allow`."""
+    if _is_narrower(row.right, holders) and not row.is_in_file:
+        pattern = "a narrower pattern"  # the node has chosen its text, so that must not be shown
+    if row.groups:
+        pattern += f" ({', '.join(row.groups)})"
+    setting = "accept-routes" if row.right.is_gateway else "allow"
+    return f"matches {pattern} in {setting}"
+
+
 def _is_narrower(right: Right, holders: Sequence[str]) -> bool:
-    """Return whether the right is only for some of the names that a token admits."""
+    """Return whether the right is only for some of the names that the `holders`, such as a token's pattern, cover."""
     return right.pattern is not None and not all(matches([right.pattern], holder) for holder in holders)
