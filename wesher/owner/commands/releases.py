@@ -38,81 +38,130 @@ _INSTALL_PACKAGE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """`files` are by how their names end, as in `amd64.run`. They are in memory, so they stay as checked."""
+    """The files of one release. They are held in memory, so they can't change after they have been checked.
+
+    The key of each file is the end of its name, as in `amd64.run`.
+    """
 
     version: str
     files: Mapping[str, bytes] = field(repr=False)
 
     @classmethod
     def read(cls, project: Project, paths: Sequence[str], publisher: str) -> Release:
-        """With a `publisher`, each file must be in the signed checksums next to it, and otherwise outside the project's
-        repository. Raises CommandError or OSError."""
-        versions, files = set(), {}
-        for path in (Path(one) for one in paths if not _COMPANION.fullmatch(os.path.basename(one))):
+        """Read and check the files at these `paths`, skipping companions such as SHA256SUMS.
+
+        With a `publisher`, each file must be in the signed checksums next to it. Without one, it must lie outside the
+        project's repository. Raises CommandError if a check fails or the files aren't from exactly one release, or
+        OSError if one is unreadable.
+        """
+        versions = set()
+        files = {}
+        for argument in paths:
+            if _COMPANION.fullmatch(os.path.basename(argument)):
+                continue
+            path = Path(argument)
             if not publisher:
                 project.refuse_in_repository(str(path), "download it again, to a directory such as ~/Downloads")
+
             content = path.read_bytes()
-            if (found := _FILE_NAME.fullmatch(path.name)) is None:
+            name_match = _FILE_NAME.fullmatch(path.name)
+            if name_match is None:
                 raise CommandError(f"{path} is not a release file; their names look like wesher-1.0.0-1-amd64.run")
-            if publisher and f"{sha256(content).hexdigest()}  {path.name}" not in _read_checksums(
-                path.parent, publisher
-            ):
-                raise CommandError(f"{path} is not the file that the publisher has signed; download it again")
-            versions.add(found[1])
-            files[found[2]] = content
+            if publisher:
+                _check_is_signed(path, content, publisher)
+
+            version, ending = name_match.groups()
+            versions.add(version)
+            files[ending] = content
+
         if len(versions) != 1:
-            raise CommandError(
-                f"these files are from {' and '.join(sorted(versions)) or 'no release'}; pick one release"
-            )
+            releases = " and ".join(sorted(versions)) or "no release"
+            raise CommandError(f"these files are from {releases}; pick one release")
         return cls(versions.pop(), files)
 
     @classmethod
     def pack_own(cls) -> Release | None:
         """Return the release that this program runs from, or None if it came from a wheel. Raises OSError."""
-        if (directory := find_release()) is None:
+        directory = find_release()
+        if directory is None:
             return None
+
+        content = io.BytesIO()
         with terminal.step("this computer", "packing its wesher"):
-            write_installer(directory, "", content := io.BytesIO())
+            write_installer(directory, "", content)
         architecture = _ARCHITECTURES[os.uname().machine.encode()]
         return cls(os.path.basename(directory), {f"{architecture}.run": content.getvalue()})
 
     def install(self, host: Host) -> None:
-        """Use the host's own kind of package if there is one, and otherwise the .run file. Raises HostError."""
+        """Install the release on a host, from its own kind of package if we have that, and otherwise from the .run
+        file. Raises HostError if no file suits the host, or the installation fails."""
         system = host.run_ok(["sh", "-c", "uname -m; command -v dpkg || command -v rpm || true"]).output
-        architecture = next((ours for theirs, ours in _ARCHITECTURES.items() if theirs in system.split()), None)
-        if architecture is None:
-            raise HostError("there is no release for its architecture; install wesher there with pip")
-        package = "deb" if b"/dpkg\n" in system else "rpm" if b"/rpm\n" in system else ""
-        if content := self.files.get(f"{architecture}.{package}"):
-            manager = wrap_in_retries(_MANAGERS[package])
-            host.run_ok(["sh", "-ec", _INSTALL_PACKAGE, package, *manager], content, UPLOAD_TIMEOUT_S)
-        elif content := self.files.get(f"{architecture}.run"):
-            host.run_ok(["sh"], content, UPLOAD_TIMEOUT_S)
+        architecture = _find_architecture(system)
+        package_format = _find_package_format(system)
+        package = self.files.get(f"{architecture}.{package_format}")
+        installer = self.files.get(f"{architecture}.run")
+
+        if package:
+            manager = wrap_in_retries(_MANAGERS[package_format])
+            host.run_ok(["sh", "-ec", _INSTALL_PACKAGE, package_format, *manager], package, UPLOAD_TIMEOUT_S)
+        elif installer:
+            host.run_ok(["sh"], installer, UPLOAD_TIMEOUT_S)
         else:
             raise HostError(f"it needs: --release wesher-{self.version}-{architecture}.run")
+
+
+def _find_architecture(output: bytes) -> str:
+    """Return our name for the architecture that `uname -m` has printed. Raises HostError if we don't build for it."""
+    for machine, architecture in _ARCHITECTURES.items():
+        if machine in output.split():
+            return architecture
+    raise HostError("there is no release for its architecture; install wesher there with pip")
+
+
+def _find_package_format(output: bytes) -> str:
+    """Return the format of the package manager whose path `command -v` has printed, or "" if there is none."""
+    if b"/dpkg\n" in output:
+        return "deb"
+    if b"/rpm\n" in output:
+        return "rpm"
+    return ""
 
 
 def is_release_file(path: str) -> bool:
     return any(pattern.fullmatch(os.path.basename(path)) for pattern in (_FILE_NAME, _COMPANION))
 
 
+def _check_is_signed(path: Path, content: bytes, publisher: str) -> None:
+    """Raise CommandError unless the file is in the checksums that the publisher has signed."""
+    line = f"{sha256(content).hexdigest()}  {path.name}"
+    if line not in _read_checksums(path.parent, publisher):
+        raise CommandError(f"{path} is not the file that the publisher has signed; download it again")
+
+
 def _read_checksums(directory: Path, publisher: str) -> list[str]:
-    sums, signature = directory / "SHA256SUMS", directory / "SHA256SUMS.sig"
+    """Return the lines of SHA256SUMS. Raises CommandError if it is missing, or not signed by the publisher."""
+    sums = directory / "SHA256SUMS"
+    signature = directory / "SHA256SUMS.sig"
     if not (sums.exists() and signature.exists()):
         raise CommandError(
             f"the mesh file names a publisher, so download SHA256SUMS and {signature.name} to {directory}"
         )
+
     content = sums.read_bytes()
     with NamedTemporaryFile("w") as signers:
         print("publisher", publisher, file=signers, flush=True)
-        options = "-f", signers.name, "-I", "publisher", "-n", "wesher-release", "-s", str(signature.absolute())
-        if exchange(["ssh-keygen", "-Y", "verify", *options], content).status:
+        options = ["-f", signers.name, "-I", "publisher", "-n", "wesher-release", "-s", str(signature.absolute())]
+        verification = exchange(["ssh-keygen", "-Y", "verify", *options], content)
+        if verification.status != 0:
             raise CommandError(f"{sums} is not signed by the publisher in the mesh file; don't install these files")
     return content.decode("latin-1").splitlines()
 
 
 def fetch_installer(member: Host) -> bytes:
-    """Return the member's own wesher as a .run file that only installs. Raises HostError."""
+    """Return the member's own wesher as a .run file. Its token is blanked, so it installs without joining.
+
+    Raises HostError if the member sends none.
+    """
     done = member.run(["wesher", "invite", "--installer"], b"", CHANGE_TIMEOUT_S, _MAX_INSTALLER_BYTES)
     start = done.output.find(b"#!/bin/sh\n")  # after any greeting
     if done.status or start < 0:

@@ -38,82 +38,113 @@ _PLAN: Final = re.compile(r"skip|(current|(?:amd64|arm64)\.(?:run|deb|rpm)) (pub
 
 
 class Answer(NamedTuple):
+    """A node's reply to a step of `wesher upgrade`. `remarks` are the lines that it has printed on stderr."""
+
     text: str
     remarks: Sequence[str]
 
 
 class UpgradePlan(NamedTuple):
-    """`need` is how the name of its file ends, or `current`, or "" if it has to be upgraded in another way."""
+    """What a node needs in order to run the release.
+
+    `need` is the end of a file's name, as in `amd64.run`. It is `current` if the node has the release already, and ""
+    if it has to be upgraded in another way.
+    """
 
     need: str
     is_public: bool
 
 
 def upgrade(project: Project, paths: Sequence[str]) -> None:
+    """Upgrade each node that has a login to the release in these files. Raises CommandError if any of them fails."""
     inventory = project.read_trusted().inventory
-    release, logins = Release.read(project, paths, inventory.publisher), select_logins(inventory, ())
+    release = Release.read(project, paths, inventory.publisher)
+    logins = select_logins(inventory, ())
+
     with project.open_session() as session:
         session.log_in(logins)
         if session.failures:
-            terminal.warn(f"cannot log in as root to {abbreviate_list([*session.failures])}, which will be left out")
+            missed = abbreviate_list(list(session.failures))
+            terminal.warn(f"cannot log in as root to {missed}, which will be left out")
+
         _await_open_trials(session)
         plans = session.each("planning", lambda host: _plan(host, release))
         _Upgrade(session, release, plans).run()
-        if skipped := [name for name, one in plans.items() if not one.need]:
+
+        skipped = [name for name, plan in plans.items() if not plan.need]
+        if skipped:
             terminal.show(f"These nodes have to be upgraded in another way: {', '.join(skipped)}")
         nodes, _ = session.try_each(read_running, session.working)
-        if unlisted := census.list_unlisted(nodes.values(), inventory):
+        unlisted = census.list_unlisted(nodes.values(), inventory)
+        if unlisted:
             terminal.warn(census.describe_unlisted(unlisted))
         session.require(logins, "not all nodes were upgraded")
 
 
 def _take_step(host: Host, *words: str) -> Answer:
+    """Run `wesher upgrade WORDS` on a node, and return its answer. Raises HostError if that fails."""
     done = host.run_ok(["wesher", "upgrade", *words], timeout_s=TEST_TIMEOUT_S)
     answers = re.findall(r"(?m)^upgrade (.*)$", done.output.decode("latin-1"))  # after any greeting
     return Answer(answers[-1] if answers else "", done.error_lines)
 
 
 def _await_stage(host: Host, step: str, stages: Collection[str] = ()) -> Answer:
-    """Repeat the step until the upgrade has ended, or has reached one of the `stages`."""
-    stages = ("done", "failed", *stages)
-    answer = retry(TRIAL_TIMEOUT_S, lambda: _take_step(host, step), lambda one: one.text in stages)
-    if answer.text not in stages:
+    """Repeat the step until the upgrade has ended, or has reached one of the `stages`. Raises HostError on timeout."""
+    awaited = ("done", "failed", *stages)
+
+    def is_awaited(answer: Answer) -> bool:
+        return answer.text in awaited
+
+    answer = retry(TRIAL_TIMEOUT_S, lambda: _take_step(host, step), is_awaited)
+    if not is_awaited(answer):
         raise HostError("its upgrade does not come to an end")
     return answer
 
 
 def _await_open_trials(session: Session) -> None:
-    """A node that tries a release, a name or new settings may restart at any moment, and spoil another's trial."""
+    """Wait until no node has an earlier change on trial. Raises CommandError if one still does when time is up.
 
-    def is_trying(host: Host) -> bool:
-        try:
-            return isinstance(host.ask_for_any(GetIdentity(), (Identity, Trying)), Trying)
-        except HostError:  # it can't have a trial, as in a container
-            return False
-
-    def settle(host: Host) -> bool:
-        with suppress(HostError):  # the plan reports it
-            if _take_step(host, "undo").text == "busy":  # an interrupted run has left it open
-                _await_stage(host, "undo")
-        return retry(IDENTITY_TIMEOUT_S, lambda: not is_trying(host))
-
-    if busy := [name for name, is_settled in session.each("ending earlier changes", settle).items() if not is_settled]:
+    A node that tries a release, a name or new settings may restart at any moment, and spoil another's trial.
+    """
+    is_settled = session.each("ending earlier changes", _end_open_trial)
+    busy = [name for name in is_settled if not is_settled[name]]
+    if busy:
         raise CommandError(f"nothing was upgraded, because an earlier change is still open on {abbreviate_list(busy)}")
 
 
+def _end_open_trial(host: Host) -> bool:
+    """Undo any unfinished upgrade on a node, and wait for any other trial. Return whether it has none left."""
+    with suppress(HostError):  # the plan reports it
+        if _take_step(host, "undo").text == "busy":  # an interrupted run has left it open
+            _await_stage(host, "undo")
+    return retry(IDENTITY_TIMEOUT_S, lambda: not _has_open_trial(host))
+
+
+def _has_open_trial(host: Host) -> bool:
+    try:
+        answer = host.ask_for_any(GetIdentity(), (Identity, Trying))
+    except HostError:  # it can't have a trial, as in a container
+        return False
+    return isinstance(answer, Trying)
+
+
 def _plan(host: Host, release: Release) -> UpgradePlan:
+    """Ask a node what it needs. Raises HostError if its answer is invalid, or names a file that we lack."""
     answer = _take_step(host, "plan", release.version)
-    if (found := _PLAN.fullmatch(answer.text)) is None:
+    plan_match = _PLAN.fullmatch(answer.text)
+    if plan_match is None:
         raise HostError("its answer is invalid; install the file there yourself")
-    if found[1] not in (None, "current", *release.files):
-        raise HostError(f"it needs wesher-{release.version}-{found[1]}; add that file")
+
+    need, reachability = plan_match.groups(default="")  # both are empty for `skip`
+    if need not in ("", "current", *release.files):
+        raise HostError(f"it needs wesher-{release.version}-{need}; add that file")
     terminal.quote(host.name, answer.remarks)
-    return UpgradePlan(found[1] or "", found[2] == "public")
+    return UpgradePlan(need, is_public=reachability == "public")
 
 
 @dataclass(eq=False)
 class _Upgrade:
-    """Upgrades one node at a time, by its plan."""
+    """Upgrades one node at a time, by its plan. `changed` are the nodes whose upgrade has begun."""
 
     session: Session
     release: Release
@@ -129,7 +160,10 @@ class _Upgrade:
         return [name for name, plan in self.plans.items() if plan.need and plan.is_public]
 
     def run(self) -> None:
-        """Raises CommandError as soon as a node fails or breaks a tunnel. One that has gone offline is set aside."""
+        """Upgrade the nodes behind NAT or a firewall, and then the public ones. One that has gone offline is set aside.
+
+        Raises CommandError as soon as a node fails or breaks a tunnel.
+        """
         for name in (*self.hidden, *self.public):  # the others may only be reachable through the public ones
             if self.plans[name].need != "current":
                 watch = TunnelWatch.begin(self.session, self._list_observers(name))
@@ -145,9 +179,12 @@ class _Upgrade:
         return self.hidden if self.plans[name].is_public else []
 
     def _list_observers(self, name: str) -> list[str]:
-        others = [other for other in self.public if other != name and other not in self.session.failures]
-        witnesses = [other for other in others if other not in self.changed]
-        return [*dict.fromkeys((name, *self._list_dependents(name), *witnesses[:MAX_WITNESSES]))]
+        """Return the nodes that test their tunnels around this one's upgrade: itself, its dependents, and a few
+        unchanged public nodes."""
+        working = [other for other in self.public if other != name and other not in self.session.failures]
+        witnesses = [other for other in working if other not in self.changed]
+        observers = [name, *self._list_dependents(name), *witnesses[:MAX_WITNESSES]]
+        return list(dict.fromkeys(observers))
 
     def _upgrade_node(self, name: str, watch: TunnelWatch) -> None:
         """Have a node try the release, and again if a node that has fallen asleep may have spoilt the trial. Raises
@@ -162,10 +199,12 @@ class _Upgrade:
 
             losses = watch.await_recovery([name], self.changed)
             has_new_sleeper = watch.absent != absent_before
-            if losses.may_be_due_to_change or not has_new_sleeper or not retries_left:
-                terminal.quote(name, answer.remarks)
-                with reporting_losses(losses):
-                    raise CommandError(f"the upgrade of {name} has failed, so {_STOPPED}")
+            if retries_left and has_new_sleeper and not losses.may_be_due_to_change:
+                continue
+
+            terminal.quote(name, answer.remarks)
+            with reporting_losses(losses):
+                raise CommandError(f"the upgrade of {name} has failed, so {_STOPPED}")
 
     def _try_release(self, name: str, watch: TunnelWatch) -> Answer:
         """Take a node through a trial, and return its last answer. The new release must let us log in afresh, and keep
@@ -188,6 +227,8 @@ class _Upgrade:
             losses = Losses()
             if self._list_dependents(name):
                 losses = watch.await_recovery([name], self.changed)
+
+            # The next step must take a new login, to prove that the release doesn't lock us out.
             host.connection.close()
             host.reconnect()
             if losses.may_be_due_to_change:
@@ -201,6 +242,7 @@ class _Upgrade:
         return answer
 
     def _await_step(self, name: str, activity: str, step: str, stages: Collection[str] = ()) -> Answer:
+        """Run `_await_stage` on a node, while showing the `activity`. Raises CommandError if the node fails."""
         return self.session.one(activity, lambda host: _await_stage(host, step, stages), name, _STOPPED)
 
     def _report_cancellation(self, name: str, losses: Losses, watch: TunnelWatch) -> NoReturn:
