@@ -32,22 +32,20 @@ _READ_ONLY_COMMANDS: Final = (
     "version",
     "why",
 )
-"""The first words of the commands that change nothing, whatever follows. Any other may, including one that only a newer
-node knows, or a leading option, which starts the daemon."""
+"""The first words of the commands that change nothing, whatever follows. Any other command may change a node, including
+one that only a newer node knows, and one that begins with an option, which starts the daemon."""
 
 _READ_ONLY_WITHOUT_ARGUMENTS: Final = ("release-name", "set")
 
+_COMMAND_NOT_FOUND: Final = 127  # the shell's exit status
+
 
 def run(project: Project, nodes: Sequence[str], words: Sequence[str], *, yes: bool) -> int:
-    """Run `wesher WORDS` on the nodes, show what each has printed, and return the highest exit status. If the command
-    may change them, ask first. Raises CommandError."""
+    """Run `wesher WORDS` on the nodes, show what each has printed, and return the highest exit status. A node that
+    couldn't run the command counts as 1.
 
-    def run_there(host: Host) -> Outcome:
-        done = host.run(["wesher", *words], timeout_s=CHANGE_TIMEOUT_S)
-        if done.status in (127, SSH_FAILED):
-            raise host.explain(done, "the connection is lost")
-        return done
-
+    If the command may change the nodes, ask first. Raises CommandError if the user declines, or a node has no login.
+    """
     logins = select_logins(project.read_trusted().inventory, nodes)
     if not _is_read_only(words):
         terminal.confirm(
@@ -61,15 +59,35 @@ def run(project: Project, nodes: Sequence[str], words: Sequence[str], *, yes: bo
 
     with project.open_session() as session:
         session.log_in(logins)
-        outcomes = session.each(f"running wesher {words[0]}", run_there)
-    for name, done in outcomes.items():
-        lines = done.output.decode("latin-1").removesuffix("\n").split("\n") if done.output else []
-        if len(logins) == 1:
-            terminal.show_verbatim(*lines)
-        else:
-            terminal.show(terminal.Table((), [(f"{name}:", one) for one in lines]))
-        terminal.quote(name, done.error_lines)
-    return max((*(done.status for done in outcomes.values()), int(bool(session.failures))))
+        outcomes = session.each(f"running wesher {words[0]}", lambda host: _run_wesher(host, words))
+    for name, outcome in outcomes.items():
+        _show_outcome(name, outcome, with_name=len(logins) != 1)
+
+    statuses = [outcome.status for outcome in outcomes.values()]
+    statuses.append(1 if session.failures else 0)
+    return max(statuses)
+
+
+def _run_wesher(host: Host, words: Sequence[str]) -> Outcome:
+    """Run `wesher WORDS` on one host. Raises HostError if wesher isn't installed there, or ssh fails."""
+    outcome = host.run(["wesher", *words], timeout_s=CHANGE_TIMEOUT_S)
+    if outcome.status in (_COMMAND_NOT_FOUND, SSH_FAILED):
+        raise host.explain(outcome, "the connection is lost")
+    return outcome
+
+
+def _show_outcome(name: str, outcome: Outcome, *, with_name: bool) -> None:
+    """Print a node's output, and quote its errors. `with_name` puts the node's name before each line of output."""
+    lines = []
+    if outcome.output:
+        lines = outcome.output.decode("latin-1").removesuffix("\n").split("\n")
+
+    if with_name:
+        rows = [(f"{name}:", line) for line in lines]
+        terminal.show(terminal.Table((), rows))
+    else:
+        terminal.show_verbatim(*lines)
+    terminal.quote(name, outcome.error_lines)
 
 
 def _is_read_only(words: Sequence[str]) -> bool:

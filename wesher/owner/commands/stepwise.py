@@ -20,12 +20,18 @@ from wesher.owner.remote.ssh import Host, InContainer
 
 
 def change_each(session: Session, activity: str, words: Mapping[str, Sequence[str]]) -> None:
-    """Run `wesher set` with each node's words, one node at a time. Raises CommandError."""
-    for name, own in words.items():
-        session.each(activity, partial(Host.run_ok, words=["wesher", "set", *own]), [name])
+    """Run `wesher set` with each node's words, one node at a time.
+
+    Raises CommandError as soon as a node fails. A container can't change its own settings, so those fail together at
+    the end, once each has named the variables that it needs.
+    """
+    for name, arguments in words.items():
+        session.each(activity, partial(Host.run_ok, words=["wesher", "set", *arguments]), [name])
         if not isinstance(session.failures.get(name), InContainer):
             session.require([name], "stopped")
-    if containers := [name for name in words if name in session.failures]:
+
+    containers = [name for name in words if name in session.failures]
+    if containers:
         raise CommandError(
             f"recreate the containers of {abbreviate_list(containers)} with these variables, one node at a time; then "
             "run the same command again, and it carries on from here"
@@ -33,7 +39,7 @@ def change_each(session: Session, activity: str, words: Mapping[str, Sequence[st
 
 
 def survey_all(session: Session, names: Collection[str]) -> dict[str, Running]:
-    """Raises CommandError unless all answer. One may be restarting."""
+    """Return the state of each node, waiting for any that is restarting. Raises CommandError unless all answer."""
 
     def read(host: Host) -> Running:
         return retry(START_TIMEOUT_S, lambda: read_running(host, with_statements=True))
@@ -46,14 +52,21 @@ def survey_all(session: Session, names: Collection[str]) -> dict[str, Running]:
 def await_contact(
     session: Session, names: Collection[str], signers: Collection[bytes] | None, timeout_s: float | None = None
 ) -> str:
-    """Return "" once the nodes see each other as in `find_gap`, or else what is missing."""
+    """Wait until the nodes see each other alive and, unless `signers` is None, approved by one of those owners.
 
-    def find() -> str:
-        nodes, silent = session.try_each(read_running, names)
-        return f"wesher is not responding on {abbreviate_list([*silent])}" if silent else find_gap(nodes, signers)
+    Return "" once they do, or else a description of what is still missing when time is up.
+    """
 
-    with terminal.step(abbreviate_list([*names]), "waiting until they see each other"):
-        return retry(GOSSIP_TIMEOUT_S if timeout_s is None else timeout_s, find, lambda gap: not gap)
+    def describe_gap() -> str:
+        nodes, failures = session.try_each(read_running, names)
+        if failures:
+            return f"wesher is not responding on {abbreviate_list(list(failures))}"
+        return find_gap(nodes, signers)
+
+    if timeout_s is None:
+        timeout_s = GOSSIP_TIMEOUT_S
+    with terminal.step(abbreviate_list(list(names)), "waiting until they see each other"):
+        return retry(timeout_s, describe_gap, is_good=lambda gap: not gap)
 
 
 def require_contact(session: Session, names: Collection[str], signers: Collection[bytes]) -> None:
@@ -63,7 +76,10 @@ def require_contact(session: Session, names: Collection[str], signers: Collectio
 
 
 def check_closed(nodes: Mapping[str, Running]) -> None:
-    """Raise CommandError if a node accepts all unapproved nodes, and quote the names that each one accepts."""
+    """Check that the mesh is closed to strangers, and quote the names that each node accepts without approval.
+
+    Raises CommandError if a node accepts all unapproved nodes.
+    """
     for name, node in nodes.items():
         if node.unsigned == "all":
             raise CommandError(

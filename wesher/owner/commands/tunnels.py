@@ -38,6 +38,7 @@ def read_tunnels(host: Host) -> Tunnels:
 
 
 def _check_login(host: Host) -> None:
+    """Raise HostError unless the host still runs a command."""
     host.run_ok(["true"], timeout_s=ANSWER_TIMEOUT_S)
 
 
@@ -55,18 +56,21 @@ class TunnelWatch:
 
     @classmethod
     def begin(cls, session: Session, names: Iterable[str]) -> TunnelWatch:
+        """Have these nodes test their tunnels, unless they have failed, and return a watch with that baseline."""
         watch = cls(session)
-        names = [name for name in names if name not in session.failures]
-        if names:
-            with terminal.step(abbreviate_list(names), "testing the tunnels"):
-                survey = watch._survey(names)
-            watch._set_baseline(survey)
-            watch.absent.update(name for name in survey.unreachable if not survey.has_sign_of(name))
+        observers = [name for name in names if name not in session.failures]
+        if not observers:
+            return watch
+
+        with terminal.step(abbreviate_list(observers), "testing the tunnels"):
+            survey = watch._survey(observers)
+        watch._set_baseline(survey)
+        watch.absent.update(name for name in survey.unreachable if not survey.has_sign_of(name))
         return watch
 
     def leave_out_absent(self, names: Collection[str]) -> list[str]:
-        """Set aside those of these nodes that are still absent, like any that was offline at the login. Return the
-        others."""
+        """Return these nodes, without the absent ones that are still unreachable. The session sets those aside, like
+        any that was offline at the login."""
         _, errors = self.session.try_each(_check_login, self.absent.intersection(names))
         offline = [name for name, error in errors.items() if isinstance(error, Unreachable)]
         for name in offline:
@@ -74,17 +78,21 @@ class TunnelWatch:
         return [name for name in names if name not in offline]
 
     def await_recovery(self, turn: Collection[str], changed: Collection[str]) -> Losses:
-        """Return what is lost after changing the nodes in `turn`, if it doesn't come back in time, and name any nodes
-        that are asleep. `changed` is as for `find_losses`."""
+        """Wait for the tunnels to come back after the nodes in `turn` were changed, and return what is still lost.
+
+        `changed` also has the nodes of earlier turns. If the change can't be to blame for any loss, the result becomes
+        the new baseline, and the user is warned of the nodes that have fallen asleep.
+        """
         if not self.baseline:
             return Losses()
 
-        def judge(survey: Survey) -> Losses:
-            return find_losses(self.baseline, survey, turn, changed)
+        def has_recovered(survey: Survey) -> bool:
+            return find_losses(self.baseline, survey, turn, changed).is_empty
 
-        with terminal.step(abbreviate_list([*self.baseline]), "testing the tunnels"):
-            survey = retry(RECOVERY_TIMEOUT_S, lambda: self._survey(self.baseline), lambda now: judge(now).is_empty)
-        losses = judge(survey)
+        observers = list(self.baseline)
+        with terminal.step(abbreviate_list(observers), "testing the tunnels"):
+            survey = retry(RECOVERY_TIMEOUT_S, lambda: self._survey(observers), has_recovered)
+        losses = find_losses(self.baseline, survey, turn, changed)
 
         if not losses.may_be_due_to_change:
             self._set_baseline(survey)
@@ -110,10 +118,10 @@ def reporting_losses(losses: Losses) -> Iterator[None]:
         yield
     except CommandError as error:
         for name, peers in losses.lost.items():
-            terminal.quote(name, [f"has lost its tunnel to {abbreviate_list([*peers])}"])
+            terminal.quote(name, [f"has lost its tunnel to {abbreviate_list(list(peers))}"])
         for name in losses.silent:
             terminal.quote(name, ["has stopped answering"])
         if losses.doubtful:
-            names = abbreviate_list([*losses.doubtful])
+            names = abbreviate_list(list(losses.doubtful))
             error.add_note(f"No node reaches {names}, which may just be asleep. If so, run the same command again.")
         raise

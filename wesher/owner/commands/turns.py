@@ -44,10 +44,10 @@ def _is_relay(settings: Mapping[str, str]) -> bool:
 
 
 def choose_turn(stages: Iterable[Sequence[str]], groups: Collection[set[str]], number: int) -> list[str]:
-    """Return the nodes for the turn with this `number`, counting from 0, from those in the `stages` that still wait.
+    """Return the nodes to change in the turn with this `number`, counting from 0.
 
-    The turn never has a whole group of `list_redundant_groups`. A node may share it with one of an earlier stage, but
-    never goes before that one.
+    `stages` has the nodes that still wait. A node may share its turn with one of an earlier stage, but never goes
+    before it. The turn never has all of one of the `groups`, which come from `list_redundant_groups`.
     """
     size = TURN_SIZES[min(number, len(TURN_SIZES) - 1)]
     turn: list[str] = []
@@ -55,8 +55,10 @@ def choose_turn(stages: Iterable[Sequence[str]], groups: Collection[set[str]], n
         for name in stage:
             if len(turn) == size:
                 return turn
-            if not any(group <= {*turn, name} for group in groups):
+            completes_group = any(group.issubset([*turn, name]) for group in groups)
+            if not completes_group:
                 turn.append(name)
-        if not set(stage) <= set(turn):
+
+        if not set(stage).issubset(turn):  # later stages must wait for the nodes that were skipped
             break
     return turn
