@@ -1,13 +1,13 @@
 """One batch of statements: build them, show them, sign them, record them, and hand them to every node.
 
-A name is one that the user has typed or trusted, and the net and the owners come from the mesh file. All that a node
-contributes is its own public keys. What has been signed so far is pooled from all nodes and verified here, so a single
-one can neither hide nor invent any of it.
+A statement approves a node or a token, or revokes a key. Each name in one is a name that the user has typed or trusted,
+and the net and the owners come from the mesh file. All that a node contributes is its own public keys. What has been
+signed so far is pooled from all nodes and verified here, so a single node can neither hide nor invent any of it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -18,7 +18,7 @@ from wesher.common.admission.fingerprint import make_fingerprint
 from wesher.common.admission.statements import Certificate, Statements, Token, read_statement
 from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.output.messages import CommandError
-from wesher.common.rpc.protocol import Deliver, Done, Running
+from wesher.common.rpc.protocol import Deliver, Done, Member, Running
 from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
@@ -29,9 +29,11 @@ from wesher.owner.signing.ledger import KeyInUse, Ledger, find_free_address
 
 
 class Decision(NamedTuple):
+    """A statement that is about to be signed."""
+
     statement: bytes
-    line: str  # for the record
-    row: tuple[object, object, object, object]  # for the question
+    line: str  # for the owner's record, or "" if it isn't recorded
+    row: tuple[object, object, object, object]  # for the question: action, node, address and fingerprint
 
 
 def require_net(inventory: Inventory) -> Network:
@@ -42,7 +44,7 @@ def require_net(inventory: Inventory) -> Network:
 
 
 def check_is_owner(key: OwnerKey, inventory: Inventory) -> None:
-    """Raise CommandError unless the file lists `key` as an owner."""
+    """Check that the user may sign. Raises CommandError unless the file lists `key` as an owner."""
     require_net(inventory)
     if key.read_public().key not in inventory.owner_keys:
         raise CommandError(
@@ -52,13 +54,21 @@ def check_is_owner(key: OwnerKey, inventory: Inventory) -> None:
 
 
 def pool_statements(nodes: Iterable[Running], owners: Sequence[bytes], net: Network) -> list[SignedStatement]:
-    offered = dict.fromkeys(one for node in nodes for one in node.statements)
-    return [one for one in offered if is_signed(tuple(owners), net, one.statement, one.signature)]
+    """Return each statement that any of the nodes holds, once, provided that one of the `owners` has signed it."""
+    offered: list[SignedStatement] = []
+    for node in nodes:
+        offered += node.statements
+
+    unique = dict.fromkeys(offered)
+    return [signed for signed in unique if is_signed(tuple(owners), net, signed.statement, signed.signature)]
 
 
 @dataclass(eq=False)
 class Signing:
-    """The methods raise CommandError. Each decision is entered in the `ledger`, so the next is checked against it."""
+    """Collects decisions, and then signs and delivers them.
+
+    Each decision is entered in the `ledger`, so the next is checked against it. A conflict raises CommandError.
+    """
 
     key: OwnerKey
     inventory: Inventory
@@ -70,68 +80,114 @@ class Signing:
 
     @classmethod
     def open(cls, key: OwnerKey, inventory: Inventory, nodes: Mapping[str, Running]) -> Signing:
-        """`nodes` must have been asked for their statements."""
+        """Start an empty batch, which knows what the nodes and the user's own record say has been signed so far.
+
+        `nodes` must have been asked for their statements. Raises CommandError unless `key` is an owner's.
+        """
         check_is_owner(key, inventory)
         net = require_net(inventory)
-        pooled, record = pool_statements(nodes.values(), inventory.owner_keys, net), key.read_record(net)
-        for found in map(read_statement, pooled):  # even if it seems revoked, which one node alone may know (F-118)
-            if isinstance(found, Certificate | Token):
-                name = found.name if isinstance(found, Certificate) else f"{found.prefix}*"
-                record.names.setdefault(encode_key(found.public_key), name)
-        return cls(key, inventory, nodes, Ledger(net, key.read_public().key, Statements(pooled), record))
+        pooled = pool_statements(nodes.values(), inventory.owner_keys, net)
+        record = key.read_record(net)
+
+        # Remember the name of each key even if it seems revoked, because one node alone may know of that (F-118).
+        for signed in pooled:
+            statement = read_statement(signed)
+            if isinstance(statement, Certificate):
+                record.names.setdefault(encode_key(statement.public_key), statement.name)
+            elif isinstance(statement, Token):
+                record.names.setdefault(encode_key(statement.public_key), f"{statement.prefix}*")
+
+        ledger = Ledger(net, key.read_public().key, Statements(pooled), record)
+        return cls(key, inventory, nodes, ledger)
 
     def check_is_obeyed(self, nodes: Iterable[Running]) -> None:
-        """Raise CommandError unless one of `nodes` has our key as an owner."""
+        """Check that signing would have an effect. Raises CommandError unless one of `nodes` has us as an owner."""
         if not any(self.ledger.signer in node.owners for node in nodes):
             raise CommandError("no node that has your key as an owner answers; see: wesher-owner status")
 
     def find_certificate(self, name: str, public_key: bytes | None) -> Certificate | None:
-        certificates = self.ledger.statements.certificates
-        return next((one for one in certificates if (one.name, one.public_key) == (name, public_key)), None)
+        for certificate in self.ledger.statements.certificates:
+            if certificate.name == name and certificate.public_key == public_key:
+                return certificate
+        return None
 
     def list_unaware_nodes(self, key: str) -> list[str]:
-        """Return those that lack the revocation of a key. A node that lies about this only harms itself."""
-        wanted = make_unsigned_revocation(key)
-        return [name for name, node in self.nodes.items() if all(one.statement != wanted for one in node.statements)]
+        """Return the nodes that lack the revocation of a key. A node that lies about this only harms itself."""
+        revocation = make_unsigned_revocation(key)
+        unaware = []
+        for name, node in self.nodes.items():
+            if not any(signed.statement == revocation for signed in node.statements):
+                unaware.append(name)
+        return unaware
 
     def choose_address(self, name: str, reserved: Iterable[Address] = ()) -> Address:
-        """Return the address for a new node: the one in the file, or else the one that it had before a rebuild. Raises
-        CommandError if none is free."""
-        ledger, fixed = self.ledger, self.inventory.addresses
+        """Return the address for a new node: the one in the file, or else the one that it had before a rebuild, or else
+        one that follows from its name. Raises CommandError if none is free."""
+        net = self.ledger.net
+        fixed = self.inventory.addresses
         if name.lower() in fixed:
             self.check_address(name, fixed[name.lower()])
             return fixed[name.lower()]
-        taken = {*ledger.list_taken_addresses(name), *fixed.values(), *reserved}
-        former = [address for address, key in ledger.record.keys.items() if ledger.record.names[key] == name]
-        former += [one.address for one in ledger.statements.certificates if one.name == name]
-        if former and former[-1] not in taken and former[-1] in ledger.net:
-            return former[-1]
-        used = self._list_used_addresses(name)
-        found = find_free_address(ledger.net, name, {*taken, *used}) or find_free_address(ledger.net, name, taken)
-        if found is None:
+
+        taken = {*self.ledger.list_taken_addresses(name), *fixed.values(), *reserved}
+        former = self._find_former_address(name)
+        if former is not None and former not in taken and former in net:
+            return former
+
+        # An address that the nodes merely say is in use is avoided, unless no other is left.
+        claimed = self._list_used_addresses(name)
+        address = find_free_address(net, name, taken.union(claimed))
+        if address is None:
+            address = find_free_address(net, name, taken)
+        if address is None:
             raise CommandError(f"all addresses that follow from the name {name} are taken; give it one in the file")
-        return found
+        return address
+
+    def _find_former_address(self, name: str) -> Address | None:
+        """Return the address in the name's last certificate or, without one, its last in the user's own record."""
+        record = self.ledger.record
+        addresses = [address for address, key in record.keys.items() if record.names[key] == name]
+        for certificate in self.ledger.statements.certificates:
+            if certificate.name == name:
+                addresses.append(certificate.address)
+        return addresses[-1] if addresses else None
 
     def resolve_conflict(self, name: str, address: Address) -> Address | None:
         """Return a free address if this one is approved for another name too, as two owners can do unawares."""
-        others = {one.address for one in self.ledger.statements.certificates if one.name.lower() != name.lower()}
-        return self.choose_address(name, others) if address in others else None
+        certificates = self.ledger.statements.certificates
+        taken = {certificate.address for certificate in certificates if certificate.name.lower() != name.lower()}
+        if address not in taken:
+            return None
+        return self.choose_address(name, taken)
 
     def check_address(self, name: str, address: Address) -> None:
         """Raise CommandError if `address` is another node's, or outside the overlay net."""
-        fixed = {taken: other for other, taken in self.inventory.addresses.items() if other != name.lower()}
-        if holder := (fixed | self.ledger.list_taken_addresses(name)).get(address):
+        holders = {fixed: node for node, fixed in self.inventory.addresses.items() if node != name.lower()}
+        holders |= self.ledger.list_taken_addresses(name)
+        holder = holders.get(address)
+        if holder:
             raise CommandError(f"{address} belongs to {Name(holder)}, so {name} cannot have it")
         if address not in self.ledger.net:
             raise CommandError(f"{address} is outside the overlay net {self.ledger.net}")
 
     def _list_used_addresses(self, name: str) -> dict[Address, str]:
-        """This is only what the nodes say. One that a token has admitted moves out of the way."""
-        seen = ((host, one) for host, node in self.nodes.items() for one in node.members)
-        others = (
-            (host, one) for host, one in seen if one.name.raw != name and one.state != "revoked" and not one.token
-        )
-        return {one.address: f"{host} says that {one.name} has it" for host, one in others if one.address}
+        """Return the addresses that the nodes say are in use under other names, each with a text of who says so.
+
+        A member that a token has admitted doesn't count, because it moves out of the way.
+        """
+        claims = {}
+        for witness, node in self.nodes.items():
+            for member in node.members:
+                if member.name.raw == name or member.state == "revoked" or member.token:
+                    continue
+                if member.address:
+                    claims[member.address] = f"{witness} says that {member.name} has it"
+        return claims
+
+    def _list_members(self) -> Iterator[Member]:
+        """Yield the members as each node sees them, so most come several times."""
+        for node in self.nodes.values():
+            yield from node.members
 
     def approve(
         self,
@@ -143,63 +199,111 @@ class Signing:
         *,
         countersign: bool = False,
     ) -> None:
-        """Approve a node and revoke the name's other keys, unless it is the node that was `formerly` so named. Another
-        owner's signature will do, unless the user wants to `countersign`. Raises CommandError on a conflict."""
-        ledger, key = self.ledger, encode_key(public_key)
-        ledger.check_keys(name, public_key, gossip_key)
-        holders = (one for node in self.nodes.values() for one in node.members if one.public_key == public_key)
-        for other in (one for one in holders if one.token and one.state != "revoked" and one.name.raw != name):
-            raise KeyInUse(name, other.name)  # the ledger doesn't know the nodes that a token has admitted
+        """Decide to approve a node, and to revoke any other key that was approved under its name.
+
+        For a node that changes its name or address, `formerly` is its name so far, and no key is revoked. If an owner
+        has signed the same approval already, that is delivered again instead; with `countersign`, only the user's own
+        signature counts. Raises CommandError if the name, a key or the address conflicts with what has been signed.
+        """
+        key = encode_key(public_key)
+        self.ledger.check_keys(name, public_key, gossip_key)
+        self._check_is_no_token_members_key(name, public_key)
         if not formerly:
             self._revoke_other_keys(name, key)
+
         statement = certificate_statement(name, public_key, gossip_key, address)
-        if (known := self.find_certificate(name, public_key)) and known.gossip_key != gossip_key:
+        certificate = self.find_certificate(name, public_key)
+        if certificate and certificate.gossip_key != gossip_key:
             raise CommandError(f"{name} reports another gossip key than the one in its certificate; nothing was signed")
-        same = (one for one in ledger.statements.approvals if one.statement == statement)
-        if signed := [one for one in same if not countersign or ledger.has_signed(one)]:
-            self._repeated += signed
+
+        existing = [signed for signed in self.ledger.statements.approvals if signed.statement == statement]
+        if countersign:
+            existing = [signed for signed in existing if self.ledger.has_signed(signed)]
+        if existing:
+            self._repeated += existing
             return
-        self.check_address(formerly or name, address)
-        if claim := self._list_used_addresses(formerly or name).get(address):
+
+        present_name = formerly or name
+        self.check_address(present_name, address)
+        claim = self._list_used_addresses(present_name).get(address)
+        if claim:
             self.warnings.append(f"{name} gets the address {address}, but {claim}")
+
         fingerprint = make_fingerprint(name, public_key, gossip_key, address)
-        self.add(Decision(statement, f"signed {name} {address} {key}", ("approve", name, address, fingerprint)))
+        self.add(
+            Decision(statement, line=f"signed {name} {address} {key}", row=("approve", name, address, fingerprint))
+        )
+
+    def _check_is_no_token_members_key(self, name: str, public_key: bytes) -> None:
+        """Raise KeyInUse if a token has admitted this key under another name. The ledger doesn't know such nodes."""
+        for member in self._list_members():
+            is_admitted_by_token = member.token and member.state != "revoked"
+            if is_admitted_by_token and member.public_key == public_key and member.name.raw != name:
+                raise KeyInUse(name, member.name)
 
     def approve_in_place(self, name: str, node: Running, known: Mapping[Address, str] = {}) -> None:
-        """Approve a running node at the address in its certificate, or without one, at its present address. `known` are
-        the names that earlier owners gave addresses. Raises CommandError if it isn't set up for this mesh."""
+        """Decide to approve a running node at the address in its certificate or, without one, at its present address.
+
+        `known` has the addresses that earlier owners have approved, with their names. The node may have chosen its
+        address itself, so an unexpected one adds a warning. Raises CommandError if it isn't set up for this mesh.
+        """
         if node.public_key is None or node.gossip_key is None or node.net != self.ledger.net:
             raise CommandError(f"{name} does not run with the mesh's owner and overlay net; restart wesher there")
-        address, signed = node.address, self.find_certificate(name, node.public_key)
-        expected = self.inventory.addresses.get(name.lower()), signed and signed.address
-        if known.get(address, name) != name:
+
+        address = node.address
+        certificate = self.find_certificate(name, node.public_key)
+        certified_address = certificate.address if certificate else None
+        fixed_address = self.inventory.addresses.get(name.lower())
+        is_expected = address in (fixed_address, certified_address) or address in known
+
+        if address in known and known[address] != name:
             self.warnings.append(f"{name} asks for {address}, which was approved for {Name(known[address])}")
-        elif address not in (*expected, *known) and not is_derived(node.net, name.encode(), address):
+        elif not is_expected and not is_derived(node.net, name.encode(), address):
             usual = derive(node.net, name.encode(), 0)
             self.warnings.append(f"{name} has chosen the address {address} itself; its name would give it {usual}")
-        self.approve(name, node.public_key, node.gossip_key, signed.address if signed else address)
+
+        self.approve(name, node.public_key, node.gossip_key, certified_address or address)
 
     def _revoke_other_keys(self, name: str, key: str) -> None:
-        """Whoever has stolen an owner's key could sign the name with a victim's key, to have that revoked."""
-        for other in sorted(self.ledger.find_keys(name) - self.ledger.find_revoked() - {key}):
-            if holders := [
-                one for signed, one in self.ledger.list_names() if signed == other and one.lower() != name.lower()
-            ]:
-                self.warnings.append(f"the key of {Name(holders[0])} was approved for {name} too, and stays valid")
+        """Decide to revoke the valid keys of a name, apart from `key`.
+
+        One that is approved for another name too is spared. Otherwise, whoever has stolen an owner's key could sign
+        this name with a victim's key, to have that revoked.
+        """
+        valid_keys = self.ledger.find_keys(name) - self.ledger.find_revoked()
+        for old_key in sorted(valid_keys - {key}):
+            aliases = [alias for alias in self._list_names_of(old_key) if alias.lower() != name.lower()]
+            if aliases:
+                self.warnings.append(f"the key of {Name(aliases[0])} was approved for {name} too, and stays valid")
                 continue
-            self.revoke(other)
-            members = (one for node in self.nodes.values() for one in node.members)
-            if any(one.name.raw == name and one.state == "alive" and one.signer for one in members):
+
+            self.revoke(old_key)
+            if self._is_approved_and_alive(name):
                 self.warnings.append(f"a node called {name} is in the mesh right now, and this locks it out")
+
+    def _list_names_of(self, key: str) -> list[str]:
+        """Return the names, or the patterns of tokens, for which a key has been signed."""
+        return [name for signed_key, name in self.ledger.list_names() if signed_key == key]
+
+    def _is_approved_and_alive(self, name: str) -> bool:
+        members = self._list_members()
+        return any(member.name.raw == name and member.state == "alive" and member.signer for member in members)
 
     def revoke(
         self, key: str, *, is_recorded: bool = True, action: str = "revoke", unknown: str = "a key that nobody knows"
     ) -> None:
-        names = [name for signed, name in self.ledger.list_names() if signed == key]
-        shown = (f"{Name(name[:-1])}* (a token, and its nodes)" if name.endswith("*") else Name(name) for name in names)
-        row = action, abbreviate_list([*shown]) or unknown, "", f"key {key}"
-        if all(one.statement != make_unsigned_revocation(key) for one in self.decisions):
-            self.add(Decision(make_unsigned_revocation(key), f"revoked {key}" if is_recorded else "", row))
+        """Decide to revoke a key, unless this batch does so already.
+
+        The question shows the `action` with the key's names, or with the text `unknown` if it has none. Unless it
+        `is_recorded`, the revocation stays out of the owner's record.
+        """
+        statement = make_unsigned_revocation(key)
+        if any(decision.statement == statement for decision in self.decisions):
+            return
+
+        holders = abbreviate_list([_describe_holder(name) for name in self._list_names_of(key)])
+        line = f"revoked {key}" if is_recorded else ""
+        self.add(Decision(statement, line, row=(action, holders or unknown, "", f"key {key}")))
 
     def add(self, decision: Decision) -> None:
         self.decisions.append(decision)
@@ -208,40 +312,65 @@ class Signing:
     def sign(
         self, *notes: terminal.Shown, yes: bool, reach: Sequence[terminal.Shown] = (), lines: Sequence[str] = ()
     ) -> list[SignedStatement]:
-        """Ask, sign and record, along with further `lines`. Without any decisions, do nothing. What the new names
-        `reach` is shown first, because it may be long enough to push the decisions off the screen."""
+        """Ask the user, and then sign and record the decisions, if there are any. Further `lines` go into the record.
+
+        `reach` says what the new names will reach. It is shown first, because it may be long enough to push the
+        decisions off the screen. Raises CommandError if the user declines, or no node has our key as an owner.
+        """
         if not self.decisions:
             return []
         self.check_is_obeyed(self.nodes.values())
-        net = self.ledger.net
-        table = terminal.Table(("ACTION", "NODE", "ADDRESS", "FINGERPRINT"), [one.row for one in self.decisions])
-        shown = [*reach, table, *notes]
-        terminal.confirm(f"Sign this for {net}?", *shown, warnings=self.warnings, is_given=yes, no="nothing was signed")
+
+        rows = [decision.row for decision in self.decisions]
+        table = terminal.Table(("ACTION", "NODE", "ADDRESS", "FINGERPRINT"), rows)
+        question = f"Sign this for {self.ledger.net}?"
+        terminal.confirm(question, *reach, table, *notes, warnings=self.warnings, is_given=yes, no="nothing was signed")
         return self.sign_as_agreed(lines)
 
     def sign_as_agreed(self, lines: Sequence[str] = ()) -> list[SignedStatement]:
         """Sign and record without asking. The user must have agreed to the decisions, and seen the warnings."""
         net = self.ledger.net
-        signed = self.key.sign(net, [one.statement for one in self.decisions])
-        self.key.add_to_record(net, filter(None, (*(one.line for one in self.decisions), *lines)))
+        signed = self.key.sign(net, [decision.statement for decision in self.decisions])
+
+        record_lines = [decision.line for decision in self.decisions]
+        record_lines += lines
+        self.key.add_to_record(net, [line for line in record_lines if line])
         return signed
 
     def deliver(
         self, session: Session, signed: Sequence[SignedStatement], names: Iterable[str] | None = None
     ) -> list[str]:
-        """Send each node the statements, and the revocations that only others had. Return the nodes that have accepted
-        them, or raise CommandError if none has."""
+        """Send the `signed` statements to these nodes, or to all, along with the earlier ones that each has missed.
+
+        Return the nodes that have accepted them. Raises CommandError if none has.
+        """
 
         def send(host: Host) -> Done:
             node = self.nodes[host.name]
             if self.ledger.signer not in node.owners:
                 raise HostError("your key is not one of its owners; see: wesher-owner status")
-            held = {*node.statements}
-            others = (one for one in (*self.ledger.statements.revocations, *self._repeated) if one not in held)
-            # It would refuse the whole batch over one signature by an owner that it doesn't have.
-            missing = (one for one in others if is_signed(node.owners, self.ledger.net, one.statement, one.signature))
-            return host.ask(Deliver(statements=(*signed, *missing)), Done, TEST_TIMEOUT_S)
+            request = Deliver(statements=(*signed, *self._list_missed(node)))
+            return host.ask(request, Done, TEST_TIMEOUT_S)
 
-        if not (told := session.each("delivering the signatures", send, self.nodes if names is None else names)):
+        recipients = self.nodes if names is None else names
+        answers = session.each("delivering the signatures", send, recipients)
+        if not answers:
             raise CommandError("no node has accepted the signatures; run the same command again")
-        return [*told]
+        return list(answers)
+
+    def _list_missed(self, node: Running) -> list[SignedStatement]:
+        """Return the earlier revocations that a node lacks, and likewise the approvals that this batch repeats."""
+        held = set(node.statements)
+        missed = []
+        for signed in (*self.ledger.statements.revocations, *self._repeated):
+            # The node would refuse the whole batch over one signature by an owner that it doesn't have.
+            if signed not in held and is_signed(node.owners, self.ledger.net, signed.statement, signed.signature):
+                missed.append(signed)
+        return missed
+
+
+def _describe_holder(name: str) -> str:
+    """Return a node's name or a token's pattern, safe to show."""
+    if name.endswith("*"):
+        return f"{Name(name[:-1])}* (a token, and its nodes)"
+    return str(Name(name))
