@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
@@ -34,7 +34,7 @@ from wesher.owner.guests.history import GuestHistory
 from wesher.owner.guests.rights import read_settings_in_force
 from wesher.owner.local.project import Project, Selection
 from wesher.owner.remote.session import Session, require_running
-from wesher.owner.remote.ssh import TEST_TIMEOUT_S
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
 
 _COLOURS: Final = {"ok": None, "alive": None, "affected": Colour.DOUBTFUL}
 _ENDPOINT_COLOURS: Final = {Result.ANSWERS: None, Result.UNCHECKED: Colour.DOUBTFUL, Result.SILENT: Colour.DOUBTFUL}
@@ -42,7 +42,7 @@ _ENDPOINT_COLOURS: Final = {Result.ANSWERS: None, Result.UNCHECKED: Colour.DOUBT
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """The fields are those of --json (docs/reference/json.md). None means unknown."""
+    """The state of one node. The fields are those of --json (docs/reference/json.md), and None means unknown."""
 
     name: str
     state: str
@@ -59,12 +59,24 @@ class NodeReport:
 
     @property
     def row(self) -> tuple[object, ...]:
+        """The node's cells in the table. What is unknown stays empty."""
         state = Span(self.state, _COLOURS.get(self.state, Colour.WRONG))
         peers = "" if self.peers is None else f"{self.peers_alive}/{self.peers}"
-        rules = Span("wide open", Colour.DOUBTFUL) if self.wide_open else "" if self.rules is None else self.rules
-        drift = Span(f"differs: {', '.join(self.drift)}", Colour.DOUBTFUL) if self.drift else "matches"
-        file = "" if self.drift is None else drift
-        return self.name, state, self.address or "", self.version or "", peers, rules, file
+        return self.name, state, self.address or "", self.version or "", peers, self._rules_cell, self._file_cell
+
+    @property
+    def _rules_cell(self) -> Span | int | str:
+        if self.wide_open:
+            return Span("wide open", Colour.DOUBTFUL)
+        return "" if self.rules is None else self.rules
+
+    @property
+    def _file_cell(self) -> Span | str:
+        if self.drift is None:
+            return ""
+        if self.drift:
+            return Span(f"differs: {', '.join(self.drift)}", Colour.DOUBTFUL)
+        return "matches"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +92,10 @@ class Survey:
     endpoints: Mapping[str, EndpointCheck] = field(default_factory=dict)  # by serving node
 
     @property
+    def all_reports(self) -> list[NodeReport]:
+        return [*self.reports, *self.others]
+
+    @property
     def has_dead_endpoint(self) -> bool:
         return any(check.is_failure for check in self.endpoints.values())
 
@@ -90,14 +106,29 @@ class Survey:
     def find_down(self) -> set[str]:
         """Return the nodes that have stopped, and those that we couldn't ask and that the others have lost."""
         nodes = census.list_running(self.facts)
-        lost = {one.name.raw for one in census.list_others(nodes.values(), self.facts) if one.state != "alive"}
-        return lost | (self.facts.keys() - nodes.keys())
+        stopped = self.facts.keys() - nodes.keys()
+        unasked = census.list_others(nodes.values(), self.facts)
+        lost = {member.name.raw for member in unasked if member.state != "alive"}
+        return lost | stopped
+
+    def find_firewalled(self) -> set[str]:
+        """Return the nodes whose own firewall keeps the others out."""
+        return {name for name, health in self.health.items() if health.is_firewalled}
 
     def find_subjects(self, name: str) -> dict[str, set[str]]:
-        """Return the other nodes that each of a node's problems is about. An older node doesn't say."""
-        health = self.health.get(name, Health(problems=()))
-        pairs = zip(health.problems[: terminal.MAX_REMARKS], health.subjects, strict=False)
-        return {text: {one.raw for one in names} for text, names in pairs if names}
+        """Return, by the text of each of a node's problems, the other nodes that it is about.
+
+        A problem that names no other node is left out, and so are all those of an older node, which doesn't say.
+        """
+        health = self.health.get(name)
+        if health is None:
+            return {}
+
+        subjects = {}
+        for problem, peers in zip(health.problems[: terminal.MAX_REMARKS], health.subjects, strict=False):
+            if peers:
+                subjects[problem] = {peer.raw for peer in peers}
+        return subjects
 
 
 def take_survey(
@@ -106,89 +137,161 @@ def take_survey(
     waived: Sequence[str] = (),
     restrict: Callable[[Inventory, dict[str, Facts]], dict[str, Facts]] = lambda _, facts: facts,
 ) -> Survey:
-    """Log in to the nodes, have them test their tunnels, and test their guest-endpoints. `restrict` may drop facts
-    before anything acts on them."""
+    """Log in to the nodes that the `words` select, have them test their tunnels, and test their guest-endpoints.
+
+    `waived` are the words of --allow-drift, and `restrict` may drop facts before anything acts on them. A selected node
+    that fails gets a report. Raises CommandError if one fails that was only needed to ask the members without a login.
+    """
     file = project.read_trusted()
-    selection, inventory = Selection.parse(file.inventory, words, waived), file.inventory
+    inventory = file.inventory
+    selection = Selection.parse(inventory, words, waived)
+
     with project.open_session() as session:
         session.log_in(selection.logins)
         facts = restrict(inventory, session.survey(with_statements=True))
         nodes = census.list_running(facts)
         members = check_members(session, file, facts, selection)
-        health = session.each(
-            "checking its health",
-            lambda host: host.ask(GetHealth(), Health, TEST_TIMEOUT_S),
-            [name for name in selection.chosen if name in nodes],
-        )
+        running = [name for name in selection.chosen if name in nodes]
+        health = session.each("checking its health", _read_health, running)
         endpoints = _check_hubs(session, inventory, selection, members)
-        usual = Counter(frozenset(node.owners) for node in nodes.values()).most_common(1)
-        owners = {*inventory.owner_keys} or {*(usual[0][0] if usual else ())}
+
+        owners = _find_expected_owners(inventory, nodes.values())
         history = GuestHistory.pool(facts, project.list_revoked_guests(inventory))
-        reports = [
-            NodeReport(name, "no answer", problems=session.failures.pop(name).lines)
-            if name in session.failures
-            else _report_node(file, facts[name], owners, health[name], history)
-            if name in health
-            else _report_stopped(file, facts[name], nodes)
-            for name in selection.chosen
-        ]
-        session.require(selection.logins, "the status is incomplete")  # those that were only needed to ask a member
-    unlisted = {one.name for one in census.list_unlisted(nodes.values(), inventory)}
-    others = [_report_member(one, is_unlisted=one.member.name in unlisted) for one in members.findings]
-    return Survey(file, facts, health, members, reports, others, endpoints)
+        reports = []
+        for name in selection.chosen:
+            if name in session.failures:
+                failure = session.failures.pop(name)  # the report shows it, so the session needn't
+                reports.append(NodeReport(name, "no answer", problems=failure.lines))
+            elif name in health:
+                reports.append(_report_node(file, facts[name], owners, health[name], history))
+            else:
+                reports.append(_report_stopped(file, facts[name], nodes))
+        session.require(selection.logins, "the status is incomplete")
+
+    return Survey(
+        file=file,
+        facts=facts,
+        health=health,
+        members=members,
+        reports=reports,
+        others=_report_members(members, nodes.values(), inventory),
+        endpoints=endpoints,
+    )
+
+
+def _read_health(host: Host) -> Health:
+    return host.ask(GetHealth(), Health, TEST_TIMEOUT_S)
+
+
+def _find_expected_owners(inventory: Inventory, nodes: Iterable[Running]) -> set[bytes]:
+    """Return the keys of the file's owners or, if it has none, of those that most nodes have."""
+    if inventory.owner_keys:
+        return set(inventory.owner_keys)
+
+    counts = Counter(frozenset(node.owners) for node in nodes)
+    if not counts:
+        return set()
+    usual_owners, _ = counts.most_common(1)[0]
+    return set(usual_owners)
 
 
 def _check_hubs(
     session: Session, inventory: Inventory, selection: Selection, members: MemberCheck
 ) -> dict[str, EndpointCheck]:
-    """Test the endpoints of the selected nodes that serve guests. One that was revoked keeps its guests in the file."""
+    """Test the endpoints of the selected nodes that serve guests, and return the results by node.
+
+    A node that was revoked keeps its guests in the file, so it gets a result too, which says that it is missing.
+    """
     hubs = [name for name in inventory.guest_nets if matches(selection.patterns, name)]
     checks = check_endpoints(session, inventory, hubs)
 
-    known = {*inventory.nodes, *(finding.member.name.raw for finding in members.findings)}
-    for name in checks.keys() - known:
+    names_in_mesh = set(inventory.nodes)
+    names_in_mesh.update(finding.member.name.raw for finding in members.findings)
+    for name in checks.keys() - names_in_mesh:
         checks[name] = report_missing_hub(inventory, name)
     return checks
 
 
 def status(project: Project, words: Sequence[str], waived: Sequence[str], *, as_json: bool) -> None:
     """Show the state of each node. Raises ProblemFound if one is unhealthy or differs from the file."""
-    survey = take_survey(project, words, waived)
-    inventory, facts, members, others = survey.file.inventory, survey.facts, survey.members, survey.others
-    nodes, down = census.list_running(facts), survey.find_down()
-    firewalled = {name for name, one in survey.health.items() if one.is_firewalled}
-    reports = [_attribute(one, survey.find_subjects(one.name), firewalled, down) for one in survey.reports]
-    reports = [_add_guest_findings(report, survey, down) for report in reports]
-    others = [_add_guest_findings(report, survey, down) for report in others]
-    waiting = sorted({str(one.name) for node in nodes.values() for one in node.applicants})
-    guests = overview.list_guest_reports(survey.file, facts, Selection.parse(inventory, words).patterns)
+    survey = _diagnose(take_survey(project, words, waived))
+    waiting = _list_waiting(survey.facts)
+    patterns = Selection.parse(survey.file.inventory, words).patterns
+    guests = overview.list_guest_reports(survey.file, survey.facts, patterns)
+
     if as_json:
-        listed = [*map(asdict, (*reports, *others))]
-        terminal.show_json(
-            {
-                "nodes": listed,
-                "members": members.to_json(),
-                "guests": [one._asdict() for one in guests],
-                "guest_endpoints": _list_endpoints(survey),
-                "waiting": waiting,
-            }
-        )
+        _show_json(survey, guests, waiting)
     else:
-        headings = "NODE", "STATE", "ADDRESS", "VERSION", "PEERS", "RULES", "FILE"
-        terminal.show(terminal.Table(headings, [one.row for one in reports]), *_describe_members(members))
-        terminal.show(*[""] * bool(guests), terminal.Table(overview.HEADINGS, [one.row for one in guests]))
-        terminal.show(*_describe_endpoints(survey))
-        terminal.show(*_describe_waiting(waiting))
-        _quote_problems(survey, sorted((*reports, *others), key=lambda one: one.name not in firewalled), down)
+        _show_tables(survey, guests, waiting)
+        _quote_problems(survey)
         _explain_other_endpoints(survey)
-        for text in (one for name, node in nodes.items() for one in find_deviations(inventory, name, node).values()):
-            terminal.warn(text)
-        for text in list_missing_copies(project.key, inventory, facts):
-            terminal.warn(text)
-    has_drift = any(one.drift for one in reports) or any(one.is_failure for one in members.findings)
-    has_drift |= any(one.file == "revoked" for one in guests)
-    if has_drift or survey.has_dead_endpoint or any(one.problems for one in (*reports, *others)):
+        _warn_of_deviations(survey)
+        for warning in list_missing_copies(project.key, survey.file.inventory, survey.facts):
+            terminal.warn(warning)
+
+    has_problems = any(report.problems for report in survey.all_reports)
+    if has_problems or survey.has_dead_endpoint or _differs_from_file(survey, guests):
         raise ProblemFound
+
+
+def _diagnose(survey: Survey) -> Survey:
+    """Return the survey with reports that point to the causes of their problems, and say what those mean for guests."""
+    down = survey.find_down()
+    firewalled = survey.find_firewalled()
+
+    reports = []
+    for report in survey.reports:
+        attributed = _attribute_problems(report, survey.find_subjects(report.name), firewalled, down)
+        reports.append(_add_guest_findings(attributed, survey, down))
+    member_reports = [_add_guest_findings(report, survey, down) for report in survey.others]
+    return replace(survey, reports=reports, others=member_reports)
+
+
+def _list_waiting(facts: Mapping[str, Facts]) -> list[str]:
+    """Return the names of the machines that have asked any node for approval, sorted and safe to show."""
+    names: set[str] = set()
+    for node in census.list_running(facts).values():
+        names.update(str(applicant.name) for applicant in node.applicants)
+    return sorted(names)
+
+
+def _differs_from_file(survey: Survey, guests: Sequence[overview.GuestReport]) -> bool:
+    """Return whether a node or a member fails its comparison with the file, or the file has a revoked guest."""
+    if any(report.drift for report in survey.reports):
+        return True
+    if any(finding.is_failure for finding in survey.members.findings):
+        return True
+    return any(guest.file == "revoked" for guest in guests)
+
+
+def _show_json(survey: Survey, guests: Sequence[overview.GuestReport], waiting: Sequence[str]) -> None:
+    terminal.show_json(
+        {
+            "nodes": [asdict(report) for report in survey.all_reports],
+            "members": survey.members.to_json(),
+            "guests": [guest._asdict() for guest in guests],
+            "guest_endpoints": _list_endpoints(survey),
+            "waiting": waiting,
+        }
+    )
+
+
+def _show_tables(survey: Survey, guests: Sequence[overview.GuestReport], waiting: Sequence[str]) -> None:
+    """Show the nodes, the members without a login, the guests, their endpoints, and who is waiting for approval."""
+    headings = ("NODE", "STATE", "ADDRESS", "VERSION", "PEERS", "RULES", "FILE")
+    node_table = terminal.Table(headings, [report.row for report in survey.reports])
+    terminal.show(node_table, *_describe_members(survey.members))
+
+    if guests:
+        terminal.show("", terminal.Table(overview.HEADINGS, [guest.row for guest in guests]))
+    terminal.show(*_describe_endpoints(survey))
+    terminal.show(*_describe_waiting(waiting))
+
+
+def _warn_of_deviations(survey: Survey) -> None:
+    for name, node in census.list_running(survey.facts).items():
+        for text in find_deviations(survey.file.inventory, name, node).values():
+            terminal.warn(text)
 
 
 def _add_guest_findings(report: NodeReport, survey: Survey, down: Set[str]) -> NodeReport:
@@ -232,7 +335,7 @@ def _describe_endpoints(survey: Survey) -> list[terminal.Shown]:
 
 def _explain_other_endpoints(survey: Survey) -> None:
     """Explain the results that no node's report covers: the node isn't in the mesh, or the test was impossible."""
-    states = {report.name: report.state for report in (*survey.reports, *survey.others)}
+    states = {report.name: report.state for report in survey.all_reports}
     for name, check in survey.endpoints.items():
         if name not in states:
             terminal.warn(check.text)
@@ -240,79 +343,124 @@ def _explain_other_endpoints(survey: Survey) -> None:
             terminal.quote(name, [check.text, *check.remarks])
 
 
-def _quote_problems(survey: Survey, reports: Sequence[NodeReport], down: Set[str]) -> None:
-    """Every node complains about one that is down, each in slightly different words, so only the first is quoted."""
-    told: set[str] = set()
-    for report in reports:
+def _quote_problems(survey: Survey) -> None:
+    """Quote each node's problems and warnings, starting with the nodes whose firewall is closed.
+
+    Every node complains about one that is down, each in slightly different words, so only the first is quoted.
+    """
+    down = survey.find_down()
+    firewalled = survey.find_firewalled()
+    firewalled_first = sorted(survey.all_reports, key=lambda report: report.name not in firewalled)
+
+    mentioned: set[str] = set()  # the nodes that are down, and that a quoted problem is about
+    for report in firewalled_first:
         subjects = survey.find_subjects(report.name)
-        news = [text for text in report.problems if not (text in subjects and subjects[text] <= told)]
-        terminal.quote(report.name, (*news, *(f"warning: {text}" for text in report.warnings)))
-        told.update(name for text in news for name in down & subjects.get(text, set()))
+        repeated = {problem for problem, names in subjects.items() if names <= mentioned}
+        new_problems = [problem for problem in report.problems if problem not in repeated]
+        warnings = [f"warning: {text}" for text in report.warnings]
+        terminal.quote(report.name, new_problems + warnings)
+
+        for problem in new_problems:
+            mentioned.update(down & subjects.get(problem, set()))
 
 
 def _describe_members(members: MemberCheck) -> list[terminal.Shown]:
-    def list_cells(label: str, own: Sequence[Member]) -> tuple[object, ...]:
-        versions = abbreviate_list(sorted({one.version for one in own if one.version}), 2)
-        if label.endswith("*"):
-            return f"{sum(one.is_live for one in own)} alive", "", versions
-        return own[0].state, own[0].address or "", versions
+    return members.describe(("STATE", "ADDRESS", "VERSION"), _list_member_cells)
 
-    return members.describe(("STATE", "ADDRESS", "VERSION"), list_cells)
+
+def _list_member_cells(label: str, members: Sequence[Member]) -> tuple[object, ...]:
+    """Return the state, address and version for one row: that of a single member, or of all that a token admits."""
+    versions = {member.version for member in members if member.version}
+    version_cell = abbreviate_list(sorted(versions), 2)
+    if label.endswith("*"):
+        alive_count = sum(member.is_live for member in members)
+        return f"{alive_count} alive", "", version_cell
+
+    member = members[0]
+    return member.state, member.address or "", version_cell
 
 
 def _describe_waiting(names: Sequence[str]) -> Iterator[str]:
-    """The fingerprints are left out on purpose. One that was copied from here would approve whoever has asked."""
+    """Yield the lines about the machines that are waiting for approval, if there are any.
+
+    Their fingerprints are left out on purpose. One that was copied from here would approve whoever has asked.
+    """
     if names:
-        yield from ("", f"Waiting for approval: {abbreviate_list(names, 32)}")
+        yield ""
+        yield f"Waiting for approval: {abbreviate_list(names, 32)}"
         yield "Anyone with a token can ask, so get the fingerprint from the machine itself, and run:"
         yield "    wesher-owner approve NAME FINGERPRINT"
 
 
 def list_drift(file: MeshFile, facts: Facts) -> list[str]:
-    """Like `list_setting_drift`, but `guests` also stands for those that the node serves."""
-    drift, serving = list_setting_drift(file, facts), ServingPlan.of(file, facts)
-    return [*dict.fromkeys([*drift, "guests"])] if serving.unlisted or any(serving.list_changes()) else drift
+    """Return the settings that differ from the file, plus `guests` if the node serves other guests than it should."""
+    drift = list_setting_drift(file, facts)
+    serving = ServingPlan.of(file, facts)
+    if serving.unlisted or any(serving.list_changes()):
+        return list(dict.fromkeys([*drift, "guests"]))
+    return drift
 
 
 def list_setting_drift(file: MeshFile, facts: Facts) -> list[str]:
     """Return the settings that differ from the file. For those that decide who has access, the ones in force count."""
     wanted = select_changes(file, facts)
-    return [one.option.name for one in list_differences(read_settings_in_force(facts), wanted)]
+    changes = list_differences(read_settings_in_force(facts), wanted)
+    return [change.option.name for change in changes]
 
 
 def select_changes(file: MeshFile, facts: Facts) -> dict[str, str]:
     """Return the values that the file gives the node, including the empty ones of the settings that it resets."""
-    marked = [variable for variable in facts.from_file if variable in BY_VARIABLE]
-    return add_resets(file.select(facts.name.raw), marked)
+    set_by_file = [variable for variable in facts.from_file if variable in BY_VARIABLE]
+    return add_resets(file.select(facts.name.raw), set_by_file)
 
 
 def _report_stopped(file: MeshFile, facts: Facts, nodes: Mapping[str, Running]) -> NodeReport:
-    """Its state is the one that `wesher status` shows on the other nodes."""
-    seen = {one.state for node in nodes.values() for one in node.members if one.name == facts.name}
-    state = "failed" if seen & {"suspect", "failed"} else "left"
-    drift, problems = list_drift(file, facts), ["wesher is not running"]
-    return NodeReport(facts.name.raw, state, version=facts.version, drift=drift, problems=problems)
+    """Return the report of a node on which wesher isn't running. It has the state in which the other `nodes` see it."""
+    seen_states: set[str] = set()
+    for node in nodes.values():
+        seen_states.update(member.state for member in node.members if member.name == facts.name)
+
+    return NodeReport(
+        name=facts.name.raw,
+        state="failed" if seen_states & {"suspect", "failed"} else "left",
+        version=facts.version,
+        drift=list_drift(file, facts),
+        problems=["wesher is not running"],
+    )
 
 
 def _report_node(
     file: MeshFile, facts: Facts, owners: Collection[bytes], health: Health, history: GuestHistory
 ) -> NodeReport:
-    name, node, drift = facts.name.raw, require_running(facts), list_drift(file, facts)
-    deviations, problems = find_deviations(file.inventory, name, node), [*health.problems[: terminal.MAX_REMARKS]]
-    if {*node.owners} != owners and not file.inventory.owners:
-        problems.insert(0, "its owners differ from those of most nodes")
-    if problem := find_expiry_problem(file.inventory, facts):
-        problems.append(problem)
-    if problem := find_retired_key(file.inventory, name, {name: facts}, history):
-        problems.append(problem)
-    expected, rules = [one for one in node.members if one.is_expected], parse_rules(node.allow)
+    """Return the report of a running node. `owners` are the keys of those that it should have."""
+    name = facts.name.raw
+    node = require_running(facts)
+    drift = list_drift(file, facts)
+    deviations = find_deviations(file.inventory, name, node)
+    has_other_owners = set(node.owners) != owners
+
+    problems = []
+    if has_other_owners and not file.inventory.owners:
+        problems.append("its owners differ from those of most nodes")
+    problems += health.problems[: terminal.MAX_REMARKS]
+    problems += _list_guest_problems(file.inventory, facts, history)
+
+    if has_other_owners:
+        state = "other owners"
+    elif problems:
+        state = "problem"
+    else:
+        state = "ok"
+
+    peers = [member for member in node.members if member.is_expected]
+    rules = parse_rules(node.allow)
     return NodeReport(
         name=name,
-        state="other owners" if {*node.owners} != owners else "problem" if problems else "ok",
+        state=state,
         address=str(node.address),
         version=facts.version,
-        peers_alive=sum(one.state == "alive" for one in expected),
-        peers=len(expected),
+        peers_alive=sum(peer.state == "alive" for peer in peers),
+        peers=len(peers),
         rules=sum(bool(rule.pattern) for rule in rules),
         wide_open=is_wide_open(rules),
         drift=[*drift, *deviations],
@@ -321,61 +469,104 @@ def _report_node(
     )
 
 
-def _attribute(
+def _list_guest_problems(inventory: Inventory, facts: Facts, history: GuestHistory) -> list[str]:
+    """Return a text if the node can't enforce its guests' expiry, and one if its guest-key has been retired."""
+    name = facts.name.raw
+    problems = []
+    if expiry_problem := find_expiry_problem(inventory, facts):
+        problems.append(expiry_problem)
+    if key_problem := find_retired_key(inventory, name, {name: facts}, history):
+        problems.append(key_problem)
+    return problems
+
+
+def _attribute_problems(
     report: NodeReport, subjects: Mapping[str, Set[str]], firewalled: Set[str], down: Set[str]
 ) -> NodeReport:
-    """A node whose firewall has closed still reaches the others, so it is they who see the symptoms, as they do when it
-    is down. If that is all that this one reports, point to the cause instead."""
-    if report.state != "problem" or report.name in firewalled or not subjects.keys() >= {*report.problems}:
+    """Return the report with the state "affected" if other nodes are the cause of all its problems, or else unchanged.
+
+    `subjects` has the nodes that each problem is about. A node whose firewall has closed still reaches the others, so
+    it is they who see the symptoms, as they do when it is down.
+    """
+    if report.state != "problem" or report.name in firewalled:
+        return report
+    if any(problem not in subjects for problem in report.problems):  # that one isn't about another node
         return report
     if all(names <= down for names in subjects.values()):
         return replace(report, state="affected")
-    if not all(named := [firewalled & names for names in subjects.values()]):
-        return report
-    culprits = abbreviate_list(sorted({name for names in named for name in names}))
-    return replace(
-        report, state="affected", problems=[f"its problems all involve {culprits}, so fix the firewall there first"]
-    )
+
+    culprits: set[str] = set()
+    for names in subjects.values():
+        if firewalled.isdisjoint(names):  # no firewall explains this problem
+            return report
+        culprits.update(firewalled & names)
+    hint = f"its problems all involve {abbreviate_list(sorted(culprits))}, so fix the firewall there first"
+    return replace(report, state="affected", problems=[hint])
 
 
 def find_deviations(inventory: Inventory, name: str, node: Running) -> dict[str, str]:
-    """Return the differences that `apply` never touches, by the name of the setting. No text is the node's choice,
-    apart from the plain host names that a fix removes from its `unsigned`."""
-    found = {}
-    if differences := [*census.compare_owners({name: node}, inventory)]:
-        found["owner"] = differences[0]
+    """Return a text for each way in which a node differs from the file and that `apply` never fixes, by setting.
+
+    The node chooses none of the words, apart from the plain host names that a fix removes from its `unsigned`.
+    """
+    texts = {}
+    owner_differences = list(census.compare_owners({name: node}, inventory))
+    if owner_differences:
+        texts["owner"] = owner_differences[0]
     if node.owners and not node.is_approved:
-        found["approval"] = f"{name} is not approved, and may have been revoked; check that your file is up to date"
+        texts["approval"] = f"{name} is not approved, and may have been revoked; check that your file is up to date"
+
+    unsigned_problem = _find_unsigned_problem(inventory, name, node)
+    if unsigned_problem:
+        texts["unsigned"] = unsigned_problem
+
+    if inventory.net is not None and inventory.net != node.net:
+        texts["overlay-net"] = f"{name} has the overlay net {node.net}, and the file has {inventory.net}"
+    fixed_address = inventory.addresses.get(name.lower(), node.address)
+    if fixed_address != node.address:
+        texts["address"] = f"{name} is at {node.address}; to move it, run: wesher-owner address {name} {fixed_address}"
+    return texts
+
+
+def _find_unsigned_problem(inventory: Inventory, name: str, node: Running) -> str:
+    """Return a text with the fix if the node admits anyone but Go nodes without approval, or else ""."""
+    if not node.unsigned:
+        return ""
     if node.unsigned == "all":
-        found["unsigned"] = f"{name} admits anyone with the cluster key; to finish closing it, run: wesher-owner init"
-    elif node.unsigned and (fix := _make_unsigned_fix(inventory, node)):
-        found["unsigned"] = (
-            f"{name} admits anyone with the cluster key under a name that is not a Go node's; run: "
-            f"wesher-owner run {name} set {fix}"
-        )
-    if inventory.net not in (None, node.net):
-        found["overlay-net"] = f"{name} has the overlay net {node.net}, and the file has {inventory.net}"
-    if (fixed := inventory.addresses.get(name.lower(), node.address)) != node.address:
-        found["address"] = f"{name} is at {node.address}; to move it, run: wesher-owner address {name} {fixed}"
-    return found
+        return f"{name} admits anyone with the cluster key; to finish closing it, run: wesher-owner init"
+
+    fix = census.make_unsigned_fix(node.unsigned.split(","), census.list_go_names([node], inventory))
+    if not fix:
+        return ""
+    return (
+        f"{name} admits anyone with the cluster key under a name that is not a Go node's; run: "
+        f"wesher-owner run {name} set {fix}"
+    )
 
 
-def _make_unsigned_fix(inventory: Inventory, node: Running) -> str:
-    return census.make_unsigned_fix(node.unsigned.split(","), census.list_go_names([node], inventory))
+def _report_members(members: MemberCheck, nodes: Iterable[Running], inventory: Inventory) -> list[NodeReport]:
+    """Return the reports of the members without a login."""
+    unlisted = {member.name for member in census.list_unlisted(nodes, inventory)}
+    return [_report_member(finding, is_unlisted=finding.member.name in unlisted) for finding in members.findings]
 
 
 def _report_member(finding: Finding, *, is_unlisted: bool) -> NodeReport:
-    problems = [
-        "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
-    ] * is_unlisted
+    """Return the report of a member without a login. Its rules and its drift are unknown unless it has answered."""
+    problems = []
+    if is_unlisted:
+        problems.append(
+            "the mesh file has no login for it; pull the latest, add one, or write ssh = false in its section"
+        )
+
     member = finding.member
-    return NodeReport(
+    report = NodeReport(
         name=str(member.name),
         state=member.state,
         login=False,
         address=None if member.address is None else str(member.address),
         version=member.version,
-        wide_open=None if finding.silence else finding.verdict is Verdict.WIDE_OPEN,
-        drift=None if finding.silence else finding.drift,
         problems=problems,
     )
+    if finding.silence:
+        return report
+    return replace(report, wide_open=finding.verdict is Verdict.WIDE_OPEN, drift=finding.drift)
