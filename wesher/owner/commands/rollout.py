@@ -1,19 +1,22 @@
 """`plan` and `apply`. Each node gets only its own settings, tries them, and rolls back by itself if they cut it off.
 
-A mistake that one node finds, or a node that fails, stops the change everywhere. But that must never leave open what
-the file closes, so the run then falls back on that part of the change alone (closing.py), and fails.
+A mistake that one node finds, or a node that fails, stops the change everywhere. But that must never leave access open
+which the file takes away. So the run then falls back on *closing*, which is only the part of the change that takes
+access away (closing.py), and fails afterwards.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import groupby
 from typing import NamedTuple, NoReturn
 
 from wesher.common.config.changes import BY_VARIABLE, Change
 from wesher.common.config.mistakes import NAME_PATTERN
+from wesher.common.mesh_file.inventory import Inventory
 from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError, ProblemFound
 from wesher.common.rpc.protocol import Apply, Done, Facts, GetPlan, Plan, Running
@@ -40,6 +43,8 @@ from wesher.owner.terminal import noting
 
 
 class NodePlan(NamedTuple):
+    """What a node was asked to plan, its answer, and the change of its settings that follows from that."""
+
     request: GetPlan
     answer: Plan
     update: effects.Update
@@ -47,7 +52,10 @@ class NodePlan(NamedTuple):
 
 @dataclass(eq=False)
 class Rollout:
-    """Once it has been planned, `file` lacks the sections of any guests that are revoked."""
+    """Brings the selected nodes into line with a mesh file: call `prepare`, `confirm`, `carry_out` and `require_match`.
+
+    Once it has been planned, `file` lacks the sections of any guests that are revoked.
+    """
 
     project: Project
     session: Session
@@ -55,11 +63,11 @@ class Rollout:
     selection: Selection
     cut_off: Sequence[str]
     edited_guests: Collection[str] = ()  # those that the command itself adds or removes
-    may_fall_back: bool = True  # on closing alone
+    may_fall_back: bool = True  # whether to take access away even if the rest of the change can't be made
     facts: dict[str, Facts] = field(default_factory=dict)  # of a node that has failed, only what root can tell
     plans: Mapping[str, NodePlan] = field(default_factory=dict)  # of the nodes that differ from the file
-    obstacles: list[str] = field(default_factory=list)  # errors that only allow closing
-    applied: list[str] = field(default_factory=list)
+    obstacles: list[str] = field(default_factory=list)  # errors that forbid any change but taking access away
+    applied: list[str] = field(default_factory=list)  # the nodes that have kept their new settings
     members: MemberCheck = field(init=False)
     keys: GuestKeys = field(init=False)
     serving: Serving = field(init=False)
@@ -74,26 +82,29 @@ class Rollout:
     def of_edit(
         cls, project: Project, session: Session, old: MeshFile, new: MeshFile, cut_off: Sequence[str] = ()
     ) -> Rollout:
-        """Return a rollout to those nodes only that adding or removing guests affects."""
-        before, after = old.inventory.guests, new.inventory.guests
-        edited = {name: one.via for name, one in {**before, **after}.items() if before.get(name) != after.get(name)}
+        """Return a rollout of the `new` file, in which guests were added or removed, to the nodes that this affects."""
+        old_guests = old.inventory.guests
+        new_guests = new.inventory.guests
+        edited_guests = {}  # with the serving node of each
+        for name, entry in {**old_guests, **new_guests}.items():
+            if old_guests.get(name) != new_guests.get(name):
+                edited_guests[name] = entry.via
 
         def is_affected(name: str) -> bool:
-            return name in edited.values() or old.select(name) != new.select(name)
+            return name in edited_guests.values() or old.select(name) != new.select(name)
 
-        logins = {name: login for name, login in list_logins(new.inventory).items() if is_affected(name)}
-        selection = Selection({"*": ["*"]}, [*logins], logins, (), is_affected)
-        is_addition = bool(after.keys() - before.keys())
-        return cls(project, session, new, selection, cut_off, edited, may_fall_back=not is_addition)
+        selection = _select_affected(new.inventory, is_affected)
+        is_addition = any(name not in old_guests for name in new_guests)
+        return cls(project, session, new, selection, cut_off, edited_guests, may_fall_back=not is_addition)
 
     @classmethod
     def of_new_key(
         cls, project: Project, session: Session, file: MeshFile, node: str, cut_off: Sequence[str]
     ) -> Rollout:
         """Return a rollout to just this serving node, if it has a login."""
-        logins = {name: login for name, login in list_logins(file.inventory).items() if name == node}
-        selection = Selection({"*": ["*"]}, [*logins], logins, (), lambda name: name == node)
-        return cls(project, session, file, selection, cut_off, file.inventory.list_guests_of(node), may_fall_back=False)
+        selection = _select_affected(file.inventory, lambda name: name == node)
+        guests = file.inventory.list_guests_of(node)
+        return cls(project, session, file, selection, cut_off, edited_guests=guests, may_fall_back=False)
 
     @property
     def nodes(self) -> dict[str, Running]:
@@ -105,56 +116,87 @@ class Rollout:
 
     @property
     def containers(self) -> list[str]:
+        """The nodes that differ from the file, but run in containers, and so can't change their own settings."""
         return [name for name, plan in self.plans.items() if plan.answer.digest is None]
 
     @property
     def settable(self) -> list[str]:
+        """The nodes that differ from the file, and can change their own settings."""
         return [name for name, plan in self.plans.items() if plan.answer.digest is not None]
 
     def plan(self, chosen: Collection[str]) -> None:
         """Ask the `chosen` nodes what would change. Raises CommandError if an assertion matches no node."""
-        asked = list(self.session.hosts if self.file.inventory.guest_nets else self.selection.logins)
-        self.facts = self.session.survey(asked, with_statements=True)
-        self.facts |= self.session.survey_failed(asked)
+        self._gather_facts()
         history = GuestHistory.pool(self.facts, self.project.list_revoked_guests(self.file.inventory))
-        names, tokens = self.names, list_tokens(self.nodes.values(), self.file.inventory)
+        names = self.names
+        names_and_tokens = names + list_tokens(self.nodes.values(), self.file.inventory)
         if not self.edited_guests:
-            self._check_assertions([*names, *tokens], history)
+            self._check_assertions(names_and_tokens, history)
 
         self.guard = LockoutGuard.observe(self.session, self.file.inventory, self.facts, self.cut_off)
         self._leave_out_revoked(history)
+        self._plan_serving(chosen, history)
+
+        # Check the members before any change, because a node that has just restarted may take one for offline.
+        self.members = check_members(self.session, self.file, self.facts, self.selection)
+
+        non_relays = self._list_non_relays(names)
+        plans = self.session.each("planning", partial(self._ask_for_plan, non_relays=non_relays), chosen)
+        self.plans = {name: plan for name, plan in plans.items() if plan.update.changes}
+        self._show_warnings(plans, names_and_tokens)
+        self._show_container_variables()
+
+    def _gather_facts(self) -> None:
+        """Read the state of the selected nodes or, if the file serves guests, of every node in the session."""
+        asked = list(self.session.hosts if self.file.inventory.guest_nets else self.selection.logins)
+        self.facts = self.session.survey(asked, with_statements=True)
+        self.facts |= self.session.survey_failed(asked)
+
+    def _plan_serving(self, chosen: Collection[str], history: GuestHistory) -> None:
+        """Compare the guests that the `chosen` nodes serve with those in the file."""
         self.serving = Serving(self.session, self.file, self.keys, self.facts, history)
-        approved = find_approved_keys(
-            self.file.inventory, self.facts, self.project.list_revoked_nodes(self.file.inventory)
-        )
-        self.serving.plan(chosen, self.guard, approved)
+        revoked_keys = self.project.list_revoked_nodes(self.file.inventory)
+        approved_keys = find_approved_keys(self.file.inventory, self.facts, revoked_keys)
+        self.serving.plan(chosen, self.guard, approved_keys)
         self.obstacles += self.serving.obstacles
 
-        # Before any change, because a node that has just restarted may take a member for offline.
-        self.members = check_members(self.session, self.file, self.facts, self.selection)
-        plain = filter(NAME_PATTERN.fullmatch, names)  # no node may choose what the others have to parse
-        non_relays = tuple(Name(name) for name in plain if not self.file.may_relay(name))
-        plans = self.session.each("planning", lambda host: self._ask_for_plan(host, non_relays), chosen)
-        self.plans = {name: plan for name, plan in plans.items() if plan.update.changes}
-        for doubt in dict.fromkeys(self.file.list_doubts([*names, *tokens])):
+    def _list_non_relays(self, names: Sequence[str]) -> tuple[Name, ...]:
+        """Return those of these nodes that the file keeps from relaying."""
+        # Some names are only a node's word, and no node may choose what the others have to parse.
+        plain_names = [name for name in names if NAME_PATTERN.fullmatch(name)]
+        return tuple(Name(name) for name in plain_names if not self.file.may_relay(name))
+
+    def _show_warnings(self, plans: Mapping[str, NodePlan], names_and_tokens: Sequence[str]) -> None:
+        """Warn of likely mistakes in the file, and quote the nodes' own warnings and their closed ports."""
+        for doubt in dict.fromkeys(self.file.list_doubts(names_and_tokens)):
             terminal.warn(doubt)
         for name, plan in plans.items():
             terminal.quote(name, plan.answer.warnings)
         firewalls.quote_closed_ports(self.file, {name: self.facts[name] for name in plans})
+
+    def _show_container_variables(self) -> None:
         for name in self.containers:
-            variables = " ".join(f"{one.option.env_var}={one.new}" for one in self.plans[name].update.changes)
+            changes = self.plans[name].update.changes
+            variables = " ".join(f"{change.option.env_var}={change.new}" for change in changes)
             terminal.say(f"{name} runs in containers; recreate both of wesher's with: {variables}")
 
     def _check_assertions(self, names: Collection[str], history: GuestHistory) -> None:
-        """Raise CommandError if one can't fail. Revoking a device doesn't turn its name into a typo."""
-        members = (member for node in self.nodes.values() for member in node.members)
-        revoked = [str(member.name) for member in members if member.state == "revoked"]
+        """Raise CommandError if an assertion in the file matches no node, and so could never fail.
+
+        Revoking a device doesn't turn its name into a typo, so revoked nodes and former guests still count.
+        """
+        revoked = []
+        for node in self.nodes.values():
+            revoked += [str(member.name) for member in node.members if member.state == "revoked"]
         former_guests = [guest.name.raw for guest in history.known]
+
         mistakes = list(self.file.list_idle_assertions([*names, *revoked], former_guests))
-        if mistakes and not self.session.failures:
+        if not mistakes:
+            return
+        if not self.session.failures:
             raise CommandError(mistakes[0])
-        if mistakes:  # a node that has failed may be the one that knows the name
-            self.obstacles.append(mistakes[0])
+        # A node that has failed may be the one that knows the name, so access may still be taken away.
+        self.obstacles.append(mistakes[0])
 
     def _leave_out_revoked(self, history: GuestHistory) -> None:
         """Go on as if the file lacked the guests that are revoked, which cuts off any that still has its tunnel."""
@@ -169,29 +211,47 @@ class Rollout:
         self.file = self.file.leave_out_guests(revoked)
 
     def show_members(self, *, on_stderr: bool) -> None:
-        (terminal.say if on_stderr else terminal.show)(*self.members.describe())
+        """Show how the members without a login compare with the file."""
+        parts = self.members.describe()
+        if on_stderr:
+            terminal.say(*parts)
+        else:
+            terminal.show(*parts)
 
     def warn_of_deviations(self) -> list[str]:
-        """Return the nodes that differ from the file in what `apply` can't change."""
+        """Warn of each difference from the file that `apply` can't fix, and return the nodes that have any."""
         deviating = []
-        for name in (one for one in self.selection.chosen if one in self.facts and one not in self.session.failures):
-            if (node := self.facts[name].running) is None:
+        for name in self.selection.chosen:
+            if name not in self.facts or name in self.session.failures:
+                continue
+            node = self.facts[name].running
+            if node is None:
                 terminal.warn(f"wesher is not running on {name}, so only its saved settings were checked")
                 continue
-            texts = [*find_deviations(self.file.inventory, name, node).values()]
-            is_saved = name not in self.plans or name in self.applied
-            if ServingPlan.of(self.file, self.facts[name]).unlisted:
-                texts.append(f"{name} has guests that are not in the file")
-            if problem := self.facts[name].guests_problem:
-                terminal.quote(name, [problem])
-                texts.append(f"the guests of {name} could not be checked")
-            drift = list_setting_drift(self.file, self.facts[name])
-            if is_saved and {"allow", "guests", "accept-routes"}.intersection(drift):
-                texts.append(f"{name} has saved its access rules, but still runs with others; restart wesher there")
-            for text in texts:
+
+            deviations = self._check_for_deviations(name, node)
+            for text in deviations:
                 terminal.warn(text)
-            deviating += [name] * bool(texts)
+            if deviations:
+                deviating.append(name)
         return deviating
+
+    def _check_for_deviations(self, name: str, node: Running) -> list[str]:
+        """Return a text for each difference of a running node that `apply` can't fix. If the node can't read its
+        guests, also quote its reason."""
+        facts = self.facts[name]
+        deviations = list(find_deviations(self.file.inventory, name, node).values())
+        if ServingPlan.of(self.file, facts).unlisted:
+            deviations.append(f"{name} has guests that are not in the file")
+        if facts.guests_problem:
+            terminal.quote(name, [facts.guests_problem])
+            deviations.append(f"the guests of {name} could not be checked")
+
+        drift = list_setting_drift(self.file, facts)
+        has_saved_settings = name not in self.plans or name in self.applied
+        if has_saved_settings and {"allow", "guests", "accept-routes"}.intersection(drift):
+            deviations.append(f"{name} has saved its access rules, but still runs with others; restart wesher there")
+        return deviations
 
     def conclude(self, path: str) -> None:
         """Say which nodes match the file. Raises CommandError if it has rules, but no node runs wesher."""
@@ -199,19 +259,24 @@ class Rollout:
             raise CommandError(
                 "none of these nodes runs wesher, so no rules were seen in force; see: wesher-owner status"
             )
-        if chosen := self.selection.chosen:
-            terminal.say(f"These nodes match {path}: {abbreviate_list(chosen, 20)}")
+        if self.selection.chosen:
+            terminal.say(f"These nodes match {path}: {abbreviate_list(self.selection.chosen, 20)}")
 
     def _ask_for_plan(self, host: Host, non_relays: tuple[Name, ...]) -> NodePlan:
-        """The new values that are shown are those in the file, whatever the node says."""
+        """Ask a node which of its settings the file would change.
+
+        Raises HostError if the node refuses the settings, or if they would cut off one of our own logins.
+        """
         values = self.file.select(host.name)
         request = GetPlan(values=tuple(values.items()), non_relays=non_relays, cut_off=tuple(self.cut_off))
         facts = self.facts[host.name]
+
         try:
-            self.guard.check_settings(facts, self._select_wanted(facts), make_request(self.file, host.name).guests)
+            wanted_settings = self._select_wanted(facts)
+            wanted_guests = make_request(self.file, host.name).guests
+            self.guard.check_settings(facts, wanted_settings, wanted_guests)
             answer = host.ask(request, Plan, TEST_TIMEOUT_S)
-            changes = [Change(BY_VARIABLE[one], old, values.get(one, "")) for one, old in dict(answer.present).items()]
-            return NodePlan(request, answer, effects.Update.of(dict(facts.settings), changes))
+            update = effects.Update.of(dict(facts.settings), _list_changes(answer, values))
         except (KeyError, ValueError):
             raise HostError("it has settings that this wesher-owner cannot read; see: sudo wesher set") from None
         except HostError as error:
@@ -219,12 +284,14 @@ class Rollout:
             if is_outsider and not isinstance(error, Unreachable):
                 raise HostError(f"it is not in the mesh; run: wesher-owner add {host.name}") from None
             raise
+        return NodePlan(request, answer, update)
 
     def _select_wanted(self, facts: Facts) -> dict[str, str]:
         """Return all the settings that the node would have with the file applied."""
         return dict(facts.settings) | select_changes(self.file, facts)
 
     def describe(self) -> list[terminal.Shown]:
+        """Return the plan as the user sees it: its effects on access, then the guests, and then the settings."""
         updates = {name: plan.update for name, plan in self.plans.items()}
         return terminal.join_paragraphs(
             effects.describe_effects(updates, self.file, self.names),
@@ -233,25 +300,47 @@ class Rollout:
         )
 
     def prepare(self) -> None:
-        """Plan for the chosen nodes that can be reached. Raises CommandError."""
-        session, chosen, inventory = self.session, self.selection.chosen, self.file.inventory
-        session.log_in(list_logins(inventory))  # the others' tunnels are at stake too
-        reached = [name for name in chosen if name in session.working]
-        if self.may_fall_back:  # an earlier step of the command may have failed there
-            reached = [name for name in chosen if session.hosts[name].is_logged_in]
-        if missed := [name for name in chosen if name not in reached]:
-            terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
+        """Log in, plan for the chosen nodes that can be reached, and collect the `obstacles` to carrying that out.
 
+        Raises CommandError if an assertion matches no node, or if editing guests would cut off another one.
+        """
+        inventory = self.file.inventory
+        reached = self._log_in()
         self.plan(reached)
-        if failed := [name for name in reached if name in session.failures]:
+
+        failed = [name for name in reached if name in self.session.failures]
+        if failed:
             self.obstacles.append(f"the file cannot be applied, because of the error on {abbreviate_list(failed)}")
         if not self.may_fall_back:
             self.obstacles += self.serving.describe_waiting()
         if self.edited_guests:
             self.serving.refuse_to_cut_off_others(self.edited_guests)
-        if unlisted := census.list_unlisted(self.nodes.values(), inventory):
+
+        unlisted = census.list_unlisted(self.nodes.values(), inventory)
+        if unlisted:
             terminal.warn(census.describe_unlisted(unlisted))
         terminal.show_remarks()
+
+    def _log_in(self) -> list[str]:
+        """Log in to all nodes, whose tunnels are at stake too. Return the chosen ones that we have reached."""
+        session = self.session
+        chosen = self.selection.chosen
+        session.log_in(list_logins(self.file.inventory))
+
+        if self.may_fall_back:
+            # Access can still be taken away on a node where an earlier step of the command has failed.
+            reached = [name for name in chosen if session.hosts[name].is_logged_in]
+        else:
+            reached = [name for name in chosen if name in session.working]
+
+        missed = [name for name in chosen if name not in reached]
+        if missed:
+            terminal.warn(f"cannot log in as root to {abbreviate_list(missed)}, which will be left out")
+        return reached
+
+    def _list_changing(self) -> list[str]:
+        """Return the nodes whose settings or guests `carry_out` changes."""
+        return list(dict.fromkeys((*self.settable, *self.serving.plans)))
 
     def is_limited_to(self, old: MeshFile, new: MeshFile) -> bool:
         """Return whether the plan only takes settings from their values in the `old` file to those in the `new` one."""
@@ -267,31 +356,38 @@ class Rollout:
     def confirm(self, may_open: Collection[str], *, yes: bool, is_agreed: bool = False) -> list[str]:
         """Show the plan and ask, unless it `is_agreed` already. Return the nodes whose filtering it turns off.
 
-        Raises CommandError if the user declines. If the plan can't be carried out, this offers to do its closing part,
-        and raises CommandError after that.
+        `may_open` are the nodes named in --open. Raises CommandError if the user declines. If the plan can't be carried
+        out, this offers to do the part that takes access away, and raises CommandError after that.
         """
         opened = [name for name in self.settable if self.plans[name].update.turns_filtering_off]
-        unconfirmed = [name for name in opened if name not in may_open]
-        if opened and self.edited_guests:
-            self.obstacles.append(f"the file also turns off the filtering of {opened[0]}; first see: wesher-owner plan")
-        elif unconfirmed and (yes or not terminal.has_terminal()):
-            terminal.say(*self.describe())
-            option = " ".join(f"--open {name}" for name in unconfirmed)
-            self.obstacles.append(
-                f"this would turn off the filtering of {', '.join(unconfirmed)}; if you want that, pass {option}"
-            )
+        self._check_opening(opened, may_open, yes=yes)
         if self.obstacles:
             self._close_instead(CommandError(self.obstacles[0]), yes=yes)
 
-        changing = [*dict.fromkeys((*self.settable, *self.serving.plans))]
+        changing = self._list_changing()
         if changing and not is_agreed:
             question = f"Apply this to {abbreviate_list(changing)}?"
             terminal.confirm(question, *self.describe(), is_given=yes, no="nothing was changed")
         effects.confirm_opening(opened, may_open, "this turns off the filtering of", yes=yes)
         return opened
 
+    def _check_opening(self, opened: Sequence[str], may_open: Collection[str], *, yes: bool) -> None:
+        """Add an obstacle if the plan turns off the filtering of the `opened` nodes, and the user can't agree to that:
+        because the command is only about guests, or because --open is missing and no question will be asked."""
+        if opened and self.edited_guests:
+            self.obstacles.append(f"the file also turns off the filtering of {opened[0]}; first see: wesher-owner plan")
+            return
+
+        unconfirmed = [name for name in opened if name not in may_open]
+        if unconfirmed and (yes or not terminal.has_terminal()):
+            terminal.say(*self.describe())
+            option = " ".join(f"--open {name}" for name in unconfirmed)
+            self.obstacles.append(
+                f"this would turn off the filtering of {', '.join(unconfirmed)}; if you want that, pass {option}"
+            )
+
     def _close_instead(self, error: CommandError, *, yes: bool) -> NoReturn:
-        """Raise the `error`, but first take away whatever the file does, if there is anything and the user agrees."""
+        """Raise the `error`, but first offer to make those changes in the file that only take access away."""
         if not self.may_fall_back:
             error.add_note("Nothing was changed.")
             raise error
@@ -310,30 +406,43 @@ class Rollout:
                 raise error from None
         else:
             error.add_note("Nothing was changed.")
-        self._close(error, closing, self.serving.withdraw())
+
+        withdrawn = self.serving.withdraw()
+        self._close(error, closing, withdrawn)
 
     def _plan_closing(self) -> Closing:
+        """Plan how to take access away on the chosen nodes that haven't got their new settings."""
         closing = Closing(self.session, self.guard, self._select_wanted)
         pending = [name for name in self.selection.chosen if name in self.facts and name not in self.applied]
         closing.plan(self.facts[name] for name in pending)
         return closing
 
     def _close(self, error: CommandError, closing: Closing, withdrawn: Sequence[str]) -> NoReturn:
-        """Close the nodes' settings, and raise the `error` with a note of what is left."""
+        """Carry out the `closing`, and raise the `error` with a note of where access has been taken away and where
+        something may still be open. `withdrawn` are the nodes that have done so for their guests already."""
         closed = [*withdrawn, *closing.carry_out()]
+
         unknown = [name for name in self.selection.chosen if name not in self.facts]
-        members = [finding.label for finding in self.members.findings if finding.is_failure]
-        if members:
+        failing_members = [finding.label for finding in self.members.findings if finding.is_failure]
+        if failing_members:
             self.show_members(on_stderr=True)
-        left = [*dict.fromkeys((*self.serving.list_unfinished(withdrawn), *closing.left, *unknown, *members))]
-        error.add_note(describe_outcome([name for name in dict.fromkeys(closed) if name not in left], left))
+
+        unfinished = self.serving.list_unfinished(withdrawn)
+        maybe_open = list(dict.fromkeys((*unfinished, *closing.left, *unknown, *failing_members)))
+        fully_closed = [name for name in dict.fromkeys(closed) if name not in maybe_open]
+        error.add_note(describe_outcome(fully_closed, maybe_open))
         raise error
 
     def carry_out(self, opened: Collection[str]) -> None:
-        """Make the change. If it has to stop, the remaining nodes still close what they should. Raises CommandError."""
+        """Make the planned change, which may turn off the filtering of the `opened` nodes.
+
+        Guests lose their rights before any setting changes, and gain new ones afterwards. Raises CommandError if the
+        change has to stop. If it `may_fall_back`, the remaining nodes then still take away the access that they should.
+        """
         self.serving.obtain_keys()
         self.serving.record()
         withdrawn = self.serving.withdraw()
+
         try:
             self.session.require(self.serving.plans, "a guest may still have its tunnel")
             self.serving.prepare()
@@ -345,17 +454,22 @@ class Rollout:
             raise
 
         self.serving.finish()
-        self.facts |= self.session.survey(dict.fromkeys((*self.settable, *self.serving.plans)), with_statements=True)
+        self.facts |= self.session.survey(self._list_changing(), with_statements=True)
         self.serving.require_done(self.facts)
 
     def _rank(self, name: str) -> tuple[bool, bool]:
-        """Gateways go first, because a node rolls back if it accepts a subnet that nobody advertises."""
-        update, inventory = self.plans[name].update, self.file.inventory
-        is_new_gateway = drop_guest_nets({*update.new.subnets} - {*update.old.subnets}, inventory)
-        return not is_new_gateway, name not in inventory.guest_nets
+        """Return a key that sorts the gateways of new subnets first and, as a tie-break, the nodes that serve guests.
+
+        Gateways go first, because a node rolls back if it accepts a subnet that nobody advertises.
+        """
+        inventory = self.file.inventory
+        update = self.plans[name].update
+        new_subnets = drop_guest_nets(set(update.new.subnets) - set(update.old.subnets), inventory)
+        serves_guests = name in inventory.guest_nets
+        return not new_subnets, not serves_guests  # False sorts first
 
     def require_match(self) -> None:
-        """Raise CommandError unless the chosen nodes now match the file."""
+        """Warn of any remaining differences, and raise CommandError unless the chosen nodes now match the file."""
         deviating = self.warn_of_deviations()
         self.session.require(self.selection.logins, "not all nodes match the file")
         if deviating:
@@ -373,22 +487,29 @@ class Rollout:
         local = [name for name in self.settable if self.session.hosts[name].login.is_local]
         remote = [name for name in self.settable if name not in local]
 
-        waiting = sorted(remote, key=self._rank)
-        turn_count = 0
-        while waiting:
-            stages = [list(stage) for _, stage in groupby(waiting, key=self._rank)]
-            groups = list_redundant_groups(self.facts[name] for name in remote if name not in watch.absent)
-            turn = choose_turn(stages, groups, turn_count)
-            waiting = [name for name in waiting if name not in turn]
-            if present := watch.leave_out_absent(turn):
-                self._take_turn(present, watch, may_open)
-                turn_count += 1
-
+        for turn in self._choose_turns(remote, watch):
+            self._take_turn(turn, watch, may_open)
         if local:
             self._take_turn(local, watch, may_open)
 
+    def _choose_turns(self, names: Sequence[str], watch: TunnelWatch) -> Iterator[list[str]]:
+        """Yield these nodes in turns. Each is chosen once the last is over, since nodes may have gone offline."""
+        waiting = sorted(names, key=self._rank)
+        turn_count = 0
+        while waiting:
+            stages = [list(stage) for _, stage in groupby(waiting, key=self._rank)]
+            groups = list_redundant_groups(self.facts[name] for name in names if name not in watch.absent)
+            turn = choose_turn(stages, groups, turn_count)
+            waiting = [name for name in waiting if name not in turn]
+
+            present = watch.leave_out_absent(turn)
+            if present:
+                yield present
+                turn_count += 1
+
     def _take_turn(self, turn: Sequence[str], watch: TunnelWatch, may_open: Collection[str]) -> None:
-        """Change these nodes at the same time, and test the tunnels. Raises CommandError.
+        """Change these nodes at the same time, and test the tunnels. Raises CommandError if a node fails, or if the
+        change may have broken a tunnel.
 
         A node rolls back if it loses any tunnel, since it can't know why. So it tries again if a peer was only asleep.
         """
@@ -397,7 +518,7 @@ class Rollout:
 
         for _ in range(MAX_RETRIES):
             failed = [name for name in turn if name in self.session.failures]
-            if not (failed and losses.is_only_sleep):
+            if not failed or not losses.is_only_sleep:
                 break
             for name in failed:
                 del self.session.failures[name]
@@ -428,27 +549,31 @@ class Rollout:
             return host.ask(order, Done, CHANGE_TIMEOUT_S)
 
         with noting("apply did not finish. A node that has begun keeps its new settings only if they work."):
-            for name, done in self.session.each("trying its new settings", change, names).items():
+            answers = self.session.each("trying its new settings", change, names)
+            for name, done in answers.items():
                 self.applied.append(name)
                 terminal.quote(name, done.warnings)
-            if lost := [name for name in names if isinstance(self.session.failures.get(name), Unreachable)]:
+
+            lost = [name for name in names if isinstance(self.session.failures.get(name), Unreachable)]
+            if lost:
                 raise CommandError(f"lost the connection to {abbreviate_list(lost)}")
 
     @contextmanager
     def reporting(self, *, as_json: bool) -> Iterator[None]:
-        """Print the JSON at the end, even after an error."""
+        """With `as_json`, print the plan and its outcome as JSON at the end of the block, even after an error."""
         try:
             yield
         finally:
             if as_json:
-                nodes = [self._to_json(name, plan) for name, plan in self.plans.items()]
-                errors = {name: str(error) for name, error in self.session.failures.items()}
-                guests = [one._asdict() for one in self.serving.changes]
-                terminal.show_json(
-                    {"nodes": nodes, "guests": guests, "members": self.members.to_json(), "errors": errors}
-                )
+                terminal.show_json(self._to_json())
 
-    def _to_json(self, name: str, plan: NodePlan) -> dict[str, object]:
+    def _to_json(self) -> dict[str, object]:
+        nodes = [self._plan_to_json(name, plan) for name, plan in self.plans.items()]
+        errors = {name: str(error) for name, error in self.session.failures.items()}
+        guests = [change._asdict() for change in self.serving.changes]
+        return {"nodes": nodes, "guests": guests, "members": self.members.to_json(), "errors": errors}
+
+    def _plan_to_json(self, name: str, plan: NodePlan) -> dict[str, object]:
         return {
             "name": name,
             **plan.update.to_json(self.file, self.names),
@@ -457,31 +582,49 @@ class Rollout:
         }
 
 
+def _select_affected(inventory: Inventory, is_affected: Callable[[str], bool]) -> Selection:
+    """Return a selection of all nodes, with or without a login, whose names pass the test."""
+    logins = {name: login for name, login in list_logins(inventory).items() if is_affected(name)}
+    return Selection(words={"*": ["*"]}, chosen=list(logins), logins=logins, waived=(), is_affected=is_affected)
+
+
+def _list_changes(answer: Plan, values: Mapping[str, str]) -> list[Change]:
+    """Return the changes in a node's plan. The new values are the file's `values`, whatever the node says."""
+    changes = []
+    for variable, old_value in dict(answer.present).items():
+        changes.append(Change(BY_VARIABLE[variable], old_value, values.get(variable, "")))
+    return changes
+
+
 def plan(
     project: Project, words: Sequence[str], cut_off: Sequence[str], waived: Sequence[str], *, as_json: bool
 ) -> None:
     """Show what `apply` would change. Raises ProblemFound if a node differs, or CommandError if that is unknown."""
     file = project.read_trusted()
     selection = Selection.parse(file.inventory, words, waived)
-    with (
-        project.open_session() as session,
-        (rollout := Rollout(project, session, file, selection, cut_off)).reporting(as_json=as_json),
-    ):
-        session.log_in(list_logins(file.inventory) if file.inventory.guests else selection.logins)
-        rollout.plan(selection.chosen)
-        if not as_json:
-            terminal.show(*rollout.describe())
-        rollout.show_members(on_stderr=as_json)
-        deviating = rollout.warn_of_deviations()
-        if rollout.obstacles:
-            raise CommandError(rollout.obstacles[0])
-        session.require(selection.logins, "the plan is incomplete")
-        if not words:
-            census.require_all_listed(rollout.nodes.values(), file.inventory)
-        rollout.members.require()
-        if rollout.plans or rollout.serving.changes or deviating:
-            raise ProblemFound
-        rollout.conclude(project.path)
+
+    with project.open_session() as session:
+        rollout = Rollout(project, session, file, selection, cut_off)
+        with rollout.reporting(as_json=as_json):
+            logins = list_logins(file.inventory) if file.inventory.guests else selection.logins
+            session.log_in(logins)
+            rollout.plan(selection.chosen)
+
+            if not as_json:
+                terminal.show(*rollout.describe())
+            rollout.show_members(on_stderr=as_json)
+            deviating = rollout.warn_of_deviations()
+
+            if rollout.obstacles:
+                raise CommandError(rollout.obstacles[0])
+            session.require(selection.logins, "the plan is incomplete")
+            if not words:
+                census.require_all_listed(rollout.nodes.values(), file.inventory)
+            rollout.members.require()
+
+            if rollout.plans or rollout.serving.changes or deviating:
+                raise ProblemFound
+            rollout.conclude(project.path)
 
 
 def apply(
@@ -498,17 +641,19 @@ def apply(
     ProblemFound if one has taken over guests whose endpoint doesn't lead to it."""
     file = project.read_trusted()
     selection = Selection.parse(file.inventory, words, waived)
-    with (
-        project.open_session() as session,
-        (rollout := Rollout(project, session, file, selection, cut_off)).reporting(as_json=as_json),
-    ):
-        rollout.prepare()
-        rollout.carry_out(rollout.confirm(may_open, yes=yes))
-        rollout.keys.keep_copies(file.inventory, rollout.facts)
-        rollout.show_members(on_stderr=as_json)
-        rollout.require_match()
-        rollout.conclude(project.path)
 
-        new_hubs = [name for name, plan in rollout.serving.plans.items() if plan.missing_key]
-        if not verify_endpoints(session, rollout.file.inventory, new_hubs):
-            raise ProblemFound
+    with project.open_session() as session:
+        rollout = Rollout(project, session, file, selection, cut_off)
+        with rollout.reporting(as_json=as_json):
+            rollout.prepare()
+            opened = rollout.confirm(may_open, yes=yes)
+            rollout.carry_out(opened)
+            rollout.keys.keep_copies(file.inventory, rollout.facts)
+
+            rollout.show_members(on_stderr=as_json)
+            rollout.require_match()
+            rollout.conclude(project.path)
+
+            new_hubs = [name for name, plan in rollout.serving.plans.items() if plan.missing_key]
+            if not verify_endpoints(session, rollout.file.inventory, new_hubs):
+                raise ProblemFound
