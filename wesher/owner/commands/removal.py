@@ -1,11 +1,16 @@
-"""`revoke` and `remove`."""
+"""`revoke` and `remove`, which both lock nodes, tokens and guests out of the mesh for good.
+
+A node or a token is locked out by signing the revocation of its keys, and a guest by having its serving node cut it off
+(guests/revoking.py). `revoke` is for stolen devices, and stays away from them. `remove` is for devices that are merely
+retired, so it also stops wesher on them, and cleans up the mesh file and the other nodes' settings.
+"""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -30,6 +35,7 @@ from wesher.owner.guests.rights import ServedGuest, list_served
 from wesher.owner.local.editor import Editor
 from wesher.owner.local.project import Project, expand_word, list_logins
 from wesher.owner.local.trust import list_regrouped
+from wesher.owner.remote.paths import LoginPath
 from wesher.owner.remote.session import Session, check_name, read_facts, read_roots_facts
 from wesher.owner.remote.ssh import Host, HostError, Unreachable
 from wesher.owner.remote.watchlist import Suspect
@@ -40,23 +46,25 @@ _NOBODY_TO_TELL: Final = "no other node answers, so nothing was signed"
 
 
 class Targets(NamedTuple):
-    """`words` are the names of nodes, keys and tokens, and `guests` are patterns. An unlisted name is in both."""
+    """What the user wants to lock out. A name that the file lacks may be a node's or a guest's, so it is in both."""
 
-    words: Sequence[str]
-    guests: Sequence[str]
+    words: Sequence[str]  # the names of nodes, their keys, and the patterns of tokens
+    guests: Sequence[str]  # the names and patterns of guests
     reviewed: Sequence[str] = ()  # like `guests`, with the groups as the user has trusted them
 
 
 class Revoked(NamedTuple):
-    words: Sequence[str]  # those of the targets that have turned out to be no guest's name
-    nodes: Sequence[str]  # of the file, which have lost all their keys
+    """The outcome of a revocation."""
+
+    words: Sequence[str]  # those of the targets that have turned out to stand for nodes, keys or tokens
+    nodes: Sequence[str]  # the file's nodes that have lost all their keys
     has_guests: bool = False
-    unconfirmed: Sequence[ServedGuest] = ()
+    unconfirmed: Sequence[ServedGuest] = ()  # the guests whose serving nodes haven't confirmed that they are cut off
     deaf: Sequence[str] = ()  # the nodes that are up but don't take a signature, so gossip won't help either
-    spared: Sequence[ServedGuest] = ()  # because this command's own logins come from them
+    spared: Sequence[ServedGuest] = ()  # the guests that stay, because this command's own logins come from them
 
     def require_complete(self) -> None:
-        """Raise CommandError if a device may still have access somewhere."""
+        """Check that the revocation is complete, and raise CommandError if a device may still have access."""
         require_cut_off(self.unconfirmed)
         if self.spared:
             guest = self.spared[0].guest
@@ -72,89 +80,148 @@ class Revoked(NamedTuple):
 
 
 def revoke(project: Project, words: Sequence[str], cut_off: Sequence[str], *, yes: bool) -> None:
-    """Lock devices out for good, without logging in to them. Raises CommandError.
+    """Lock devices out for good, without logging in to them.
 
-    This goes by what the user has trusted, so that a broken or hostile mesh file can't hold up a revocation.
+    Raises CommandError if a word stands for nothing, the user declines, or a device may still have access afterwards.
     """
-    inventory = project.trust_file.read()
-    if not inventory.owners:
-        inventory = project.read_trusted().inventory
-    with suppress(CommandError, OSError):
-        inventory = replace(
-            inventory, groups={**inventory.groups, **project.read(check_assertions=False).inventory.groups}
-        )
+    inventory = _read_inventory_for_revoking(project)
     targets = _sort_out(project, inventory, words)
-    if regrouped := _list_regrouped(project, inventory, words):  # now, since it decides which hosts to stay away from
+
+    # Ask about a changed group before any login, since it decides which hosts to stay away from.
+    regrouped = _list_regrouped(project, inventory, words)
+    if regrouped:
         Consent(yes=yes, regrouped=regrouped).require("Lock out the present ones, and only those?")
+
     with project.open_session() as session:
-        revoked = _revoke(project, session, inventory, targets, cut_off, Consent(yes=yes), is_stolen=True)
+        revocation = _Revocation(project, session, inventory, targets, cut_off)
+        revoked = revocation.run(Consent(yes=yes), is_stolen=True)
+
     for name in revoked.nodes:
-        with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
-            project.edit(partial(Editor.drop_login, name=name))
-        project.forget_login(name)
-        if stranded := [*project.trust_file.read().list_guests_of(name)]:
-            terminal.show(
-                f"The guests of {name} stay in the file, but reach no other node until you rebuild it: "
-                f"{abbreviate_list(stranded)}. Switch their tunnels off, since {name} can read what they send to it."
-            )
+        _drop_login(project, name)
+        _point_out_stranded_guests(project, name)
     terminal.show(*recommend_new_key(inventory, revoked.nodes, "Whoever had root there"))
     revoked.require_complete()
     if revoked.has_guests:
         terminal.show(_TIDY_UP_HINT)
 
 
-def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, yes: bool) -> None:
-    """Revoke devices, stop wesher on those that are nodes, and take them out of the file. Raises CommandError.
+def _read_inventory_for_revoking(project: Project) -> Inventory:
+    """Return what the user has trusted, so that a broken or hostile mesh file can't hold up a revocation.
 
-    The revocation comes first. It may cut off the login to a node, but unlike the rest, it must happen.
+    Only the groups are updated from the mesh file, provided that it can be read.
+    """
+    inventory = project.trust_file.read()
+    if not inventory.owners:
+        inventory = project.read_trusted().inventory
+
+    try:
+        present_groups = project.read(check_assertions=False).inventory.groups
+    except (CommandError, OSError):
+        return inventory
+    return replace(inventory, groups={**inventory.groups, **present_groups})
+
+
+def _drop_login(project: Project, name: str) -> None:
+    """Take a revoked node's login out of the mesh file, and out of what the user has trusted."""
+    with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
+        project.edit(partial(Editor.drop_login, name=name))
+    project.forget_login(name)
+
+
+def _point_out_stranded_guests(project: Project, name: str) -> None:
+    stranded = list(project.trust_file.read().list_guests_of(name))
+    if stranded:
+        terminal.show(
+            f"The guests of {name} stay in the file, but reach no other node until you rebuild it: "
+            f"{abbreviate_list(stranded)}. Switch their tunnels off, since {name} can read what they send to it."
+        )
+
+
+def remove(project: Project, words: Sequence[str], cut_off: Sequence[str], *, yes: bool) -> None:
+    """Revoke devices, stop wesher on those that are nodes, and take them out of the file.
+
+    The revocation comes first. It may cut off the login to a node, but unlike the rest, it must happen. Raises
+    CommandError if the user declines, a later step fails, or a device may still have access afterwards.
     """
     file = project.read_trusted()
     inventory = file.inventory
-    names, patterns, reviewed = _sort_out(project, inventory, words)
-    if stranded := [guest for name in names for guest in inventory.list_guests_of(name)]:
-        terminal.say(
-            f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first move them to another node, as "
-            "described in docs/guides/phones.md#when-the-hub-is-gone."
-        )
-    guests = [name for name in inventory.guests if matches([*patterns, *stranded], name)]
-    expected = _predict_file(project, names, guests)
+    targets = _include_guests_of_nodes(_sort_out(project, inventory, words), inventory)
+    guests = [name for name in inventory.guests if matches(targets.guests, name)]
+    expected = _predict_file(project, targets.words, guests)
+
     note = f"This also updates {project.path}"
     if guests:
         note += ", and the settings of the nodes that admit these guests"
     consent = Consent(yes=yes, regrouped=_list_regrouped(project, inventory, words), note=f"{note}.")
 
-    logins = {name: login for name, login in list_logins(inventory).items() if name in names}
+    leaving_logins = {name: login for name, login in list_logins(inventory).items() if name in targets.words}
     with project.open_session() as session:
-        session.log_in(logins, any_will_do=True)
-        session.survey(logins)
+        session.log_in(leaving_logins, any_will_do=True)
+        session.survey(leaving_logins)  # this sets aside any login that leads to another node
         if inventory.owners:
-            targets = Targets(names, [*patterns, *stranded], [*reviewed, *stranded])
-            revoked = _revoke(project, session, inventory, targets, cut_off, consent)
+            revoked = _Revocation(project, session, inventory, targets, cut_off).run(consent)
         else:
-            consent.require(f"Remove {abbreviate_list([*map(Name, names)]) or 'nothing'} from the mesh?")
-            revoked = Revoked(names, names)
+            revoked = _confirm_without_owners(consent, targets.words)
+
         for name in revoked.words:
             _retire_node(project, session, inventory, name)
         session.dismiss(revoked.words)
+
         try:
             if guests:
                 _tidy_up(project, session, file, expected, guests, cut_off, is_final=not revoked.unconfirmed, yes=yes)
             elif revoked.has_guests:
                 terminal.show(_TIDY_UP_HINT)
-        finally:  # this error matters more
+        finally:  # a device that may still have access matters more than an error in tidying up
             revoked.require_complete()
 
 
+def _include_guests_of_nodes(targets: Targets, inventory: Inventory) -> Targets:
+    """Return the targets with the guests that their nodes serve added, and tell the user if there are any."""
+    stranded: list[str] = []
+    for name in targets.words:
+        stranded += inventory.list_guests_of(name)
+    if stranded:
+        terminal.say(
+            f"A node's guests go with it. To keep {abbreviate_list(stranded)}, first move them to another node, as "
+            "described in docs/guides/phones.md#when-the-hub-is-gone."
+        )
+    return Targets(targets.words, guests=[*targets.guests, *stranded], reviewed=[*targets.reviewed, *stranded])
+
+
+def _confirm_without_owners(consent: Consent, names: Sequence[str]) -> Revoked:
+    """Ask whether to remove these nodes from a mesh without owners, in which there is nothing to sign."""
+    listed = abbreviate_list([Name(name) for name in names]) or "nothing"
+    consent.require(f"Remove {listed} from the mesh?")
+    return Revoked(words=names, nodes=names)
+
+
 def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> Targets:
-    groups = {word: expand_word(inventory, word) for word in words if word.startswith("@")}
-    plain = [inventory.find_node(word) or word for word in words if word not in groups]
-    members = [member for own in groups.values() for member in own]
-    grouped = [name for name in inventory.nodes if matches(members, name) and name not in plain]
-    guests = [word for word in plain if word not in inventory.nodes and not word.endswith("*")]
-    nodes = [word for word in plain if word.lower() not in inventory.guests]
-    trusted = project.trust_file.read().groups
-    reviewed = [member for group in groups for member in trusted.get(group, ())]
-    return Targets([*nodes, *grouped], [*guests, *members], [*guests, *reviewed])
+    """Sort the user's words into those that may stand for nodes and those that may stand for guests.
+
+    A group stands for both: the file's nodes that it matches, and any guest that does.
+    """
+    groups = []
+    names = []
+    for word in words:
+        if not word.startswith("@"):
+            names.append(inventory.find_node(word) or word)  # as the file spells it
+        elif word not in groups:
+            groups.append(word)
+
+    group_patterns: list[str] = []
+    for group in groups:
+        group_patterns += expand_word(inventory, group)
+
+    trusted_groups = project.trust_file.read().groups
+    reviewed_patterns: list[str] = []
+    for group in groups:
+        reviewed_patterns += trusted_groups.get(group, ())
+
+    node_words = [name for name in names if name.lower() not in inventory.guests]
+    node_words += [node for node in inventory.nodes if matches(group_patterns, node) and node not in names]
+    guest_names = [name for name in names if name not in inventory.nodes and not name.endswith("*")]
+    return Targets(node_words, guests=guest_names + group_patterns, reviewed=guest_names + reviewed_patterns)
 
 
 def _list_regrouped(project: Project, inventory: Inventory, words: Sequence[str]) -> list[tuple[str, str, str]]:
@@ -181,16 +248,25 @@ def _predict_file(project: Project, nodes: Collection[str], guests: Collection[s
 
 
 def _retire_node(project: Project, session: Session, inventory: Inventory, name: str) -> None:
+    """Have a node leave the mesh if we can log in to it, take it out of the file, and say what is left to do."""
     login = list_logins(inventory).get(name)
-    leave = partial(Host.run_ok, words=["wesher", "leave"], timeout_s=30)
-    has_left = bool(login and session.each("leaving the mesh", leave, [name]))
+    has_left = False
+    if login:
+        leave = partial(Host.run_ok, words=["wesher", "leave"], timeout_s=30)
+        has_left = name in session.each("leaving the mesh", leave, [name])
     if not has_left and not inventory.owners:
         _forget(session, inventory, name)
+
     project.edit(partial(Editor.drop_node, name=name))
     project.point_out_mentions(name)
-    fix = login.adapt_commands("sudo wesher leave") if login and login.instance else "sudo wesher uninstall"
-    rest = "wesher is stopped there" if has_left else f"if the machine still exists, run there: {fix}"
-    terminal.show(f"{Name(name)} is removed; {rest}")
+
+    if has_left:
+        terminal.show(f"{Name(name)} is removed; wesher is stopped there")
+        return
+    fix = "sudo wesher uninstall"
+    if login and login.instance:  # the host's other mesh still needs wesher
+        fix = login.adapt_commands("sudo wesher leave")
+    terminal.show(f"{Name(name)} is removed; if the machine still exists, run there: {fix}")
 
 
 def _tidy_up(
@@ -214,215 +290,306 @@ def _tidy_up(
             project.edit(partial(Editor.drop_from_groups, names=guests))
             for name in guests:
                 project.point_out_mentions(name)
+
         rollout = Rollout.of_edit(project, session, before, project.read_trusted(), cut_off)
         rollout.prepare()
         is_agreed = expected is not None and rollout.is_limited_to(before, expected)
-        rollout.carry_out(rollout.confirm((), yes=yes, is_agreed=is_agreed))
+        opened = rollout.confirm((), yes=yes, is_agreed=is_agreed)
+        rollout.carry_out(opened)
         rollout.show_members(on_stderr=False)
         rollout.require_match()
-    terminal.show(f"No node admits {abbreviate_list([*guests], 20)} any more. Delete any rules that are now unused.")
+
+    names = abbreviate_list(list(guests), 20)
+    terminal.show(f"No node admits {names} any more. Delete any rules that are now unused.")
 
 
 def _forget(session: Session, inventory: Inventory, name: str) -> None:
-    session.log_in({other: login for other, login in list_logins(inventory).items() if other != name}, any_will_do=True)
-    for other in session.working:
-        if session.each("forgetting", partial(Host.run_ok, words=["wesher", "forget", "--", name]), [other]):
+    """Run `wesher forget NAME` on one node after another, until it works. Raises CommandError if it never does."""
+    other_logins = {node: login for node, login in list_logins(inventory).items() if node != name}
+    session.log_in(other_logins, any_will_do=True)
+
+    forget = partial(Host.run_ok, words=["wesher", "forget", "--", name])
+    for node in session.working:
+        if session.each("forgetting", forget, [node]):
             return
     raise CommandError(f"no node has forgotten {Name(name)}")
 
 
-def _revoke(
-    project: Project,
-    session: Session,
-    inventory: Inventory,
-    targets: Targets,
-    cut_off: Sequence[str],
-    consent: Consent,
-    *,
-    is_stolen: bool = False,
-) -> Revoked:
-    """No node that is revoked is logged in to, or it would get a password. If it `is_stolen`, neither is its host."""
-    if any(word in inventory.nodes for word in targets.words):
-        check_is_owner(project.key, inventory)
-    record = project.key.read_record(require_net(inventory)) if targets.words else OwnerRecord()
-    names = _find_targets(record, inventory, targets.words)
-    others = list_logins(inventory)
-    for name in names.intersection(others):
-        session.passwords.stop_sharing(others.pop(name).destination)
-    if is_stolen:
-        session.avoid(list_suspects(inventory, record, names, targets.guests))
-    facts = _survey(project, session, inventory, targets, others)
+class _Plan(NamedTuple):
+    """What a revocation is going to lock out, now that the nodes have been asked."""
 
-    found = _confirm_unreviewed(find_guests(inventory, facts, targets.guests), inventory, targets)
-    own = _list_own_tunnels(session, inventory, found, cut_off)
-    guests = GuestRevocation(project, session, inventory, facts, [served for served in found if served not in own])
-    for warning in describe_renamed(inventory, facts, targets.guests):
-        terminal.warn(warning)
-    signing, words = _prepare_signing(project, inventory, facts, targets.words, found)
-    if not words and not found:
-        raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
-    _warn_of_omissions(facts, inventory, Targets(words, targets.guests))
-    _protect_own_logins(project, session, inventory, list_suspects(inventory, record, names), guests, cut_off)
+    guests: GuestRevocation
+    spared: Sequence[ServedGuest]  # the guests that stay, because this command's own logins come from them
+    signing: Signing | None  # None if only guests are revoked
+    words: Sequence[str]  # the names, keys and tokens whose revocation is to be signed
 
-    keys = _decide_on_keys(project, signing, words) if signing and signing.nodes else []
-    is_signing_agreed = _ask(consent, guests, signing if keys else None)
 
-    unconfirmed = []
-    if guests.guests:
-        with session.forgiving():  # a node with a full disk can still take a signature
-            unconfirmed = guests.carry_out(cut_off)
-    if signing is None:
-        return Revoked((), (), bool(guests.guests), unconfirmed, spared=own)
-    if not signing.nodes:
-        raise CommandError(_NOBODY_TO_TELL)
-    nodes = _revoke_keys(session, signing, keys, is_agreed=is_signing_agreed)
-    terminal.show(*_remind_of_guests(facts, targets.guests))
-    unconfirmed = [served for served in unconfirmed if served.via not in nodes]
-    deaf = [name for name in others if name in facts and _is_deaf(facts[name], session.failures.get(name))]
-    return Revoked(words, nodes, bool(guests.guests), unconfirmed, deaf, own)
+@dataclass(frozen=True, slots=True)
+class _Revocation:
+    """The steps that `revoke` and `remove` share. `cut_off` are the sources of our own logins that may be cut off."""
+
+    project: Project
+    session: Session
+    inventory: Inventory
+    targets: Targets
+    cut_off: Sequence[str]
+
+    def run(self, consent: Consent, *, is_stolen: bool = False) -> Revoked:
+        """Find out what the targets stand for, ask the user, and lock it all out.
+
+        This opens no login to a node that it revokes, or that node would get a password. If the device `is_stolen`, it
+        stays away from its whole host. Raises CommandError if the user declines, or the revocation can't be made.
+        """
+        record = self._read_record()
+        target_names = _find_targets(record, self.inventory, self.targets.words)
+        logins = self._leave_out_logins(target_names)
+        if is_stolen:
+            self.session.avoid(list_suspects(self.inventory, record, target_names, self.targets.guests))
+        facts = self._survey(logins)
+
+        plan = self._plan(facts)
+        self._protect_own_logins(list_suspects(self.inventory, record, target_names), plan.guests)
+
+        keys = []
+        if plan.signing and plan.signing.nodes:
+            keys = _decide_on_keys(self.project, plan.signing, plan.words)
+        is_signing_agreed = _ask(consent, plan.guests, plan.signing if keys else None)
+
+        revoked = self._carry_out(plan, keys, is_signing_agreed=is_signing_agreed)
+        if plan.signing is None:
+            return revoked
+        terminal.show(*_remind_of_guests(facts, self.targets.guests))
+        return revoked._replace(deaf=self._list_deaf(logins, facts))
+
+    def _read_record(self) -> OwnerRecord:
+        """Return what the user has signed, unless only guests are revoked. Raises CommandError if one of the file's
+        nodes is to be revoked, and the user isn't an owner."""
+        if not self.targets.words:
+            return OwnerRecord()
+        if any(word in self.inventory.nodes for word in self.targets.words):
+            check_is_owner(self.project.key, self.inventory)
+        return self.project.key.read_record(require_net(self.inventory))
+
+    def _leave_out_logins(self, names: set[str]) -> dict[str, Login]:
+        """Return the logins of all nodes but these, whose hosts no longer share a sudo password with any other."""
+        logins = list_logins(self.inventory)
+        for name in names.intersection(logins):
+            login = logins.pop(name)
+            self.session.passwords.stop_sharing(login.destination)
+        return logins
+
+    def _survey(self, logins: Mapping[str, Login]) -> dict[str, Facts]:
+        """Log in, and return the nodes' facts. Where the agent fails, or the node is being removed, these are only what
+        root can tell without the agent."""
+        session = self.session
+        leaving = list(session.hosts)  # `remove` has logged in to them already
+        session.log_in(logins, any_will_do=True)
+        facts = session.each("reading its state", _read_facts, logins)
+        facts |= session.survey_failed(logins)
+
+        # Logins that may pass through a stolen host were left out. If we need one, the user can allow it.
+        allowed = session.ask_for_left_out(self._list_needed(facts), any_will_do=True)
+        facts |= session.each("reading its state", _read_facts, allowed)
+        facts |= session.survey_failed(allowed)
+
+        reached_leaving = [name for name in leaving if session.hosts[name].is_logged_in]
+        leaving_facts, _ = session.try_each(read_roots_facts, reached_leaving)
+        return leaving_facts | facts
+
+    def _list_needed(self, facts: Mapping[str, Facts]) -> list[str]:
+        """Return the nodes that are worth a risky login, given the `facts` of those that were safe to log in to.
+
+        Gossip spreads a signature from any node that accepts it, so all nodes are worth it if none of the safe ones
+        does. Otherwise only the guests' serving nodes are, because no other can cut a guest off.
+        """
+        if self.targets.words and self.project.key.exists:
+            signer = self.project.key.read_public().key
+            if not any(signer in node.owners for node in census.list_running(facts).values()):
+                return list(self.inventory.nodes)
+        return [served.via for served in find_guests(self.inventory, facts, self.targets.guests)]
+
+    def _plan(self, facts: Mapping[str, Facts]) -> _Plan:
+        """Work out which guests and which words to revoke, and warn of the devices that the user may have meant too.
+        Raises CommandError if a target stands for nothing."""
+        inventory = self.inventory
+        patterns = self.targets.guests
+        matching_guests = _confirm_unreviewed(find_guests(inventory, facts, patterns), inventory, self.targets)
+        spared = self._list_own_tunnels(matching_guests)
+        leaving_guests = [served for served in matching_guests if served not in spared]
+        for warning in describe_renamed(inventory, facts, patterns):
+            terminal.warn(warning)
+
+        signing, words = self._prepare_signing(facts, matching_guests)
+        if not words and not matching_guests:
+            raise CommandError("no node in the mesh file is in that group, and no guest that could be found")
+        _warn_of_omissions(facts, inventory, Targets(words, patterns))
+
+        guests = GuestRevocation(self.project, self.session, inventory, facts, leaving_guests)
+        return _Plan(guests=guests, spared=spared, signing=signing, words=words)
+
+    def _list_own_tunnels(self, guests: Sequence[ServedGuest]) -> list[ServedGuest]:
+        """Return those of the guests that were added by hand and carry one of our logins, unless `cut_off` names them.
+
+        Only their node vouches for their addresses, so they are merely spared, and don't stop the command.
+        """
+        sources = {path.source for path in self.session.observe_paths().values()}
+        own_tunnels = []
+        for served in guests:
+            guest = served.guest
+            is_added_by_hand = served.via not in self.inventory.guest_nets
+            may_be_cut_off = guest.name.raw in self.cut_off or str(guest.address) in self.cut_off
+            if guest.address in sources and is_added_by_hand and not may_be_cut_off:
+                own_tunnels.append(served)
+        return own_tunnels
+
+    def _prepare_signing(
+        self, facts: Mapping[str, Facts], guests: Sequence[ServedGuest]
+    ) -> tuple[Signing | None, list[str]]:
+        """Return a batch for the revocations, and the words that take one. That is `None, []` if all are guests' names.
+
+        Raises CommandError for a word that stands for nothing, because a typo must change nothing.
+        """
+        key = self.project.key
+        guest_names = {served.guest.name.raw.lower() for served in guests}
+        non_guests = [word for word in self.targets.words if word.lower() not in guest_names or _is_key(word)]
+        is_owner = key.exists and key.read_public().key in self.inventory.owner_keys
+        if not self.targets.words:
+            return None, []
+        if not non_guests and not is_owner:  # revoking a guest takes no owner
+            return None, []
+
+        # A guest's name may be that of an approved node too.
+        signing = Signing.open(key, self.inventory, census.list_running(facts))
+        words = [word for word in self.targets.words if word in non_guests or signing.ledger.find_keys(word)]
+        if not words:
+            return None, []
+
+        if signing.nodes:
+            for word in words:
+                _find_keys(signing, word)  # raises if there are none
+        elif not guests:
+            raise CommandError(_NOBODY_TO_TELL)
+        return signing, words
+
+    def _protect_own_logins(self, nodes: Sequence[Suspect], guests: GuestRevocation) -> None:
+        """Raise CommandError if the login to a node that stays depends on the `nodes` or `guests` that go, unless its
+        source is named in `cut_off`. No node is asked, because its word must not hold up a revocation."""
+        leaving = {node.name for node in nodes}
+        entries = self.inventory.guests
+        guest_names: dict[Address, str] = {entry.address: name for name, entry in entries.items()}
+
+        lost_guests = set(guests.list_addresses())
+        lost_guests.update(entry.address for entry in entries.values() if entry.via in leaving)
+        outage = _Outage(self.inventory, nodes, lost_guests, _list_lost_subnets(self.project, leaving))
+
+        for host, path in self.session.observe_paths().items():
+            source = guest_names.get(path.source, str(path.source))
+            may_be_cut_off = source in self.cut_off or str(path.source) in self.cut_off
+            if outage.cuts(path) and host not in leaving and not may_be_cut_off:
+                raise CommandError(
+                    f"nothing was changed, because that would cut off your own login to {host}, from {source}; log in "
+                    f"another way or, if you mean it, add: --cut-off {source}"
+                )
+
+    def _carry_out(self, plan: _Plan, keys: Sequence[str], *, is_signing_agreed: bool) -> Revoked:
+        """Cut off the guests, and then revoke the `keys`. Raises CommandError if no node takes the signatures."""
+        has_guests = bool(plan.guests.guests)
+        unconfirmed = []
+        if has_guests:
+            with self.session.forgiving():  # a node with a full disk can still take a signature
+                unconfirmed = plan.guests.carry_out(self.cut_off)
+
+        nodes = []
+        if plan.signing is not None:
+            if not plan.signing.nodes:
+                raise CommandError(_NOBODY_TO_TELL)
+            nodes = _revoke_keys(self.session, plan.signing, keys, is_agreed=is_signing_agreed)
+
+        # A guest whose serving node has been revoked reaches no other node, so it needs no confirmation.
+        unconfirmed = [served for served in unconfirmed if served.via not in nodes]
+        return Revoked(plan.words, nodes, has_guests=has_guests, unconfirmed=unconfirmed, spared=plan.spared)
+
+    def _list_deaf(self, names: Iterable[str], facts: Mapping[str, Facts]) -> list[str]:
+        """Return those of these nodes whose agent has failed. If only the login has, gossip still reaches a node."""
+        deaf = []
+        for name in names:
+            failure = self.session.failures.get(name)
+            if failure is None or name not in facts:
+                continue
+            if facts[name].running is None or not isinstance(failure, Unreachable):
+                deaf.append(name)
+        return deaf
+
+
+@dataclass(frozen=True, slots=True)
+class _Outage:
+    """What stops working with a revocation: these nodes, the guests at these addresses, and the routes to subnets."""
+
+    inventory: Inventory
+    nodes: Sequence[Suspect]
+    guest_addresses: Collection[Address]
+    subnets: Collection[Network]
+
+    def cuts(self, path: LoginPath) -> bool:
+        """Return whether a login with this path stops working too."""
+        if path.source in self.guest_addresses:
+            return True
+        if self._is_lost_node(path.source) or self._is_lost_node(path.target):
+            return True
+
+        is_from_guest = any(entry.address == path.source for entry in self.inventory.guests.values())
+        is_through_mesh = is_from_guest or self._is_in_overlay(path.source)
+        return is_through_mesh and any(path.target in subnet for subnet in self.subnets)
+
+    def _is_in_overlay(self, address: Address) -> bool:
+        return self.inventory.net is not None and address in self.inventory.net
+
+    def _is_lost_node(self, address: Address) -> bool:
+        return self._is_in_overlay(address) and any(_has_address(node, address) for node in self.nodes)
 
 
 def _ask(consent: Consent, guests: GuestRevocation, signing: Signing | None) -> bool:
-    """Ask about all devices at once, and return whether that has covered the signatures. Raises CommandError.
-
-    --yes never accepts a warning about a signature. The guests must not wait for that, so it is left for later.
-    """
-    if signing is not None and not guests.guests:
-        signing.check_is_obeyed(signing.nodes.values())
-    elif signing is not None and signing.warnings and consent.yes:
-        signing = None
-    consent.require_for_devices(guests, signing)
-    return signing is not None
-
-
-def _is_deaf(node: Facts, failure: HostError | None) -> bool:
-    """Return whether the node's agent has failed, and not just its login, in which case gossip still reaches it."""
-    if failure is None:
+    """Ask about all devices at once, and return whether that has covered the signatures. Raises CommandError if the
+    user declines, or if there is nothing to do but sign, and no node would accept that."""
+    if signing is None:
+        consent.require_for_devices(guests, None)
         return False
-    return node.running is None or not isinstance(failure, Unreachable)
 
+    if not guests.guests:
+        signing.check_is_obeyed(signing.nodes.values())
+    elif signing.warnings and consent.yes:
+        # --yes never accepts a warning about a signature. The guests must not wait for that, so it is left for later.
+        consent.require_for_devices(guests, None)
+        return False
 
-def _survey(
-    project: Project, session: Session, inventory: Inventory, targets: Targets, logins: Mapping[str, Login]
-) -> dict[str, Facts]:
-    """Log in, and return the nodes' facts. Where the agent fails, or the node is being removed, those are root's."""
-    leaving = list(session.hosts)
-    session.log_in(logins, any_will_do=True)
-    facts = session.each("reading its state", _read_facts, logins)
-    facts |= session.survey_failed(logins)
-
-    admitted = session.ask_for_left_out(_list_needed(project, inventory, targets, facts), any_will_do=True)
-    facts |= session.each("reading its state", _read_facts, admitted)
-    facts |= session.survey_failed(admitted)
-
-    leaving_facts, _ = session.try_each(
-        read_roots_facts, [name for name in leaving if session.hosts[name].is_logged_in]
-    )
-    return leaving_facts | facts
-
-
-def _list_needed(project: Project, inventory: Inventory, targets: Targets, facts: Mapping[str, Facts]) -> list[str]:
-    """Return the nodes that are worth a risky login, given the `facts` of those that took none. Gossip spreads a
-    signature from any node that accepts it, but a guest is only cut off by the node that serves it."""
-    if targets.words and project.key.exists:
-        signer = project.key.read_public().key
-        if not any(signer in node.owners for node in census.list_running(facts).values()):
-            return list(inventory.nodes)
-    return [served.via for served in find_guests(inventory, facts, targets.guests)]
-
-
-def _prepare_signing(
-    project: Project,
-    inventory: Inventory,
-    facts: Mapping[str, Facts],
-    words: Sequence[str],
-    guests: Sequence[ServedGuest],
-) -> tuple[Signing | None, list[str]]:
-    """Return what signs the revocations, if any are needed, and those of the `words` that aren't just guests' names.
-    Raises CommandError for a word that stands for nothing, because a typo must change nothing."""
-    guest_names = {served.guest.name.raw.lower() for served in guests}
-    unexplained = [word for word in words if word.lower() not in guest_names or _is_key(word)]
-    is_owner = project.key.exists and project.key.read_public().key in inventory.owner_keys
-    if not words or not (unexplained or is_owner):
-        return None, []
-
-    signing = Signing.open(project.key, inventory, census.list_running(facts))
-    words = [word for word in words if word in unexplained or signing.ledger.find_keys(word)]
-    if not words:
-        return None, []
-    if not signing.nodes and not guests:
-        raise CommandError(_NOBODY_TO_TELL)
-    if signing.nodes:
-        for word in words:
-            _find_keys(signing, word)
-    return signing, words
+    consent.require_for_devices(guests, signing)
+    return True
 
 
 def _confirm_unreviewed(guests: Sequence[ServedGuest], inventory: Inventory, targets: Targets) -> list[ServedGuest]:
-    """Return the guests to revoke. A commit may have put one into a group that only the nodes know, which
-    `_list_regrouped` can't see (F-210)."""
+    """Return the guests to revoke. Those whose place in a group the user hasn't reviewed are left out, unless the user
+    agrees now.
 
-    def is_reviewed(served: ServedGuest) -> bool:
-        name = served.guest.name.raw
-        return name in inventory.guests or matches(targets.reviewed, name)
+    A commit may have put a guest that only the nodes know into a group, which `_list_regrouped` can't see (F-210).
+    """
+    reviewed = []
+    unreviewed_names = []
+    for served in guests:
+        name = served.guest.name
+        if name.raw in inventory.guests or matches(targets.reviewed, name.raw):
+            reviewed.append(served)
+        else:
+            unreviewed_names.append(name)
 
-    names = abbreviate_list([served.guest.name for served in guests if not is_reviewed(served)], 20)
+    names = abbreviate_list(unreviewed_names, 20)
+    if not names:
+        return list(guests)
+
     warning = f"WARNING: the file lacks these guests, and you have not reviewed their place in the group: {names}"
-    if not names or (terminal.has_terminal() and terminal.ask("Revoke them too?", warning)):
+    if terminal.has_terminal() and terminal.ask("Revoke them too?", warning):
         return list(guests)
     terminal.warn(f"these guests match too, but are NOT revoked: {names}; revoke them by name")
-    return [served for served in guests if is_reviewed(served)]
-
-
-def _list_own_tunnels(
-    session: Session, inventory: Inventory, guests: Sequence[ServedGuest], cut_off: Collection[str]
-) -> list[ServedGuest]:
-    """Return the guests that were added by hand, and carry one of our logins. Only their node vouches for their
-    addresses, so they are merely spared, and don't stop the command."""
-    sources = {path.source for path in session.observe_paths().values()}
-    own = []
-    for served in guests:
-        is_named = not {served.guest.name.raw, str(served.guest.address)}.isdisjoint(cut_off)
-        if served.guest.address in sources and served.via not in inventory.guest_nets and not is_named:
-            own.append(served)
-    return own
-
-
-def _protect_own_logins(
-    project: Project,
-    session: Session,
-    inventory: Inventory,
-    nodes: Sequence[Suspect],
-    guests: GuestRevocation,
-    cut_off: Collection[str],
-) -> None:
-    """Raise CommandError if the login to a node that stays depends on a device that goes, unless its source is named
-    in `cut_off`. No node is asked, because its word must not hold up a revocation."""
-    names = {node.name for node in nodes}
-    own_names: dict[Address, str] = {entry.address: name for name, entry in inventory.guests.items()}
-    lost_sources = set(guests.list_addresses())
-    lost_sources.update(entry.address for entry in inventory.guests.values() if entry.via in names)
-    lost_subnets = _list_lost_subnets(project, names)
-
-    def is_in_mesh(address: Address) -> bool:
-        return inventory.net is not None and address in inventory.net
-
-    def is_lost_node(address: Address) -> bool:
-        return is_in_mesh(address) and any(_has_address(node, address) for node in nodes)
-
-    for host, path in session.observe_paths().items():
-        is_through_mesh = path.source in own_names or is_in_mesh(path.source)
-        is_cut = path.source in lost_sources or is_lost_node(path.source) or is_lost_node(path.target)
-        if is_through_mesh and any(path.target in subnet for subnet in lost_subnets):
-            is_cut = True
-
-        source = own_names.get(path.source, str(path.source))
-        is_named = not {source, str(path.source)}.isdisjoint(cut_off)
-        if is_cut and host not in names and not is_named:
-            raise CommandError(
-                f"nothing was changed, because that would cut off your own login to {host}, from {source}; log in "
-                f"another way or, if you mean it, add: --cut-off {source}"
-            )
+    return reviewed
 
 
 def _list_lost_subnets(project: Project, names: Collection[str]) -> set[Network]:
@@ -431,9 +598,16 @@ def _list_lost_subnets(project: Project, names: Collection[str]) -> set[Network]
         file = project.read(check_assertions=False)
     except (CommandError, OSError):
         return set()
-    subnets = {node: list_routes(file.select_written(node), "routes") for node in file.inventory.nodes}
-    kept = {subnet for node in subnets if node not in names for subnet in subnets[node]}
-    return {subnet for node in names for subnet in subnets.get(node, ())} - kept
+
+    leaving_subnets: set[Network] = set()
+    staying_subnets: set[Network] = set()
+    for node in file.inventory.nodes:
+        subnets = list_routes(file.select_written(node), "routes")
+        if node in names:
+            leaving_subnets.update(subnets)
+        else:
+            staying_subnets.update(subnets)
+    return leaving_subnets - staying_subnets
 
 
 def _has_address(node: Suspect, address: Address) -> bool:
@@ -441,24 +615,36 @@ def _has_address(node: Suspect, address: Address) -> bool:
 
 
 def _warn_of_omissions(facts: Mapping[str, Facts], inventory: Inventory, targets: Targets) -> None:
-    if targets.guests and (silent := [name for name in inventory.guest_nets if name not in (*facts, *targets.words)]):
-        terminal.warn(f"cannot ask {abbreviate_list(silent)} for guests that your file lacks")
-    others = census.list_others(census.list_running(facts).values(), {*inventory.nodes, *targets.words})
-    if kept := [one.name for one in others if matches(targets.guests, one.name.raw)]:
+    """Warn of devices that may match the targets and still keep their access: the guests of a serving node that we
+    couldn't ask, and nodes that the file lacks."""
+    unasked = [name for name in inventory.guest_nets if name not in facts and name not in targets.words]
+    if targets.guests and unasked:
+        terminal.warn(f"cannot ask {abbreviate_list(unasked)} for guests that your file lacks")
+
+    nodes = census.list_running(facts).values()
+    unlisted = census.list_others(nodes, {*inventory.nodes, *targets.words})
+    matching = [member.name for member in unlisted if matches(targets.guests, member.name.raw)]
+    if matching:
         terminal.warn(
             f"these nodes match too, but KEEP their access, because the file that you have trusted lacks them: "
-            f"{abbreviate_list(kept)}; revoke them or their token by name"
+            f"{abbreviate_list(matching)}; revoke them or their token by name"
         )
 
 
 def _decide_on_keys(project: Project, signing: Signing, words: Sequence[str]) -> list[str]:
-    """Prepare the revocations for the `words`, without signing them, and return their keys."""
+    """Prepare the revocations for the `words`, without signing them, and return their keys.
+
+    These include the keys that the same nodes have had under other names, if any node lacks their revocation.
+    """
     if project.key.successor.exists:
         terminal.warn("`owners replace` did not finish, and this only counts for the old key; repeat it afterwards")
-    inventory = signing.inventory
-    keys = [key for word in words for key in sorted(_find_keys(signing, word))]
-    related = {one for key in keys for one in _list_other_keys(signing.ledger.record, inventory, key)}
-    keys += sorted(filter(signing.list_unaware_nodes, related))
+
+    keys = []
+    for word in words:
+        keys += sorted(_find_keys(signing, word))
+    related_keys = _list_other_keys(signing.ledger.record, signing.inventory, keys)
+    keys += sorted(key for key in related_keys if signing.list_unaware_nodes(key))
+
     for key in keys:
         signing.revoke(key)
     signing.warnings += _warn_of_aliases(signing, words)
@@ -466,25 +652,43 @@ def _decide_on_keys(project: Project, signing: Signing, words: Sequence[str]) ->
 
 
 def _revoke_keys(session: Session, signing: Signing, keys: Sequence[str], *, is_agreed: bool) -> list[str]:
-    """Sign and deliver the revocations, and return the nodes of the file that have lost all their keys."""
-    inventory = signing.inventory
+    """Sign and deliver the revocations, and return the nodes of the file that have lost all their keys.
+
+    Unless it `is_agreed` already, the user is asked first, even with --yes.
+    """
     signing.check_is_obeyed(signing.nodes.values())
     signed = signing.sign_as_agreed() if is_agreed else signing.sign(yes=False)
-    told = signing.deliver(session, signed)
-    terminal.show(f"The revocation has reached {abbreviate_list(told)}. Other nodes learn of it from them.")
-    revoked = {*keys, *signing.ledger.find_revoked()}
+    reached = signing.deliver(session, signed)
+    terminal.show(f"The revocation has reached {abbreviate_list(reached)}. Other nodes learn of it from them.")
+
     ledger = signing.ledger
-    ended = [name for key, name in ledger.list_names() if key in keys and ledger.find_keys(name) <= revoked]
-    if len(inventory.owners) > 1 and (ignoring := list_ignoring(session, signing.nodes, ledger.signer, ended)):
+    revoked_keys = {*keys, *ledger.find_revoked()}
+
+    def has_lost_all_keys(name: str) -> bool:
+        return ledger.find_keys(name) <= revoked_keys
+
+    locked_out = [name for key, name in ledger.list_names() if key in keys and has_lost_all_keys(name)]
+    _warn_if_ignored(session, signing, locked_out)
+    return [node for node in signing.inventory.nodes if matches(locked_out, node) and has_lost_all_keys(node)]
+
+
+def _warn_if_ignored(session: Session, signing: Signing, locked_out: Sequence[str]) -> None:
+    """In a mesh with several owners, warn of the nodes that ignore the revocation, because our key isn't theirs."""
+    if len(signing.inventory.owners) <= 1:
+        return
+    ignoring = list_ignoring(session, signing.nodes, signing.ledger.signer, locked_out)
+    if ignoring:
         terminal.warn(
             f"the revocation does NOT count on {abbreviate_list(ignoring)}, where your key is not an owner; have "
             "another owner repeat it, or see the fix in: wesher-owner status"
         )
-    return [name for name in inventory.nodes if matches(ended, name) and ledger.find_keys(name) <= revoked]
 
 
 def _read_facts(host: Host) -> Facts:
-    """The holder of a token can inflate the member list until it is unreadable, which must not save that token."""
+    """Return a node's facts, if need be without its member list. Raises HostError if that fails too.
+
+    The holder of a token can inflate the member list until it is unreadable, which must not save that token.
+    """
     try:
         return read_facts(host, with_statements=True)
     except Unreachable:
@@ -496,40 +700,66 @@ def _read_facts(host: Host) -> Facts:
 
 
 def _warn_of_aliases(signing: Signing, words: Sequence[str]) -> Iterator[str]:
-    """A leaving owner can approve a server's key under a second name, for a colleague to clean up."""
-    named = {key for word in words for key in signing.ledger.find_keys(word)}
+    """Yield a warning for each of the file's nodes that the `words` don't name, but that shares a key with them.
+
+    An owner who is leaving can approve a server's key under a second name, so that the colleague who cleans up that
+    name locks the server out.
+    """
+    named_keys: set[str] = set()
+    for word in words:
+        named_keys |= signing.ledger.find_keys(word)
+
     for key, name in signing.ledger.list_names():
-        if key in named and name in signing.inventory.nodes and not matches(words, name):
+        if key in named_keys and name in signing.inventory.nodes and not matches(words, name):
             yield f"{name} has one of these keys, and would be locked out too"
 
 
 def _find_targets(record: OwnerRecord, inventory: Inventory, words: Sequence[str]) -> set[str]:
-    """Return the nodes and tokens that the `words` stand for, as far as that can be told without asking any node."""
-    targets = set[str]()
+    """Return the nodes and tokens that the `words` stand for, as far as that can be told without asking any node.
+
+    Warn of a word that may be a node which we can't identify, because we might then log in to it.
+    """
+    targets: set[str] = set()
     for word in words:
-        keys = {key for key, name in record.names.items() if word == key or word.lower() == name.lower()}
-        keys.update(*[_list_other_keys(record, inventory, key) for key in keys])
-        patterns = {word, *(record.names[key] for key in keys if key in record.names)}
-        found = {name for name in inventory.nodes if matches(patterns, name)}
-        is_placed = found or any(one.endswith("*") for one in patterns) or (keys and keys <= record.revoked)
-        if not is_placed:
+        keys = _find_recorded_keys(record, inventory, word)
+        aliases = {record.names[key] for key in keys if key in record.names}
+        aliases.add(word)
+        listed_nodes = {node for node in inventory.nodes if matches(aliases, node)}
+        unlisted_names = {alias for alias in aliases if not _is_key(alias) and not inventory.find_node(alias)}
+        targets |= listed_nodes | unlisted_names
+
+        is_token = any(alias.endswith("*") for alias in aliases)
+        is_revoked_already = bool(keys) and keys <= record.revoked
+        if not listed_nodes and not is_token and not is_revoked_already:
             terminal.warn(
                 f"{Name(word)} is not in the file that you have trusted. If it is a node, it may have one of the "
                 "logins, and ask for a sudo password; if the file is out of date, first update it and run: "
                 "wesher-owner trust"
             )
-        targets |= found
-        targets |= {name for name in patterns if not _is_key(name) and not inventory.find_node(name)}
     return targets
 
 
-def _list_other_keys(record: OwnerRecord, inventory: Inventory, key: str) -> set[str]:
-    """A hostile node keeps both keys of a rename, whichever it claims to have given up (F-196). But a revoked key
-    doesn't lead to a node that the file lists, because its former name may be another's by now."""
-    related = record.find_related_keys(key) - {key}
-    if key not in record.revoked:
-        return related
-    return {one for one in related if one in record.revoked or not inventory.find_node(record.names.get(one, ""))}
+def _find_recorded_keys(record: OwnerRecord, inventory: Inventory, word: str) -> set[str]:
+    """Return the keys that the user has signed for a name or a key, along with the same nodes' other keys."""
+    keys = {key for key, name in record.names.items() if word == key or word.lower() == name.lower()}
+    return keys | _list_other_keys(record, inventory, keys)
+
+
+def _list_other_keys(record: OwnerRecord, inventory: Inventory, keys: Iterable[str]) -> set[str]:
+    """Return the keys that the nodes with these `keys` were given before or after a change of name or address.
+
+    A hostile node keeps both keys of a rename, whichever it claims to have given up (F-196). But a revoked key doesn't
+    lead to the valid key of a node that the file lists, because its former name may be another's by now.
+    """
+    other_keys = set()
+    for key in keys:
+        for other_key in record.find_related_keys(key) - {key}:
+            name = record.names.get(other_key, "")
+            is_in_use = other_key not in record.revoked and inventory.find_node(name)
+            if key in record.revoked and is_in_use:
+                continue
+            other_keys.add(other_key)
+    return other_keys
 
 
 def _is_key(word: str) -> bool:
@@ -539,31 +769,49 @@ def _is_key(word: str) -> bool:
 
 
 def _find_keys(signing: Signing, word: str) -> Collection[str]:
-    """Keys that seem revoked are included, because the nodes that were told may have kept it to themselves (F-118)."""
+    """Return the keys that a name, a token's pattern or a key stands for. Raises CommandError if there are none.
+
+    Keys that seem revoked are included, because the nodes that were told may have kept it to themselves (F-118).
+    """
     if _is_key(word):
         return [word]
-    if keys := signing.ledger.find_keys(word):
+    keys = signing.ledger.find_keys(word)
+    if keys:
         return keys
+
     if word.endswith("*"):
-        devices = [name for name in (*signing.inventory.nodes, *signing.inventory.guests) if matches([word], name)]
-        fix = (
-            f"for devices, use a group or their names: {' '.join(devices)}"
-            if devices
-            else "see: wesher-owner invite --list"
-        )
-        raise CommandError(f"no token is known for {Name(word[:-1])}*; {fix}")
+        raise CommandError(_explain_unknown_token(signing.inventory, word))
+    raise CommandError(_explain_unknown_name(signing, word))
+
+
+def _explain_unknown_token(inventory: Inventory, pattern: str) -> str:
+    """Return the error for a pattern that is no token's. The user may have meant the devices that it matches."""
+    devices = [name for name in (*inventory.nodes, *inventory.guests) if matches([pattern], name)]
+    fix = "see: wesher-owner invite --list"
+    if devices:
+        fix = f"for devices, use a group or their names: {' '.join(devices)}"
+    return f"no token is known for {Name(pattern[:-1])}*; {fix}"
+
+
+def _explain_unknown_name(signing: Signing, word: str) -> str:
+    """Return the error for a name for which no key was approved, with what the user may have meant."""
     for token in signing.ledger.statements.tokens:
         if word.startswith(token.prefix):
-            raise CommandError(
+            pattern = shlex.quote(token.prefix + "*")
+            return (
                 f"{Name(word)} can only have been admitted by a token, which it could use to rejoin; to revoke the "
-                f"token and all its nodes, run: wesher-owner revoke {shlex.quote(token.prefix + '*')}"
+                f"token and all its nodes, run: wesher-owner revoke {pattern}"
             )
     if f"@{word}" in signing.inventory.groups:
-        raise CommandError(f"no device is called {word}; for the whole group, write @{word}")
-    names = [str(Name(name)) for _, name in signing.ledger.list_names()]
-    raise CommandError(f"no approved key is known for {Name(word)}{suggest(word, (*names, *signing.inventory.guests))}")
+        return f"no device is called {word}; for the whole group, write @{word}"
+
+    approved_names = [str(Name(name)) for _, name in signing.ledger.list_names()]
+    suggestion = suggest(word, (*approved_names, *signing.inventory.guests))
+    return f"no approved key is known for {Name(word)}{suggestion}"
 
 
 def _remind_of_guests(facts: Mapping[str, Facts], revoked: Collection[str]) -> Iterator[str]:
-    if guests := [one.name for _, one in list_served(facts) if not matches(revoked, one.name.raw)]:
-        yield f"A machine that is also a guest keeps that access. The guests are {abbreviate_list(guests)}."
+    """Yield a reminder of the guests that remain, if any, because a revoked node may be one of them too."""
+    remaining = [guest.name for _, guest in list_served(facts) if not matches(revoked, guest.name.raw)]
+    if remaining:
+        yield f"A machine that is also a guest keeps that access. The guests are {abbreviate_list(remaining)}."

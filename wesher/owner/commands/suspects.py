@@ -26,15 +26,17 @@ def list_suspects(
 
 
 def _describe_node(inventory: Inventory, record: OwnerRecord, name: str) -> Suspect:
+    """Describe a node by its login and every address that it may have, or a token by its address ranges."""
     keys = {key for key, signed_name in record.names.items() if matches([name], signed_name)}
-    ranges = [net for key, net in record.ranges.items() if key in keys]
     if name.endswith("*"):
+        ranges = [net for key, net in record.ranges.items() if key in keys]
         return Suspect(name, ranges=ranges)
 
     addresses = [address for address, key in record.keys.items() if key in keys]
     if name.lower() in inventory.addresses:
         addresses.append(inventory.addresses[name.lower()])
-    if inventory.net:  # if a colleague has approved it, the record lacks it
+    if inventory.net:
+        # If a colleague has approved the node, our record lacks its address, so add the one that its name gives it.
         addresses.append(derive(inventory.net, name.encode(), 0))
 
     hosts = [str(address) for address in addresses]
