@@ -19,6 +19,7 @@ from typing import Final
 
 from nacl.public import PrivateKey
 
+from privhelper.addressing import Address, Network
 from wesher.common.admission.encoding import encode_key
 from wesher.common.config.expiry import format_expiry
 from wesher.common.config.guests import DOMAIN, parse_guests
@@ -58,8 +59,9 @@ from wesher.owner.remote.session import read_facts, uninterrupted
 from wesher.owner.remote.ssh import Host
 from wesher.owner.terminal import noting
 
-_POOLS: Final = tuple(map(IPv4Network, ("10.63.0.0/16", "172.27.0.0/16", "192.168.192.0/20")))
-"""In order of preference. Docker takes parts of the last two on a host with many networks."""
+_POOLS: Final = (IPv4Network("10.63.0.0/16"), IPv4Network("172.27.0.0/16"), IPv4Network("192.168.192.0/20"))
+"""Where a new guest-net comes from, in order of preference. Docker takes parts of the last two on a host with many
+networks."""
 
 _PREFIX_LENGTH: Final = 22  # no address is used twice, so there must be room for years of lost phones
 
@@ -85,14 +87,21 @@ class NewGuest:
 def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
     """Add a guest to the mesh file and, unless it `is_file_only`, to the nodes, and show its configuration once.
 
-    Raises CommandError, or ProblemFound if the guest has been added, but its endpoint is dead.
+    Raises CommandError if an argument is unusable, the user declines, or a node fails. Raises ProblemFound if the guest
+    has been added, but its endpoint is dead.
     """
     before = project.read_trusted()
-    via = _check_arguments(before, new)
+    _check_can_add(before, new.name)
+    via = _choose_serving_node(before.inventory, new)
     _check_output(project, new)
+
     key = PrivateKey.generate()
-    public_key = new.public_key or bytes(key.public_key)
-    private_key = "" if new.public_key else encode_key(bytes(key))
+    if new.public_key:  # the device has made its own key
+        public_key = new.public_key
+        private_key = ""
+    else:
+        public_key = bytes(key.public_key)
+        private_key = encode_key(bytes(key))
 
     with project.open_session() as session:
         session.log_in(list_logins(before.inventory))
@@ -100,27 +109,47 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
         session.require([via], "nothing was changed")
         _check_is_no_member(new.name, facts)
 
-        served = before.inventory.guest_nets.get(via)
-        if served is None:
-            net = new.net or _choose_net(before, via, facts)
-            served = GuestNet(net, new.endpoint or _find_endpoint(session.hosts[via], facts[via]))
-        address = _choose_address(served.net, before.inventory, facts)
-        entry = GuestEntry(via, public_key, address, new.has_names, new.has_exit, new.expires_at)
-        after = project.read_trusted(partial(Editor.add_guest, name=new.name, entry=entry, served=served))
-        _format(new, _make_settings(after, new.name, private_key, public_key))  # the terminal may be too narrow
+        after = _add_section(project, before, new, public_key, session.hosts[via], facts)
+        # Fail now if the terminal is too narrow for the QR code. The node's key isn't known yet, so ours stands in.
+        _format(new, _make_settings(after, new.name, private_key, public_key))
         _advise(new.name, before, after, facts)
 
-        addition = _Addition(project, new, Rollout.of_edit(project, session, before, after), private_key)
+        rollout = Rollout.of_edit(project, session, before, after)
+        addition = _Addition(project, new, rollout, private_key)
         if new.is_file_only:
             addition.write(before, facts, yes=yes)
         else:
             addition.apply(yes=yes)
 
 
+def _add_section(
+    project: Project, before: MeshFile, new: NewGuest, public_key: bytes, via: Host, facts: Mapping[str, Facts]
+) -> MeshFile:
+    """Return the mesh file with the guest in it, without writing that to disk.
+
+    This chooses the guest's address and, for the first guest of the node `via`, that node's guest-net and endpoint.
+    """
+    served = before.inventory.guest_nets.get(via.name)
+    if served is None:
+        net = new.net or _choose_net(before, via.name, facts)
+        endpoint = new.endpoint or _find_endpoint(via, facts[via.name])
+        served = GuestNet(net, endpoint)
+
+    entry = GuestEntry(
+        via=via.name,
+        public_key=public_key,
+        address=_choose_address(served.net, before.inventory, facts),
+        has_names=new.has_names,
+        has_exit=new.has_exit,
+        expires_at=new.expires_at,
+    )
+    return project.read_trusted(partial(Editor.add_guest, name=new.name, entry=entry, served=served))
+
+
 def _advise(name: str, before: MeshFile, after: MeshFile, facts: Mapping[str, Facts]) -> None:
     """Point out what the user may regret later, while there is still time to decline."""
     nodes = census.list_names(census.list_running(facts).values(), after.inventory)
-    if not any(guest.name == name for node in nodes for guest in after.select_guests(node)):
+    if not any(_is_admitted(name, node, after) for node in nodes):
         terminal.warn(f"no node admits {name}, so it reaches no port until you add it to a rule or a group")
 
     via = after.inventory.guests[name].via
@@ -130,6 +159,10 @@ def _advise(name: str, before: MeshFile, after: MeshFile, facts: Mapping[str, Fa
             f"Every device will connect to {host}. Unless you can move that address to another machine, pass a DNS "
             f"name to --endpoint, or losing {via} would mean editing them all."
         )
+
+
+def _is_admitted(name: str, node: str, file: MeshFile) -> bool:
+    return any(guest.name == name for guest in file.select_guests(node))
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,8 +187,12 @@ class _Addition:
         return self._file.inventory.guest_nets[self._entry.via]
 
     def apply(self, *, yes: bool) -> None:
-        """Change the nodes, and then the file. Raises CommandError or ProblemFound."""
-        rollout, via = self.rollout, self._entry.via
+        """Add the guest to the nodes, and then to the file, and hand out its configuration.
+
+        Raises CommandError if the user declines or a node fails, or ProblemFound if the endpoint is dead.
+        """
+        rollout = self.rollout
+        via = self._entry.via
         rollout.prepare()
         opened = rollout.confirm((), yes=yes)
         with noting(f"{self.new.name} is not in {self.project.path} yet. Run the same command again."):
@@ -172,57 +209,79 @@ class _Addition:
                 raise ProblemFound
 
     def write(self, before: MeshFile, facts: Mapping[str, Facts], *, yes: bool) -> None:
-        """Change only the file. Raises CommandError or ProblemFound."""
-        new, via = self.new, self._entry.via
+        """Add the guest to the file only, and hand out its configuration if the serving node's key is known.
+
+        Raises CommandError if the user declines or `apply` would refuse, or ProblemFound if the endpoint is dead.
+        """
+        new = self.new
+        via = self._entry.via
         interface = facts[via].guest_interface
-        has_key = self._served.key is not None or interface is not None
-        if not has_key and (new.output or not new.public_key):
+        has_node_key = self._served.key is not None or interface is not None
+        needs_configuration_now = new.output or not new.public_key
+        if needs_configuration_now and not has_node_key:
             raise CommandError(
                 f"{via} only gets its key with its first guest, so there is no configuration yet; add this one "
                 "without --no-apply, or with --public-key and no --output"
             )
         self._check_is_applicable(facts)
+        self._confirm_edit(before, facts, yes=yes)
 
-        nodes = census.list_names(census.list_running(facts).values(), self._file.inventory)
-        shown = describe_changes(dict(list_updates(before, self._file)), self._file, nodes)
-        terminal.confirm(f"Add {new.name} to {self.project.path}?", *shown, is_given=yes, no="nothing was changed")
-
-        if not has_key:
-            self._save(None, "")
+        if not has_node_key:
+            self._save(node_key=None, configuration="")
             _say_next_steps(new, via, self._served, has_configuration=False)
             return
 
         self._hand_out(facts)
-        if interface and interface.is_from_file and not interface.is_dormant:
+        is_serving = interface and interface.is_from_file and not interface.is_dormant
+        if is_serving:
             with noting(_ADDED_ANYWAY.format(new.name)):
                 if not verify_endpoints(self.rollout.session, self._file.inventory, [via]):
                     raise ProblemFound
 
+    def _confirm_edit(self, before: MeshFile, facts: Mapping[str, Facts], *, yes: bool) -> None:
+        """Show what the guest will change once the file is applied. Raises CommandError if the user declines."""
+        nodes = census.list_names(census.list_running(facts).values(), self._file.inventory)
+        updates = dict(list_updates(before, self._file))
+        changes = describe_changes(updates, self._file, nodes)
+        question = f"Add {self.new.name} to {self.project.path}?"
+        terminal.confirm(question, *changes, is_given=yes, no="nothing was changed")
+
     def _check_is_applicable(self, facts: Mapping[str, Facts]) -> None:
-        """Raise CommandError if `apply` would refuse the file."""
-        inventory, via = self._file.inventory, self._entry.via
+        """Raise CommandError if `apply` would refuse the file. Programs that the node lacks are only quoted."""
+        inventory = self._file.inventory
+        via = self._entry.via
         history = GuestHistory.pool(facts, self.project.list_revoked_guests(inventory))
-        if witness := history.find_witness(self._entry):
+
+        witness = history.find_witness(self._entry)
+        if witness:
             raise CommandError(f"according to {witness}, this key was revoked for good; have the device make a new one")
-        if conflicts := list(list_key_conflicts(inventory, facts, history)):
+        conflicts = list(list_key_conflicts(inventory, facts, history))
+        if conflicts:
             raise CommandError(conflicts[0])
-        if problem := find_expiry_problem(inventory, facts[via]):
-            raise CommandError(problem)
-        if missing := facts[via].missing_guest_programs:
-            terminal.quote(via, [missing])
+        expiry_problem = find_expiry_problem(inventory, facts[via])
+        if expiry_problem:
+            raise CommandError(expiry_problem)
+
+        if facts[via].missing_guest_programs:
+            terminal.quote(via, [facts[via].missing_guest_programs])
 
     def _hand_out(self, facts: Mapping[str, Facts]) -> None:
         """Write the guest's section along with the node's key, show the configuration, and keep a copy of that key."""
-        via, keys = self._entry.via, self.rollout.keys
+        via = self._entry.via
+        keys = self.rollout.keys
         node_key = self._served.key or _get_key(facts[via])
-        configuration = _format(self.new, _make_settings(self._file, self.new.name, self.private_key, node_key))
-        self._save(self._served.key or _prove_key(keys, facts[via]), configuration)
+        settings = _make_settings(self._file, self.new.name, self.private_key, node_key)
+        configuration = _format(self.new, settings)
+
+        key_for_file = self._served.key or _prove_key(keys, facts[via])
+        self._save(key_for_file, configuration)
         _say_next_steps(self.new, via, self._served, has_configuration=True)
         _keep_copy(self.project, keys, via, facts)
 
     def _save(self, node_key: bytes | None, configuration: str) -> None:
         """Write the file and hand out the configuration, so that Ctrl-C can't come between them."""
-        new, served = self.new, self._served._replace(key=node_key)
+        new = self.new
+        served = self._served._replace(key=node_key)
         with uninterrupted():
             if new.output:
                 write_file(os.path.abspath(new.output), configuration.encode(), overwrite=False)
@@ -232,8 +291,10 @@ class _Addition:
 
 
 def _prove_key(keys: GuestKeys, node: Facts) -> bytes | None:
-    """Return the public key of the node's guests if it can hand over the private one. Otherwise it could name a key
-    that it never had, and later be given our copy of that."""
+    """Return the public key by which the guests know a node, or None unless it can hand over the private one.
+
+    Without that proof, the node could name a key that it never had, and later be given our copy of that.
+    """
     public_key = _get_key(node)
     try:
         keys.fetch(public_key, {node.name.raw: node})
@@ -253,39 +314,61 @@ def _keep_copy(project: Project, keys: GuestKeys, via: str, facts: Mapping[str, 
 
 
 def show_config(project: Project, name: str) -> None:
-    """Print a guest's configuration, without a private key. Raises CommandError, or ProblemFound if its endpoint is
-    dead."""
+    """Print a guest's configuration, without a private key.
+
+    Raises CommandError unless its node serves it as the file says, or ProblemFound if its endpoint is dead.
+    """
     file = project.read_trusted()
-    if (entry := file.inventory.guests.get(name)) is None:
+    entry = file.inventory.guests.get(name)
+    if entry is None:
         raise CommandError(f"the mesh file has no guest {name}{suggest(name, file.inventory.guests)}")
+
     with project.open_session() as session:
         session.log_in(select_logins(file.inventory, [entry.via]))
         facts = session.one("reading its state", read_facts, entry.via, "its key is unknown")
-        if all(one.public_key != entry.public_key for one in facts.guests):
+        if not any(guest.public_key == entry.public_key for guest in facts.guests):
             raise CommandError(f"{entry.via} does not serve {name}; see: wesher-owner plan")
         if ServingPlan.of(file, facts).missing_key:
             raise CommandError(f"{entry.via} does not have the guest-key that is in the file; see: wesher-owner plan")
-        terminal.show_verbatim(*_make_settings(file, name, "", _get_key(facts)).format().splitlines())
+
+        settings = _make_settings(file, name, private_key="", peer_key=_get_key(facts))
+        terminal.show_verbatim(*settings.format().splitlines())
         if not verify_endpoints(session, file.inventory, [entry.via]):
             raise ProblemFound
 
 
-def _check_arguments(file: MeshFile, new: NewGuest) -> str:
-    """Return the serving node."""
-    inventory, name = file.inventory, new.name
-    if not can_have_guests(inventory):
+def _check_can_add(file: MeshFile, name: str) -> None:
+    """Raise CommandError if the file can't have guests, or has this name already."""
+    if not can_have_guests(file.inventory):
         raise CommandError("guests in the file need an owner and IPv4; on a node, see: wesher guest add --help")
-    if name in inventory.guests:
+    if name in file.inventory.guests:
         raise CommandError(f"the guest {name} exists already; for a new key, first run: wesher-owner revoke {name}")
-    if any(one.title.lower() == name for one in file.sections):
+    if any(section.title.lower() == name for section in file.sections):
         raise CommandError(f"{name} is the name of a node; choose another, such as {name}-phone")
-    if not new.via and len(inventory.guest_nets) != 1:
+
+
+def _choose_serving_node(inventory: Inventory, new: NewGuest) -> str:
+    """Return the node in --via, or else the only one that has a guest-net.
+
+    Raises CommandError if there is no such node, it can't serve guests, or it does so with another net or endpoint.
+    """
+    if new.via:
+        word = new.via
+    elif len(inventory.guest_nets) == 1:
+        [word] = inventory.guest_nets
+    else:
         raise CommandError("choose a public node to serve the guest, and pass it to --via")
-    via, *others = select_logins(inventory, [new.via or next(iter(inventory.guest_nets))])
-    if others or inventory.logins[via].wrapper:
+
+    via, *further_matches = select_logins(inventory, [word])
+    if further_matches or inventory.logins[via].wrapper:
         raise CommandError("--via must be a single node that does not run in containers")
+
     served = inventory.guest_nets.get(via)
-    if served and (new.net or served.net, new.endpoint or served.endpoint) != (served.net, served.endpoint):
+    if served is None:
+        return via
+    has_other_net = new.net and new.net != served.net
+    has_other_endpoint = new.endpoint and new.endpoint != served.endpoint
+    if has_other_net or has_other_endpoint:
         raise CommandError(
             f"all guests of {via} have {served.net} at {served.endpoint}; leave out --net and --endpoint, or change "
             "the file"
@@ -294,16 +377,20 @@ def _check_arguments(file: MeshFile, new: NewGuest) -> str:
 
 
 def _check_output(project: Project, new: NewGuest) -> None:
-    """Redirected output could end up in the repository, or in the log of a CI job."""
+    """Raise CommandError if the configuration can't go where the user wants it, or its private key would leak there."""
+    has_private_key = not new.public_key
     fix = f"pass --output ~/{suggest_file_name(new.name)}"
     if not new.output:
-        if not new.public_key and not sys.stdout.isatty():
+        # Redirected output could end up in the repository, or in the log of a CI job.
+        if has_private_key and not sys.stdout.isatty():
             raise CommandError(f"the configuration has a private key, so it is only shown on a terminal; {fix}")
         return
-    if not new.public_key and is_in_repository(new.output, project.path):
+
+    if has_private_key and is_in_repository(new.output, project.path):
         raise CommandError(f"{new.output} would put a private key into the repository of {project.path}; {fix}")
-    if not new.public_key and not is_importable(new.output):  # a file without a key is only copied from
+    if has_private_key and not is_importable(new.output):  # a file without a key is only copied from
         raise CommandError(f"not every WireGuard app imports {new.output}, as its name must be {FILE_NAME_RULE}; {fix}")
+
     directory = os.path.dirname(os.path.abspath(new.output))
     if os.path.lexists(new.output):
         raise CommandError(f"{new.output} exists already; choose another --output")
@@ -312,94 +399,171 @@ def _check_output(project: Project, new: NewGuest) -> None:
 
 
 def _check_is_no_member(name: str, facts: Mapping[str, Facts]) -> None:
-    if any(one.name.raw.lower() == name for one in census.list_others(census.list_running(facts).values(), ())):
+    members = census.list_others(census.list_running(facts).values(), ())
+    if any(member.name.raw.lower() == name for member in members):
         raise CommandError(f"the mesh has a node called {name}; choose another name")
 
 
 def _find_endpoint(host: Host, facts: Facts) -> Contact:
-    """ssh knows where the node is, unless it gets there through a jump host or a private network."""
-    address, name = find_public_address(host), host.configuration.get("hostname", "")
-    if not address and not host.proxy and not host.login.is_local:
-        with suppress(OSError, UnicodeError):
-            if not is_private(found := IPv4Address(socket.gethostbyname(name))):
-                address = name if is_dns_name(name) else str(found)
+    """Return where devices can reach a node, going by its login. Raises CommandError if that doesn't tell.
+
+    ssh knows where the node is, unless it gets there through a jump host or a private network.
+    """
+    address = find_public_address(host) or _find_public_hostname(host)
     if not address:
         raise CommandError(
             f"cannot tell where devices reach {host.name}; pass its public address or name to --endpoint"
         )
-    return Contact(address, facts.guest_interface.port if facts.guest_interface else DEFAULT_GUEST_PORT)
+    port = facts.guest_interface.port if facts.guest_interface else DEFAULT_GUEST_PORT
+    return Contact(address, port)
+
+
+def _find_public_hostname(host: Host) -> str:
+    """Return the name or address to which ssh connects directly, if it resolves to a public IPv4 address, or ""."""
+    hostname = host.configuration.get("hostname", "")
+    if host.proxy or host.login.is_local:
+        return ""
+
+    with suppress(OSError, UnicodeError):
+        address = IPv4Address(socket.gethostbyname(hostname))
+        if not is_private(address):
+            return hostname if is_dns_name(hostname) else str(address)
+    return ""
 
 
 def _choose_net(file: MeshFile, via: str, facts: Mapping[str, Facts]) -> IPv4Network:
-    """An interrupted run may have chosen one already. No node can get us to go outside the pools."""
-    inventory, interface = file.inventory, facts[via].guest_interface
-    begun = interface and interface.net
-    routed = {net for one in facts.values() for name in ROUTE_SETTINGS for net in list_routes(dict(one.settings), name)}
-    used = {net for net in routed if net != begun} | {net for one in facts.values() for net in one.networks}
-    used |= {net for pattern in file.patterns for net in file.select_subnets(pattern)}
-    used |= {require_net(inventory), *(one.net for one in inventory.guest_nets.values())}
+    """Return an unused network for the guests of the node `via`, at random. Raises CommandError if there is none.
+
+    If an interrupted run has given the node one already, that is preferred. It still has to be a free part of the
+    pools, so no node can get us to go outside them.
+    """
+    interface = facts[via].guest_interface
+    present_net = interface.net if interface else None
+    used_nets = _list_used_nets(file, facts, present_net)
+
     for pool in _POOLS:
-        if free := [net for net in pool.subnets(new_prefix=_PREFIX_LENGTH) if not any(map(net.overlaps, used))]:
-            return next((net for net in free if net == begun), secrets.choice(free))
+        free_nets = _list_free_nets(pool, used_nets)
+        for net in free_nets:
+            if net == present_net:
+                return net
+        if free_nets:
+            return secrets.choice(free_nets)
     raise CommandError("the mesh uses all the usual ranges; pass an unused one to --net")
 
 
+def _list_used_nets(file: MeshFile, facts: Mapping[str, Facts], present_net: Network | None) -> set[Network]:
+    """Return the networks that the nodes or the file use. Routes to the serving node's `present_net` don't count."""
+    used_nets: set[Network] = set()
+    for node in facts.values():
+        for setting in ROUTE_SETTINGS:
+            routes = list_routes(dict(node.settings), setting)
+            used_nets.update(net for net in routes if net != present_net)
+        used_nets.update(node.networks)
+
+    for pattern in file.patterns:
+        used_nets.update(file.select_subnets(pattern))
+    used_nets.add(require_net(file.inventory))
+    used_nets.update(served.net for served in file.inventory.guest_nets.values())
+    return used_nets
+
+
+def _list_free_nets(pool: IPv4Network, used_nets: set[Network]) -> list[IPv4Network]:
+    free_nets = []
+    for net in pool.subnets(new_prefix=_PREFIX_LENGTH):
+        if not any(net.overlaps(used_net) for used_net in used_nets):
+            free_nets.append(net)
+    return free_nets
+
+
 def _choose_address(net: IPv4Network, inventory: Inventory, facts: Mapping[str, Facts]) -> IPv4Address:
-    """It is random, so that two colleagues rarely choose the same."""
-    taken: set[object] = {net[1], *(one.address for one in inventory.guests.values())}
-    for own in facts.values():
-        taken.update(own.retired.addresses, (one.address for one in own.guests))
-        taken.update(guest.address for guest in own.known_guests)
-        taken.update(one.address for one in parse_guests(own.running.guests if own.running else ""))
-    if not (free := [address for address in net.hosts() if address not in taken]):
+    """Return an address in `net` that no guest has ever had. Raises CommandError if none is left.
+
+    It is random, so that two colleagues rarely choose the same.
+    """
+    taken: set[Address | None] = {net[1]}  # the serving node's own
+    taken.update(entry.address for entry in inventory.guests.values())
+    for node in facts.values():
+        taken |= _list_guest_addresses(node)
+
+    free = [address for address in net.hosts() if address not in taken]
+    if not free:
         raise CommandError(f"every address in {net} has been used; widen the guest-net in the file, and apply that")
     return secrets.choice(free)
 
 
+def _list_guest_addresses(node: Facts) -> set[Address | None]:
+    """Return the addresses of the guests that a node has retired, serves, remembers or admits."""
+    addresses: set[Address | None] = set(node.retired.addresses)
+    addresses.update(guest.address for guest in node.guests)
+    addresses.update(guest.address for guest in node.known_guests)
+    if node.running:
+        addresses.update(guest.address for guest in parse_guests(node.running.guests))
+    return addresses
+
+
 def _get_key(facts: Facts) -> bytes:
+    """Return the public key of the node's interface for guests. Raises CommandError if it has no such interface."""
     if facts.guest_interface is None:
         raise CommandError(f"{facts.name} has no interface for guests; see: wesher-owner plan")
     return facts.guest_interface.public_key
 
 
 def _make_settings(file: MeshFile, name: str, private_key: str, peer_key: bytes) -> AppSettings:
-    """wg-quick runs commands from this file, so the serving node contributes nothing but its key."""
+    """Return the configuration for a guest's WireGuard app. `peer_key` is the serving node's public key.
+
+    wg-quick runs commands from such a file, so the serving node contributes nothing but that key.
+    """
     entry = file.inventory.guests[name]
     served = file.inventory.guest_nets[entry.via]
-    reach = select_guest_routes(file, entry.via)[name]
-    name_server = served.net[1] if entry.has_names else None
     return AppSettings(
-        private_key, entry.address, encode_key(peer_key), str(served.endpoint), reach, name_server, entry.has_exit
+        private_key=private_key,
+        address=entry.address,
+        peer_key=encode_key(peer_key),
+        endpoint=str(served.endpoint),
+        reach=select_guest_routes(file, entry.via)[name],
+        name_server=served.net[1] if entry.has_names else None,
+        has_exit=entry.has_exit,
     )
 
 
 def _format(new: NewGuest, settings: AppSettings) -> str:
+    """Return the configuration as text, with a QR code if it has the private key and goes to the terminal."""
     text = settings.format()
-    return text if new.output or new.public_key else f"\n{text}{draw_qr_code_for_terminal(text)}"
+    if new.output or new.public_key:
+        return text
+    return f"\n{text}{draw_qr_code_for_terminal(text)}"
 
 
 def _say_next_steps(new: NewGuest, via: str, served: GuestNet, *, has_configuration: bool) -> None:
-    if not has_configuration:
-        first = f"Once the file is applied, get the device's configuration with: wesher-owner guest config {new.name}"
-    elif new.public_key:
-        first = f"Copy {new.output or 'this'} into the device's tunnel, and keep its private key."
-    elif new.output:
-        first = (
-            f"Import {new.output} into the WireGuard app, and then delete it. It has the only copy of the private key."
-        )
-    else:
-        first = "Scan this with the WireGuard app. It is shown only once."
-    terminal.say(
-        first,
+    """Tell the user how to set up the device, and what to expect of it."""
+    lines = [
+        _describe_setup(new, has_configuration=has_configuration),
         f"The device connects to {served.endpoint}, so that UDP port must be open on {via}.",
-        *[f"It knows each node as NAME.{DOMAIN}."] * (new.has_names or new.has_exit),
-    )
+    ]
+    if new.has_names or new.has_exit:
+        lines.append(f"It knows each node as NAME.{DOMAIN}.")
+    terminal.say(*lines)
+
     if new.expires_at is not None:
         terminal.say(_describe_expiry(new, new.expires_at))
     if new.is_file_only:
         terminal.say(f"No node was changed, so {new.name} can only connect once the file has been applied.")
     else:
         terminal.say(f"To see what it can reach, run: wesher-owner access --from {new.name}")
+
+
+def _describe_setup(new: NewGuest, *, has_configuration: bool) -> str:
+    """Return the sentence that says how the configuration gets onto the device."""
+    if not has_configuration:
+        return f"Once the file is applied, get the device's configuration with: wesher-owner guest config {new.name}"
+    if new.public_key:
+        source = new.output or "this"
+        return f"Copy {source} into the device's tunnel, and keep its private key."
+    if new.output:
+        return (
+            f"Import {new.output} into the WireGuard app, and then delete it. It has the only copy of the private key."
+        )
+    return "Scan this with the WireGuard app. It is shown only once."
 
 
 def _describe_expiry(new: NewGuest, expires_at: int) -> str:
