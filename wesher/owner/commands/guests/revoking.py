@@ -1,7 +1,7 @@
 """The part of `revoke` and `remove` that concerns guests. It takes no signature and no agent, only root's login.
 
-The serving node cuts a guest off, and every node records that this is for good. So does this computer, in case none
-answers. If the serving node doesn't, the other nodes stop admitting the guest instead.
+The serving node, or *hub*, cuts a guest off, and every node records that this is for good. So does this computer, in
+case no node answers. If the serving node doesn't answer, the other nodes stop admitting the guest instead.
 """
 
 from __future__ import annotations
@@ -36,66 +36,95 @@ from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
 
 
 def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[ServedGuest]:
-    """Return the guests with such names, each with the node that serves it or last did, or "" if that is unknown.
+    """Return the guests that match the patterns, each with the node that serves it or last did, or "" if unknown.
 
-    The nodes also know those that were added by hand, or by a colleague whose commit we lack, or that are cut off.
+    Besides the file's guests, these are the ones that only the nodes know: those that were added by hand, or by a
+    colleague whose commit we lack, or that are cut off.
     """
     listed = {ServedGuest(entry.via, to_guest(name, entry)) for name, entry in inventory.guests.items()}
-    found: dict[object, ServedGuest] = {}
-    for served in (*_list_former(inventory, facts, patterns), *_list_served(facts), *listed):
+    former = _list_former(inventory, facts, patterns)
+    current = [*_list_served(facts), *listed]
+
+    by_device: dict[object, ServedGuest] = {}  # the file's entry comes last, so it replaces what a node says
+    for served in former + current:
         if matches(patterns, served.guest.name.raw):
-            found[served.via, served.guest.public_key, served.guest.address] = served
+            by_device[served.via, served.guest.public_key, served.guest.address] = served
+    matching = list(by_device.values())
 
     # A device that was revoked long ago only matters if there is no other, as when the command is repeated.
-    settled = {(node, key) for node, report in facts.items() for key in report.retired.keys}
-    settled -= {(via, guest.public_key) for via, guest in (*_list_served(facts), *listed)}
-    pending = [served for served in found.values() if (served.via, served.guest.public_key) not in settled]
-    return sorted(pending or found.values(), key=lambda served: served.guest.name)
+    settled = _list_settled(facts, current)
+    pending = [served for served in matching if (served.via, served.guest.public_key) not in settled]
+    return sorted(pending or matching, key=lambda served: served.guest.name)
+
+
+def _list_settled(facts: Mapping[str, Facts], current: Sequence[ServedGuest]) -> set[tuple[str, bytes | None]]:
+    """Return each node with each key that it has retired, unless one of its `current` guests still has that key."""
+    settled: set[tuple[str, bytes | None]] = set()
+    for node, report in facts.items():
+        settled.update((node, key) for key in report.retired.keys)
+    for via, guest in current:
+        settled.discard((via, guest.public_key))
+    return settled
 
 
 def _list_served(facts: Mapping[str, Facts]) -> list[ServedGuest]:
     """Return the guests that the nodes say they serve. A hostile one must not keep us busy with more than it could."""
-    return [ServedGuest(node, guest) for node, report in facts.items() for guest in report.guests[:MAX_GUESTS]]
+    served = []
+    for node, report in facts.items():
+        served += [ServedGuest(node, guest) for guest in report.guests[:MAX_GUESTS]]
+    return served
 
 
 def _list_former(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[ServedGuest]:
-    """Return the guests with such names in the nodes' records, unless they go by another name now. A false record must
-    not get a serving node's own key retired, which would mean editing every device."""
-    names = {guest.public_key: guest.name for guest in _list_present(inventory, facts)}
+    """Return the guests in the nodes' records that match the patterns, unless they now have a name that doesn't."""
+    present_names = {guest.public_key: guest.name for guest in _list_present(inventory, facts)}
     served_keys = {guest.public_key for _, guest in _list_served(facts)}
     hubs = _list_hubs(inventory, facts)
 
     former = []
     for known in GuestHistory.pool(facts).known:
+        # A false record must not get a serving node's own key retired, which would mean editing every device.
         if known.public_key in inventory.serving_keys:
             continue
-        name = names.get(known.public_key, known.name)
+        name = present_names.get(known.public_key, known.name)
         if not matches(patterns, known.name.raw) or not matches(patterns, name.raw):
             continue
-        via = next((hub for net, hub in hubs.items() if known.address in net), "")
-        if via or known.public_key not in served_keys:
-            guest = Guest(name=name, reach=(), address=known.address, public_key=known.public_key)
-            former.append(ServedGuest(via, guest))
+
+        via = _find_hub(hubs, known.address)
+        if not via and known.public_key in served_keys:  # the node that serves it reports it anyway
+            continue
+        guest = Guest(name=name, reach=(), address=known.address, public_key=known.public_key)
+        former.append(ServedGuest(via, guest))
     return former
+
+
+def _find_hub(hubs: Mapping[Network, str], address: Address) -> str:
+    """Return the first of the `hubs` whose network has this address, or "" if there is none."""
+    for net, hub in hubs.items():
+        if address in net:
+            return hub
+    return ""
 
 
 def _list_hubs(inventory: Inventory, facts: Mapping[str, Facts]) -> dict[Network, str]:
     """Return the node that may serve the guests in each network. A colleague may have set up one that the file lacks,
     which then advertises that network."""
     hubs: dict[Network, str] = {served.net: via for via, served in inventory.guest_nets.items()}
-    members = [member for node in census.list_running(facts).values() for member in node.members]
-    for member in (member for member in members if member.state != "revoked"):
-        for subnet in member.subnets:
-            hubs.setdefault(subnet, str(member.name))
+    for node in census.list_running(facts).values():
+        for member in node.members:
+            if member.state == "revoked":
+                continue
+            for subnet in member.subnets:
+                hubs.setdefault(subnet, str(member.name))
     return hubs
 
 
 def describe_renamed(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[str]:
-    """Return a warning for each guest that once had such a name, and is spared because it has another now."""
-    present = {guest.public_key: guest.name for guest in _list_present(inventory, facts)}
+    """Return a warning for each guest that once matched the patterns, and is spared because it has another name now."""
+    present_names = {guest.public_key: guest.name for guest in _list_present(inventory, facts)}
     warnings = []
     for known in GuestHistory.pool(facts).known:
-        name = present.get(known.public_key, known.name)
+        name = present_names.get(known.public_key, known.name)
         if matches(patterns, known.name.raw) and not matches(patterns, name.raw):
             warnings.append(f"a device that was called {known.name} is now {name}, and KEEPS its access")
     return list(dict.fromkeys(warnings))
@@ -108,15 +137,15 @@ def _list_present(inventory: Inventory, facts: Mapping[str, Facts]) -> list[Gues
 
 
 def _is_in_own_net(served: ServedGuest, inventory: Inventory) -> bool:
+    """Return whether the guest's address lies in the guest-net that the file gives its serving node."""
+    guest_net = inventory.guest_nets.get(served.via)
     address = served.guest.address
-    return (
-        served.via in inventory.guest_nets and address is not None and address in inventory.guest_nets[served.via].net
-    )
+    return guest_net is not None and address is not None and address in guest_net.net
 
 
 @dataclass(frozen=True, slots=True)
 class GuestRevocation:
-    """`facts` are those of every node on which root can act."""
+    """Locks these `guests` out for good. `facts` are those of every node on which root can act."""
 
     project: Project
     session: Session
@@ -136,51 +165,75 @@ class GuestRevocation:
             confirmed = self._retire(shared)
             self._report(confirmed)
             self._warn_of_former_hubs(confirmed)
+
             unconfirmed = [served for served in self.guests if not self._is_confirmed(served, confirmed)]
             if unconfirmed:
                 self._stop_admitting(shared.addresses, cut_off)
 
-        names = {served.guest.name.raw for served in self.guests}
-        names.update(name for name, entry in self.inventory.guests.items() if entry.public_key in shared.keys)
-        with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
-            self.project.edit(partial(Editor.drop_guests, names=names))
+        self._drop_sections(shared.keys)
         return unconfirmed
 
+    def _list_names(self) -> set[str]:
+        return {served.guest.name.raw for served in self.guests}
+
+    def _drop_sections(self, revoked_keys: Collection[bytes]) -> None:
+        """Delete the guests from the mesh file, along with any that has one of their keys under another name."""
+        names = self._list_names()
+        names.update(name for name, entry in self.inventory.guests.items() if entry.public_key in revoked_keys)
+        with suppress(CommandError, OSError):  # the next command that reads the file says what is wrong with it
+            self.project.edit(partial(Editor.drop_guests, names=names))
+
     def warn_of_own_login(self) -> list[str]:
-        """This is only a node's word, which must not hold up a revocation."""
+        """Return a warning for each guest from which, according to its serving node, our own login there comes.
+
+        That is only a node's word, which must not hold up a revocation.
+        """
         warnings = []
         for via, guest in self.guests:
-            path = self.session.hosts[via].reported_path if via in self.facts else None
+            if via not in self.facts:
+                continue
+            path = self.session.hosts[via].reported_path
             if path and path.source == guest.address:
                 warnings.append(f"warning: according to {via}, your own login there comes from {guest.name}")
         return warnings
 
     def _make_shared(self) -> RetireGuests:
-        """Return what all nodes record.
+        """Return the keys and addresses that all nodes are to record as revoked."""
+        keys = self._list_shared_keys()
+        addresses = self._list_shared_addresses(keys)
+        return RetireGuests(keys=tuple(sorted(keys)), addresses=tuple(addresses))
 
-        That leaves out the guests that a node reports outside its own network, or any node could have any key revoked.
-        It also spares an address that a guest who stays has now.
-        """
-        names = {served.guest.name.raw for served in self.guests}
+    def _list_shared_keys(self) -> set[bytes]:
+        """Return the guests' keys, without those that a node merely reports outside its own network. Otherwise, any
+        node could have any key revoked."""
         hearsay = {served for served in _list_served(self.facts) if not _is_in_own_net(served, self.inventory)}
-        former = {guest.public_key for _, guest in _list_former(self.inventory, self.facts, names)}
+        former_guests = _list_former(self.inventory, self.facts, self._list_names())
+        recorded_keys = {guest.public_key for _, guest in former_guests}
+
         keys = set()
         for served in self.guests:
             key = served.guest.public_key
-            if key and (served not in hearsay or key in former):
+            is_credible = served not in hearsay or key in recorded_keys
+            if key and is_credible:
                 keys.add(key)
+        return keys
 
+    def _list_shared_addresses(self, revoked_keys: Collection[bytes | None]) -> set[Address]:
+        """Return the guests' addresses in their nodes' own networks, without any that a guest who stays has now."""
         addresses = set()
         for served in self.guests:
             if served.guest.address and _is_in_own_net(served, self.inventory):
                 addresses.add(served.guest.address)
+
+        revoked_names = self._list_names()
         for guest in _list_present(self.inventory, self.facts):
-            if guest.address and guest.name.raw not in names and guest.public_key not in keys:
+            is_staying = guest.name.raw not in revoked_names and guest.public_key not in revoked_keys
+            if guest.address and is_staying:
                 addresses.discard(guest.address)
-        return RetireGuests(keys=tuple(sorted(keys)), addresses=tuple(addresses))
+        return addresses
 
     def _record(self, shared: RetireGuests) -> None:
-        """The user's next `apply` passes this on to any node that misses the revocation now."""
+        """Add the keys to the user's own record, so that their next `apply` tells any node that misses this now."""
         if self.inventory.net is None:
             return
         try:
@@ -190,11 +243,12 @@ class GuestRevocation:
             terminal.warn(f"cannot write {self.project.key.path}.signed, so only the nodes will remember this")
 
     def _retire(self, shared: RetireGuests) -> list[str]:
-        """Send each node what all record, and whatever it has reported itself. Return those that have confirmed it."""
+        """Have each node retire the `shared` keys and addresses, and the keys of its own guests among ours. Return the
+        nodes that have confirmed it, and set aside those that fail."""
 
         def send(host: Host) -> Done:
-            reported = [guest for via, guest in self.guests if via == host.name]
-            keys = {*shared.keys, *(guest.public_key for guest in reported if guest.public_key)}
+            keys = set(shared.keys)
+            keys.update(guest.public_key for guest in self._list_guests_of(host.name) if guest.public_key)
             with terminal.track(host.name, "revoking guests"):
                 request = RetireGuests(keys=tuple(keys), addresses=shared.addresses)
                 return host.ask(request, Done, TEST_TIMEOUT_S)
@@ -202,29 +256,45 @@ class GuestRevocation:
         nodes = [name for name, facts in self.facts.items() if not facts.is_container]
         terminal.announce(nodes, "revoking guests")
         answers, failures = self.session.try_each(send, nodes)
+
         for name, answer in answers.items():
             terminal.quote(name, answer.warnings)
         for name, error in failures.items():
             self.session.add_failure(name, error)
         return list(answers)
 
+    def _list_guests_of(self, node: str) -> list[Guest]:
+        """Return those of the guests to revoke that this node serves, or last did."""
+        return [guest for via, guest in self.guests if via == node]
+
     def _report(self, confirmed: Sequence[str]) -> None:
+        """Say which of its guests each of these nodes has cut off, and which it wasn't serving any more."""
         for node in confirmed:
-            keys = {guest.public_key for guest in self.facts[node].guests}
-            own = [guest for via, guest in self.guests if via == node]
-            if served := [guest.name for guest in own if guest.public_key in keys]:
-                terminal.show(f"{node} has cut off {abbreviate_list(served, 20)}, along with any open connections.")
-            if others := sorted({guest.name for guest in own}.difference(served)):  # a name may have had several keys
-                terminal.show(f"{node} was not serving {abbreviate_list(others, 20)}, and never will again.")
+            guests = self._list_guests_of(node)
+            served_keys = {guest.public_key for guest in self.facts[node].guests}
+            cut_off = [guest.name for guest in guests if guest.public_key in served_keys]
+            if cut_off:
+                terminal.show(f"{node} has cut off {abbreviate_list(cut_off, 20)}, along with any open connections.")
+
+            # This goes by names, because one may have had several keys.
+            unserved = sorted({guest.name for guest in guests if guest.name not in cut_off})
+            if unserved:
+                terminal.show(f"{node} was not serving {abbreviate_list(unserved, 20)}, and never will again.")
 
     def _warn_of_former_hubs(self, confirmed: Collection[str]) -> None:
-        """Name the nodes that were down when the guests moved, and so still advertise their network."""
-        for member in census.list_others(census.list_running(self.facts).values(), confirmed):
+        """Warn of each node that hasn't confirmed the revocation, and advertises the network of another's guests.
+
+        Such a node was down when the guests moved, and would serve them again on its return.
+        """
+        nodes = census.list_running(self.facts).values()
+        for member in census.list_others(nodes, confirmed):
             names = []
             for via, guest in self.guests:
-                is_advertised = guest.address is not None and any(guest.address in net for net in member.subnets)
-                if is_advertised and via != member.name.raw:
+                if via == member.name.raw or guest.address is None:
+                    continue
+                if any(guest.address in net for net in member.subnets):
                     names.append(guest.name)
+
             if names:
                 terminal.warn(
                     f"when {member.name} is back, it may serve {abbreviate_list(names, 20)} again, until you run: "
@@ -232,43 +302,51 @@ class GuestRevocation:
                 )
 
     def _is_confirmed(self, served: ServedGuest, confirmed: Collection[str]) -> bool:
-        """If the file doesn't know the guest's network, any node could be serving it."""
+        """Return whether the guest's serving node has confirmed the revocation. If we don't know which one that is, all
+        must have that could be serving it, which are those outside containers."""
         if served.via:
             return served.via in confirmed
         logins = self.inventory.logins
-        return all(name in confirmed for name in self.session.hosts if name in logins and not logins[name].wrapper)
+        possible_hubs = [name for name in self.session.hosts if name in logins and not logins[name].wrapper]
+        return all(name in confirmed for name in possible_hubs)
 
     def _stop_admitting(self, addresses: Collection[Address], cut_off: Collection[str]) -> None:
         """Take the guests out of the settings of the nodes that answer."""
         guard = LockoutGuard.observe(self.session, self.inventory, self.facts, cut_off)
-        names = {served.guest.name.raw for served in self.guests}
-        closing = Closing(self.session, guard, partial(_leave_out, names=names, addresses=addresses))
+        closing = Closing(self.session, guard, partial(_leave_out, names=self._list_names(), addresses=addresses))
         closing.plan(self.facts.values())
         closed = closing.carry_out()
+
         filtering = [name for name in closed if closing.updates[name].new.rules]
         terminal.say(*describe_outcome(filtering, closing.left).splitlines())
 
 
 def _leave_out(node: Facts, names: Collection[str], addresses: Collection[Address]) -> dict[str, str]:
-    """Return the node's settings without these guests, and without any network that has no other."""
+    """Return the node's settings without these guests, and without the route to a network that loses its last one."""
     settings = Settings(dict(node.settings))
     admitted = settings.parse("guests") or ()
     remaining = tuple(guest for guest in admitted if guest.name not in names and guest.address not in addresses)
 
     accepted = []
     for route in settings.parse("accept-routes") or ():
-        if select_guest_nets([route.network], remaining) or not select_guest_nets([route.network], admitted):
+        had_guests = select_guest_nets([route.network], admitted)
+        still_has_guests = select_guest_nets([route.network], remaining)
+        if still_has_guests or not had_guests:
             accepted.append(route)
+
     routes_variable = SETTABLE["accept-routes"].env_var
     return {**settings.variables, GUESTS: describe_value(remaining), routes_variable: describe_value(tuple(accepted))}
 
 
 def require_cut_off(unconfirmed: Sequence[ServedGuest]) -> None:
-    """Raise CommandError if there are any."""
-    if unconfirmed:
-        names = abbreviate_list([*dict.fromkeys(served.guest.name for served in unconfirmed)])
-        nodes = abbreviate_list([*dict.fromkeys(served.via or "a node that may serve it" for served in unconfirmed)])
-        raise CommandError(
-            f"{names} may STILL have access, because {nodes} has not confirmed the revocation; once that works, run "
-            "this command again, or: wesher-owner apply"
-        )
+    """Raise CommandError if there are any guests whose serving nodes haven't confirmed their revocation."""
+    if not unconfirmed:
+        return
+    unique_names = dict.fromkeys(served.guest.name for served in unconfirmed)
+    unique_nodes = dict.fromkeys(served.via or "a node that may serve it" for served in unconfirmed)
+    names = abbreviate_list(list(unique_names))
+    nodes = abbreviate_list(list(unique_nodes))
+    raise CommandError(
+        f"{names} may STILL have access, because {nodes} has not confirmed the revocation; once that works, run "
+        "this command again, or: wesher-owner apply"
+    )

@@ -17,7 +17,7 @@ from wesher.common.mesh_file.parser import MeshFile
 from wesher.common.output.messages import CommandError
 from wesher.common.rpc.protocol import CutOffGuests, Done, EraseGuestKey, Facts, Guest, RememberGuests, ServeGuests
 from wesher.common.rpc.sealing import seal
-from wesher.common.wording.text import abbreviate_list
+from wesher.common.wording.text import Name, abbreviate_list
 from wesher.owner import terminal
 from wesher.owner.commands.guests.keys import GuestKeys
 from wesher.owner.commands.lockout import LockoutGuard
@@ -33,7 +33,12 @@ NEW_CONFIG_HINT: Final = "to see it, run: wesher-owner guest config NAME"
 
 @dataclass(eq=False)
 class Serving:
-    """`obstacles` are the reasons why no guest may be admitted. They don't keep any from being cut off."""
+    """Brings the guests that the nodes serve into line with the file.
+
+    After `plan`, the steps are `obtain_keys`, `record`, `withdraw` and `prepare`. Then the settings change, and
+    `finish` comes last. `obstacles` are the reasons why no guest may be admitted. They don't keep any from being cut
+    off.
+    """
 
     session: Session
     file: MeshFile
@@ -45,17 +50,15 @@ class Serving:
     obstacles: list[str] = field(default_factory=list)
     waiting: dict[str, str] = field(default_factory=dict)  # the nodes that can't get their guest-key, and why
     _node_keys: dict[str, bytes] = field(default_factory=dict)  # the approved keys of the nodes that can
-    _sealed_keys: dict[str, bytes] = field(default_factory=dict)  # their guest-keys, encrypted for those
+    _sealed_keys: dict[str, bytes] = field(default_factory=dict)  # their guest-keys, encrypted for `_node_keys`
     _spared: dict[str, Collection[Guest]] = field(default_factory=dict)  # each node's guests that carry our logins
 
     def plan(self, chosen: Collection[str], guard: LockoutGuard, approved: Mapping[str, bytes]) -> None:
-        """Compare the `chosen` nodes with the file. One whose change would cut off a login is set aside.
+        """Compare the `chosen` nodes with the file, and fill in `changes`, `plans`, `obstacles` and `waiting`.
 
         `approved` has the keys of the nodes that may be given a guest-key.
         """
-        inventory = self.file.inventory
-        for via in sorted({one.via for one in inventory.guests.values()}.difference(list_logins(inventory))):
-            terminal.warn(f"you have no login for {via}, so its guests were neither checked nor changed")
+        self._warn_of_missing_logins()
         plans = {name: ServingPlan.of(self.file, self.facts[name]) for name in chosen if name in self.facts}
 
         self.obstacles += list_conflicts(self.file, self.facts, self.history)
@@ -64,24 +67,42 @@ class Serving:
         self.obstacles += [plan.expiry_problem for plan in plans.values() if plan.expiry_problem]
 
         known_keys = {guest.public_key for guest in self.history.known}
-        self.changes = [change for plan in plans.values() for change in plan.list_changes(known_keys)]
-        self.plans = {change.node: plans[change.node] for change in self.changes}
-        for name, plan in self.plans.items():
-            self._spared[name] = endangered = guard.list_endangered(plan)
-            for error in endangered.values():
-                self.session.add_failure(name, error)
+        changes: list[GuestChange] = []
+        for plan in plans.values():
+            changes += plan.list_changes(known_keys)
+        self.changes = changes
+        self.plans = {change.node: plans[change.node] for change in changes}
+
+        self._spare_own_logins(guard)
         self._check_programs()
         self._check_keys(approved)
 
+    def _warn_of_missing_logins(self) -> None:
+        inventory = self.file.inventory
+        serving_nodes = {entry.via for entry in inventory.guests.values()}
+        for via in sorted(serving_nodes.difference(list_logins(inventory))):
+            terminal.warn(f"you have no login for {via}, so its guests were neither checked nor changed")
+
+    def _spare_own_logins(self, guard: LockoutGuard) -> None:
+        """Spare the guests whose change would cut off one of our logins, and set their nodes aside."""
+        for name, plan in self.plans.items():
+            endangered = guard.list_endangered(plan)
+            self._spared[name] = endangered
+            for error in endangered.values():
+                self.session.add_failure(name, error)
+
     def _check_programs(self) -> None:
-        """A node that is about to serve guests needs wireguard-tools and nftables."""
+        """Add an obstacle for each node that is about to serve guests, but lacks wireguard-tools or nftables."""
         for name, plan in self.plans.items():
             if plan.wanted.net is not None and plan.facts.missing_guest_programs:
                 terminal.quote(name, [plan.facts.missing_guest_programs])
                 self.obstacles.append(f"{name} cannot serve guests yet; install what it lacks, and try again")
 
     def _check_keys(self, approved: Mapping[str, bytes]) -> None:
-        """Note the nodes that can't get their guest-key. An old commit may have restored the login of a stolen one."""
+        """Note which of the nodes that lack their guest-key can get it, and why the others have to wait.
+
+        Only an `approved` node can, because an old commit may have restored the login of a stolen one.
+        """
         for name, plan in self.plans.items():
             if plan.missing_key is None:
                 continue
@@ -98,11 +119,16 @@ class Serving:
                 )
 
     def _list_sources(self, plan: ServingPlan) -> Mapping[str, Facts]:
-        """Return the nodes from which a missing key may be fetched. One that replaces a key in use only comes from the
-        user's own copy, or a commit and any one node could choose it between them."""
+        """Return the nodes from which a missing key may be fetched.
+
+        A key that replaces one in use only comes from the user's own copy. Otherwise, a commit and any one node could
+        choose it between them.
+        """
         return {} if plan.facts.guests else self.facts
 
     def _check_unlisted(self, plans: Collection[ServingPlan]) -> None:
+        """Show how to adopt the guests that were added by hand. They are an obstacle if the file has their node serve
+        guests too."""
         for plan in plans:
             if not plan.unlisted:
                 continue
@@ -112,36 +138,63 @@ class Serving:
                 self.obstacles.append(f"{plan.node} cannot serve guests from the file while it has others")
 
     def _check_records(self, plans: Collection[ServingPlan]) -> None:
-        """No guest is admitted while a node can't tell whether it was revoked."""
-        served = {guest.public_key for plan in plans for guest in plan.facts.guests}
-        if all(guest.public_key in served for plan in plans for guest in plan.wanted.guests):
+        """If a guest is about to be admitted, add an obstacle for each node that can't tell whether it was revoked."""
+        served_keys: set[bytes | None] = set()
+        wanted_keys: set[bytes | None] = set()
+        for plan in plans:
+            served_keys.update(guest.public_key for guest in plan.facts.guests)
+            wanted_keys.update(guest.public_key for guest in plan.wanted.guests)
+        if wanted_keys <= served_keys:
             return
+
         for node, facts in self.facts.items():
             if facts.guests_problem:
                 terminal.quote(node, [facts.guests_problem])
                 self.obstacles.append(f"{node} cannot tell which guests it serves or has revoked, so none is admitted")
 
     def describe(self, newcomers: Collection[str] = ()) -> Iterator[terminal.Shown]:
-        """The `newcomers` are about to get their first configuration."""
-        names: dict[tuple[str, str], list[str]] = {}
-        for one in self.changes:
-            names.setdefault((one.node, one.change), []).append(one.guest)
-        rows = [(node, ", ".join(own), text) for (node, text), own in names.items()]
-        yield terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
+        """Yield a table of the changes, and then what the user should know about them.
 
-        missing = [guest for plan in self.plans.values() for guest in plan.missing]
-        if cut_off := [guest.name for guest in missing if guest.public_key not in self.history.revoked_keys]:
+        The `newcomers` are guests that are about to get their first configuration, so they have none to edit.
+        """
+        yield self._make_table()
+
+        cut_off = self._list_returnable()
+        if cut_off:
             yield (
                 f"Putting its section back lets {abbreviate_list(cut_off)} return. To lock a device out for good, "
                 "run: wesher-owner revoke NAME"
             )
+
         yield from self._describe_keys()
-        affected = {one.guest or one.node for one in self.changes if one.needs_new_config}
-        guests = self.file.inventory.guests.items()
-        if outdated := [name for name, one in guests if affected & {name, one.via} and name not in newcomers]:
+
+        outdated = [name for name in self._list_outdated() if name not in newcomers]
+        if outdated:
             yield f"Afterwards, the configuration on {abbreviate_list(outdated)} must be edited; {NEW_CONFIG_HINT}"
 
+    def _make_table(self) -> terminal.Table:
+        """Return the changes. Guests of one node that have the same change share a row."""
+        guests_by_change: dict[tuple[str, str], list[str]] = {}
+        for change in self.changes:
+            guests_by_change.setdefault((change.node, change.change), []).append(change.guest)
+        rows = [(node, ", ".join(guests), text) for (node, text), guests in guests_by_change.items()]
+        return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
+
+    def _list_returnable(self) -> list[Name]:
+        """Return the guests that are cut off because the file lacks them, but aren't revoked, and so may return."""
+        names = []
+        for plan in self.plans.values():
+            names += [guest.name for guest in plan.missing if guest.public_key not in self.history.revoked_keys]
+        return names
+
+    def _list_outdated(self) -> list[str]:
+        """Return the file's guests whose devices need a new configuration, for a change to them or to their node."""
+        affected = {change.guest or change.node for change in self.changes if change.needs_new_config}
+        guests = self.file.inventory.guests
+        return [name for name, entry in guests.items() if name in affected or entry.via in affected]
+
     def _describe_keys(self) -> Iterator[str]:
+        """Yield why some nodes can't get their guest-key, and a caution for each that takes over an existing one."""
         yield from self.describe_waiting()
         for name, plan in self.plans.items():
             if plan.missing_key is None or name in self.waiting:
@@ -162,16 +215,19 @@ class Serving:
         """Return what `withdraw` would do."""
         rows = []
         for name, plan in self.plans.items():
-            if leaving := self._list_leaving(plan):
+            leaving = self._list_leaving(plan)
+            if leaving:
                 rows.append((name, abbreviate_list([guest.name for guest in leaving], 20), "is cut off"))
             if self._make_withdrawal(plan):
                 rows.append((name, "", "loses the subnets, names, exits and time that the file takes away"))
         return terminal.Table(("NODE", "GUEST", "CHANGE"), rows)
 
     def refuse_to_cut_off_others(self, names: Collection[str]) -> None:
-        """Raise CommandError if adding or removing these would cut off a guest that a colleague may have just added."""
+        """Raise CommandError if adding or removing the guests with these `names` would also cut off one that the file
+        lacks, and that isn't revoked. A colleague may have just added it."""
         for node, plan in self.plans.items():
             for guest in plan.missing:
+                # An interrupted `guest add` leaves a key behind that no device has ever used.
                 is_leftover = guest.name.raw in names and guest.last_handshake_s is None
                 if not is_leftover and guest.public_key not in self.history.revoked_keys:
                     raise CommandError(
@@ -199,10 +255,11 @@ class Serving:
         """
         requests: dict[str, list[object]] = {}
         for name in self.session.working:
-            if name not in self.facts or self.facts[name].is_container:
+            facts = self.facts.get(name)
+            if facts is None or facts.is_container:
                 continue
-            guests = self.history.list_unrecorded(self.facts[name], self.file.inventory)
-            retirement = self.history.find_missed_revocations(self.facts[name], self.file.inventory)
+            guests = self.history.list_unrecorded(facts, self.file.inventory)
+            retirement = self.history.find_missed_revocations(facts, self.file.inventory)
             if retirement.keys or retirement.addresses:
                 requests.setdefault(name, []).append(retirement)
             if guests:
@@ -217,14 +274,19 @@ class Serving:
             terminal.quote(name, error.lines)
 
     def withdraw(self) -> list[str]:
-        """Take from the guests whatever the file doesn't give them, even on a node that has failed otherwise. Return
-        the nodes that have done that. The others that should have are set aside."""
+        """Take from the guests whatever the file doesn't give them, even on a node that has failed otherwise.
+
+        Return the nodes that have done that, and set aside those that should have and didn't.
+        """
         requests: dict[str, list[object]] = {}
         for name, plan in self.plans.items():
-            if leaving := self._list_leaving(plan):  # this request needs the least, not even room on the disk
+            # Cutting off comes first, because that request needs the least, not even room on the disk.
+            leaving = self._list_leaving(plan)
+            if leaving:
                 keys = tuple(guest.public_key for guest in leaving if guest.public_key)
                 requests.setdefault(name, []).append(CutOffGuests(keys=keys))
-            if withdrawal := self._make_withdrawal(plan):
+            withdrawal = self._make_withdrawal(plan)
+            if withdrawal:
                 requests.setdefault(name, []).append(withdrawal)
 
         def send(host: Host) -> None:
@@ -242,50 +304,70 @@ class Serving:
         """Return the nodes on which a guest keeps something that it should lose, given the result of `withdraw`."""
         unfinished = []
         for name, plan in self.plans.items():
-            has_work = self._list_leaving(plan) or self._make_withdrawal(plan)
-            if self._spared[name] or plan.expiry_problem or (has_work and name not in withdrawn):
+            should_withdraw = self._list_leaving(plan) or self._make_withdrawal(plan)
+            has_failed = should_withdraw and name not in withdrawn
+            if self._spared[name] or plan.expiry_problem or has_failed:
                 unfinished.append(name)
         return unfinished
 
     def _list_leaving(self, plan: ServingPlan) -> list[Guest]:
-        kept = {guest.public_key for guest in (*plan.staying, *self._spared[plan.node])}
-        return [guest for guest in plan.facts.guests if guest.is_from_file and guest.public_key not in kept]
+        """Return the guests that a node serves for the file, and has to cut off before its settings change."""
+        staying_keys = {guest.public_key for guest in (*plan.staying, *self._spared[plan.node])}
+        return [guest for guest in plan.facts.guests if guest.is_from_file and guest.public_key not in staying_keys]
 
     def _make_withdrawal(self, plan: ServingPlan) -> ServeGuests | None:
         """Return the request, if any, that takes a subnet, names, an exit or time from guests that stay."""
         interface = plan.facts.guest_interface
         if interface is None or interface.is_dormant:
             return None
+
+        # `plan.staying` has each guest with only the rights that it keeps, so one that loses any differs from today's.
+        restricted = [guest for guest in plan.staying if guest not in plan.facts.guests]
         spared = {guest.public_key: guest for guest in self._spared[plan.node]}
-        if all(guest in plan.facts.guests or guest.public_key in spared for guest in plan.staying):
+        if all(guest.public_key in spared for guest in restricted):
             return None
-        guests = {guest.public_key: guest for guest in plan.connected} | spared
+
+        guests = {guest.public_key: guest for guest in plan.connected}
+        guests.update(spared)  # these keep all their present rights
         return replace(plan.wanted, net=interface.net, port=interface.port, guests=tuple(guests.values()))
 
     def prepare(self) -> None:
         """Create the interfaces whose networks are about to be advertised, and stop those whose networks are about to
-        be routed to another node. Raises CommandError."""
+        be routed to another node. Raises CommandError if a node fails."""
         requests = {}
         for name, plan in self.plans.items():
-            interface = plan.facts.guest_interface
-            if interface and not interface.is_from_file:
-                continue
-            if plan.wanted.net is None:
-                if interface and any(interface.net.overlaps(net) for net in self._list_nets()):
-                    requests[name] = plan.wanted
-            elif any(map(plan.wanted.net.overlaps, list_routes(dict(plan.facts.settings), "accept-routes"))):
-                continue  # it routes that network to the former serving node until its settings have changed
-            elif interface is None or not interface.is_up or interface.net != plan.wanted.net:
-                requests[name] = replace(plan.wanted, guests=tuple(plan.connected))
+            request = self._make_preparation(plan)
+            if request is not None:
+                requests[name] = request
         self._serve("preparing for guests", requests)
 
-    def _list_nets(self) -> list[Network]:
-        return [served.net for served in self.file.inventory.guest_nets.values()]
+    def _make_preparation(self, plan: ServingPlan) -> ServeGuests | None:
+        """Return the request, if any, that starts or stops a node's interface before the settings change."""
+        interface = plan.facts.guest_interface
+        wanted_net = plan.wanted.net
+        if interface and not interface.is_from_file:  # it was set up by hand
+            return None
+
+        if wanted_net is None:  # the node stops serving, which only has to be now if another takes over its network
+            if interface and self._overlaps_guest_net(interface.net):
+                return plan.wanted
+            return None
+
+        accepted_nets = list_routes(dict(plan.facts.settings), "accept-routes")
+        if any(wanted_net.overlaps(net) for net in accepted_nets):
+            return None  # it routes that network to the former serving node until its settings have changed
+        if interface and interface.is_up and interface.net == wanted_net:
+            return None
+        return replace(plan.wanted, guests=tuple(plan.connected))
+
+    def _overlaps_guest_net(self, net: Network) -> bool:
+        return any(net.overlaps(served.net) for served in self.file.inventory.guest_nets.values())
 
     def finish(self) -> None:
-        """Have the nodes serve the file's guests. Raises CommandError.
+        """Have the nodes serve the file's guests, and erase the keys that have moved. Raises CommandError if one of the
+        nodes fails to serve them.
 
-        Only these warnings are shown, because earlier ones may be about settings that have changed since.
+        Only this step shows the nodes' warnings, because earlier ones may be about settings that have changed since.
         """
         done = self._serve("updating its guests", {name: plan.wanted for name, plan in self.plans.items()})
         for name, answer in done.items():
@@ -293,19 +375,22 @@ class Serving:
         self._erase_moved_keys()
 
     def _erase_moved_keys(self) -> None:
-        """Have each former serving node erase its key, if the new one, asked afresh, has it."""
+        """Have each former serving node erase its guest-key, if its heir (the node that takes over) now has that."""
         heirs = {name: plan.heir for name, plan in self.plans.items() if plan.heir and plan.wanted.net is None}
-        facts, _ = self.session.try_each(read_roots_facts, set(heirs.values()).intersection(self.session.working))
+        working_heirs = set(heirs.values()).intersection(self.session.working)
+        fresh_facts, _ = self.session.try_each(read_roots_facts, working_heirs)
 
         requests = {}
         for name, heir in heirs.items():
             key = self.file.inventory.guest_nets[heir].key
-            if key and heir in facts and not ServingPlan.of(self.file, facts[heir]).missing_key:
+            if not key or heir not in fresh_facts:
+                continue
+            if not ServingPlan.of(self.file, fresh_facts[heir]).missing_key:
                 requests[name] = EraseGuestKey(public_key=key)
         self.session.each("erasing the guests' key", lambda host: host.ask(requests[host.name], Done), requests)
 
     def require_done(self, facts: Mapping[str, Facts]) -> None:
-        """Raise CommandError unless the nodes, asked afresh, serve what they were told to."""
+        """Check the nodes' fresh `facts`, and raise CommandError unless they serve what they were told to."""
         self.session.require(self.plans, "the guests could not be checked")
         if self.waiting:
             raise CommandError(f"the rest is applied, but {self.describe_waiting()[0]}")
@@ -314,7 +399,8 @@ class Serving:
                 raise CommandError(f"the guests of {name} still differ from the file; see: wesher-owner plan")
 
     def _serve(self, activity: str, requests: Mapping[str, ServeGuests]) -> Mapping[str, Done]:
-        """Send the requests, with any key that the node lacks. Nodes that wait for theirs are left out."""
+        """Send each node its request, with any guest-key that it lacks, and return the answers. Nodes that wait for
+        their key are left out. Raises CommandError if a node fails."""
 
         def send(host: Host) -> Done:
             request = replace(requests[host.name], sealed_key=self._sealed_keys.get(host.name))
