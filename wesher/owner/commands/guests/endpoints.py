@@ -26,11 +26,12 @@ from wesher.owner.remote.session import Session
 from wesher.owner.remote.ssh import Host, HostError
 
 _MAX_ADDRESSES: Final = 4
-"""Of the endpoint, and again of the login. Even if all are silent, the test ends within the probe's lifetime."""
+"""How many addresses of the endpoint are tried, and as many again of the node's login. Even if all are silent, the test
+ends within the probe's lifetime."""
 
 
 class Result(StrEnum):
-    """The values are those of --json (docs/reference/json.md)."""
+    """What the test has found. The values are those of --json (docs/reference/json.md)."""
 
     ANSWERS = "answers"
     UNCHECKED = "unchecked"
@@ -41,7 +42,10 @@ class Result(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class EndpointCheck:
-    """`text` explains the result, with the fix. No node has chosen any of it, unlike the `remarks`."""
+    """The outcome of testing one endpoint.
+
+    `text` explains the result, with the fix. No node has chosen any of its words, unlike those of the `remarks`.
+    """
 
     result: Result
     text: str
@@ -79,6 +83,7 @@ def check_endpoints(session: Session, inventory: Inventory, nodes: Iterable[str]
 
     terminal.announce(testable, activity)
     checks, failures = session.try_each(check, testable)
+
     for name in hubs:
         endpoint = inventory.guest_nets[name].endpoint
         if name in failures:
@@ -130,12 +135,16 @@ class _EndpointTest:
         return name_guests(self.inventory, self.host.name)
 
     def run(self) -> EndpointCheck:
-        """Raises HostError if the node doesn't admit the probe."""
+        """Have the node admit the probe, shake hands with its endpoint, and return what that says.
+
+        Raises HostError if the node doesn't admit the probe.
+        """
         if self.is_avoided(self._endpoint.host):
             return _leave_unchecked(self._endpoint, "it may lead to a host that is being locked out")
 
         addresses = _resolve(self._endpoint.host)
-        login_addresses = self._list_login_addresses()
+        login_addresses = [address for address in self._list_login_addresses() if address not in addresses]
+
         request = AdmitProbe(public_key=self._probe.public_key, preshared_key=self._probe.preshared_key)
         admission = self.host.ask(request, ProbeAdmission)
         if admission.public_key is None:
@@ -145,20 +154,27 @@ class _EndpointTest:
             return EndpointCheck(Result.NOT_SERVED, text)
 
         try:
-            if admission.port != self._endpoint.port:
-                text = f"it does not serve the port of the guest-endpoint {self._endpoint} yet; run: wesher-owner apply"
-                return EndpointCheck(Result.NOT_SERVED, text)
-            if self.inventory.guest_nets[self.host.name].key not in (None, admission.public_key):
-                return EndpointCheck(Result.NOT_SERVED, "it lacks the guest-key in the file; run: wesher-owner apply")
+            mismatch = self._find_mismatch(admission)
+            if mismatch:
+                return EndpointCheck(Result.NOT_SERVED, mismatch)
+
             self._try_addresses(admission.public_key, addresses)
             if any(address in self._silent for address in addresses):
-                self._try_addresses(
-                    admission.public_key, [other for other in login_addresses if other not in addresses]
-                )
+                # If the node answers where ssh reaches it, its port is open, and the endpoint may lead elsewhere.
+                self._try_addresses(admission.public_key, login_addresses)
         finally:
-            with suppress(HostError):  # the node's timer removes it then
+            with suppress(HostError):  # the node's timer removes the probe then
                 self.host.ask(DismissProbe(public_key=self._probe.public_key), Done)
         return self._judge(addresses)
+
+    def _find_mismatch(self, admission: ProbeAdmission) -> str:
+        """Return a text with the fix if the node's interface has another port or key than the file, or else ""."""
+        if admission.port != self._endpoint.port:
+            return f"it does not serve the port of the guest-endpoint {self._endpoint} yet; run: wesher-owner apply"
+        file_key = self.inventory.guest_nets[self.host.name].key
+        if file_key is not None and file_key != admission.public_key:
+            return "it lacks the guest-key in the file; run: wesher-owner apply"
+        return ""
 
     def _list_login_addresses(self) -> list[Address]:
         """Return where ssh reaches the node. Behind a proxy, only a public address means the same on this computer."""
@@ -171,6 +187,7 @@ class _EndpointTest:
         return addresses
 
     def _try_addresses(self, node_key: bytes, addresses: Iterable[Address]) -> None:
+        """Shake hands with each address that can be tested from here, and note why any other is skipped."""
         for address in addresses:
             if process.cancelled.is_set():
                 self._skipped[address] = "the command was interrupted"
@@ -194,9 +211,14 @@ class _EndpointTest:
 
     def _is_through_mesh(self, address: Address) -> bool:
         """Return whether the address lies in the mesh, or a subnet route or this computer's own exit leads to it."""
-        networks = [self.inventory.net, *(served.net for served in self.inventory.guest_nets.values())]
-        ends = [address, paths.find_source_address(address)]
-        return any(end in network for end in ends if end for network in networks if network)
+        source = paths.find_source_address(address)
+        return self._is_in_mesh(address) or (source is not None and self._is_in_mesh(source))
+
+    def _is_in_mesh(self, address: Address) -> bool:
+        """Return whether the address lies in the overlay net, or in a guest-net."""
+        if self.inventory.net is not None and address in self.inventory.net:
+            return True
+        return any(address in served.net for served in self.inventory.guest_nets.values())
 
     def _judge(self, addresses: Collection[Address]) -> EndpointCheck:
         """Return what the handshakes say about the endpoint, which has these addresses."""
@@ -210,21 +232,25 @@ class _EndpointTest:
 
         silent = [address for address in addresses if address in self._silent]
         if silent:
-            return self._judge_silence(silent[0], is_partial=any(address in self._answering for address in addresses))
+            is_partial = any(address in self._answering for address in addresses)
+            return self._judge_silence(silent[0], is_partial=is_partial)
 
-        reasons = [self._skipped[address] for address in addresses if address in self._skipped]
-        if not self._answering:
-            return _leave_unchecked(endpoint, reasons[0])
+        skip_reasons = [self._skipped[address] for address in addresses if address in self._skipped]
+        if not self._answering:  # all of them were skipped
+            return _leave_unchecked(endpoint, skip_reasons[0])
         if self.host.login.is_local:
             text = f"the guest-endpoint {endpoint} answers on the node itself, but was not checked from outside"
             return EndpointCheck(Result.UNCHECKED, text)
-        if reasons:
+        if skip_reasons:
             text = f"the guest-endpoint {endpoint} answers at {self._answering[0]}, but was only partly checked"
-            return EndpointCheck(Result.UNCHECKED, f"{text}, because {reasons[0]}")
+            return EndpointCheck(Result.UNCHECKED, f"{text}, because {skip_reasons[0]}")
         return EndpointCheck(Result.ANSWERS, f"the guest-endpoint {endpoint} answers a handshake from this computer")
 
     def _judge_silence(self, silent: Address, *, is_partial: bool) -> EndpointCheck:
-        """Explain why an address of the endpoint is silent. If that `is_partial`, another of them answers."""
+        """Return the result for an endpoint with a `silent` address. If that `is_partial`, another of them answers.
+
+        The address only counts as wrong if the node answers elsewhere, and nothing else can explain the difference.
+        """
         place = f"the guest-endpoint {self._endpoint}"
         if str(silent) != self._endpoint.host:
             place += f" ({silent})"
@@ -265,5 +291,8 @@ def _resolve(name: str) -> list[Address]:
     try:
         return [ip_address(name)]
     except ValueError:
-        addresses = dict.fromkeys(ip_address(text.partition("%")[0]) for text in paths.look_up(name))
-        return list(addresses)[:_MAX_ADDRESSES]
+        addresses = []
+        for text in paths.look_up(name):
+            without_zone, _, _ = text.partition("%")
+            addresses.append(ip_address(without_zone))
+        return list(dict.fromkeys(addresses))[:_MAX_ADDRESSES]

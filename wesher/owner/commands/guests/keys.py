@@ -1,7 +1,8 @@
-"""Carry the guests' key between the serving nodes and this computer's copies (local/key_copies.py).
+"""Carry a guest-key, by which the devices know their serving node, between the nodes and this computer's copies
+(local/key_copies.py).
 
-A key only ever goes from an owner's computer to an approved node that the trusted file names, and is encrypted for
-that node's key. Without it, the node waits, because a new key would cut off every device.
+Its private half only ever goes from an owner's computer to an approved node that the trusted file names, and is
+encrypted for that node's key. Without it, the node waits, because a new key would cut off every device.
 """
 
 from __future__ import annotations
@@ -45,12 +46,15 @@ class GuestKeys:
         """Return whether `obtain` has anywhere to get this key from."""
         if public_key in self._private_keys:
             return True
-        return self.copies is not None and (self.copies.has(public_key) or bool(_list_holders(public_key, facts)))
+        if self.copies is None:
+            return False
+        return self.copies.has(public_key) or bool(_list_holders(public_key, facts))
 
     def obtain(self, public_key: bytes, facts: Mapping[str, Facts]) -> bytes:
-        """Return a private key from this computer's copy or, if there is none yet, from a node that has the key.
+        """Return a private key from this computer's copy or, if there is none yet, from a node that has the key, and
+        then save a copy.
 
-        Raises CommandError.
+        Raises CommandError if the user isn't an owner, the copy doesn't open, or no node hands the key over.
         """
         if public_key in self._private_keys:
             return self._private_keys[public_key]
@@ -76,10 +80,15 @@ class GuestKeys:
                 continue
             if self.hold(answer.private_key) == public_key:
                 return
-        raise CommandError(f"{abbreviate_list(holders) or 'no node'} has not handed over the key that the devices know")
+
+        asked = abbreviate_list(holders) or "no node"
+        raise CommandError(f"{asked} has not handed over the key that the devices know")
 
     def keep_copies(self, inventory: Inventory, facts: Mapping[str, Facts]) -> None:
-        """Save a copy of each guest-key that the user, if an owner, has none of. A failure is only a warning."""
+        """Save a copy of each guest-key that the user has none of, from memory or from the node that serves with it.
+
+        Only an owner can keep copies, and a failure is only a warning.
+        """
         if self.copies is None:
             return
         for name in _list_uncopied(self.copies, inventory):
@@ -87,6 +96,7 @@ class GuestKeys:
             sources = {name: facts[name]} if name in facts else {}
             if public_key is None or not self.can_obtain(public_key, sources):
                 continue
+
             try:
                 if public_key not in self._private_keys:
                     self.fetch(public_key, sources)
@@ -109,7 +119,9 @@ def find_approved_keys(inventory: Inventory, facts: Mapping[str, Facts], revoked
     approved = {}
     for certificate in Statements(signed).certificates:
         node = nodes.get(certificate.name)
-        if node and node.public_key == certificate.public_key and encode_key(certificate.public_key) not in revoked:
+        if node is None or node.public_key != certificate.public_key:
+            continue
+        if encode_key(certificate.public_key) not in revoked:
             approved[certificate.name] = certificate.public_key
     return approved
 

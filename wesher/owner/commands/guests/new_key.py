@@ -28,7 +28,10 @@ from wesher.owner.terminal import noting
 
 
 def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: bool) -> None:
-    """Give a serving node a new guest-key, in the file and, if it answers, on the node. Raises CommandError."""
+    """Give a serving node a new guest-key, in the file and, if it answers, on the node.
+
+    Raises CommandError if the user isn't an owner or declines, or if the node has a login but doesn't take the key.
+    """
     before = project.read_trusted()
     node = _find_serving_node(before.inventory, word)
     check_is_owner(project.key, before.inventory)
@@ -41,16 +44,10 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
 
     with project.open_session() as session:
         rollout = Rollout.of_new_key(project, session, file, node, cut_off)
-        rollout.keys.hold(new_key)
-        rollout.prepare()
-        if isinstance(session.failures.get(node), LocksOut):
-            raise CommandError("nothing was changed; if you have another way in, pass that --cut-off to this command")
+        _prepare(rollout, node, new_key)
         is_reached = node in rollout.serving.plans
         old_keys = _list_old_keys(before.inventory, node, rollout.facts)
-        if old_keys:
-            terminal.say(f"The old key of {node} is retired for good, so no checkout can bring it back.")
-        else:
-            terminal.warn(f"no old key of {node} is known, so none is retired")
+        _announce_retirement(node, old_keys)
         opened = _confirm(rollout, node, devices, is_reached=is_reached, yes=yes)
 
         with noting("Nothing was changed."):
@@ -60,16 +57,33 @@ def replace_key(project: Project, word: str, cut_off: Sequence[str], *, yes: boo
             project.edit(edit)
 
         with noting(f"The new key is in {project.path}. To finish, run: wesher-owner apply"):
-            for old_key in old_keys:
-                copies.discard(old_key)
             if old_keys:
-                _retire(rollout, old_keys)
+                _retire(rollout, copies, old_keys)
             if is_reached:
                 rollout.carry_out(opened)
                 rollout.require_match()
             elif node in list_logins(file.inventory):
                 raise CommandError(f"{node} still has the old key, because it did not answer")
 
+    _show_next_steps(node, devices, is_reached=is_reached)
+
+
+def _prepare(rollout: Rollout, node: str, new_key: bytes) -> None:
+    """Plan to give the node its new private key. Raises CommandError if that would cut off one of our own logins."""
+    rollout.keys.hold(new_key)
+    rollout.prepare()
+    if isinstance(rollout.session.failures.get(node), LocksOut):
+        raise CommandError("nothing was changed; if you have another way in, pass that --cut-off to this command")
+
+
+def _announce_retirement(node: str, old_keys: Sequence[bytes]) -> None:
+    if old_keys:
+        terminal.say(f"The old key of {node} is retired for good, so no checkout can bring it back.")
+    else:
+        terminal.warn(f"no old key of {node} is known, so none is retired")
+
+
+def _show_next_steps(node: str, devices: str, *, is_reached: bool) -> None:
     if is_reached:
         terminal.show(f"{node} has a new guest-key.")
     else:
@@ -86,10 +100,12 @@ def _find_serving_node(inventory: Inventory, word: str) -> str:
 
 
 def _list_old_keys(inventory: Inventory, node: str, facts: Mapping[str, Facts]) -> list[bytes]:
-    """Return the node's key in the file, and the one that it says it has, unless the file gives that to someone."""
+    """Return the public keys to retire: the node's guest-key in the file, and the one that it says it has, unless the
+    file gives that one to any node or guest."""
     keys = []
-    if written := inventory.guest_nets[node].key:
-        keys.append(written)
+    file_key = inventory.guest_nets[node].key
+    if file_key:
+        keys.append(file_key)
 
     interface = facts[node].guest_interface if node in facts else None
     taken = inventory.serving_keys | {entry.public_key for entry in inventory.guests.values()}
@@ -108,11 +124,15 @@ def _confirm(rollout: Rollout, node: str, devices: str, *, is_reached: bool, yes
     return []
 
 
-def _retire(rollout: Rollout, old_keys: Sequence[bytes]) -> None:
-    """Have the nodes record the old keys. The user's next `apply` passes them on to any that fails."""
-    session = rollout.session
+def _retire(rollout: Rollout, copies: KeyCopies, old_keys: Sequence[bytes]) -> None:
+    """Discard our copies of the old keys, and have the nodes record them as retired. The user's next `apply` passes
+    that on to any node that fails now."""
+    for old_key in old_keys:
+        copies.discard(old_key)
+
+    request = RetireGuests(keys=tuple(old_keys))
     nodes = [name for name, facts in rollout.facts.items() if not facts.is_container]
-    recorded, failures = session.try_each(lambda host: host.ask(RetireGuests(keys=tuple(old_keys)), Done), nodes)
+    recorded, failures = rollout.session.try_each(lambda host: host.ask(request, Done), nodes)
     for name, error in failures.items():
         terminal.quote(name, error.lines)
 
