@@ -199,7 +199,7 @@ def _confirm_without_owners(consent: Consent, names: Sequence[str]) -> Revoked:
 def _sort_out(project: Project, inventory: Inventory, words: Sequence[str]) -> Targets:
     """Sort the user's words into those that may stand for nodes and those that may stand for guests.
 
-    A group stands for both: the file's nodes that it matches, and any guest that does.
+    A group, such as `@phones`, counts for both: for the file's nodes that match its patterns, and for such guests.
     """
     groups = []
     names = []
@@ -264,7 +264,7 @@ def _retire_node(project: Project, session: Session, inventory: Inventory, name:
         terminal.show(f"{Name(name)} is removed; wesher is stopped there")
         return
     fix = "sudo wesher uninstall"
-    if login and login.instance:  # the host's other mesh still needs wesher
+    if login and login.instance:  # another mesh on that host may still need wesher
         fix = login.adapt_commands("sudo wesher leave")
     terminal.show(f"{Name(name)} is removed; if the machine still exists, run there: {fix}")
 
@@ -337,8 +337,9 @@ class _Revocation:
     def run(self, consent: Consent, *, is_stolen: bool = False) -> Revoked:
         """Find out what the targets stand for, ask the user, and lock it all out.
 
-        This opens no login to a node that it revokes, or that node would get a password. If the device `is_stolen`, it
-        stays away from its whole host. Raises CommandError if the user declines, or the revocation can't be made.
+        We don't log in to a node that is being revoked, because it would get a sudo password. If the device
+        `is_stolen`, we also avoid other logins that may lead to or through its host. Raises CommandError if the user
+        declines, or the revocation can't be made.
         """
         record = self._read_record()
         target_names = _find_targets(record, self.inventory, self.targets.words)
@@ -371,7 +372,8 @@ class _Revocation:
         return self.project.key.read_record(require_net(self.inventory))
 
     def _leave_out_logins(self, names: set[str]) -> dict[str, Login]:
-        """Return the logins of all nodes but these, whose hosts no longer share a sudo password with any other."""
+        """Return the logins of all nodes but those with these `names`, and keep the hosts that are left out from
+        sharing a sudo password with any other."""
         logins = list_logins(self.inventory)
         for name in names.intersection(logins):
             login = logins.pop(name)
@@ -445,8 +447,9 @@ class _Revocation:
     def _prepare_signing(
         self, facts: Mapping[str, Facts], guests: Sequence[ServedGuest]
     ) -> tuple[Signing | None, list[str]]:
-        """Return a batch for the revocations, and the words that take one. That is `None, []` if all are guests' names.
+        """Return an empty batch of signatures, and those of the target words that stand for nodes, keys or tokens.
 
+        Return `None, []` if the words only name `guests`, because revoking those takes no signature.
         Raises CommandError for a word that stands for nothing, because a typo must change nothing.
         """
         key = self.project.key
@@ -673,7 +676,7 @@ def _revoke_keys(session: Session, signing: Signing, keys: Sequence[str], *, is_
 
 
 def _warn_if_ignored(session: Session, signing: Signing, locked_out: Sequence[str]) -> None:
-    """In a mesh with several owners, warn of the nodes that ignore the revocation, because our key isn't theirs."""
+    """In a mesh with several owners, warn of the nodes that ignore the revocation, as we aren't among their owners."""
     if len(signing.inventory.owners) <= 1:
         return
     ignoring = list_ignoring(session, signing.nodes, signing.ledger.signer, locked_out)

@@ -110,7 +110,8 @@ def add_guest(project: Project, new: NewGuest, *, yes: bool) -> None:
         _check_is_no_member(new.name, facts)
 
         after = _add_section(project, before, new, public_key, session.hosts[via], facts)
-        # Fail now if the terminal is too narrow for the QR code. The node's key isn't known yet, so ours stands in.
+        # Fail now if the terminal is too narrow for the QR code. The guest's public key stands in for the node's,
+        # which may not exist yet.
         _format(new, _make_settings(after, new.name, private_key, public_key))
         _advise(new.name, before, after, facts)
 

@@ -38,7 +38,7 @@ from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
 def find_guests(inventory: Inventory, facts: Mapping[str, Facts], patterns: Collection[str]) -> list[ServedGuest]:
     """Return the guests that match the patterns, each with the node that serves it or last did, or "" if unknown.
 
-    Besides the file's guests, these are the ones that only the nodes know: those that were added by hand, or by a
+    Besides the file's guests, this finds those that only the nodes know: guests that were added by hand, or by a
     colleague whose commit we lack, or that are cut off.
     """
     listed = {ServedGuest(entry.via, to_guest(name, entry)) for name, entry in inventory.guests.items()}
@@ -243,8 +243,11 @@ class GuestRevocation:
             terminal.warn(f"cannot write {self.project.key.path}.signed, so only the nodes will remember this")
 
     def _retire(self, shared: RetireGuests) -> list[str]:
-        """Have each node retire the `shared` keys and addresses, and the keys of its own guests among ours. Return the
-        nodes that have confirmed it, and set aside those that fail."""
+        """Have each node record the `shared` keys and addresses as revoked. A guest's serving node also gets that
+        guest's key, even if it isn't shared.
+
+        Return the nodes that have confirmed it, and set aside those that fail.
+        """
 
         def send(host: Host) -> Done:
             keys = set(shared.keys)
@@ -302,8 +305,8 @@ class GuestRevocation:
                 )
 
     def _is_confirmed(self, served: ServedGuest, confirmed: Collection[str]) -> bool:
-        """Return whether the guest's serving node has confirmed the revocation. If we don't know which one that is, all
-        must have that could be serving it, which are those outside containers."""
+        """Return whether the guest's serving node has confirmed the revocation. If we don't know which one that is,
+        every node outside a container must have confirmed it, since any of them could be serving the guest."""
         if served.via:
             return served.via in confirmed
         logins = self.inventory.logins

@@ -121,8 +121,8 @@ class Serving:
     def _list_sources(self, plan: ServingPlan) -> Mapping[str, Facts]:
         """Return the nodes from which a missing key may be fetched.
 
-        A key that replaces one in use only comes from the user's own copy. Otherwise, a commit and any one node could
-        choose it between them.
+        A key that replaces one in use only comes from the user's own copy. Otherwise, an attacker who controls one
+        commit and any one node could choose the new key.
         """
         return {} if plan.facts.guests else self.facts
 
