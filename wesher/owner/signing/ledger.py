@@ -35,8 +35,11 @@ class KeyInUse(CommandError):
 
 @dataclass(frozen=True, slots=True)
 class Ledger:
-    """The caller has verified the `statements`. The `record` is that of the owner `signer`. Keys are in base64, unless
-    they are bytes."""
+    """Everything that is known to have been signed for the mesh `net`.
+
+    The `statements` come from the nodes, and the caller has verified them. The `record` is the one that the owner
+    `signer` keeps on this computer. Keys are in base64, unless they are bytes.
+    """
 
     net: Network
     signer: bytes
@@ -48,50 +51,70 @@ class Ledger:
 
     def list_names(self) -> list[tuple[str, str]]:
         """Return each key that is known to have been signed, with its name or its token's pattern. Some are revoked."""
-        certified = ((encode_key(one.public_key), one.name) for one in self.statements.certificates)
-        tokens = ((encode_key(one.public_key), f"{one.prefix}*") for one in self.statements.tokens)
-        return [*dict.fromkeys((*self.record.names.items(), *certified, *tokens))]
+        pairs = list(self.record.names.items())
+        for certificate in self.statements.certificates:
+            pairs.append((encode_key(certificate.public_key), certificate.name))
+        for token in self.statements.tokens:
+            pairs.append((encode_key(token.public_key), f"{token.prefix}*"))
+        return list(dict.fromkeys(pairs))
 
     def find_keys(self, name: str) -> set[str]:
-        """Return the keys of a name or a token's pattern, in any case."""
-        return {key for key, signed in self.list_names() if signed.lower() == name.lower()}
+        """Return the keys that were signed for a name or a token's pattern, ignoring case."""
+        return {key for key, signed_name in self.list_names() if signed_name.lower() == name.lower()}
 
     def find_revoked(self) -> set[str]:
-        """A revocation in the record may never have reached the mesh, so it doesn't count while the mesh has the
-        approval."""
-        approved = {encode_key(one.public_key) for one in self.statements.approvals.values()}
-        return {*(self.record.revoked - approved), *map(encode_key, self.statements.revoked)}
+        """Return the keys that the mesh or the record has as revoked.
+
+        A revocation in the record may never have reached the mesh, so it doesn't count while the mesh has the approval.
+        """
+        approved_in_mesh = {encode_key(approval.public_key) for approval in self.statements.approvals.values()}
+        revoked_in_mesh = set(map(encode_key, self.statements.revoked))
+        return (self.record.revoked - approved_in_mesh) | revoked_in_mesh
 
     def list_taken_addresses(self, name: str) -> dict[Address, str]:
         """Return the addresses that are approved for other names, with those names."""
-        record, revoked = self.record, self.find_revoked()
-        taken = {address: record.names[key] for address, key in record.keys.items() if key not in revoked}
-        taken |= {one.address: one.name for one in self.statements.certificates}
-        return {address: holder for address, holder in taken.items() if holder.lower() != name.lower()}
+        revoked = self.find_revoked()
+        holders: dict[Address, str] = {}
+        for address, key in self.record.keys.items():
+            if key not in revoked:
+                holders[address] = self.record.names[key]
+        for certificate in self.statements.certificates:
+            holders[certificate.address] = certificate.name
+        return {address: holder for address, holder in holders.items() if holder.lower() != name.lower()}
 
     def list_tokens(self) -> list[Token]:
-        """Return the mesh's tokens and those in the record, which no node can hide, and which may be revoked."""
-        recorded = [
-            Token(base64.b64decode(key), self.record.names[key].removesuffix("*"), addresses)
-            for key, addresses in self.record.ranges.items()
-        ]
-        return [one for one in (*self.statements.tokens, *recorded) if is_inside(one.addresses, self.net)]
+        """Return the mesh's tokens, and then those in the record, which no node can hide. Some may be revoked."""
+        tokens = list(self.statements.tokens)
+        for key, addresses in self.record.ranges.items():
+            prefix = self.record.names[key].removesuffix("*")
+            tokens.append(Token(base64.b64decode(key), prefix, addresses))
+        return [token for token in tokens if is_inside(token.addresses, self.net)]
 
     def check_name(self, name: str) -> None:
-        """Raise CommandError if no node may be approved under this name."""
+        """Check that a node may be approved under this name.
+
+        Raises CommandError if the name looks like a key or a token's pattern, or if an unrevoked token covers it.
+        """
         if _KEY_OR_TOKEN.fullmatch(name):
             raise CommandError(f"`revoke` would mistake the name {Name(name)} for a key or a token; rename the node")
+
         revoked = self.find_revoked()
         for key, pattern in self.list_names():
-            if key not in revoked and pattern.endswith("*") and covers(pattern[:-1], name):
+            if key in revoked or not pattern.endswith("*"):
+                continue
+            prefix = pattern.removesuffix("*")
+            if covers(prefix, name):
                 raise CommandError(
-                    f"whoever has the token for {Name(pattern[:-1])}* could impersonate {Name(name)}; join with that "
+                    f"whoever has the token for {Name(prefix)}* could impersonate {Name(name)}; join with that "
                     "token instead, revoke it, or rename the node"
                 )
 
     def check_keys(self, name: str, public_key: bytes, gossip_key: bytes) -> None:
-        """Like `check_name`, and also raise CommandError for a key that is revoked, or KeyInUse for one that is signed
-        for another name. A node with two names would survive the revocation of one."""
+        """Check that a node may be approved under this name with these keys.
+
+        Raises CommandError if `public_key` is revoked, if `check_name` fails, or if the signer has approved that key
+        with another `gossip_key`. Raises KeyInUse if it is signed for another name.
+        """
         key = encode_key(public_key)
         if public_key in self.statements.revoked or key in self.record.revoked:
             raise CommandError(
@@ -99,31 +122,58 @@ class Ledger:
                 "how to get a new one"
             )
         self.check_name(name)
-        if other := min({holder for signed, holder in self.list_names() if signed == key} - {name}, default=None):
-            raise KeyInUse(name, Name(other))
+
+        # A node with two names would survive the revocation of one.
+        holders = {holder for signed_key, holder in self.list_names() if signed_key == key}
+        other_name = min(holders - {name}, default=None)
+        if other_name:
+            raise KeyInUse(name, Name(other_name))
+
         # One key follows from the other. A second gossip key would let its holder gossip in this node's name.
-        same = (one for one in self.statements.certificates if one.public_key == public_key)
-        if any(one.gossip_key != gossip_key and self.has_signed(one.chain[0]) for one in same):
-            raise CommandError(
-                f"the second half of this KEY does not belong to {Name(name)}; take it from the node itself"
-            )
+        for certificate in self.statements.certificates:
+            has_other_gossip_key = certificate.public_key == public_key and certificate.gossip_key != gossip_key
+            if has_other_gossip_key and self.has_signed(certificate.chain[0]):
+                raise CommandError(
+                    f"the second half of this KEY does not belong to {Name(name)}; take it from the node itself"
+                )
 
     def choose_token_range(self, prefix: str, wanted: Network | None, used: Iterable[Network]) -> Network:
-        """Return the range for a new token, clear of the `used` networks if possible. Raises CommandError if there
-        must be no such token."""
-        revoked = self.find_revoked()
-        approved = {name for key, name in self.list_names() if key not in revoked and not name.endswith("*")}
-        if covered := sorted(Name(name) for name in approved if covers(prefix, name)):
+        """Return the range for a new token, if possible clear of the `used` networks and of all signed addresses.
+
+        Raises CommandError if the prefix covers the name of an approved node, or if `choose_range` finds no range.
+        """
+        revoked_keys = self.find_revoked()
+        self._check_prefix(prefix, revoked_keys)
+
+        valid_tokens = []
+        revoked_tokens = []
+        for token in self.list_tokens():
+            if encode_key(token.public_key) in revoked_keys:
+                revoked_tokens.append(token)
+            else:
+                valid_tokens.append(token)
+
+        signed_addresses = set(self.record.keys)
+        signed_addresses.update(certificate.address for certificate in self.statements.certificates)
+        used_networks = set(used)
+        used_networks.update(map(ip_network, signed_addresses))
+        return choose_range(self.net, prefix, wanted, valid_tokens, revoked_tokens, used_networks)
+
+    def _check_prefix(self, prefix: str, revoked_keys: Collection[str]) -> None:
+        """Raise CommandError if a token with this prefix could take the name of an approved node."""
+        approved_names = {name for key, name in self.list_names() if key not in revoked_keys and not name.endswith("*")}
+        covered_names = sorted(Name(name) for name in approved_names if covers(prefix, name))
+        if covered_names:
             raise CommandError(
-                f"a token for {prefix}* could impersonate {abbreviate_list(covered)}, which an owner has approved; "
-                "choose a prefix that no approved node has"
+                f"a token for {prefix}* could impersonate {abbreviate_list(covered_names)}, which an owner has "
+                "approved; choose a prefix that no approved node has"
             )
-        valid = [one for one in self.list_tokens() if encode_key(one.public_key) not in revoked]
-        former = [one for one in self.list_tokens() if encode_key(one.public_key) in revoked]
-        addresses: Collection[Address] = {*self.record.keys, *(one.address for one in self.statements.certificates)}
-        return choose_range(self.net, prefix, wanted, valid, former, {*used, *map(ip_network, addresses)})
 
 
 def find_free_address(net: Network, name: str, taken: Container[Address]) -> Address | None:
-    addresses = (derive(net, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1))
-    return next((one for one in addresses if one not in taken and not is_edge(net, one)), None)
+    """Return the first usable address that `name` hashes to and that isn't `taken`, or None if there is none."""
+    for attempt in range(MAX_ATTEMPT + 1):
+        address = derive(net, name.encode(), attempt)
+        if address not in taken and not is_edge(net, address):
+            return address
+    return None

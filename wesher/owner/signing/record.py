@@ -38,7 +38,7 @@ _LINE: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class OwnerRecord:
-    """Public keys are in base64."""
+    """The decisions that the record has about one mesh. Public keys are in base64."""
 
     names: dict[str, str] = field(default_factory=dict)  # by public key, including the revoked ones
     revoked: set[str] = field(default_factory=set)
@@ -49,32 +49,45 @@ class OwnerRecord:
 
     def find_related_keys(self, key: str) -> set[str]:
         """Return all keys that one node has been given for new names or addresses, including this one."""
-        found = {key}
-        while more := {one for pair in self.replacements if found.intersection(pair) for one in pair} - found:
-            found |= more
-        return found
+        related_keys = {key}
+        while True:
+            known_count = len(related_keys)
+            for pair in self.replacements:
+                if related_keys.intersection(pair):
+                    related_keys.update(pair)
+            if len(related_keys) == known_count:
+                return related_keys
 
     def add(self, line: str) -> None:
+        """Take note of the decision on one line of the file, or ignore the line if it doesn't parse."""
         if guest := re.fullmatch(f"revoked-guest ({_KEY})", line):
             self.revoked_guests.add(guest[1])
-        if (found := _LINE.fullmatch(line)) is None:
             return
-        key, address = found["key"], found["address"] or ""
-        if found["old"]:
-            self.replacements.append((found["old"], key))
-        elif not found["name"]:
-            self.revoked.add(key)
+
+        fields = _LINE.fullmatch(line)
+        if fields is None:
+            return
+        if fields["old"]:
+            self.replacements.append((fields["old"], fields["key"]))
+        elif fields["name"]:
+            self._add_signed(fields["name"], fields["address"] or "", fields["key"])
         else:
-            self.names.setdefault(key, found["name"])
-            with suppress(ValueError):
-                if "/" in address:
-                    self.ranges[key] = ip_network(address)
-                else:
-                    self.keys[ip_address(address)] = key
+            self.revoked.add(fields["key"])
+
+    def _add_signed(self, name: str, address: str, key: str) -> None:
+        """Take note of a node and its `address`, or of a token and its range. If that is invalid, keep the name."""
+        self.names.setdefault(key, name)
+        with suppress(ValueError):
+            if "/" in address:
+                self.ranges[key] = ip_network(address)
+            else:
+                self.keys[ip_address(address)] = key
 
 
 def parse_record(text: str, net: Network) -> OwnerRecord:
-    record, is_relevant = OwnerRecord(), True
+    """Return the decisions in `text` that are about the mesh `net`, or about any mesh."""
+    record = OwnerRecord()
+    is_relevant = True
     for line in text.splitlines():
         if line.startswith("net "):
             is_relevant = line == f"net {net}"
@@ -91,8 +104,11 @@ def read_record(key_path: str, net: Network) -> OwnerRecord:
 def add_to_record(key_path: str, net: Network, lines: Iterable[str]) -> None:
     """Append `lines`, and wait until they are on disk. Raises OSError."""
     with open(os.open(f"{key_path}.signed", os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600), "r+b") as file:
-        end = file.read()[-1:]  # if the disk was full, the last line may be incomplete
+        earlier = file.read()
         text = "".join(f"{line}\n" for line in (f"net {net}", *lines))
-        file.write(("\n" * (end not in (b"", b"\n")) + text).encode("ascii"))
+        if earlier and not earlier.endswith(b"\n"):  # if the disk was full, the last line may be incomplete
+            text = "\n" + text
+
+        file.write(text.encode("ascii"))
         file.flush()
         os.fsync(file.fileno())

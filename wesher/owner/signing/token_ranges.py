@@ -39,55 +39,101 @@ def choose_range(
     revoked: Collection[Token],
     used: Collection[Network],
 ) -> Network:
-    """Return the range for a new token, which is `wanted` if the owner has named one. Raises CommandError.
+    """Return the range for a new token, which is `wanted` if the owner has named one.
 
     As far as there is a choice, it avoids the ranges of other prefixes' `revoked` tokens, whose nodes may still have
-    tunnels somewhere, and then the `used` networks.
+    tunnels somewhere, and then the `used` networks. Raises CommandError if the range that is wanted is unusable or
+    conflicts with a `valid` token, or if `net` is full.
     """
-    others = [one for one in valid if not one.has_prefix(prefix)]
-    shared = next((one.addresses for one in valid if one.has_prefix(prefix)), None)
-    if shared is not None and wanted not in (None, shared):
+    shared = _find_shared_range(prefix, valid)
+    if shared is not None and wanted is not None and wanted != shared:
         raise CommandError(
             f"the tokens for {Name(prefix)}* share the range {shared}; leave out --range, or revoke them first"
         )
-    if given := wanted or shared:
-        _check_range(net, given, others)
-        return given
+
+    other_tokens = [token for token in valid if not token.has_prefix(prefix)]
+    required = wanted or shared
+    if required is None:
+        return _choose_free_range(net, prefix, other_tokens, revoked, used)
+    _check_range(net, required, other_tokens)
+    return required
+
+
+def _find_shared_range(prefix: str, tokens: Collection[Token]) -> Network | None:
+    """Return the range that the tokens with this prefix share, or None if there is no such token."""
+    for token in tokens:
+        if token.has_prefix(prefix):
+            return token.addresses
+    return None
+
+
+def _choose_free_range(
+    net: Network, prefix: str, other_tokens: Collection[Token], revoked: Collection[Token], used: Collection[Network]
+) -> Network:
+    """Return the best range that none of the `other_tokens` overlaps. Raises CommandError if there is none."""
+    former_ranges = []  # of this prefix
+    retired_ranges = []  # of the other prefixes
+    for token in revoked:
+        if token.has_prefix(prefix):
+            former_ranges.append(token.addresses)
+        else:
+            retired_ranges.append(token.addresses)
 
     # A prefix gets its last range back, so that its nodes keep their addresses when they join again.
-    former = [one.addresses for one in revoked if one.has_prefix(prefix)]
-    retired = [one.addresses for one in revoked if not one.has_prefix(prefix)]
-    free = [one for one in (*former[-1:], *_list_candidates(net, prefix)) if _is_free(net, one, others)]
-    if not free:
+    candidates = list(_list_candidates(net, prefix))
+    if former_ranges:
+        candidates.insert(0, former_ranges[-1])
+    free_ranges = [candidate for candidate in candidates if _is_free(net, candidate, other_tokens)]
+    if not free_ranges:
         raise CommandError(
             f"the overlay net {net} has no room for another range of the usual size; revoke a token that you no longer "
             "need, or pass a smaller --range that `wesher-owner invite --list` shows to be free"
         )
-    if free[0] in former:
-        return free[0]
-    if unused := next((one for one in free if not any(map(one.overlaps, (*retired, *used)))), None):
-        return unused
-    return min(free, key=lambda one: (any(map(one.overlaps, retired)), sum(map(one.overlaps, used))))
+
+    if free_ranges[0] in former_ranges:
+        return free_ranges[0]
+    return _choose_least_used(free_ranges, retired_ranges, used)
+
+
+def _choose_least_used(ranges: Collection[Network], retired: Collection[Network], used: Collection[Network]) -> Network:
+    """Return the best of the `ranges`: clear of the `retired` ones if possible, and overlapping the fewest `used`."""
+    for addresses in ranges:
+        if not _overlaps_any(addresses, retired) and not _overlaps_any(addresses, used):
+            return addresses
+
+    def rank(addresses: Network) -> tuple[bool, int]:
+        overlap_count = sum(addresses.overlaps(network) for network in used)
+        return _overlaps_any(addresses, retired), overlap_count
+
+    return min(ranges, key=rank)
+
+
+def _overlaps_any(addresses: Network, networks: Collection[Network]) -> bool:
+    return any(map(addresses.overlaps, networks))
 
 
 def is_inside(addresses: Network, net: Network) -> bool:
     return addresses[0] in net and addresses[-1] in net
 
 
-def _check_range(net: Network, addresses: Network, others: Collection[Token]) -> None:
+def _check_range(net: Network, addresses: Network, other_tokens: Collection[Token]) -> None:
+    """Raise CommandError if the range is outside `net`, has no usable address, or overlaps that of another token."""
     if not is_inside(addresses, net):
         raise CommandError(f"{addresses} is not inside the overlay net {net}; pass a --range that is")
     if not _has_usable_address(net, addresses):
         raise CommandError(f"no node can use {addresses}, which is at the edge of {net}; pass a larger --range")
-    if other := next((one for one in others if one.addresses.overlaps(addresses)), None):
-        raise CommandError(
-            f"the range {addresses} overlaps {other.addresses}, which belongs to {Name(other.prefix)}*; each prefix "
-            "needs its own, and `wesher-owner invite --list` shows those that are taken"
-        )
+    for token in other_tokens:
+        if token.addresses.overlaps(addresses):
+            raise CommandError(
+                f"the range {addresses} overlaps {token.addresses}, which belongs to {Name(token.prefix)}*; each "
+                "prefix needs its own, and `wesher-owner invite --list` shows those that are taken"
+            )
 
 
-def _is_free(net: Network, addresses: Network, others: Collection[Token]) -> bool:
-    return _has_usable_address(net, addresses) and not any(one.addresses.overlaps(addresses) for one in others)
+def _is_free(net: Network, addresses: Network, other_tokens: Collection[Token]) -> bool:
+    if not _has_usable_address(net, addresses):
+        return False
+    return not any(token.addresses.overlaps(addresses) for token in other_tokens)
 
 
 def _has_usable_address(net: Network, addresses: Network) -> bool:
@@ -100,7 +146,10 @@ def _list_candidates(net: Network, prefix: str) -> Iterator[Network]:
     net_bits = net.max_prefixlen - net.prefixlen
     # A sixteenth of the net, but at least 32 addresses, unless that would be more than a quarter.
     host_bits = min(max(net_bits - 4, 5), net_bits - 2, MAX_HOST_BITS)
-    count, first = 1 << (net_bits - host_bits), int.from_bytes(sha256(prefix.lower().encode("ascii")).digest())
-    for step in range(min(count, _MAX_CANDIDATES)):
-        start = net.network_address + ((first + step) % count << host_bits)
+    range_count = 1 << (net_bits - host_bits)
+
+    prefix_hash = int.from_bytes(sha256(prefix.lower().encode("ascii")).digest())
+    for step in range(min(range_count, _MAX_CANDIDATES)):
+        index = (prefix_hash + step) % range_count
+        start = net.network_address + (index << host_bits)
         yield ip_network((start.packed, net.max_prefixlen - host_bits))
