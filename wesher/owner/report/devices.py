@@ -23,13 +23,14 @@ from wesher.owner.guests.overview import describe_absence
 
 MAX_NAME_CHARS: Final = 64
 _SESSION_LIFETIME_S: Final = 180  # WireGuard's Reject-After-Time
+_NUMBERED_ENDING: Final = re.compile(r"(?<=[A-Za-z-])\d.*")  # the 12a of web12a
 
 _T = TypeVar("_T")
 _K = TypeVar("_K", bound=Hashable)
 
 
 class Level(IntEnum):
-    """Each has a shape as well as a colour. The worst comes last."""
+    """How well a device is doing. On the page, each has a shape as well as a colour. The worst comes last."""
 
     OK = auto()
     OFFLINE = auto()
@@ -40,7 +41,7 @@ class Level(IntEnum):
 
 
 class PathKind(IntEnum):
-    """If the two ends disagree, the later one counts."""
+    """How two nodes reach each other. If the two ends disagree, the kind that comes later here counts."""
 
     DIRECT = auto()
     IDLE = auto()
@@ -55,7 +56,11 @@ class Path(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Device:
-    """A node, or a guest if it has a `server`. Its `family` is the first of its `groups`, or the stem of its name."""
+    """A node, or a guest if it has a `server`.
+
+    Where the page has no room for every device, it shows a `family` as one. That is the first of its `groups`, or else
+    the stem of its name, such as `web*` for web12.
+    """
 
     number: int
     name: str
@@ -69,7 +74,7 @@ class Device:
     is_relay: bool = False
     is_down: bool = False
     subnets: dict[Network, bool | None] = field(default_factory=dict)  # whether each is healthy
-    paths: dict[Device, Path] = field(default_factory=dict)  # the others are unknown
+    paths: dict[Device, Path] = field(default_factory=dict)  # by peer, as far as they are known
     guests: list[Device] = field(default_factory=list)
     server: Device | None = None
     served: Guest | None = None  # None if only the file has this guest
@@ -87,7 +92,7 @@ class Device:
 
 
 class Label(NamedTuple):
-    """One `device`, or `size` of the `total` in a family."""
+    """What the page shows for one `device`, or for `size` of the `total` devices in a family."""
 
     text: str
     size: int = 1
@@ -96,6 +101,7 @@ class Label(NamedTuple):
 
 
 def show_name(name: str) -> str:
+    """Return a name that a node may have chosen, escaped and shortened for the page."""
     return shorten(escape_name(name), MAX_NAME_CHARS)
 
 
@@ -107,78 +113,148 @@ def group_by(items: Iterable[_T], key: Callable[[_T], _K]) -> dict[_K, list[_T]]
 
 
 class Mesh:
+    """The devices of a survey, linked to each other. Each has its index in `devices` as its number."""
+
     def __init__(self, survey: Survey) -> None:
-        self.survey, self.inventory = survey, survey.file.inventory
+        self.survey = survey
+        self.inventory = survey.file.inventory
         self.running = census.list_running(survey.facts)
+
         self.devices: list[Device] = []
-        names = [*(one.name for one in survey.reports), *(one.member.name.raw for one in survey.members.findings)]
-        seen = {one.name.raw: one for one in census.list_others(self.running.values(), self.running)}
-        down = survey.find_down()
-        self.nodes = {name: self._add_node(name, seen.get(name), is_down=name in down) for name in names}
-        self.guests = [guest for node in self.nodes.values() for guest in self._add_guests(node)]
-        self.families = group_by(self.devices, lambda one: one.family)
-        self.up = [one for one in self.nodes.values() if not one.is_down]
+        self.nodes = self._add_nodes()
+        self.guests: list[Device] = []
+        for node in self.nodes.values():
+            self.guests += self._add_guests(node)
+
+        self.families = group_by(self.devices, lambda device: device.family)
+        self.up = [node for node in self.nodes.values() if not node.is_down]
         for name in survey.health:
             self._read_paths(self.nodes[name])
 
     def count_unknown_paths(self) -> int:
-        return comb(len(self.up), 2) - sum(len(one.paths) for one in self.up) // 2
+        """Return for how many pairs of nodes that are up neither end has reported a path."""
+        pair_count = comb(len(self.up), 2)
+        known_count = sum(len(node.paths) for node in self.up) // 2  # both ends have each path
+        return pair_count - known_count
 
     def summarise(self, devices: Collection[Device], limit: int) -> list[Label]:
-        """Return at most `limit` labels, which are families unless every device can have its own."""
-        groups = group_by(devices, lambda one: one.family if len(devices) > limit else one).values()
-        return [
-            Label(first.family, 1 + len(rest), len(self.families[first.family]))
-            if rest
-            else Label(str(first), device=first)
-            for first, *rest in sorted(groups, key=len, reverse=True)[:limit]
-        ]
+        """Return a label for each device or, if that would exceed `limit`, for that many of their largest families."""
+        if len(devices) > limit:
+            groups = list(group_by(devices, lambda device: device.family).values())
+        else:
+            groups = list(group_by(devices, lambda device: device).values())  # a device may be listed twice
+        groups.sort(key=len, reverse=True)
+
+        labels = []
+        for group in groups[:limit]:
+            first = group[0]
+            if len(group) == 1:
+                labels.append(Label(str(first), device=first))
+            else:
+                labels.append(Label(first.family, size=len(group), total=len(self.families[first.family])))
+        return labels
 
     def _add(self, name: str, token: str = "") -> Device:
+        """Add a device, and return it. `token` is the pattern of the token that has admitted it, if any."""
         groups = [group for group, patterns in self.inventory.groups.items() if matches(patterns, name)]
-        stem = f"{show_name(token[:-1])}*" if token else re.sub(r"(?<=[A-Za-z-])\d.*", "*", show_name(name))
-        family = groups[0] if groups else stem
-        self.devices.append(Device(len(self.devices), name, family, groups))
-        return self.devices[-1]
+        if groups:
+            family = groups[0]
+        elif token:
+            family = f"{show_name(token[:-1])}*"
+        else:
+            family = _NUMBERED_ENDING.sub("*", show_name(name))
 
-    def _add_node(self, name: str, seen: Member | None, *, is_down: bool) -> Device:
-        """What a node says about itself counts for more than what the others say."""
-        node = self._add(name, seen.token.raw if seen and seen.token else "")
-        node.is_down = is_down or bool(self.running and not seen and not self.inventory.nodes.get(name))
-        if seen:
-            node.address, node.version, node.is_hidden = seen.address, seen.version, seen.is_hidden
-            node.state, node.subnets = "alive, but not checked", dict.fromkeys(seen.subnets)
-        if own := self.running.get(name):
-            facts = self.survey.facts[name]
-            node.address, node.version, node.is_hidden = own.address, facts.version, own.is_hidden
-            routes = Settings(dict(facts.settings)).parse_if_valid("routes") or ()
-            node.subnets = {one.subnet: one.is_healthy for one in own.routes} or {one.network: None for one in routes}
+        device = Device(number=len(self.devices), name=name, family=family, groups=groups)
+        self.devices.append(device)
+        return device
+
+    def _add_nodes(self) -> dict[str, Device]:
+        """Add the nodes with a login and then those without, and return them by name."""
+        names = [report.name for report in self.survey.reports]
+        names += [finding.member.name.raw for finding in self.survey.members.findings]
+        members = {member.name.raw: member for member in census.list_others(self.running.values(), self.running)}
+        down_names = self.survey.find_down()
+
+        nodes = {}
+        for name in names:
+            nodes[name] = self._add_node(name, members.get(name), is_down=name in down_names)
+        return nodes
+
+    def _add_node(self, name: str, member: Member | None, *, is_down: bool) -> Device:
+        """Add a node, and return it. `member` is what the other nodes say about it, if it hasn't reported itself."""
+        token = member.token.raw if member and member.token else ""
+        node = self._add(name, token)
+
+        if member:
+            node.address = member.address
+            node.version = member.version
+            node.is_hidden = member.is_hidden
+            node.subnets = dict.fromkeys(member.subnets)
+            node.state = "alive, but not checked"
+        if name in self.running:
+            self._copy_own_report(node)
         if guest_net := self.inventory.guest_nets.get(name):
             node.subnets.pop(guest_net.net, None)
+
+        # Only the other nodes can tell us about one without a login, so it is down if they have never heard of it.
+        has_login = self.inventory.nodes.get(name) is not None
+        is_unheard_of = bool(self.running) and member is None and not has_login
+        node.is_down = is_down or is_unheard_of
         if node.is_down:
-            node.level, node.state = Level.OFFLINE, "offline"
+            node.level = Level.OFFLINE
+            node.state = "offline"
         elif name in self.survey.health:
-            node.level, node.state = Level.OK, "healthy"
+            node.level = Level.OK
+            node.state = "healthy"
         return node
 
+    def _copy_own_report(self, node: Device) -> None:
+        """Fill in what a running node says about itself, which counts for more than what the others say."""
+        facts = self.survey.facts[node.name]
+        running = self.running[node.name]
+        node.address = running.address
+        node.version = facts.version
+        node.is_hidden = running.is_hidden
+
+        saved_routes = Settings(dict(facts.settings)).parse_if_valid("routes") or ()
+        if running.routes:
+            node.subnets = {route.subnet: route.is_healthy for route in running.routes}
+        else:
+            node.subnets = {route.network: None for route in saved_routes}
+
     def _add_guests(self, node: Device) -> Iterator[Device]:
-        facts, listed = self.survey.facts.get(node.name), self.inventory.list_guests_of(node.name)
-        served = {one.name.raw: one for one in facts.guests} if facts else {}
-        for name in dict.fromkeys((*listed, *served)):
+        """Add and yield the guests that the file has for this node, and any others that it serves."""
+        facts = self.survey.facts.get(node.name)
+        listed = self.inventory.list_guests_of(node.name)
+        served = {}
+        if facts:
+            served = {guest.name.raw: guest for guest in facts.guests}
+
+        for name in dict.fromkeys((*listed, *served)):  # without repetitions
             guest = self._add(name)
-            guest.server, guest.served = node, served.get(name)
+            guest.server = node
+            guest.served = served.get(name)
             guest.address = guest.served.address if guest.served else listed[name].address
             if guest.served and not guest.served.is_from_file:
                 guest.groups.clear()  # no rule goes by its name
-            if facts:
-                guest.level, guest.state = _judge_guest(guest.served, facts.guest_link_age_s)
-                if guest.served and guest.served.last_handshake_s is None:
-                    guest.notes.append(f"{node} only remembers handshakes since its interface for guests last started.")
-            if name in listed and self._is_cut_off(guest, node):
-                guest.level = Level.DOWN
-                guest.state = "cut off" if node.is_down or not guest.served else f"cut off, {guest.state}"
+            self._set_guest_state(guest, node, is_listed=name in listed)
             node.guests.append(guest)
             yield guest
+
+    def _set_guest_state(self, guest: Device, server: Device, *, is_listed: bool) -> None:
+        """Give a guest its level, state and notes. Only one that `is_listed` in the file can count as cut off."""
+        facts = self.survey.facts.get(server.name)
+        if facts:
+            guest.level, guest.state = _judge_guest(guest.served, facts.guest_link_age_s)
+            if guest.served and guest.served.last_handshake_s is None:
+                guest.notes.append(f"{server} only remembers handshakes since its interface for guests last started.")
+
+        if is_listed and self._is_cut_off(guest, server):
+            guest.level = Level.DOWN
+            if guest.served and not server.is_down:
+                guest.state = f"cut off, {guest.state}"
+            else:
+                guest.state = "cut off"
 
     def _is_cut_off(self, guest: Device, server: Device) -> bool:
         """Return whether a guest can't reach the mesh. One that is connected evidently doesn't need the endpoint."""
@@ -188,45 +264,82 @@ class Mesh:
         return check is not None and check.is_failure and guest.level is not Level.OK
 
     def _read_paths(self, node: Device) -> None:
-        """A tunnel that nobody has tested stays unknown, because a broken one can look merely idle."""
-        if (failed := self.survey.health[node.name].broken) is None:
+        """Record the paths that this node reports at both of their ends, and mark the relays that it uses.
+
+        A tunnel that nobody has tested stays unknown, because a broken one can look merely idle.
+        """
+        broken_peers = self.survey.health[node.name].broken
+        if broken_peers is None:  # it has tested none
             return
-        broken = {one.raw for one in failed}
+        broken_names = {name.raw for name in broken_peers}
+
         for member in self.running[node.name].members:
-            other = self.nodes.get(member.name.raw)
-            if other is None or other is node or other.is_down:
+            peer = self.nodes.get(member.name.raw)
+            if peer is None or peer is node or peer.is_down:
                 continue
-            if relay := self.nodes.get(member.relay.raw) if member.relay else None:
+            relay = self.nodes.get(member.relay.raw) if member.relay else None
+            if relay:
                 relay.is_relay = True
-            if other.name in broken or member.state == "failed":
-                path = _BROKEN
-            elif member.state == "alive" and member.path:
-                path = _describe_path(str(relay or "a relay") * (member.path == "relayed"), member.path_reason)
-            else:
+
+            path = _judge_path(member, relay, broken_names)
+            if path is None:
                 continue
-            node.paths[other] = other.paths[node] = max(path, node.paths.get(other, path))
+            if peer in node.paths:  # the worse of the two ends' reports counts
+                path = max(path, node.paths[peer])
+            node.paths[peer] = path
+            peer.paths[node] = path
 
 
 _BROKEN: Final = Path(PathKind.BROKEN, "broken")
 
 
+def _judge_path(member: Member, relay: Device | None, broken_names: Collection[str]) -> Path | None:
+    """Return the path to a member, as one node sees it, or None if that is unknown."""
+    if member.name.raw in broken_names or member.state == "failed":
+        return _BROKEN
+    if member.state != "alive" or not member.path:
+        return None
+    if member.path != "relayed":
+        return _describe_path("", member.path_reason)
+    relay_name = str(relay) if relay else "a relay"
+    return _describe_path(relay_name, member.path_reason)
+
+
 @cache  # thousands of pairs share a few of these
-def _describe_path(relay: str, reason: PathReason | None) -> Path:
-    if not relay:
-        return Path(PathKind.RELAYED, "over TCP") if reason == "over_tcp" else Path(PathKind.DIRECT, "direct")
-    why = PATH_REASONS[reason][0].removesuffix(" here").removesuffix(" there") if reason else ""  # both ends show it
-    return Path(PathKind.IDLE if reason == "idle" else PathKind.RELAYED, f"via {relay}" + f" ({why})" * bool(why))
+def _describe_path(relay_name: str, reason: PathReason | None) -> Path:
+    """Return the kind and the text of a working path. `relay_name` is "" if it doesn't go through another node."""
+    if not relay_name:
+        if reason == "over_tcp":
+            return Path(PathKind.RELAYED, "over TCP")
+        return Path(PathKind.DIRECT, "direct")
+
+    text = f"via {relay_name}"
+    if reason:
+        # Both ends show the same text, so it can't say which end is meant.
+        explanation = PATH_REASONS[reason][0].removesuffix(" here").removesuffix(" there")
+        if explanation:
+            text += f" ({explanation})"
+    kind = PathKind.IDLE if reason == "idle" else PathKind.RELAYED
+    return Path(kind, text)
 
 
 def _judge_guest(guest: Guest | None, link_age_s: int | None) -> tuple[Level, str]:
+    """Return a guest's level and state, from what its node reports, which is None if it doesn't serve the guest.
+
+    `link_age_s` is how long that node's interface for guests has been up.
+    """
     if guest is None:
         return Level.OFFLINE, "in the file, but not served"
     if guest.is_expired:
         return Level.OFFLINE, "expired"
-    if guest.last_handshake_s is None and link_age_s is not None:
-        return Level.OFFLINE, describe_absence(link_age_s)
-    if (age_s := guest.last_handshake_s) is None:  # an older node reports neither this nor the address
-        return (Level.OFFLINE, "not connected") if guest.address else (Level.UNKNOWN, "unknown")
-    if age_s < _SESSION_LIFETIME_S:
+
+    if guest.last_handshake_s is None:
+        if link_age_s is not None:
+            return Level.OFFLINE, describe_absence(link_age_s)
+        if guest.address:
+            return Level.OFFLINE, "not connected"
+        return Level.UNKNOWN, "unknown"  # an older node reports neither handshakes nor addresses
+
+    if guest.last_handshake_s < _SESSION_LIFETIME_S:
         return Level.OK, "connected"
-    return Level.OFFLINE, f"last seen {format_duration(age_s)} ago"
+    return Level.OFFLINE, f"last seen {format_duration(guest.last_handshake_s)} ago"

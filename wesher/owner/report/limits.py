@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field, replace
-from itertools import count
 from typing import Final, TypeVar
 
 from wesher.common.config.options import MAX_PEERS_LIMIT
@@ -14,9 +13,9 @@ from wesher.common.metadata.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.common.rpc.protocol import Facts, Guest, Member
 
 MAX_STRANGERS: Final = 250
-"""For the members that only one node knows of, and again for its guests that the file doesn't have."""
+"""How many members that only one node knows of are kept. The same goes for its guests that the file doesn't have."""
 
-_MAX_REACHES: Final = 16  # that differ among one node's guests, since each can add columns to the matrix
+_MAX_REACHES: Final = 16  # distinct values of `Guest.reach` on one node, since each can add columns to the matrix
 _MAX_REACHED_NETS: Final = 64  # per guest
 
 _T = TypeVar("_T", Guest, Member)
@@ -24,29 +23,57 @@ _T = TypeVar("_T", Guest, Member)
 
 @dataclass(slots=True)
 class Limits:
-    """`exceeded` are the nodes whose facts `restrict` has cut short."""
+    """Cuts the nodes' facts short, and remembers in `exceeded` the nodes to which that has happened."""
 
     exceeded: set[str] = field(default_factory=set)
 
     def restrict(self, inventory: Inventory, facts: dict[str, Facts]) -> dict[str, Facts]:
-        running = (one.running for one in facts.values() if one.running)
-        witnesses = Counter(name for node in running for name in {one.name.raw for one in node.members})
-        known = {*inventory.nodes, *(name for name, number in witnesses.most_common(MAX_PEERS_LIMIT) if number > 1)}
-        kept = {name: _restrict(one, known, inventory) for name, one in facts.items()}
-        self.exceeded = {name for name in facts if kept[name] != facts[name]}
-        return kept
+        """Return each node's facts without the members, guests and routes that exceed the limits."""
+        known_names = _list_known_nodes(inventory, facts.values())
+        restricted = {name: _restrict(node, known_names, inventory) for name, node in facts.items()}
+        self.exceeded = {name for name in facts if restricted[name] != facts[name]}
+        return restricted
 
 
-def _restrict(facts: Facts, known: set[str], inventory: Inventory) -> Facts:
-    reaches = Counter(one.reach for one in facts.guests if len(one.reach) <= _MAX_REACHED_NETS)
-    usual, listed = dict(reaches.most_common(_MAX_REACHES)), inventory.list_guests_of(facts.name.raw)
-    facts = replace(facts, guests=_keep((one for one in facts.guests if one.reach in usual), listed))
-    if (node := facts.running) is None:
+def _list_known_nodes(inventory: Inventory, facts: Iterable[Facts]) -> set[str]:
+    """Return the names of the nodes that are in the file, or that more than one node knows of."""
+    witness_counts: Counter[str] = Counter()
+    for node in facts:
+        if node.running:
+            witness_counts.update({member.name.raw for member in node.running.members})
+
+    names = set(inventory.nodes)
+    for name, witness_count in witness_counts.most_common(MAX_PEERS_LIMIT):
+        if witness_count > 1:
+            names.add(name)
+    return names
+
+
+def _restrict(facts: Facts, known_names: set[str], inventory: Inventory) -> Facts:
+    """Return one node's facts without the guests, members and routes that exceed the limits."""
+    reach_counts = Counter(guest.reach for guest in facts.guests if len(guest.reach) <= _MAX_REACHED_NETS)
+    usual_reaches = dict(reach_counts.most_common(_MAX_REACHES))
+    guests = [guest for guest in facts.guests if guest.reach in usual_reaches]
+    listed_guests = inventory.list_guests_of(facts.name.raw)
+    facts = replace(facts, guests=_limit_strangers(guests, listed_guests))
+
+    node = facts.running
+    if node is None:
         return facts
-    members = _keep((one for one in node.members if len(one.subnets) <= MAX_ADVERTISED_SUBNETS), known)
-    return replace(facts, running=replace(node, members=members, routes=node.routes[:MAX_ADVERTISED_SUBNETS]))
+    members = [member for member in node.members if len(member.subnets) <= MAX_ADVERTISED_SUBNETS]
+    node = replace(node, members=_limit_strangers(members, known_names), routes=node.routes[:MAX_ADVERTISED_SUBNETS])
+    return replace(facts, running=node)
 
 
-def _keep(devices: Iterable[_T], known: Container[str]) -> tuple[_T, ...]:
-    strangers, unique = count(), {one.name.raw: one for one in devices}
-    return tuple(one for name, one in unique.items() if name in known or next(strangers) < MAX_STRANGERS)
+def _limit_strangers(devices: Iterable[_T], known_names: Container[str]) -> tuple[_T, ...]:
+    """Return one device for each name, but at most MAX_STRANGERS whose names aren't known."""
+    by_name = {device.name.raw: device for device in devices}
+    kept_devices = []
+    stranger_count = 0
+    for name, device in by_name.items():
+        if name in known_names:
+            kept_devices.append(device)
+        elif stranger_count < MAX_STRANGERS:
+            kept_devices.append(device)
+            stranger_count += 1
+    return tuple(kept_devices)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from ipaddress import ip_network
 from itertools import islice
@@ -26,11 +26,20 @@ _Rules = tuple[AccessRule, ...]
 _Cells = tuple[Ports | None, ...]
 """The open ports for each device, by its number. None means unknown."""
 
-_Row = tuple[Network | None, _Cells]
+
+class _Row(NamedTuple):
+    """Who can reach one node or, if there is a `subnet`, that subnet behind it."""
+
+    subnet: Network | None
+    cells: _Cells
+
+
+_Table = tuple[_Row, ...]
+"""All rows of one node: its own, and those of its subnets."""
 
 
 class Group(NamedTuple):
-    """A column, or a row. That is about the `devices` themselves, or about a `subnet` behind them."""
+    """A column of the matrix, or a row. A row is about the `devices` themselves, or about a `subnet` behind them."""
 
     id: str
     devices: Sequence[Device]
@@ -38,99 +47,202 @@ class Group(NamedTuple):
     cells: _Cells = ()
 
     def drop(self, device: Device | None) -> Group:
-        return self._replace(devices=[one for one in self.devices if one is not device])
+        """Return the group without this device."""
+        return self._replace(devices=[other for other in self.devices if other is not device])
+
+
+class _Folded(NamedTuple):
+    """The rows and columns before they are sorted, and the nodes whose rows didn't fit."""
+
+    nodes_by_row: dict[_Row, list[Device]]
+    columns: list[list[Device]]
+    omitted: list[Device]
 
 
 class Matrix:
-    """The rules of the `unread` nodes are unknown, and those of the `omitted` ones would make the table too large."""
+    """The open ports, with a column for each group of sources, and a row for each group of destinations.
+
+    Two kinds of nodes have no row: the rules of the `unread` ones are unknown, and those of the `omitted` ones would
+    make the matrix too large.
+    """
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
-        self._find_open_ports = cache(_find_open_ports)  # most nodes have the same rules as many others
-        self._judge_nodes = cache(lambda rules: tuple(self._find_open_ports(rules, name) for name in mesh.nodes))
-        self._reaches = group_by(mesh.guests, lambda one: one.served.reach if one.served else ())
-        tables: dict[tuple[_Row, ...], list[Device]] = {}
+        self._guests_by_reach = group_by(mesh.guests, _get_reach)
+
+        # Most nodes have the same rules as many others.
+        self._find_open_ports = cache(_find_open_ports)
+        self._judge_nodes = cache(self._judge_nodes_uncached)
+
         settings = dict(_read_settings(mesh))
-        for node, own in settings.items():
-            tables.setdefault(tuple(islice(self._list_rows(node, own), _MAX_DESTINATIONS + 1)), []).append(node)
-        self.unread = [one for one in mesh.nodes.values() if one not in settings]
-        self.omitted: list[Device] = []
-        columns = [*group_by(mesh.devices, lambda one: bool(one.server)).values()]
-        rows: dict[_Row, list[Device]] = {}
-        for table in sorted(tables, key=lambda one: self._rank(one, tables[one])):
-            finer = _split(columns, table)
-            if len(finer) > MAX_COLUMNS or len(table) > min(_MAX_DESTINATIONS, MAX_ROWS - len(rows)):
-                self.omitted += tables[table]
-                continue
-            columns = finer
-            for row in table:
-                rows.setdefault(row, []).extend(tables[table])
-        ordered = sorted(rows, key=lambda row: (str(row[0] or ""), rows[row][0].number))
-        self.rows = [Group(f"r{number}", rows[row], *row) for number, row in enumerate(ordered)]
-        self.columns = [Group(f"c{own[0].number}", own) for own in sorted(columns, key=lambda own: own[0].number)]
-        self.row_of = {node: row for row in self.rows if row.subnet is None for node in row.devices}
-        self.column_of = {device: column for column in self.columns for device in column.devices}
+        self.unread = [node for node in mesh.nodes.values() if node not in settings]
+        folded = self._fold(self._group_by_table(settings))
+        self.omitted = folded.omitted
+        self.rows = _number_rows(folded.nodes_by_row)
+        self.columns = _number_columns(folded.columns)
+
+        self.row_of = _index_by_device(row for row in self.rows if row.subnet is None)
+        self.column_of = _index_by_device(self.columns)
 
     def get_ports(self, row: Group, column: Group) -> Ports | None:
         return row.cells[column.devices[0].number]
 
     def list_sources(self, row: Group, without: Device | None = None) -> list[tuple[Ports | None, list[Group]]]:
-        return _group_by_ports(((self.get_ports(row, one), one) for one in self.columns), without)
+        """Return the columns that may reach this row, grouped by their open ports, and `without` one device."""
+        cells = [(self.get_ports(row, column), column) for column in self.columns]
+        return _group_by_ports(cells, without)
 
     def list_targets(self, column: Group, without: Device | None = None) -> list[tuple[Ports | None, list[Group]]]:
-        gaps = (None, Group("unread", self.unread)), (None, Group("omitted", self.omitted))
-        return _group_by_ports((*((self.get_ports(one, column), one) for one in self.rows), *gaps), without)
+        """Like `list_sources`, for the rows that this column may reach. Nodes that have no row count as unknown."""
+        cells = [(self.get_ports(row, column), row) for row in self.rows]
+        cells.append((None, Group("unread", self.unread)))
+        cells.append((None, Group("omitted", self.omitted)))
+        return _group_by_ports(cells, without)
 
     def list_closed(self, column: Group, without: Device | None = None) -> list[Group]:
-        rows = (one for one in self.rows if self.get_ports(one, column) == () and one.subnet is None)
-        return [rest for one in rows if (rest := one.drop(without)).devices]
+        """Return the rows of the nodes on which no port is open to this column, `without` one device."""
+        closed_rows = []
+        for row in self.rows:
+            if row.subnet is None and self.get_ports(row, column) == ():
+                remainder = row.drop(without)
+                if remainder.devices:
+                    closed_rows.append(remainder)
+        return closed_rows
 
-    def _rank(self, table: Sequence[_Row], nodes: Iterable[Device]) -> tuple[bool, int, int]:
-        """The simplest go first, so that neither one node's elaborate rules nor the gateways that it has invented can
-        crowd out the others."""
-        is_hearsay = len(table) > 1 and not any(one.name in self._mesh.inventory.nodes for one in nodes)
-        return is_hearsay, len(table), len(_split([self._mesh.devices], table))
+    def _group_by_table(self, settings: Mapping[Device, Mapping[str, str]]) -> dict[_Table, list[Device]]:
+        """Work out each node's rows from its settings, and return the nodes that have each such table."""
+        nodes_by_table: dict[_Table, list[Device]] = {}
+        for node, node_settings in settings.items():
+            # One row beyond the limit is enough to show that there are too many.
+            table = tuple(islice(self._list_rows(node, node_settings), _MAX_DESTINATIONS + 1))
+            nodes_by_table.setdefault(table, []).append(node)
+        return nodes_by_table
+
+    def _fold(self, nodes_by_table: Mapping[_Table, list[Device]]) -> _Folded:
+        """Merge the nodes' tables into one matrix, and omit each table that would take it over its limits."""
+        nodes_by_row: dict[_Row, list[Device]] = {}
+        omitted: list[Device] = []
+        # At first, all nodes share one column, and all guests another.
+        columns = list(group_by(self._mesh.devices, lambda device: device.server is None).values())
+
+        for table, nodes in sorted(nodes_by_table.items(), key=self._rank):
+            finer_columns = _split(columns, table)
+            max_rows = min(_MAX_DESTINATIONS, MAX_ROWS - len(nodes_by_row))
+            if len(finer_columns) > MAX_COLUMNS or len(table) > max_rows:
+                omitted += nodes
+                continue
+            columns = finer_columns
+            for row in table:
+                nodes_by_row.setdefault(row, []).extend(nodes)
+        return _Folded(nodes_by_row, columns, omitted)
+
+    def _rank(self, entry: tuple[_Table, list[Device]]) -> tuple[bool, int, int]:
+        """Return the sort key for a table and the nodes that have it.
+
+        The simplest go first, so that neither one node's elaborate rules nor the gateways that it has invented can
+        crowd out the others.
+        """
+        table, nodes = entry
+        has_subnets = len(table) > 1
+        may_be_invented = has_subnets and not any(node.name in self._mesh.inventory.nodes for node in nodes)
+        column_count = len(_split([self._mesh.devices], table))
+        return may_be_invented, len(table), column_count
 
     def _list_rows(self, node: Device, settings: Mapping[str, str]) -> Iterator[_Row]:
-        """A part of a subnet gets its own row if a rule or a guest's reach singles it out."""
-        rules, known = parse_rules(settings.get(ALLOW, "")), KnownGuests.read(node.name, settings)
-        yield None, self._judge(rules or [AccessRule("*")], known, ip_network(node.address or 0))
-        parts = [*filter(None, (one.destination for one in rules)), *(net for own in self._reaches for net in own)]
+        """Yield who can reach the node itself, and then each of its subnets.
+
+        A part of a subnet gets its own row if a rule or a guest's reach singles it out.
+        """
+        rules = parse_rules(settings.get(ALLOW, ""))
+        if not rules:
+            rules = (AccessRule("*"),)  # it is wide open
+        known_guests = KnownGuests.read(node.name, settings)
+        node_network = ip_network(node.address or 0)
+        yield _Row(None, self._judge(rules, known_guests, node_network))
+
+        singled_out = [rule.destination for rule in rules if rule.destination is not None]
+        for reach in self._guests_by_reach:
+            singled_out += reach
         for subnet in node.subnets:
-            for part in dict.fromkeys((subnet, *(one for one in parts if _contains(subnet, one)))):
-                yield part, self._judge(rules or [AccessRule("*")], known, part)
+            parts = [network for network in singled_out if _contains(subnet, network)]
+            for destination in dict.fromkeys((subnet, *parts)):  # without repetitions
+                yield _Row(destination, self._judge(rules, known_guests, destination))
 
-    def _judge(self, rules: Iterable[AccessRule], known: KnownGuests, destination: Network) -> _Cells:
-        covering = (one for one in rules if one.destination is None or _contains(one.destination, destination))
-        own = tuple(one._replace(destination=None) for one in covering if one != NOBODY)
-        reaching = (own for reach, own in self._reaches.items() if any(_contains(net, destination) for net in reach))
-        routed = {guest for guests in reaching for guest in guests}
+    def _judge(self, rules: Iterable[AccessRule], known_guests: KnownGuests, destination: Network) -> _Cells:
+        """Return the ports of `destination` that one node's rules open to each node, and then to each guest."""
+        applicable_rules = _select_rules(rules, destination)
 
-        def judge_guest(guest: Device) -> Ports | None:
-            if guest.server is None or guest.server.name not in self._mesh.survey.facts:
-                return None
-            name = guest.served and known.identify(ServedGuest(guest.server.name, guest.served))
-            return self._find_open_ports(own, name) if name is not None and guest in routed else ()
+        routed_guests: set[Device] = set()
+        for reach, guests in self._guests_by_reach.items():
+            if any(_contains(network, destination) for network in reach):
+                routed_guests.update(guests)
 
-        return (*self._judge_nodes(own), *map(judge_guest, self._mesh.guests))
+        cells: list[Ports | None] = list(self._judge_nodes(applicable_rules))
+        for guest in self._mesh.guests:
+            cells.append(self._judge_guest(guest, applicable_rules, known_guests, is_routed=guest in routed_guests))
+        return tuple(cells)
+
+    def _judge_nodes_uncached(self, rules: _Rules) -> tuple[Ports, ...]:
+        """Return the ports that these rules open to each node."""
+        return tuple(self._find_open_ports(rules, name) for name in self._mesh.nodes)
+
+    def _judge_guest(self, guest: Device, rules: _Rules, known_guests: KnownGuests, *, is_routed: bool) -> Ports | None:
+        """Return the ports that these rules open to a guest, or None if its serving node hasn't answered.
+
+        `is_routed` says whether that node forwards the guest's packets to the destination at all.
+        """
+        if guest.server is None or guest.server.name not in self._mesh.survey.facts:
+            return None
+        if guest.served is None:
+            return ()
+
+        name = known_guests.identify(ServedGuest(guest.server.name, guest.served))
+        if name is None or not is_routed:
+            return ()
+        return self._find_open_ports(rules, name)
+
+
+def _get_reach(guest: Device) -> tuple[Network, ...]:
+    """Return the networks to which a guest's serving node forwards its packets."""
+    return guest.served.reach if guest.served else ()
 
 
 def _read_settings(mesh: Mesh) -> Iterator[tuple[Device, Mapping[str, str]]]:
-    """The digest of a member without a login only reveals its rules if they are the file's, or wide open."""
+    """Yield each node whose access rules are known, with its settings.
+
+    A member without a login only reports a digest, which reveals its rules if they are the file's, or wide open.
+    """
     survey = mesh.survey
-    yield from ((mesh.nodes[name], read_settings_in_force(survey.facts[name])) for name in mesh.running)
-    for one in survey.members.findings:
-        node = mesh.nodes[one.member.name.raw]
-        if not one.silence and {*one.drift} <= {"owner"}:
+    for name in mesh.running:
+        yield mesh.nodes[name], read_settings_in_force(survey.facts[name])
+
+    for finding in survey.members.findings:
+        node = mesh.nodes[finding.member.name.raw]
+        has_rules_of_file = not finding.silence and set(finding.drift) <= {"owner"}
+        if has_rules_of_file:
             yield node, survey.file.select(node.name)
-        elif one.verdict is Verdict.WIDE_OPEN:  # and it may know any guest
+        elif finding.verdict is Verdict.WIDE_OPEN:  # and it may know any guest
             guests = ",".join(map(str, mesh.inventory.guest_addresses))
             nets = ",".join(str(served.net) for served in mesh.inventory.guest_nets.values())
             yield node, {GUESTS: guests, ACCEPT_ROUTES: nets}
 
 
+def _select_rules(rules: Iterable[AccessRule], destination: Network) -> _Rules:
+    """Return the rules that apply to all of `destination`, stripped of their own destinations."""
+    selected = []
+    for rule in rules:
+        is_covering = rule.destination is None or _contains(rule.destination, destination)
+        if is_covering and rule != NOBODY:
+            selected.append(rule._replace(destination=None))
+    return tuple(selected)
+
+
 def _find_open_ports(rules: _Rules, source: str) -> Ports:
-    return subtract_ports(ALL_TRAFFIC, find_closed_ports(rules, source, AccessRule(""))) if rules else ()
+    """Return the ports that the rules open to the name `source`. Here, no rules means that nothing is open."""
+    if not rules:
+        return ()
+    closed_ports = find_closed_ports(rules, source, wanted=AccessRule(""))  # without ports, it asks about all
+    return subtract_ports(ALL_TRAFFIC, closed_ports)
 
 
 def _contains(outer: Network, inner: Network) -> bool:
@@ -139,15 +251,57 @@ def _contains(outer: Network, inner: Network) -> bool:
 
 def _split(columns: Iterable[list[Device]], rows: Sequence[_Row]) -> list[list[Device]]:
     """Divide the columns wherever these rows tell their devices apart."""
-    parts = (group_by(own, lambda one: tuple(cells[one.number] for _, cells in rows)) for own in columns)
-    return [own for groups in parts for own in groups.values()]
+
+    def list_rights(device: Device) -> tuple[Ports | None, ...]:
+        return tuple(row.cells[device.number] for row in rows)
+
+    finer_columns: list[list[Device]] = []
+    for column in columns:
+        finer_columns += group_by(column, list_rights).values()
+    return finer_columns
+
+
+def _number_rows(nodes_by_row: Mapping[_Row, list[Device]]) -> list[Group]:
+    """Return the rows with their ids: first those of the nodes themselves, and then those of the subnets."""
+
+    def rank(row: _Row) -> tuple[str, int]:
+        first_node = nodes_by_row[row][0]
+        return str(row.subnet or ""), first_node.number
+
+    groups = []
+    for number, row in enumerate(sorted(nodes_by_row, key=rank)):
+        groups.append(Group(f"r{number}", nodes_by_row[row], row.subnet, row.cells))
+    return groups
+
+
+def _number_columns(columns: Collection[list[Device]]) -> list[Group]:
+    """Return the columns with their ids, in the order of their first devices."""
+    ordered = sorted(columns, key=lambda devices: devices[0].number)
+    return [Group(f"c{devices[0].number}", devices) for devices in ordered]
+
+
+def _index_by_device(groups: Iterable[Group]) -> dict[Device, Group]:
+    index = {}
+    for group in groups:
+        for device in group.devices:
+            index[device] = group
+    return index
 
 
 def _group_by_ports(
     cells: Iterable[tuple[Ports | None, Group]], without: Device | None
 ) -> list[tuple[Ports | None, list[Group]]]:
-    found: dict[Ports | None, list[Group]] = {}
+    """Return the groups for each set of open ports, `without` one device, and without those for which none is open.
+
+    They are sorted by their ports, and those whose ports are unknown come last.
+    """
+    groups_by_ports: dict[Ports | None, list[Group]] = {}
     for ports, group in cells:
-        if ports != () and (rest := group.drop(without)).devices:
-            found.setdefault(ports, []).append(rest)
-    return sorted(found.items(), key=lambda one: (one[0] is None, one[0]))
+        if ports == ():
+            continue
+        remainder = group.drop(without)
+        if remainder.devices:
+            groups_by_ports.setdefault(ports, []).append(remainder)
+
+    ordered_ports = sorted(groups_by_ports, key=lambda ports: (ports is None, ports))
+    return [(ports, groups_by_ports[ports]) for ports in ordered_ports]

@@ -23,7 +23,11 @@ from wesher.version import VERSION
 
 
 def report(project: Project) -> None:
-    """Raises CommandError, but not for a problem that the page can show."""
+    """Survey the mesh, and write the page to standard output.
+
+    Raises CommandError if that is a terminal, or if the survey can't be taken, but not for a problem that the page can
+    show.
+    """
     if sys.stdout.isatty():
         raise CommandError("the report is an HTML page; to save it, run: wesher-owner report >~/mesh.html")
     limits = Limits()
@@ -33,11 +37,15 @@ def report(project: Project) -> None:
 
 
 def render(survey: Survey, cut_short: Collection[str] = ()) -> Iterator[str]:
-    """Yield the page in pieces. It is all ASCII, so it doesn't depend on the locale."""
+    """Yield the page in pieces. It is all ASCII, so it doesn't depend on the locale.
+
+    `cut_short` are the nodes whose facts have exceeded the limits of limits.py.
+    """
     import jinja2  # noqa: PLC0415 - would slow down every other command
 
     mesh = Mesh(survey)
     findings = judge(mesh, cut_short)
+
     templates = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent),
         autoescape=True,
@@ -46,12 +54,13 @@ def render(survey: Survey, cut_short: Collection[str] = ()) -> Iterator[str]:
         lstrip_blocks=True,
     )
     templates.filters |= {"abbreviate": abbreviate_list, "shorten": shorten, "by_path": _group_by_path}
-    drawn = draw_map(mesh)
-    style = templates.get_template("page.css").render(cards=drawn.cards)
+
+    mesh_map = draw_map(mesh)
+    style = templates.get_template("page.css").render(cards=mesh_map.cards)
     return templates.get_template("page.html").generate(
         mesh=mesh,
         findings=findings,
-        map=drawn,
+        map=mesh_map,
         matrix=Matrix(mesh),
         style=style,
         style_hash=b64encode(sha256(style.encode()).digest()).decode(),
@@ -64,4 +73,6 @@ def render(survey: Survey, cut_short: Collection[str] = ()) -> Iterator[str]:
 
 
 def _group_by_path(node: Device) -> object:
-    return sorted(group_by(node.paths, node.paths.__getitem__).items(), reverse=True)
+    """Return each distinct path of the node, with the nodes that it reaches that way. The worst comes first."""
+    peers_by_path = group_by(node.paths, lambda peer: node.paths[peer])
+    return sorted(peers_by_path.items(), reverse=True)
