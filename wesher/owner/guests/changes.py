@@ -25,11 +25,18 @@ from wesher.owner.guests.subnets import describe_new_subnets, select_guest_route
 
 
 class GuestChange(NamedTuple):
-    """The fields are those of --json. `guest` is "" for a change that concerns all guests of the `node`."""
+    """One line of a plan, with the fields of --json. `guest` is "" if it concerns all guests of the `node`."""
 
     node: str
     guest: str
     change: str
+    needs_new_config: bool = False
+
+
+class _Difference(NamedTuple):
+    """A change to one guest, and whether the configuration on its device must follow."""
+
+    text: str
     needs_new_config: bool = False
 
 
@@ -38,13 +45,17 @@ def make_request(file: MeshFile, node: str) -> ServeGuests:
     inventory = file.inventory
     if node not in inventory.guest_nets:
         return ServeGuests(net=None)
-    served = inventory.guest_nets[node]
+
     routes = select_guest_routes(file, node)
-    guests = (replace(to_guest(name, one), reach=routes[name]) for name, one in inventory.list_guests_of(node).items())
+    guests = []
+    for name, entry in inventory.list_guests_of(node).items():
+        guests.append(replace(to_guest(name, entry), reach=routes[name]))
+    served = inventory.guest_nets[node]
     return ServeGuests(net=served.net, host=served.endpoint.host, port=served.endpoint.port, guests=tuple(guests))
 
 
 def to_guest(name: str, entry: GuestEntry) -> Guest:
+    """Return a guest of the file in the form in which a node serves it, but with an empty `reach`."""
     return Guest(
         name=Name(name),
         reach=(),
@@ -102,7 +113,9 @@ class ServingPlan:
         """The guest-key that the file gives the node, unless its interface has that already."""
         served = self.inventory.guest_nets.get(self.node)
         interface = self.facts.guest_interface
-        if served is None or (interface is not None and interface.public_key == served.key):
+        if served is None:
+            return None
+        if interface is not None and interface.public_key == served.key:
             return None
         return served.key
 
@@ -119,30 +132,37 @@ class ServingPlan:
 
     @property
     def staying(self) -> list[Guest]:
-        """The guests that keep their tunnels while the settings change, with only what they have before and after.
-
-        The node's firewall knows a guest by its old name until the end. If the new rules treat that name differently,
-        the guest has to wait, or it would meanwhile have another's rights. A guest that is overdue doesn't stay either,
-        because cutting it off works whatever the node's clock says, and even on a full disk.
-        """
+        """The guests that keep their tunnels while the settings change, with only what they have before and after."""
         wanted = {(guest.public_key, guest.address): guest for guest in self.wanted.guests}
         staying = []
         for old in self.facts.guests:
             new = wanted.get((old.public_key, old.address))
-            if not old.is_from_file or new is None or not self._has_same_rights(old.name, new.name):
-                continue
-            if self._is_overdue(old, new):
-                continue
-            shared = replace(
-                old,
-                reach=_intersect(old.reach, new.reach),
-                has_names=old.has_names and (new.has_names or new.has_exit),
-                has_exit=old.has_exit and new.has_exit,
-            )
-            if self.facts.can_expire_guests:
-                shared = replace(shared, expires_at=choose_earlier(old.expires_at, new.expires_at))
-            staying.append(shared)
+            if new is not None and self._may_stay(old, new):
+                staying.append(self._keep_common_rights(old, new))
         return staying
+
+    def _may_stay(self, old: Guest, new: Guest) -> bool:
+        """Return whether a guest can keep its tunnel while it changes from `old` to `new`."""
+        if not old.is_from_file:
+            return False
+        # The node's firewall knows a guest by its old name until the end. If the new rules treat that name differently,
+        # the guest has to wait, or it would meanwhile have another's rights.
+        if not self._has_same_rights(old.name, new.name):
+            return False
+        # Cutting off an overdue guest works whatever the node's clock says, and even on a full disk.
+        return not self._is_overdue(old, new)
+
+    def _keep_common_rights(self, old: Guest, new: Guest) -> Guest:
+        """Return `old` with only the reach, DNS names, exit and time that `new` has too."""
+        guest = replace(
+            old,
+            reach=_intersect(old.reach, new.reach),
+            has_names=old.has_names and (new.has_names or new.has_exit),  # an exit implies names
+            has_exit=old.has_exit and new.has_exit,
+        )
+        if self.facts.can_expire_guests:
+            guest = replace(guest, expires_at=choose_earlier(old.expires_at, new.expires_at))
+        return guest
 
     @property
     def connected(self) -> list[Guest]:
@@ -153,10 +173,11 @@ class ServingPlan:
         return [guest for guest in self.staying if guest.last_handshake_s is not None]
 
     def _is_overdue(self, old: Guest, new: Guest) -> bool:
-        """Return whether the file's expiry has passed, by this computer's clock, while the node still lets it in."""
+        """Return whether the file's expiry has passed by this computer's clock, but the node still admits the guest."""
         return has_expired(new.expires_at, self.now) and not old.is_expired
 
     def _has_same_rights(self, name: Name, other: Name) -> bool:
+        """Return whether each of the file's rules for this node matches either both names or neither."""
         if name == other:
             return True
         rules = self.file.select_rules(self.node)
@@ -165,9 +186,11 @@ class ServingPlan:
     @property
     def unlisted(self) -> list[Guest]:
         """The guests that were added by hand, although they could be in the file."""
-        adopted = {(one.public_key, one.address) for one in self.wanted.guests}
-        found = self.facts.guests if can_have_guests(self.inventory) else ()
-        return [one for one in found if not one.is_from_file and (one.public_key, one.address) not in adopted]
+        if not can_have_guests(self.inventory):
+            return []
+        adopted = {(guest.public_key, guest.address) for guest in self.wanted.guests}
+        added_by_hand = [guest for guest in self.facts.guests if not guest.is_from_file]
+        return [guest for guest in added_by_hand if (guest.public_key, guest.address) not in adopted]
 
     def list_changes(self, known_keys: Collection[bytes] = ()) -> Iterator[GuestChange]:
         """Yield what `apply` would do. A guest with one of the `known_keys` has been in the file before."""
@@ -175,36 +198,48 @@ class ServingPlan:
         for guest in self.missing:
             yield GuestChange(self.node, str(guest.name), f"is cut off, with the key {_show_key(guest)}")
 
-        present = {one.public_key: one for one in self.facts.guests}
+        served_by_key = {guest.public_key: guest for guest in self.facts.guests}
         for name, entry in self.inventory.guests.items():
-            if entry.via != self.node and entry.public_key in present and present[entry.public_key].is_from_file:
-                leaver = present[entry.public_key]
-                is_unchanged = self._keeps_configuration(leaver, name)
-                yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=not is_unchanged)
-                if leaver.expires_at != entry.expires_at:
-                    yield GuestChange(self.node, name, _describe_new_expiry(leaver, to_guest(name, entry)))
+            old = served_by_key.get(entry.public_key)
+            if old is not None and old.is_from_file and entry.via != self.node:
+                yield from self._describe_move(old, name, entry)
 
         for new in self.wanted.guests:
-            name = new.name.raw
-            old = present.get(new.public_key)
+            old = served_by_key.get(new.public_key)
             if old is None:
-                verb = "RETURNS" if new.public_key in known_keys else "is admitted"
-                text = f"{verb} at {new.address} with {_describe_extras(new)}, and the key {_show_key(new)}"
-                if has_expired(new.expires_at, self.now):
-                    text += ", but has expired"
-                elif new.expires_at is not None or new.public_key in known_keys:  # it may have had an expiry before
-                    text += f", {describe_term(new.expires_at)}"
-                yield GuestChange(self.node, name, text)
-                continue
-            for text, needs_new_config in _compare(old, new):
-                yield GuestChange(self.node, name, text, needs_new_config)
-            if self._is_overdue(old, new) and self.expiry_problem:
-                yield GuestChange(self.node, name, "should have expired, and is cut off")
-            for target in describe_new_subnets(self.file, name, old.reach, new.reach):
-                yield GuestChange(self.node, name, f"gains {target}")
+                yield self._describe_admission(new, is_returning=new.public_key in known_keys)
+            else:
+                yield from self._describe_update(old, new)
+
+    def _describe_move(self, old: Guest, name: str, entry: GuestEntry) -> Iterator[GuestChange]:
+        """Yield the changes to a guest that this node serves, and that the file gives to another."""
+        is_unchanged = self._keeps_configuration(old, name)
+        yield GuestChange(self.node, name, f"moves to {entry.via}", needs_new_config=not is_unchanged)
+        if old.expires_at != entry.expires_at:
+            yield GuestChange(self.node, name, _describe_new_expiry(old, to_guest(name, entry)))
+
+    def _describe_admission(self, new: Guest, *, is_returning: bool) -> GuestChange:
+        """Return the change for a guest that the node doesn't serve yet."""
+        verb = "RETURNS" if is_returning else "is admitted"
+        text = f"{verb} at {new.address} with {_describe_extras(new)}, and the key {_show_key(new)}"
+        if has_expired(new.expires_at, self.now):
+            text += ", but has expired"
+        elif new.expires_at is not None or is_returning:  # it may have had an expiry before
+            text += f", {describe_term(new.expires_at)}"
+        return GuestChange(self.node, new.name.raw, text)
+
+    def _describe_update(self, old: Guest, new: Guest) -> Iterator[GuestChange]:
+        """Yield the changes to a guest that the node already serves."""
+        name = new.name.raw
+        for difference in _compare(old, new):
+            yield GuestChange(self.node, name, difference.text, needs_new_config=difference.needs_new_config)
+        if self._is_overdue(old, new) and self.expiry_problem:
+            yield GuestChange(self.node, name, "should have expired, and is cut off")
+        for target in describe_new_subnets(self.file, name, old.reach, new.reach):
+            yield GuestChange(self.node, name, f"gains {target}")
 
     def _keeps_configuration(self, old: Guest, name: str) -> bool:
-        """Return whether a guest that leaves this node, and is called `name` in the file, needn't be edited."""
+        """Return whether the device of a guest that leaves this node needn't be edited. `name` is that in the file."""
         interface = self.facts.guest_interface
         if interface is None or self.heir != self.inventory.guests[name].via:
             return False
@@ -212,49 +247,84 @@ class ServingPlan:
         if (interface.net, interface.port) != (request.net, request.port):
             return False
         new = next(guest for guest in request.guests if guest.name.raw == name)
-        return not any(needs_new_config for _, needs_new_config in _compare(old, new))
+        return not any(difference.needs_new_config for difference in _compare(old, new))
 
     def _list_interface_changes(self) -> Iterator[GuestChange]:
-        present, wanted = self.facts.guest_interface, self.wanted
+        """Yield the changes to the node's interface for guests, which concern them all."""
+        if self.wanted.net is not None:
+            difference = self._compare_interface()
+            if difference is not None:
+                yield GuestChange(self.node, "", difference.text, needs_new_config=difference.needs_new_config)
+            return
+
+        present = self.facts.guest_interface
+        if present and present.is_from_file and not present.is_dormant:
+            yield GuestChange(self.node, "", "stops serving guests")
+        if self.heir:
+            yield GuestChange(self.node, "", f"erases the guests' key, once {self.heir} has it")
+
+    def _compare_interface(self) -> _Difference | None:
+        """Return the biggest change to the interface of a node that is to serve guests, or None if there is none."""
+        present = self.facts.guest_interface
+        wanted = self.wanted
         place = f"{wanted.net} on UDP port {wanted.port}"
-        if wanted.net is None:
-            if present and present.is_from_file and not present.is_dormant:
-                yield GuestChange(self.node, "", "stops serving guests")
-            if self.heir:
-                yield GuestChange(self.node, "", f"erases the guests' key, once {self.heir} has it")
-        elif self.missing_key:
+
+        if self.missing_key:
             text = f"GETS THE PRIVATE KEY of the guest-key {encode_key(self.missing_key)}, and serves {place}"
-            yield GuestChange(self.node, "", text, needs_new_config=bool(self.staying))
-        elif present is None:
-            yield GuestChange(self.node, "", f"starts serving {place}, with a new key", needs_new_config=True)
-        elif (present.net, present.port) != (wanted.net, wanted.port):
+            return _Difference(text, needs_new_config=bool(self.staying))
+        if present is None:
+            return _Difference(f"starts serving {place}, with a new key", needs_new_config=True)
+        if (present.net, present.port) != (wanted.net, wanted.port):
             text = f"serves {place}, instead of {present.net} on port {present.port}"
-            yield GuestChange(self.node, "", text, needs_new_config=True)
-        elif not (present.is_up and present.is_from_file):
-            yield GuestChange(self.node, "", f"serves {place}" + (" from the file" if present.is_up else " again"))
-        elif any(one.has_exit for one in self.facts.guests) and _is_new_outer_address(wanted.host, present):
-            yield GuestChange(self.node, "", f"restricts its exit for its new address, {wanted.host}")
+            return _Difference(text, needs_new_config=True)
+
+        if not present.is_up:
+            return _Difference(f"serves {place} again")
+        if not present.is_from_file:
+            return _Difference(f"serves {place} from the file")
+        has_exit = any(guest.has_exit for guest in self.facts.guests)
+        if has_exit and _is_new_outer_address(wanted.host, present):
+            return _Difference(f"restricts its exit for its new address, {wanted.host}")
+        return None
 
     def describe_adoption(self) -> Iterator[str]:
         """Yield an explanation of the `unlisted` guests, and then the lines that put them into the file."""
-        interface, node = self.facts.guest_interface, self.node
+        names = abbreviate_list([guest.name for guest in self.unlisted])
         yield (
-            f"{node} has guests that were added by hand, and so have all its rights: "
-            f"{abbreviate_list([one.name for one in self.unlisted])}. Remove each with `wesher-owner revoke NAME`, or "
-            "adopt it by adding this to the file, along with rules that name it:"
+            f"{self.node} has guests that were added by hand, and so have all its rights: {names}. Remove each with "
+            "`wesher-owner revoke NAME`, or adopt it by adding this to the file, along with rules that name it:"
         )
+
+        interface = self.facts.guest_interface
         if interface and self.wanted.net != interface.net:
-            yield from ("", f"    # in the section [{node}], with the HOST that the devices connect to")
-            yield from (f'    guest-net = "{interface.net}"', f'    guest-endpoint = "HOST:{interface.port}"')
+            yield ""
+            yield f"    # in the section [{self.node}], with the HOST that the devices connect to"
+            yield f'    guest-net = "{interface.net}"'
+            yield f'    guest-endpoint = "HOST:{interface.port}"'
             yield f'    guest-key = "{encode_key(interface.public_key)}"'
+
         for guest in self.unlisted:
-            if guest.public_key and isinstance(guest.address, IPv4Address):
-                entry = GuestEntry(node, guest.public_key, guest.address, guest.has_names, guest.has_exit)
-                name = re.sub(r"[^a-z0-9_.-]", "-", guest.name.raw.lower())[:32].lstrip(".-") or "guest"
-                yield from ("", *(f"    {line}" for line in tomlkit.dumps({name: entry.to_section()}).splitlines()))
+            section = _format_section(self.node, guest)
+            if section:
+                yield ""
+                for line in section.splitlines():
+                    yield f"    {line}"
+
+
+def _format_section(via: str, guest: Guest) -> str:
+    """Return the section that puts a guest of the node `via` into the file, or "" if it lacks a key or IPv4 address."""
+    if not guest.public_key or not isinstance(guest.address, IPv4Address):
+        return ""
+    entry = GuestEntry(via, guest.public_key, guest.address, has_names=guest.has_names, has_exit=guest.has_exit)
+
+    # The node has supplied the name, which may not be valid in the file.
+    name = re.sub(r"[^a-z0-9_.-]", "-", guest.name.raw.lower())
+    name = name[:32].lstrip(".-") or "guest"
+    return tomlkit.dumps({name: entry.to_section()})
 
 
 def _is_new_outer_address(host: str, interface: GuestInterface) -> bool:
+    """Return whether `host` is a public IPv4 address that the node's exit doesn't know as the node's own yet."""
     try:
         address = IPv4Address(host)
     except ValueError:  # an exit carries no IPv6, and a DNS name may resolve differently on the node
@@ -263,24 +333,34 @@ def _is_new_outer_address(host: str, interface: GuestInterface) -> bool:
 
 
 def _intersect(first: Sequence[Network], second: Sequence[Network]) -> tuple[Network, ...]:
-    pairs = [(network, other) for network in first for other in second if network.overlaps(other)]
-    return tuple(dict.fromkeys(max(pair, key=lambda network: network.prefixlen) for pair in pairs))
+    """Return the networks that both lists cover. Of two that overlap, that is always the narrower one."""
+    common = []
+    for network in first:
+        for other in second:
+            if not network.overlaps(other):
+                continue
+            if other.prefixlen > network.prefixlen:
+                common.append(other)
+            else:
+                common.append(network)
+    return tuple(dict.fromkeys(common))  # without repetitions
 
 
-def _compare(old: Guest, new: Guest) -> Iterator[tuple[str, bool]]:
-    """Yield each change to one device, and whether its configuration must follow."""
+def _compare(old: Guest, new: Guest) -> Iterator[_Difference]:
+    """Yield each change to one device."""
     if not old.is_from_file:
-        yield "is adopted, and loses the rights of its serving node", False
+        yield _Difference("is adopted, and loses the rights of its serving node")
     if old.name != new.name:
-        yield f"is the device that was called {old.name}", False
+        yield _Difference(f"is the device that was called {old.name}")
     if old.address != new.address:
-        yield f"moves from {old.address} to {new.address}", True
+        yield _Difference(f"moves from {old.address} to {new.address}", needs_new_config=True)
     if _describe_extras(old) != _describe_extras(new):
-        yield f"has {_describe_extras(new)}, instead of {_describe_extras(old)}", True
-    if {*old.reach} != {*new.reach}:
-        yield f"is routed to {', '.join(map(str, new.reach))}", not new.has_exit
+        yield _Difference(f"has {_describe_extras(new)}, instead of {_describe_extras(old)}", needs_new_config=True)
+    if set(old.reach) != set(new.reach):
+        networks = ", ".join(map(str, new.reach))
+        yield _Difference(f"is routed to {networks}", needs_new_config=not new.has_exit)  # an exit has a default route
     if old.expires_at != new.expires_at:
-        yield _describe_new_expiry(old, new), False
+        yield _Difference(_describe_new_expiry(old, new))
 
 
 def _describe_new_expiry(old: Guest, new: Guest) -> str:
@@ -291,7 +371,11 @@ def _describe_new_expiry(old: Guest, new: Guest) -> str:
 
 
 def _describe_extras(guest: Guest) -> str:
-    return "names and an exit" if guest.has_exit else "names" if guest.has_names else "neither names nor an exit"
+    if guest.has_exit:
+        return "names and an exit"
+    if guest.has_names:
+        return "names"
+    return "neither names nor an exit"
 
 
 def _show_key(guest: Guest) -> str:

@@ -1,4 +1,4 @@
-"""Mistakes about guests that only show when the mesh file is held against the nodes."""
+"""Mistakes about guests that only show when the mesh file is compared with what the nodes report."""
 
 from __future__ import annotations
 
@@ -17,13 +17,17 @@ from wesher.owner.guests.history import GuestHistory
 
 
 def list_conflicts(file: MeshFile, facts: Mapping[str, Facts], history: GuestHistory) -> Iterator[str]:
-    """Yield an error for each, apart from the guests that are revoked."""
+    """Yield an error for each conflict about a guest's address or name, a guest-key, or the routes to guests.
+
+    It doesn't check whether the guests have been revoked.
+    """
     for name, entry in file.inventory.guests.items():
         served = facts[entry.via].guests if entry.via in facts else ()
         holder = _find_other_holder(name, entry, served, history)
         if holder:
             yield f"another guest called {holder} has had {entry.address}; give {name} an address that was never used"
-        if all(guest.public_key != entry.public_key for guest in served) and _is_nodes_name(name, facts):
+        is_new = all(guest.public_key != entry.public_key for guest in served)
+        if is_new and _is_nodes_name(name, facts):
             yield f"the guest {name} would take the rights of the node of that name; rename the guest"
 
     yield from list_key_conflicts(file.inventory, facts, history)
@@ -36,8 +40,10 @@ def list_key_conflicts(inventory: Inventory, facts: Mapping[str, Facts], history
     for via, served in inventory.guest_nets.items():
         if problem := find_retired_key(inventory, via, facts, history):
             yield problem
-        if served.key is None and via in facts and (heir := find_heir(inventory, facts[via])):
-            yield f"{via} would go on using the guest-key of {heir}; run: wesher-owner guest new-key {via}"
+        if served.key is None and via in facts:  # it keeps whichever key it has
+            heir = find_heir(inventory, facts[via])
+            if heir:
+                yield f"{via} would go on using the guest-key of {heir}; run: wesher-owner guest new-key {via}"
 
 
 def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts], history: GuestHistory) -> str:
@@ -45,8 +51,11 @@ def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts]
     served = inventory.guest_nets.get(node)
     if served is None:
         return ""
+
+    key = served.key
     interface = facts[node].guest_interface if node in facts else None
-    key = served.key or (interface and interface.public_key)
+    if not key and interface is not None:  # it keeps the key that it has
+        key = interface.public_key
     if not key or key not in history.revoked_keys:
         return ""
     return (
@@ -57,13 +66,14 @@ def find_retired_key(inventory: Inventory, node: str, facts: Mapping[str, Facts]
 
 def list_routes(settings: Mapping[str, str], name: str) -> list[Network]:
     """Return the networks in one of the ROUTE_SETTINGS."""
-    return [one.network for one in Settings(settings).parse_if_valid(name) or ()]
+    return [route.network for route in Settings(settings).parse_if_valid(name) or ()]
 
 
 def _find_other_holder(name: str, entry: GuestEntry, served: Sequence[Guest], history: GuestHistory) -> Name | None:
-    """Return who else has had the guest's address. A node that is offline still gives it that one's rights.
+    """Return another guest that has had this one's address, and whose rights an offline node would still give it.
 
-    A guest that is being served can get a new name or a new key, but not both at once.
+    Among the `served` guests, one counts as the same if it has this name or this key. So a guest can get a new name or
+    a new key, but not both at once.
     """
     for guest in served:
         if guest.address == entry.address:
@@ -74,25 +84,45 @@ def _find_other_holder(name: str, entry: GuestEntry, served: Sequence[Guest], hi
 
 
 def _is_nodes_name(name: str, facts: Mapping[str, Facts]) -> bool:
-    members = (member for report in facts.values() if report.running for member in report.running.members)
-    return any(member.is_expected and member.name.raw.lower() == name for member in members)
+    """Return whether any node knows a member of this name that is in the mesh, or may come back."""
+    for report in facts.values():
+        if report.running is None:
+            continue
+        if any(member.is_expected and member.name.raw.lower() == name for member in report.running.members):
+            return True
+    return False
 
 
 def _list_route_conflicts(file: MeshFile, node: str, facts: Facts, history: GuestHistory) -> Iterator[str]:
+    """Yield an error if the guests' routes would replace hand-made ones on this node, or overlap its own networks."""
     if not file.inventory.guest_nets:
         return
-    selected, written = file.select(node), file.select_written(node)
+    wanted_settings = file.select(node)
+    written_settings = file.select_written(node)  # without what follows from the guests
+
     for setting in ROUTE_SETTINGS:
+        present = list_routes(dict(facts.settings), setting)
+        wanted = list_routes(wanted_settings, setting)
         variable = SETTABLE[setting].env_var
-        present, wanted = list_routes(dict(facts.settings), setting), list_routes(selected, setting)
+        is_set_by_hand = variable not in written_settings and variable not in facts.from_file
+
         # A container can't tell where a setting has come from, but a former network of guests is no loss.
-        replaced = [net for net in present if net not in wanted and not history.has_guest_in(net)]
-        if wanted and replaced and variable not in (*written, *facts.from_file):
+        lost_routes = [net for net in present if net not in wanted and not history.has_guest_in(net)]
+        if wanted and lost_routes and is_set_by_hand:
             yield (
                 f"{setting} was set by hand on {node}, and the guests' network would replace that; first copy it into "
                 f"the file, from: wesher-owner run {node} set"
             )
-        for via, served in file.inventory.guest_nets.items():
-            net = served.net
-            if net in wanted and net not in present and (local := next(filter(net.overlaps, facts.networks), None)):
-                yield f"the guest-net of {via}, {net}, overlaps {local}, where {node} is; choose another"
+
+        new_routes = [net for net in wanted if net not in present]
+        yield from _list_overlaps(file.inventory, node, facts, new_routes)
+
+
+def _list_overlaps(inventory: Inventory, node: str, facts: Facts, new_routes: Sequence[Network]) -> Iterator[str]:
+    """Yield an error for each guest-net among a node's `new_routes` that overlaps a network that the node is in."""
+    for via, served in inventory.guest_nets.items():
+        if served.net not in new_routes:
+            continue
+        overlapped = [network for network in facts.networks if served.net.overlaps(network)]
+        if overlapped:
+            yield f"the guest-net of {via}, {served.net}, overlaps {overlapped[0]}, where {node} is; choose another"

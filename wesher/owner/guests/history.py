@@ -24,7 +24,11 @@ _MAX_ENTRIES: Final = 4 * MAX_GUESTS
 
 @dataclass(frozen=True, slots=True)
 class GuestHistory:
-    """`revoked_keys` and `revoked_addresses` say who knows of each revocation. `own_keys` are the user's own."""
+    """The guests that are `known` to have been in the file, and the revocations.
+
+    `revoked_keys` and `revoked_addresses` say who knows of each revocation. `own_keys` are those of the guests that the
+    user's own record has as revoked.
+    """
 
     known: Sequence[KnownGuest] = ()
     revoked_keys: Mapping[bytes, str] = field(default_factory=dict)
@@ -33,9 +37,11 @@ class GuestHistory:
 
     @classmethod
     def pool(cls, facts: Mapping[str, Facts], own_keys: Collection[bytes] = ()) -> GuestHistory:
+        """Combine the records of all nodes with the keys that the user has revoked."""
         known: dict[KnownGuest, None] = {}
         keys = dict.fromkeys(own_keys, "your own record")
         addresses: dict[Address, str] = {}
+
         for node, report in facts.items():
             for guest in report.known_guests[-_MAX_ENTRIES:]:
                 if GUEST_NAME.fullmatch(guest.name.raw):
@@ -44,7 +50,7 @@ class GuestHistory:
                 keys.setdefault(key, node)
             for address in report.retired.addresses:
                 addresses.setdefault(address, node)
-        return cls(list(known), keys, addresses, own_keys)
+        return cls(known=list(known), revoked_keys=keys, revoked_addresses=addresses, own_keys=own_keys)
 
     def find_witness(self, entry: GuestEntry) -> str:
         """Return who says that the guest's key or address is revoked, or "" if nobody does."""
@@ -55,13 +61,16 @@ class GuestHistory:
         holders = [guest for guest in self.known if guest.address == entry.address]
         if any(guest.public_key == entry.public_key for guest in holders):
             return None
-        return next(iter(holders), None)
+        return holders[0] if holders else None
 
     def has_guest_in(self, net: Network) -> bool:
         return any(guest.address in net for guest in self.known)
 
     def list_unrecorded(self, node: Facts, inventory: Inventory) -> list[KnownGuest]:
-        """Return the file's guests that a node has yet to record, and for a new or rebuilt serving node, all others."""
+        """Return the guests that a node has yet to record.
+
+        Every node records those in the file. A new or rebuilt serving node also gets all that the others remember.
+        """
         guests = set()
         for name, entry in inventory.guests.items():
             guests.add(KnownGuest(name=Name(name), public_key=entry.public_key, address=entry.address))
@@ -72,22 +81,31 @@ class GuestHistory:
     def find_missed_revocations(self, node: Facts, inventory: Inventory) -> RetireGuests:
         """Return the revocations that a node has yet to record.
 
-        Every node gets the user's own. What other nodes say only goes to a serving node, and never concerns a key in
-        the file, because a hostile node could otherwise revoke that for good. A new or rebuilt one gets all the rest,
-        and any other only the revocations of guests that it knows.
+        Every node gets the user's own. A serving node also gets some of those that other nodes report.
         """
         keys = set(self.own_keys)
         addresses: set[Address] = set()
         if node.name.raw in inventory.guest_nets:
-            listed = inventory.guests.values()
-            reported_keys = self.revoked_keys.keys() - {entry.public_key for entry in listed} - inventory.serving_keys
-            reported_addresses = self.revoked_addresses.keys() - {entry.address for entry in listed}
-            if node.guest_interface is None:
-                keys.update(islice(reported_keys, _MAX_ENTRIES))
-                addresses.update(islice(reported_addresses, _MAX_ENTRIES))
-            else:
-                keys.update(guest.public_key for guest in node.known_guests if guest.public_key in reported_keys)
+            reported = self._select_reported(node, inventory)
+            keys.update(reported.keys)
+            addresses.update(reported.addresses)
 
         keys.difference_update(node.retired.keys)
         addresses.difference_update(node.retired.addresses)
         return RetireGuests(keys=tuple(keys), addresses=tuple(addresses))
+
+    def _select_reported(self, node: Facts, inventory: Inventory) -> RetireGuests:
+        """Return those of the reported revocations that may be passed on to a serving node.
+
+        None concerns a key or an address in the file, because a hostile node could otherwise revoke that for good.
+        """
+        entries = inventory.guests.values()
+        keys = self.revoked_keys.keys() - {entry.public_key for entry in entries} - inventory.serving_keys
+        addresses = self.revoked_addresses.keys() - {entry.address for entry in entries}
+
+        if node.guest_interface is None:  # it is new or rebuilt, and needs them all
+            return RetireGuests(
+                keys=tuple(islice(keys, _MAX_ENTRIES)), addresses=tuple(islice(addresses, _MAX_ENTRIES))
+            )
+        known_keys = [guest.public_key for guest in node.known_guests if guest.public_key in keys]
+        return RetireGuests(keys=tuple(known_keys), addresses=())

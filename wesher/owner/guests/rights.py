@@ -15,12 +15,18 @@ from wesher.common.service.instance import Settings
 
 
 class ServedGuest(NamedTuple):
+    """A guest as its serving node, `via`, reports it."""
+
     via: str
     guest: Guest
 
     def is_routed_to(self, networks: Sequence[Network]) -> bool:
         """Return whether its serving node forwards its packets to any of these."""
-        return any(own.overlaps(other) for own in self.guest.reach for other in networks)
+        for reached in self.guest.reach:
+            for network in networks:
+                if reached.overlaps(network):
+                    return True
+        return False
 
 
 class KnownGuests(NamedTuple):
@@ -36,11 +42,13 @@ class KnownGuests(NamedTuple):
 
     @classmethod
     def read(cls, node: str, settings: Mapping[str, str]) -> KnownGuests:
-        """`settings` come from `read_settings_in_force`, or from the mesh file."""
+        """Return what a node's `settings` say about guests. They come from `read_settings_in_force`, or the file."""
         accepted = Settings(settings).parse_if_valid("accept-routes") or ()
-        unfiltered = [] if settings.get(ALLOW) else [subnet.network for subnet in accepted]
-        names: dict[Address, str] = {one.address: one.name for one in parse_guests(settings.get(GUESTS, ""))}
-        return cls(node, names, unfiltered, accepted)
+        unfiltered = []
+        if not settings.get(ALLOW):
+            unfiltered = [subnet.network for subnet in accepted]
+        names: dict[Address, str] = {guest.address: guest.name for guest in parse_guests(settings.get(GUESTS, ""))}
+        return cls(node=node, names=names, unfiltered=unfiltered, accepted=accepted)
 
     def identify(self, served: ServedGuest) -> str | None:
         """Return the name by which this node's rules judge the guest, or None if it takes no packet from it."""
@@ -49,20 +57,28 @@ class KnownGuests(NamedTuple):
             return None
         if via == self.node:
             return guest.name.raw
-        if not guest.is_from_file or guest.address is None:  # it is masqueraded
+        if not guest.is_from_file or guest.address is None:  # it is masqueraded as its serving node
             return via
+
         if not self._accepts(guest.address, via):
             return None
-        if any(guest.address in one for one in self.unfiltered):
+        if any(guest.address in subnet for subnet in self.unfiltered):
             return guest.name.raw
         return self.names.get(guest.address)
 
     def _accepts(self, address: Address, via: str) -> bool:
-        """Return whether the node `via` may send from this address. A former hub that has missed the move may not."""
+        """Return whether this node accepts packets from `address` through the node `via`.
+
+        It doesn't if `via` used to serve the guests, and has missed that they have moved.
+        """
         if self.accepted is None:
             return True
-        subnets = (subnet for subnet in self.accepted if address in subnet.network)
-        return any(not subnet.gateways or matches(subnet.gateways, via) for subnet in subnets)
+        for subnet in self.accepted:
+            if address not in subnet.network:
+                continue
+            if not subnet.gateways or matches(subnet.gateways, via):  # without any, every gateway is accepted
+                return True
+        return False
 
 
 def read_settings_in_force(facts: Facts) -> dict[str, str]:
@@ -74,10 +90,14 @@ def read_settings_in_force(facts: Facts) -> dict[str, str]:
 
 
 def list_served(facts: Mapping[str, Facts]) -> list[ServedGuest]:
-    return [ServedGuest(name, guest) for name, own in facts.items() for guest in own.guests]
+    """Return the guests that any of these nodes serves."""
+    served = []
+    for name, node in facts.items():
+        served += [ServedGuest(name, guest) for guest in node.guests]
+    return served
 
 
 def drop_guest_nets(subnets: Iterable[Network], inventory: Inventory) -> list[Network]:
-    """The guests' networks are only advertised for the replies. Nobody can connect to a guest."""
-    nets = {one.net for one in inventory.guest_nets.values()}
-    return [one for one in subnets if one not in nets]
+    """Return the `subnets` without the guests' networks. Nobody can connect to those; they only carry replies."""
+    guest_nets = {served.net for served in inventory.guest_nets.values()}
+    return [subnet for subnet in subnets if subnet not in guest_nets]

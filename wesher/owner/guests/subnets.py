@@ -13,10 +13,15 @@ from wesher.common.mesh_file.parser import MeshFile, list_subnets
 
 
 def list_reach(file: MeshFile, node: str) -> tuple[Network, ...]:
-    """Return the overlay net, and the subnets to which the node can take its guests. They only come from the file, or
-    a hostile node could draw a device's other traffic."""
+    """Return the overlay net, followed by the subnets to which the node can take its guests.
+
+    They only come from the file, because a hostile node could otherwise attract a device's other traffic.
+    """
     net = file.inventory.net
-    return () if net is None else (net, *(subnet for subnet in file.select_subnets(node) if subnet[0] not in net))
+    if net is None:
+        return ()
+    subnets = [subnet for subnet in file.select_subnets(node) if subnet[0] not in net]
+    return (net, *subnets)
 
 
 def select_guest_routes(file: MeshFile, node: str) -> dict[str, tuple[Network, ...]]:
@@ -31,11 +36,11 @@ def select_guest_routes(file: MeshFile, node: str) -> dict[str, tuple[Network, .
 
     for subnet in subnets:
         rules = _list_subnet_rules(file, node, subnet)
-        if rules is None:
+        if rules is None:  # the file doesn't have its gateway, which may admit any of them
             entitled = guests
         elif rules:
             entitled = list_admitted(rules, guests)
-        else:
+        else:  # no rule opens the subnet; `list_admitted` would take that for wide open
             entitled = []
         for guest in entitled:
             routes[guest.name].append(subnet)
@@ -46,27 +51,42 @@ def describe_new_subnets(
     file: MeshFile, guest: str, old_routes: Sequence[Network], new_routes: Sequence[Network]
 ) -> Iterator[str]:
     """Yield what a guest of the file can reach in the subnets that it gains, such as `port 22 of 10.1.0.0/24`."""
-    _, *subnets = new_routes
+    _overlay_net, *subnets = new_routes
     for subnet in subnets:
-        if any(subnet[0] in old and subnet[-1] in old for old in old_routes):
+        was_routed = any(subnet[0] in old and subnet[-1] in old for old in old_routes)
+        if was_routed:
             continue
         rules = _list_subnet_rules(file, file.inventory.guests[guest].via, subnet)
         if rules is None:
             yield f"whatever the gateway of {subnet} allows"
         else:
-            yield from dict.fromkeys(describe_target(rule) for rule in rules if matches(rule.names, guest))
+            targets = [describe_target(rule) for rule in rules if matches(rule.names, guest)]
+            yield from dict.fromkeys(targets)  # without repetitions
 
 
 def _list_subnet_rules(file: MeshFile, via: str, subnet: Network) -> list[AccessRule] | None:
-    """Return what the gateways of `subnet` let into it, for the guests of `via`. That is None if the file has no
-    gateway for it, whose routes may have been set by hand."""
-    if subnet in _list_advertised(file, via):  # the node then asks no other gateway
-        gateways = [via]
-    else:
-        gateways = [pattern for pattern in file.patterns if any(map(subnet.overlaps, _list_advertised(file, pattern)))]
+    """Return the rules by which the gateways of `subnet` let the guests of the node `via` into it.
+
+    Return None if the file has no gateway for it, as when that node's routes have been set by hand.
+    """
+    gateways = _list_gateways(file, via, subnet)
     if not gateways:
         return None
-    return [rule for gateway in gateways for rule in restrict_to_subnet(file.select_rules(gateway), subnet)]
+    rules: list[AccessRule] = []
+    for gateway in gateways:
+        rules += restrict_to_subnet(file.select_rules(gateway), subnet)
+    return rules
+
+
+def _list_gateways(file: MeshFile, via: str, subnet: Network) -> list[str]:
+    """Return the names and patterns of the nodes through which the guests of `via` would enter `subnet`."""
+    if subnet in _list_advertised(file, via):  # the node then asks no other gateway
+        return [via]
+    gateways = []
+    for pattern in file.patterns:
+        if any(subnet.overlaps(advertised) for advertised in _list_advertised(file, pattern)):
+            gateways.append(pattern)
+    return gateways
 
 
 def _list_advertised(file: MeshFile, node: str) -> list[Network]:
