@@ -22,9 +22,14 @@ from wesher.common.mesh_file.inventory import LOGIN_KEYS, OwnerEntry
 from wesher.common.mesh_file.parser import find_line
 from wesher.common.output.messages import CommandError
 
+_Scalar = str | bool
+"""A single value in the file, such as the false in `ssh = false`."""
+
 
 @dataclass(eq=False)
 class Editor:
+    """Each method changes both the `text` and `_meant`, which is what that text should then parse to."""
+
     text: str
     _meant: dict[str, Any] = field(init=False)
 
@@ -33,62 +38,81 @@ class Editor:
 
     @property
     def is_as_meant(self) -> bool:
-        """The order of the sections matters too."""
-
-        def normalize(tables: dict[str, Any]) -> object:
-            sections = [(key, value) for key, value in tables.items() if isinstance(value, dict) and value]
-            return sections, {key: value for key, value in tables.items() if not isinstance(value, dict)}
-
-        return normalize(tomllib.loads(self.text)) == normalize(self._meant)
+        """Whether the text says exactly what the edits have meant, with the sections in the same order."""
+        return _normalize(tomllib.loads(self.text)) == _normalize(self._meant)
 
     def set_head(self, key: str, value: Any) -> None:
-        self._meant[key] = value if isinstance(value, str) else [*map(str, value)]
+        """Set a key above the first section to a string or a list. A new key goes below overlay-net, if that exists."""
+        if isinstance(value, str):
+            self._meant[key] = value
+        else:
+            self._meant[key] = [str(item) for item in value]
+
         document = tomlkit.parse(self.text)
         if key in document:
             document[key] = value
             self.text = document.as_string()
             return
-        net, number = find_line(self.text, "", "overlay-net"), self._count_title_lines()
+
+        net_index = find_line(self.text, "", "overlay-net")
         line = tomlkit.dumps({key: value})
-        self._insert(number if net is None else net + 1, line if net is None and self.text else line.rstrip())
+        if net_index is not None:
+            self._insert(net_index + 1, line.rstrip())
+        elif self.text:
+            self._insert(self._count_title_lines(), line)  # its own newline leaves a blank line below it
+        else:
+            self._insert(0, line.rstrip())
 
     def set_owners(self, owners: Sequence[OwnerEntry]) -> None:
-        """The lines of those who stay are left as they are."""
+        """Make these the file's owners. The lines of those who stay are left as they are."""
         document = tomlkit.parse(self.text)
-        listed: Any = document.get("owners") or tomlkit.array().multiline(True)
-        for line in [line for line in listed if OwnerEntry.parse(line).key not in {one.key for one in owners}]:
-            listed.remove(line)
-        present = {OwnerEntry.parse(line).key for line in listed}
-        listed.extend(one.line for one in owners if one.key not in present)
-        self.set_head("owners", listed)
+        lines: Any = document.get("owners") or tomlkit.array().multiline(multiline=True)
+
+        wanted_keys = {owner.key for owner in owners}
+        obsolete_lines = [line for line in lines if OwnerEntry.parse(line).key not in wanted_keys]
+        for line in obsolete_lines:
+            lines.remove(line)
+
+        present_keys = {OwnerEntry.parse(line).key for line in lines}
+        lines.extend(owner.line for owner in owners if owner.key not in present_keys)
+        self.set_head("owners", lines)
 
     def add_owner(self, owner: OwnerEntry) -> None:
-        self.set_owners([*map(OwnerEntry.parse, self._meant.get("owners", ())), owner])
+        self.set_owners([*self._list_owners(), owner])
 
     def drop_owner(self, key: bytes) -> None:
-        self.set_owners([one for one in map(OwnerEntry.parse, self._meant.get("owners", ())) if one.key != key])
+        self.set_owners([owner for owner in self._list_owners() if owner.key != key])
 
-    def set_value(self, name: str, key: str, value: str | bool) -> None:
-        """Add the node's section if it has none."""
+    def _list_owners(self) -> list[OwnerEntry]:
+        return [OwnerEntry.parse(line) for line in self._meant.get("owners", ())]
+
+    def set_value(self, name: str, key: str, value: _Scalar) -> None:
+        """Set a key in a node's section. Add the section if it is missing, and rename it if its case is different."""
         title = self._find_title(name)
-        self._meant.setdefault(title or name, {})[key] = value
+        section = self._meant.setdefault(title or name, {})
+        section[key] = value
         if title is None:
             self.append(tomlkit.dumps({name: {key: value}}))
             return
+
         document: Any = tomlkit.parse(self.text)
-        header, ssh = find_line(self.text, title), find_line(self.text, title, "ssh")
-        if key in document[title] or header is None:
+        header_index = find_line(self.text, title)
+        if key in document[title] or header_index is None:
             document[title][key] = value
             self.text = document.as_string()
-        else:
-            self._insert((ssh or header) + 1, tomlkit.dumps({key: value}).rstrip())
+        else:  # a new key goes below the login, or else below the header
+            previous_index = find_line(self.text, title, "ssh") or header_index
+            self._insert(previous_index + 1, tomlkit.dumps({key: value}).rstrip())
+
         if title != name:
             self.rename(title, name)
 
     def append(self, text: str) -> None:
+        """Add text at the end, after a blank line. This doesn't record what it means."""
         self.text = f"{self.text.rstrip()}\n\n{text}".lstrip()
 
     def add_guest(self, name: str, entry: GuestEntry, served: GuestNet) -> None:
+        """Add a guest's section, and give its serving node the guest-key and the guest-net if it lacks them."""
         if served.key and "guest-key" not in self._meant[entry.via]:
             self.set_value(entry.via, "guest-key", encode_key(served.key))
         if "guest-net" not in self._meant[entry.via]:
@@ -98,75 +122,138 @@ class Editor:
         self.append(tomlkit.dumps({name: entry.to_section()}))
 
     def drop_guests(self, names: Collection[str]) -> None:
-        for name in (one for one in names if is_guest_section(self._meant.get(one))):
-            self._drop(name, None)
+        for name in names:
+            if is_guest_section(self._meant.get(name)):
+                self._drop(name, None)
 
     def drop_from_groups(self, names: Collection[str]) -> None:
-        """`names` are in lower case."""
+        """Remove these `names`, which are in lower case, from the members of every group."""
         document: Any = tomlkit.parse(self.text)
-        for group in (title for title in self._meant if title.startswith("@")):
-            for member in [one for one in self._meant[group]["members"] if one.lower() in names]:
+        groups = [title for title in self._meant if title.startswith("@")]
+        for group in groups:
+            members = self._meant[group]["members"]
+            leaving = [member for member in members if member.lower() in names]
+            for member in leaving:
                 document[group]["members"].remove(member)
-                self._meant[group]["members"].remove(member)
+                members.remove(member)
         self.text = document.as_string()
 
     def drop_login(self, name: str) -> None:
-        """The node's settings stay, for the day when it is rebuilt."""
+        """Remove a node's login. Its settings stay, for the day when it is rebuilt."""
         self._drop(name, LOGIN_KEYS)
 
     def drop_node(self, name: str) -> None:
         self._drop(name, None)
 
     def rename(self, old: str, new: str) -> None:
-        """Rename a section. Raises CommandError if `new` exists already."""
+        """Rename a section, along with any guest-of that names it. Raises CommandError if `new` exists already."""
         if new in self._meant:
             raise CommandError(f"the mesh file already has a section [{new}]; move its keys into [{old}] first")
-        self._meant = {new if title == old else title: table for title, table in self._meant.items()}
-        lines, header = self.text.split("\n"), find_line(self.text, old)
-        if header is not None:
-            lines[header] = f"[{tomlkit.key(new).as_string()}]{lines[header].partition(']')[2]}"
+
+        renamed = {}
+        for title, table in self._meant.items():  # the section keeps its place
+            if title == old:
+                renamed[new] = table
+            else:
+                renamed[title] = table
+        self._meant = renamed
+
+        header_index = find_line(self.text, old)
+        if header_index is not None:
+            lines = self.text.split("\n")
+            _, _, comment = lines[header_index].partition("]")
+            lines[header_index] = f"[{tomlkit.key(new).as_string()}]{comment}"
             self.text = "\n".join(lines)
+        self._rename_serving_node(old, new)
+
+    def _rename_serving_node(self, old: str, new: str) -> None:
+        """Change guest-of from `old` to `new` in every guest's section."""
         document: Any = tomlkit.parse(self.text)
         for title, table in self._meant.items():
             if is_guest_section(table) and table.get("guest-of") == old:
-                document[title]["guest-of"] = table["guest-of"] = new
+                document[title]["guest-of"] = new
+                table["guest-of"] = new
         self.text = document.as_string()
 
     def _drop(self, name: str, keys: Sequence[str] | None) -> None:
-        if (title := self._find_title(name)) is None:
+        """Remove these `keys` from a section, or all if that is None. If none is left, remove its header too."""
+        title = self._find_title(name)
+        if title is None:
             return
+
         document: Any = tomlkit.parse(self.text)
-        for key in [key for key in document[title] if keys is None or key in keys]:
-            del document[title][key], self._meant[title][key]
+        for key in list(document[title]):
+            if keys is None or key in keys:
+                del document[title][key]
+                del self._meant[title][key]
         self.text = document.as_string()
-        if not document[title] and (header := find_line(self.text, title)) is not None:
-            lines = self.text.split("\n")
-            is_set_apart = header > 0 and not lines[header - 1].strip()
-            self.text = "\n".join([*lines[: header - is_set_apart], *lines[header + 1 :]])
-            del self._meant[title]
+
+        if not document[title]:
+            self._drop_header(title)
+
+    def _drop_header(self, title: str) -> None:
+        """Remove the header of an empty section, if it has one, along with any blank line above it."""
+        header_index = find_line(self.text, title)
+        if header_index is None:
+            return
+        lines = self.text.split("\n")
+        del lines[header_index]
+        if header_index > 0 and not lines[header_index - 1].strip():
+            del lines[header_index - 1]
+        self.text = "\n".join(lines)
+        del self._meant[title]
 
     def _find_title(self, name: str) -> str | None:
-        titles = [title for title in self._meant if title.lower() == name.lower()]
-        return name if name in titles else next(iter(titles), None)
+        """Return the title of the section for `name`, which may have another case unless there is an exact match."""
+        if name in self._meant:
+            return name
+        for title in self._meant:
+            if title.lower() == name.lower():
+                return title
+        return None
 
     def _count_title_lines(self) -> int:
-        """A comment at the top is about the file if a blank line follows it, and otherwise about the first section."""
-        lines = self.text.split("\n")
-        count = next((number for number, line in enumerate(lines) if not line.startswith("#")), len(lines))
-        return count + 1 if 0 < count < len(lines) - 1 and not lines[count].strip() else 0
+        """Return how many lines at the top are a comment about the whole file, including the blank line below it.
 
-    def _insert(self, number: int, line: str) -> None:
+        Without that blank line, the comment is about the first section, and doesn't count.
+        """
         lines = self.text.split("\n")
-        self.text = "\n".join([*lines[:number], line, *lines[number:]])
+        comment_count = 0
+        while comment_count < len(lines) and lines[comment_count].startswith("#"):
+            comment_count += 1
+
+        # The last of the `lines` is only what follows the final newline.
+        has_blank_line = comment_count < len(lines) - 1 and not lines[comment_count].strip()
+        if comment_count > 0 and has_blank_line:
+            return comment_count + 1
+        return 0
+
+    def _insert(self, index: int, line: str) -> None:
+        lines = self.text.split("\n")
+        lines.insert(index, line)
+        self.text = "\n".join(lines)
+
+
+def _normalize(tables: dict[str, Any]) -> object:
+    """Return a parsed file in a form in which the order of the sections matters, and empty ones don't."""
+    sections = [(title, table) for title, table in tables.items() if isinstance(table, dict) and table]
+    head = {key: value for key, value in tables.items() if not isinstance(value, dict)}
+    return sections, head
 
 
 Edit = Callable[[Editor], None]
 
 
 def edit_text(text: str, edit: Edit) -> str | None:
-    """Return None unless the result is exactly what was meant. All lines get the ending of the first."""
-    ending = "\r\n" if text.partition("\n")[0].endswith("\r") else "\n"
+    """Return `text` after an edit, or None unless the result is exactly what was meant.
+
+    All lines get the line ending of the first.
+    """
+    first_line, _, _ = text.partition("\n")
+    ending = "\r\n" if first_line.endswith("\r") else "\n"
     with suppress(TOMLKitError, ValueError, LookupError):
-        edit(editor := Editor(text.replace("\r\n", "\n")))
-        return editor.text.replace("\n", ending) if editor.is_as_meant else None
+        editor = Editor(text.replace("\r\n", "\n"))
+        edit(editor)
+        if editor.is_as_meant:
+            return editor.text.replace("\n", ending)
     return None

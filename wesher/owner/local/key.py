@@ -36,7 +36,10 @@ _NOT_INSTALLED: Final = "ssh-keygen is not installed on this computer; install t
 
 @dataclass(frozen=True, slots=True)
 class OwnerKey:
-    """The methods raise CommandError or OSError. The private half may be in an ssh agent instead of `path`."""
+    """The key pair at `path`, whose private half may be in an ssh agent instead.
+
+    The methods raise CommandError or OSError.
+    """
 
     path: str
 
@@ -50,7 +53,7 @@ class OwnerKey:
         return OwnerKey(f"{self.path}.new")
 
     def read_public(self) -> OwnerEntry:
-        """Raises CommandError if the public key's file is missing or invalid."""
+        """Return the public key. Raises CommandError if its file is missing or invalid."""
         if not os.path.exists(f"{self.path}.pub"):
             if self.successor.exists:
                 raise CommandError(
@@ -65,42 +68,60 @@ class OwnerKey:
             raise CommandError(f"{self.path}.pub: {error}") from None
 
     def create_if_missing(self) -> OwnerEntry:
-        """Return the public key. Raises CommandError if ssh-keygen fails."""
+        """Create the key unless it exists, and return its public half. Raises CommandError if ssh-keygen fails."""
         if not self.exists:
-            os.makedirs(os.path.dirname(self.path), 0o700, exist_ok=True)
-            has_terminal = terminal.has_terminal()
-            advice = "set a passphrase, in case this computer is stolen" if has_terminal else "it has no passphrase"
-            terminal.say(f"creating the owner key {self.path}; {advice}")
-            done = _run_ssh_keygen("-q", "-t", "ed25519", "-f", self.path, *(() if has_terminal else ("-N", "")))
-            if done.status:
-                raise CommandError(f"ssh-keygen cannot create {self.path}: {find_failure_reason(done.errors)}")
+            self._create()
         return self.read_public()
+
+    def _create(self) -> None:
+        """Have ssh-keygen make the key, and ask for a passphrase if there is a terminal."""
+        os.makedirs(os.path.dirname(self.path), 0o700, exist_ok=True)
+        arguments = ["-q", "-t", "ed25519", "-f", self.path]
+        if terminal.has_terminal():
+            advice = "set a passphrase, in case this computer is stolen"
+        else:
+            advice = "it has no passphrase"
+            arguments += ["-N", ""]
+
+        terminal.say(f"creating the owner key {self.path}; {advice}")
+        done = _run_ssh_keygen(*arguments)
+        if done.status:
+            raise CommandError(f"ssh-keygen cannot create {self.path}: {find_failure_reason(done.errors)}")
 
     def read_record(self, net: Network) -> OwnerRecord:
         return read_record(self.path, net)
 
     def add_to_record(self, net: Network, lines: Iterable[str]) -> None:
-        """Raises CommandError if the record can't be written."""
+        """Append `lines` to the record of what this key has signed. Raises CommandError if it can't be written."""
         try:
             add_to_record(self.path, net, lines)
         except OSError as error:
             raise CommandError(f"cannot write {self.path}.signed: {error.strerror}; nothing was sent") from None
 
     def sign(self, net: Network, statements: Sequence[bytes]) -> list[SignedStatement]:
-        """Sign all statements with one passphrase. Raises CommandError if that fails."""
+        """Sign all statements with one passphrase. Raises CommandError unless that results in valid signatures."""
+        signed_statements = self._sign_in_files(net, statements)
+        for signed in signed_statements:
+            if not is_signed((self.read_public().key,), net, signed.statement, signed.signature):
+                raise CommandError(f"the signature does not match {self.path}.pub; nothing was sent")
+        return signed_statements
+
+    def _sign_in_files(self, net: Network, statements: Sequence[bytes]) -> list[SignedStatement]:
+        """Write each statement to a temporary file, so that one run of ssh-keygen can sign them all."""
         with TemporaryDirectory(prefix="wesher-owner.") as directory:
-            paths = [Path(directory, str(number)) for number in range(len(statements))]
-            for path, statement in zip(paths, statements, strict=True):
+            paths = []
+            for number, statement in enumerate(statements):
+                path = Path(directory, str(number))
                 path.write_bytes(statement)
-            arguments = ["-q", "-Y", "sign", "-n", make_namespace(net), "-f", self.path, *map(str, paths)]
+                paths.append(str(path))
+
+            arguments = ["-q", "-Y", "sign", "-n", make_namespace(net), "-f", self.path, *paths]
             self._unlock(lambda: _run_ssh_keygen(*arguments))
-            signed = [*map(SignedStatement, statements, (parse_signature(read_text(f"{one}.sig")) for one in paths))]
-        if not all(is_signed((self.read_public().key,), net, one.statement, one.signature) for one in signed):
-            raise CommandError(f"the signature does not match {self.path}.pub; nothing was sent")
-        return signed
+            signatures = [parse_signature(read_text(f"{path}.sig")) for path in paths]
+        return list(map(SignedStatement, statements, signatures))
 
     def derive_secret(self, label: bytes) -> bytes:
-        """Return 32 bytes that only this key can produce from `label`. Raises CommandError.
+        """Return 32 bytes that only this key can produce from `label`. Raises CommandError if it can't sign.
 
         ssh-keygen can't decrypt, but an Ed25519 signature is the same every time, so its hash serves as a secret.
         """
@@ -136,6 +157,7 @@ class OwnerKey:
         return done
 
     def move_to(self, other: OwnerKey) -> None:
+        """Rename the key's files and its record, replacing those of `other`."""
         for suffix in ("", ".pub", ".signed"):
             if os.path.lexists(self.path + suffix):
                 os.rename(self.path + suffix, other.path + suffix)

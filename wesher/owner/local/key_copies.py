@@ -55,7 +55,10 @@ class KeyCopies:
             return False
 
     def save(self, private_key: bytes) -> None:
-        """Encrypt a key, and write it to disk. Raises CommandError."""
+        """Encrypt a key, and write it to disk.
+
+        Raises CommandError if the owner key can't sign, or not repeatably, or if the file can't be written.
+        """
         public_key = derive_public_key(private_key)
         label = self._make_label(public_key)
         secret = self.owner.derive_secret(label)
@@ -72,7 +75,7 @@ class KeyCopies:
             raise CommandError(f"cannot write {path}: {error.strerror}") from None
 
     def open(self, public_key: bytes) -> bytes:
-        """Return the private key in a copy. Raises CommandError."""
+        """Return the private key in a copy. Raises CommandError if the copy can't be read or decrypted."""
         path = self._find_path(public_key)
         secret = self.owner.derive_secret(self._make_label(public_key))
         try:

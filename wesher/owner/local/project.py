@@ -33,7 +33,10 @@ from wesher.owner.remote.session import Session, open_session, uninterrupted
 
 @dataclass(frozen=True, slots=True)
 class Project:
-    """The methods raise CommandError or OSError."""
+    """The mesh file at `path`, and the user's key. If it `may_create` the file, a missing one counts as empty.
+
+    The methods raise CommandError or OSError.
+    """
 
     path: str
     key: OwnerKey
@@ -58,9 +61,11 @@ class Project:
     def read_trusted(self, edit: Edit | None = None) -> MeshFile:
         """Return the file, as an `edit` would leave it. Raises CommandError if it is invalid or needs a review."""
         text = self._read_text()
-        file, trusted = self._parse(text), self.trust_file.read()
+        file = self._parse(text)
+        trusted = self.trust_file.read()
         if not text and self.may_create:  # deleting the file must not turn off the check of signatures
             trusted = Inventory(publisher=trusted.publisher)
+
         if any(list_untrusted(trusted, file.inventory)):
             is_under_sudo = "SUDO_USER" in os.environ and os.geteuid() == 0
             sudo = "if you normally run this without sudo, leave it out; otherwise " if is_under_sudo else ""
@@ -68,30 +73,44 @@ class Project:
                 f"the logins, owners, guests, overlay net or publisher in {self.path} are not the ones that you have "
                 f"reviewed; {sudo}run: wesher-owner trust"
             )
-        return file if edit is None else self._apply(edit, text, file.inventory)[1]
+
+        if edit is not None:
+            _, file = self._apply(edit, text, file.inventory)
+        return file
 
     def review(self, *, yes: bool) -> None:
-        """Have the user confirm what is new in the file."""
+        """Have the user confirm what is new in the file, and then trust it."""
         trusted = self.trust_file.read()
-        inventory = replace(self, may_create=bool(trusted.publisher)).read().inventory
-        if rows := [*list_untrusted(trusted, inventory), *list_regrouped(trusted, inventory)]:
+        # Deleting the file also drops its publisher, and the user must be able to confirm that.
+        project = replace(self, may_create=bool(trusted.publisher))
+        inventory = project.read().inventory
+
+        rows = [*list_untrusted(trusted, inventory), *list_regrouped(trusted, inventory)]
+        if rows:
             caution = "A login gets that node's sudo password and approval, and an owner can admit any machine."
-            caution += " Whoever has a guest's key gets the rights of its name." * (inventory.guests != trusted.guests)
+            if inventory.guests != trusted.guests:
+                caution += " Whoever has a guest's key gets the rights of its name."
             terminal.confirm("Trust this?", terminal.Table(("WHAT", "TRUSTED", "NEW"), rows), caution, is_given=yes)
+
         self.trust_file.save(inventory)
         terminal.show(f"You trust the logins, owners and guests in {self.path}.")
 
     def edit(self, edit: Edit) -> None:
-        """Change the file as it is now, which a `git pull` may have done too, and trust only this change."""
+        """Apply an edit to the file, and trust that change, but no other.
+
+        The file is read again, because a `git pull` may have changed it since the command began.
+        """
         text = self._read_text()
         before = self._parse(text).inventory
         new_text, file = self._apply(edit, text, before)
         if new_text == text:
             return
-        path = os.path.realpath(self.path)
+
         with uninterrupted():
-            write_file(path, new_text.encode(), mode=os.stat(path).st_mode & 0o777 if os.path.exists(path) else 0o644)
-            self.trust_file.save(follow_edit(self.trust_file.read() if text else before, before, file.inventory))
+            self._write_text(new_text)
+            # A new file inherits no trust from an earlier one at its path.
+            trusted = self.trust_file.read() if text else before
+            self.trust_file.save(follow_edit(trusted, before, file.inventory))
 
         message = f"updated {self.path}; commit it"
         if self._has_other_owners(file.inventory) and any(list_untrusted(before, file.inventory)):
@@ -118,26 +137,41 @@ class Project:
         return self.key.read_record(inventory.net).revoked
 
     def forget_login(self, name: str) -> None:
-        """Stop trusting it, even if the file can't be changed."""
+        """Stop trusting a node's login, even if the mesh file can't be changed."""
         trusted = self.trust_file.read()
-        self.trust_file.save(replace(trusted, nodes={one: trusted.nodes[one] for one in trusted.nodes if one != name}))
+        nodes = dict(trusted.nodes)
+        nodes.pop(name, None)
+        self.trust_file.save(replace(trusted, nodes=nodes))
 
     def point_out_mentions(self, name: str) -> None:
-        """A later node with this name would inherit whatever the file still grants it."""
-        word = re.compile(rf"""^[^#]*["'+=]{re.escape(name)}["':+]""", re.IGNORECASE)
-        lines = enumerate(self._read_text().split("\n"), start=1)
-        if numbers := [str(number) for number, line in lines if word.match(line) and not re.match(r"\s*ssh\b", line)]:
-            terminal.warn(f"{self.path} still mentions {name} on line {', '.join(numbers)}; change that, and apply it")
+        """Warn of the lines that still mention a node, since a later one of that name would inherit what they grant."""
+        mention = re.compile(rf"""^[^#]*["'+=]{re.escape(name)}["':+]""", re.IGNORECASE)
+        line_numbers = []
+        for number, line in enumerate(self._read_text().split("\n"), start=1):
+            is_login = re.match(r"\s*ssh\b", line)
+            if mention.match(line) and not is_login:
+                line_numbers.append(str(number))
+
+        if line_numbers:
+            places = ", ".join(line_numbers)
+            terminal.warn(f"{self.path} still mentions {name} on line {places}; change that, and apply it")
 
     def _apply(self, edit: Edit, text: str, before: Inventory) -> tuple[str, MeshFile]:
+        """Return the file's `text` after an edit, and that text parsed. Nothing is written."""
         # A commit could point a link at any empty file, or at that of another mesh.
-        if os.path.islink(self.path) and (not before.nodes or any(list_untrusted(self.trust_file.read(), before))):
+        if os.path.islink(self.path) and not self._has_trusted_nodes(before):
             raise CommandError(f"{self.path} is a link to a file without trusted nodes; name that file with --file")
-        if (new_text := edit_text(text, edit)) is None:
+
+        new_text = edit_text(text, edit)
+        if new_text is None:
             raise CommandError(f"this command cannot edit the layout of {self.path}; give each node a plain [section]")
         return new_text, self._parse(new_text, " after this change")
 
+    def _has_trusted_nodes(self, inventory: Inventory) -> bool:
+        return bool(inventory.nodes) and not any(list_untrusted(self.trust_file.read(), inventory))
+
     def _read_text(self) -> str:
+        """Return the file's text, which is "" if the file is missing and may be created."""
         if is_linked_in_repository(self.path):  # git would show the reviewers one text, and we would read another
             raise CommandError(f"{self.path} leads through a link that a commit can change; put the file itself there")
         try:
@@ -151,6 +185,14 @@ class Project:
         except ValueError as error:
             raise CommandError(f"{self.path}: {error}") from None
 
+    def _write_text(self, text: str) -> None:
+        """Replace the file, or the target of its link, and keep its permissions."""
+        path = os.path.realpath(self.path)
+        mode = 0o644
+        if os.path.exists(path):
+            mode = os.stat(path).st_mode & 0o777
+        write_file(path, text.encode(), mode=mode)
+
     def _parse(self, text: str, when: str = "", *, check_assertions: bool = True) -> MeshFile:
         try:
             return parse_mesh_file(text.encode(), check_assertions=check_assertions)
@@ -159,27 +201,37 @@ class Project:
 
 
 def list_logins(inventory: Inventory) -> dict[str, Login]:
-    """Return the logins that this computer can use. `local` only stands for it if it is that node, and not a
-    colleague's computer."""
-    logins = inventory.logins.items()
-    return {name: login for name, login in logins if not login.is_personal or name == find_local_name(login.instance)}
+    """Return the logins that this computer can use.
+
+    A node with `ssh = "local"` may be a colleague's computer, so it only counts if this computer has its name.
+    """
+    logins = {}
+    for name, login in inventory.logins.items():
+        if not login.is_personal or name == find_local_name(login.instance):
+            logins[name] = login
+    return logins
 
 
 def select_logins(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
-    """Return the logins for names, patterns and groups, or all if there are no `words`. Raises CommandError."""
-    logins, selected = list_logins(inventory), dict[str, Login]()
+    """Return the logins for names, patterns and groups, or all if there are no `words`.
+
+    Raises CommandError if a word is invalid or matches no login.
+    """
+    logins = list_logins(inventory)
+    selected: dict[str, Login] = {}
     for word in words or ["*"]:
         patterns = expand_word(inventory, word)
-        found = {name: login for name, login in logins.items() if matches(patterns, name)}
-        if not found:
+        matching = {name: login for name, login in logins.items() if matches(patterns, name)}
+        if not matching:
+            subject = word if words else "any node"
             fix = suggest(word, logins) or '; add one to its section, as in ssh = "admin@192.0.2.7"'
-            raise CommandError(f"the mesh file has no login for {word if words else 'any node'}{fix}")
-        selected |= found
+            raise CommandError(f"the mesh file has no login for {subject}{fix}")
+        selected |= matching
     return selected
 
 
 def expand_word(inventory: Inventory, word: str) -> Sequence[str]:
-    """Return the patterns that a name, pattern or group stands for. Raises CommandError."""
+    """Return the patterns that a name, pattern or group stands for. Raises CommandError if it is none of these."""
     try:
         return inventory.expand(word)
     except ValueError as error:
@@ -191,37 +243,51 @@ class Selection:
     """The NODES of a command that also covers members without a login. The methods raise CommandError."""
 
     words: Mapping[str, Sequence[str]]  # with the patterns that each stands for
-    chosen: Sequence[str]  # those with a login
-    logins: Mapping[str, Login]  # theirs, or all if it takes another node to ask a member
+    chosen: Sequence[str]  # the matching nodes that have a login
+    logins: Mapping[str, Login]  # of the chosen nodes; without any, all, because it takes a node to ask a member
     waived: Sequence[str]  # the patterns of --allow-drift
     is_affected: Callable[[str], bool] = bool  # narrows the members that the words stand for
 
     @classmethod
     def parse(cls, inventory: Inventory, words: Sequence[str], waived: Sequence[str] = ()) -> Selection:
-        expanded, logins = {word: expand_word(inventory, word) for word in words or ["*"]}, select_logins(inventory, ())
-        chosen = {name: logins[name] for own in expanded.values() for name in logins if matches(own, name)}
-        return cls(
-            expanded, [*chosen], chosen or logins, [one for word in waived for one in expand_word(inventory, word)]
-        )
+        """Return the selection for the NODES in `words`, or for all if there are none, and for --allow-drift."""
+        patterns_by_word = {word: expand_word(inventory, word) for word in words or ["*"]}
+        all_logins = select_logins(inventory, ())
+
+        chosen: dict[str, Login] = {}
+        for patterns in patterns_by_word.values():
+            chosen |= {name: login for name, login in all_logins.items() if matches(patterns, name)}
+
+        waived_patterns: list[str] = []
+        for word in waived:
+            waived_patterns += expand_word(inventory, word)
+        return cls(words=patterns_by_word, chosen=list(chosen), logins=chosen or all_logins, waived=waived_patterns)
 
     @property
     def patterns(self) -> list[str]:
-        return [pattern for own in self.words.values() for pattern in own]
+        all_patterns: list[str] = []
+        for patterns in self.words.values():
+            all_patterns += patterns
+        return all_patterns
 
     def check(self, known: Collection[str], guests: Collection[str]) -> None:
-        """Raise CommandError for a word that matches none of the `known` names and tokens."""
-        for word, own in self.words.items():
-            if not any(matches(own, name) for name in known):
+        """Check that each word matches one of the `known` names and tokens. Raises CommandError if one doesn't."""
+        for word, patterns in self.words.items():
+            if any(matches(patterns, name) for name in known):
+                continue
+            if any(matches(patterns, name) for name in guests):
+                fix = f"; to see what a guest can reach, run: wesher-owner access --from {shlex.quote(word)}"
+            else:
                 fix = suggest(word, (str(Name(name)) for name in known))
-                if any(matches(own, name) for name in guests):
-                    fix = f"; to see what a guest can reach, run: wesher-owner access --from {shlex.quote(word)}"
-                raise CommandError(f"no node matches {word}{fix}")
+            raise CommandError(f"no node matches {word}{fix}")
 
 
 def parse_hosts(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
-    """Return the nodes for words such as `db1`, `admin@db1.example.com`, `local` and `db1=admin@192.0.2.7`. A name is
-    always the user's choice. If a host had a say, it could get the approvals that are meant for another. Raises
-    CommandError for an invalid or repeated host."""
+    """Return the nodes for words such as `db1`, `admin@db1.example.com`, `local` and `db1=admin@192.0.2.7`.
+
+    A name is always the user's choice. If a host had a say, it could get the approvals that are meant for another.
+    Raises CommandError for an invalid or repeated host.
+    """
     hosts: dict[str, Login] = {}
     for word in words:
         try:
@@ -235,19 +301,38 @@ def parse_hosts(inventory: Inventory, words: Sequence[str]) -> dict[str, Login]:
 
 
 def _parse_host(inventory: Inventory, word: str) -> tuple[str, Login]:
+    """Return the node's name and login for one HOST. Raises ValueError if the word is invalid."""
     name, equals, destination = word.rpartition("=")
-    if not equals and (listed := inventory.find_node(word)) and (login := list_logins(inventory).get(listed)):
-        return listed, login
+    if not equals:
+        listed_name = inventory.find_node(word)
+        if listed_name:
+            logins = list_logins(inventory)
+            if listed_name in logins:
+                return listed_name, logins[listed_name]
+
     login = Login(check_destination(destination))
     if not equals:
-        if re.fullmatch(r"[0-9.]+|.*:.*", login.host):
-            raise ValueError(f"a node needs a name; write NAME={word}")
-        name = find_local_name() if login.is_local else login.host.partition(".")[0]
+        name = _derive_name(login)
     name = inventory.find_node(name) or check_node_name(name)
-    return name, (inventory.logins.get(name) or login)._replace(destination=login.destination)
+
+    listed_login = inventory.logins.get(name)
+    if listed_login is not None:  # only its destination changes, and not its container or unit
+        login = listed_login._replace(destination=login.destination)
+    return name, login
+
+
+def _derive_name(login: Login) -> str:
+    """Return a node's name for a HOST that has none. Raises ValueError if the destination is only an IP address."""
+    if re.fullmatch(r"[0-9.]+|.*:.*", login.host):
+        raise ValueError(f"a node needs a name; write NAME={login.destination}")
+    if login.is_local:
+        return find_local_name()
+    return login.host.partition(".")[0]
 
 
 def write_logins(hosts: Mapping[str, Login]) -> Edit:
+    """Return the edit that gives each of these nodes its `ssh` line."""
+
     def edit(editor: Editor) -> None:
         for name, login in hosts.items():
             editor.set_value(name, "ssh", login.destination)

@@ -20,24 +20,39 @@ def is_in_repository(path: str, mesh_file: str) -> bool:
     """Return whether `path`, or any link on the way to it, is in a git work tree that holds the `mesh_file` or a link
     to that. Neither has to exist."""
     # Inodes are compared, because a Mac ignores the case of names.
-    trees = {identify_file(str(tree)) for holder in _list_holders(mesh_file) for tree in _list_work_trees(holder)}
-    return any(identify_file(str(one)) in trees for holder in _list_holders(path) for one in (holder, *holder.parents))
+    work_trees = set()
+    for holder in _list_holders(mesh_file):
+        for tree in _list_work_trees(holder):
+            work_trees.add(identify_file(str(tree)))
+
+    for holder in _list_holders(path):
+        for directory in (holder, *holder.parents):
+            if identify_file(str(directory)) in work_trees:
+                return True
+    return False
 
 
 def is_linked_in_repository(path: str) -> bool:
     """Return whether `path` leads through a symbolic link in any git work tree."""
-    *holders, _ = _list_holders(path)
-    return any(any(_list_work_trees(one)) for one in holders)
+    *link_holders, _ = _list_holders(path)
+    return any(_is_in_work_tree(holder) for holder in link_holders)
+
+
+def _is_in_work_tree(directory: Path) -> bool:
+    return any(_list_work_trees(directory))
 
 
 def _list_holders(path: str) -> Iterator[Path]:
     """Yield the real directory of each link that `path` leads through, and finally that of the file."""
-    reached, rest, links = Path.cwd(), [*Path(path).parts], 0
-    while rest:
-        entry = Path(os.path.normpath(reached / rest.pop(0)))
-        if os.path.islink(entry) and (links := links + 1) <= _MAX_LINKS:
+    reached = Path.cwd()
+    remaining_parts = list(Path(path).parts)
+    link_count = 0
+    while remaining_parts:
+        entry = Path(os.path.normpath(reached / remaining_parts.pop(0)))
+        if os.path.islink(entry) and link_count < _MAX_LINKS:
+            link_count += 1
             yield reached
-            rest[:0] = entry.readlink().parts
+            remaining_parts = [*entry.readlink().parts, *remaining_parts]
         else:
             reached = entry
     yield reached.parent
@@ -45,8 +60,8 @@ def _list_holders(path: str) -> Iterator[Path]:
 
 def _list_work_trees(directory: Path) -> Iterator[Path]:
     """Yield the nearest work tree and, if that is a submodule, whose .git is only a file, those around it."""
-    for one in (directory, *directory.parents):
-        if os.path.exists(one / ".git"):
-            yield one
-        if os.path.isdir(one / ".git"):
+    for candidate in (directory, *directory.parents):
+        if os.path.exists(candidate / ".git"):
+            yield candidate
+        if os.path.isdir(candidate / ".git"):
             return

@@ -15,7 +15,8 @@ from wesher.owner.process import Unresponsive, exchange
 
 HOSTS_FILE: Final = "/etc/hosts"
 
-_ERRORS: Final = (OSError, Unresponsive, ValueError, LookupError, TypeError, StopIteration)
+_HOSTS_MARK: Final = "automatically by wesher"  # in the comment on each line that wesher has written
+_ERRORS: Final = (OSError, Unresponsive, ValueError, LookupError, TypeError)
 
 
 class Peer(NamedTuple):
@@ -33,23 +34,35 @@ def find_local_name(interface: str = "") -> str:
 
 
 def find_local_peer(address: str) -> Peer | None:
+    """Return the unrevoked member at this overlay address, or None if wesher here knows none, or can't be asked."""
     with suppress(*_ERRORS):
-        members = (one for one in _list_members() if one["state"] != "revoked")
-        member = next(one for one in members if one["overlay_addr"] == address)
-        return Peer(Name(member["name"]), member["state"] == "alive")
+        for member in _list_members():
+            if member["state"] != "revoked" and member["overlay_addr"] == address:
+                return Peer(Name(member["name"]), is_alive=member["state"] == "alive")
     return None
 
 
 def find_held_address(name: str) -> str:
     """Return the address that wesher has written into the hosts file for `name`, or ""."""
-    lines = (line.lower().split() for line in read_text(HOSTS_FILE).splitlines() if "automatically by wesher" in line)
-    return next((words[0] for words in lines if words[1] == name.lower() and not words[0].startswith("#")), "")
+    for line in read_text(HOSTS_FILE).splitlines():
+        if _HOSTS_MARK not in line:
+            continue
+        address, host_name, *_ = line.lower().split()
+        if host_name == name.lower() and not address.startswith("#"):
+            return address
+    return ""
 
 
 def has_own_hosts_line(name: str) -> bool:
     """Return whether the user has put `name` into the hosts file, in which case wesher doesn't."""
-    lines = (line for line in read_text(HOSTS_FILE).lower().splitlines() if "automatically by wesher" not in line)
-    return any(name.lower() in line.partition("#")[0].split()[1:] for line in lines)
+    for line in read_text(HOSTS_FILE).lower().splitlines():
+        if _HOSTS_MARK in line:
+            continue
+        entry, _, _comment = line.partition("#")
+        host_names = entry.split()[1:]
+        if name.lower() in host_names:
+            return True
+    return False
 
 
 def _list_members() -> Any:
