@@ -58,27 +58,55 @@ _NO_QUESTIONS: Final = {"SSH_ASKPASS": "false", "SSH_ASKPASS_REQUIRE": "force"} 
 _HOP: Final = re.compile(r"(?:ssh://)?(?:([^%]+)@)?(?:\[([\w.:]+)\]|([\w.-]+))(?::([0-9]+))?")
 _HOP_OPTIONS: Final = r"((?: -[AaqTx]+| -[46C]| -[ilop] ?[\w~/.@=,+-]+)*)"
 _HOP_COMMAND: Final = re.compile(rf"(?:/usr/bin/)?ssh{_HOP_OPTIONS} (\w[\w.@-]*){_HOP_OPTIONS}")
+_IGNORED_FLAGS: Final = re.compile(r" -[AaqTx]+(?!\S)")  # they don't affect where or how ssh logs in
 _FORWARDING: Final = re.compile(r""" -W ?(['"]?)(?:%h|\[%h\]):%p\1""")
 
 
 class Target(NamedTuple):
+    """A destination for ssh, with the command-line options that belong to it, such as a jump host's port."""
+
     destination: str
     options: tuple[str, ...] = ()
 
 
 def find_jump_host(configuration: Mapping[str, str]) -> Target | None:
-    """Return the last hop of a ProxyJump, or of a ProxyCommand that only spells one out."""
-    earlier, _, last = configuration.get("proxyjump", "").replace("%r", configuration.get("user", "")).rpartition(",")
-    if "%" not in earlier and (hop := _HOP.fullmatch(last)):
-        values = {"-l": hop[1], "-p": hop[4], "-oProxyJump=": earlier}
-        return Target(hop[2] or hop[3], tuple(option + value for option, value in values.items() if value))
-    command, forwards = _FORWARDING.subn("", configuration.get("proxycommand", ""))
-    if forwards and (hop := _HOP_COMMAND.fullmatch(command)):
-        return Target(hop[2], (*re.sub(r" -[AaqTx]+(?!\S)", "", hop[1] + hop[3]).split(),))
-    return None
+    """Return the last hop of a ProxyJump, or of a ProxyCommand that only spells one out, from what `ssh -G` says."""
+    proxy_jump = configuration.get("proxyjump", "").replace("%r", configuration.get("user", ""))
+    return _parse_proxy_jump(proxy_jump) or _parse_proxy_command(configuration.get("proxycommand", ""))
+
+
+def _parse_proxy_jump(proxy_jump: str) -> Target | None:
+    """Return the last hop, with the earlier ones as its own ProxyJump, or None if the text isn't that plain."""
+    earlier_hops, _, last_hop = proxy_jump.rpartition(",")
+    hop = _HOP.fullmatch(last_hop)
+    if hop is None or "%" in earlier_hops:
+        return None
+    user, bracketed_host, plain_host, port = hop.groups()
+
+    options = []
+    if user:
+        options.append(f"-l{user}")
+    if port:
+        options.append(f"-p{port}")
+    if earlier_hops:
+        options.append(f"-oProxyJump={earlier_hops}")
+    return Target(bracketed_host or plain_host, tuple(options))
+
+
+def _parse_proxy_command(proxy_command: str) -> Target | None:
+    """Return the jump host of a command such as `ssh -W %h:%p HOST`, or None if it does anything else."""
+    command, forwarding_count = _FORWARDING.subn("", proxy_command)
+    hop = _HOP_COMMAND.fullmatch(command)
+    if hop is None or forwarding_count == 0:
+        return None
+    leading_options, destination, trailing_options = hop.groups()
+    options = _IGNORED_FLAGS.sub("", leading_options + trailing_options)
+    return Target(destination, tuple(options.split()))
 
 
 class _Failure(NamedTuple):
+    """A failed login, whose `outcome` is repeated `until` this monotonic time."""
+
     outcome: Outcome
     until: float
     had_terminal: bool
@@ -90,7 +118,10 @@ def _suspect_nobody(_hop: Connection) -> bool:
 
 @dataclass(eq=False)
 class Connection:
-    """The methods raise Unresponsive. Those of a session share their `directory`, `jump_hosts` and `is_suspect`."""
+    """The master connection to one `target`, which all commands there share. The methods raise Unresponsive.
+
+    The connections of a session share their `directory`, `jump_hosts` and `is_suspect`.
+    """
 
     target: Target
     directory: str
@@ -115,7 +146,12 @@ class Connection:
             raise CommandError("ssh is not installed on this computer; install the OpenSSH client") from None
         except Unresponsive as error:
             raise Unresponsive(f"cannot read your ssh configuration: {error}") from None
-        return dict(line.partition(" ")[::2] for line in os.fsdecode(listed).splitlines())
+
+        configuration = {}
+        for line in os.fsdecode(listed).splitlines():
+            option, _, value = line.partition(" ")
+            configuration[option] = value
+        return configuration
 
     @cached_property
     def route(self) -> Sequence[Connection]:
@@ -138,6 +174,7 @@ class Connection:
 
     @property
     def is_opaque(self) -> bool:
+        """Whether it goes through a proxy that we can't replace with our own login to a jump host."""
         return bool(self.proxy) and self._jump_host is None
 
     @property
@@ -153,57 +190,78 @@ class Connection:
         return os.path.exists(self._socket)
 
     def run(self, words: Sequence[str], data: bytes, timeout_s: float, max_bytes: int) -> Outcome:
-        """Log in if necessary, but without the terminal."""
+        """Run a command on the host, with `data` as its input. Log in if necessary, but without the terminal."""
         self._require_consent()
         was_open = self.is_open
-        if not was_open and (failed := self._prepare(may_ask=False)):
-            return failed
+        if not was_open:
+            failed = self._prepare(may_ask=False)
+            if failed:
+                return failed
+
         options = [*self._list_options(may_ask=False), "-oLogLevel=ERROR"]
         if "sessiontype" in self.configuration:  # an old ssh rejects the options that it doesn't list
             options += ["-oSessionType=default", "-oStdinNull=no", "-oForkAfterAuthentication=no"]
         command = [*self._make_command(*options), frame_command(words)]
+
         done = strip_noise(exchange(command, data, timeout_s, variables=_NO_QUESTIONS, max_bytes=max_bytes))
         if done.status == SSH_FAILED and not was_open:
             return self._fail(done.errors, had_terminal=False)
         return done
 
     def open(self, *, may_ask: bool) -> Outcome | None:
-        """Log in without running anything, which a jump host may forbid. Return the outcome if that fails."""
+        """Log in without running anything, which a jump host may forbid. Return the outcome if that fails, or None."""
         self._require_consent()
         with self._lock:
-            if self.is_open or (self._is_jump_host and self.borrow()):
+            if self.is_open:
+                return None
+            if self._is_jump_host and self.borrow():
                 return None
             if failed := self._prepare(may_ask=may_ask):
                 return failed
+
+            # If the user's own ssh would leave all these jump hosts open, log in at their ControlPath, and do the same.
             is_kept = all(hop._is_jump_host and hop._is_kept_by_user for hop in self.route)
             self.is_borrowed = is_kept and not self.has_suspect_hop
-            asks = may_ask and self.may_have_terminal
-            self.has_asked |= asks
+            has_terminal = may_ask and self.may_have_terminal
+            self.has_asked |= has_terminal
             try:
-                done = exchange(
-                    self._make_command(*self._list_options(may_ask=asks), "-fN", "-oLogLevel=INFO", f"-E{self._log}"),
-                    b"",
-                    _PROMPT_TIMEOUT_S if asks else LOGIN_TIMEOUT_S,
-                    variables={} if asks else _NO_QUESTIONS,
-                    may_ask=asks,
-                    shows_errors=asks and self._may_prompt,  # a banner may have an address to visit
-                )
+                done = self._start_master(has_terminal=has_terminal)
             except Unresponsive as error:
                 return self._fail(str(error), had_terminal=may_ask)
+
             self.failure = None
-            return self._fail("", had_terminal=may_ask) if done.status else None
+            if done.status:
+                return self._fail("", had_terminal=may_ask)
+            return None
+
+    def _start_master(self, *, has_terminal: bool) -> Outcome:
+        """Run an ssh that logs in, and then stays in the background. It writes its errors to the log."""
+        options = [*self._list_options(may_ask=has_terminal), "-fN", "-oLogLevel=INFO", f"-E{self._log}"]
+        command = self._make_command(*options)
+        return exchange(
+            command,
+            b"",
+            _PROMPT_TIMEOUT_S if has_terminal else LOGIN_TIMEOUT_S,
+            variables={} if has_terminal else _NO_QUESTIONS,
+            may_ask=has_terminal,
+            shows_errors=has_terminal and self._may_prompt,  # a banner may have an address to visit
+        )
 
     def borrow(self) -> bool:
-        """Switch to the user's own ControlMaster, if one is running. That has none of our precautions for a suspect."""
-        if self.has_suspect_hop:
+        """Switch to the user's own ControlMaster if one is running, and return whether it was.
+
+        That master has none of our precautions, so it is never used if any hop is suspect.
+        """
+        if self.has_suspect_hop or not self._users_socket:
             return False
-        if self._users_socket and not exchange(self._make_control_command(self._users_socket, "check")).status:
-            self.is_borrowed = True
-            return True
-        return False
+        done = exchange(self._make_control_command(self._users_socket, "check"))
+        if done.status:
+            return False
+        self.is_borrowed = True
+        return True
 
     def close(self) -> None:
-        """The next command logs in again."""
+        """Stop our own master, if it is running, and let go of a borrowed one. The next command logs in again."""
         self.is_borrowed = False
         if self.is_open:
             with suppress(Unresponsive):
@@ -214,65 +272,93 @@ class Connection:
             raise Unresponsive("its login may lead to or through a host that is being locked out")
 
     def _prepare(self, *, may_ask: bool) -> Outcome | None:
-        """Return the outcome if there is no point in trying to log in."""
+        """Clear the log and connect to the jump host, for a new login. Return the outcome if that login is pointless.
+
+        It is if the jump host fails, or if the last attempt has failed recently, unless this one adds the terminal.
+        """
         last = self.failure
-        if last and time.monotonic() < last.until and (last.had_terminal or not may_ask):
-            return last.outcome
+        if last and time.monotonic() < last.until:
+            adds_terminal = may_ask and not last.had_terminal
+            if not adds_terminal:
+                return last.outcome
+
         with suppress(FileNotFoundError):
             os.unlink(self._log)
-        return self._jump_host.open(may_ask=may_ask) if self._jump_host else None
+        if self._jump_host is None:
+            return None
+        return self._jump_host.open(may_ask=may_ask)
 
     def _fail(self, errors: str, *, had_terminal: bool) -> Outcome:
+        """Return the outcome of a failed login, with ssh's log, and remember it in case a rate limit applies."""
         errors = f"{self.read_log()}\n{errors}"
-        if self._jump_host and "Session open refused" in errors:  # only the shared ssh has been told why
-            for reason in re.findall(r"open failed: (.*)", self._jump_host.read_log())[-1:]:
-                errors = f"its jump host {self._jump_host.target.destination} says: {reason}"
+        if self._jump_host and "Session open refused" in errors:  # only the jump host's master has been told why
+            reasons = re.findall(r"open failed: (.*)", self._jump_host.read_log())
+            if reasons:
+                errors = f"its jump host {self._jump_host.target.destination} says: {reasons[-1]}"
         outcome = Outcome(SSH_FAILED, b"", errors)
-        pause_s = RATE_LIMIT_S if REFUSED.search(errors) else _JUMP_HOST_PAUSE_S if self._is_jump_host else 0
-        self.failure, self.is_borrowed = _Failure(outcome, time.monotonic() + pause_s, had_terminal), False
+
+        if REFUSED.search(errors):
+            pause_s = RATE_LIMIT_S
+        elif self._is_jump_host:
+            pause_s = _JUMP_HOST_PAUSE_S
+        else:
+            pause_s = 0
+        self.failure = _Failure(outcome, until=time.monotonic() + pause_s, had_terminal=had_terminal)
+        self.is_borrowed = False
         return outcome
 
     def read_log(self) -> str:
+        """Return the end of what ssh and its proxy have logged, or "" if there is no log."""
         with suppress(FileNotFoundError), open(self._log, "rb") as file:
             file.seek(max(0, os.path.getsize(self._log) - _MAX_LOG_BYTES))
             return file.read(_MAX_LOG_BYTES).decode("latin-1")
         return ""
 
     def _make_command(self, *options: str) -> list[str]:
-        """The first value of an option counts."""
+        """Return an ssh command for the target. The `options` override the target's, since the first value counts."""
         return ["ssh", *options, *self.target.options, "--", self.target.destination]
 
     def _make_control_command(self, socket: str, request: str) -> list[str]:
-        """If the master exits before it answers, as it does when its jump host is closed, ssh logs in afresh instead.
-        That could prompt the user or trip a rate limit, so `false` prevents it."""
+        """Return the ssh command that sends a `request`, such as check or exit, to the master at `socket`.
+
+        If the master exits before it answers, as it does when its jump host is closed, ssh logs in afresh instead. That
+        could prompt the user or trip a rate limit, so the ProxyCommand `false` prevents it.
+        """
         options = f"-oControlPath={socket}", "-F/dev/null", "-oProxyCommand=false", f"-O{request}"
         return ["ssh", *options, "--", self.target.destination]
 
     def _list_options(self, *, may_ask: bool) -> list[str]:
-        """Before OpenSSH 8.7, either option enables keyboard-interactive logins."""
-        prompts = "yes" if self._may_prompt else "no"
+        """Return ssh's options for using this connection's master, or for logging in and becoming it."""
         options = [*self.overrides, *_OPTIONS, f"-oControlPath={self._socket}"]
         if self.is_suspect(self):
             options += _KEYS_ONLY
         if self.has_suspect_hop:
             options += _KNOWN_HOSTS_ONLY
+
+        # Before OpenSSH 8.7, either option enables keyboard-interactive logins.
+        prompts = "yes" if self._may_prompt else "no"
         options += [f"-oKbdInteractiveAuthentication={prompts}", f"-oChallengeResponseAuthentication={prompts}"]
-        if not (self.is_borrowed and self._is_jump_host):
+
+        is_users_jump_host = self.is_borrowed and self._is_jump_host
+        if not is_users_jump_host:
             options += _PRIVATE_OPTIONS
         if not may_ask:
             options.append("-oBatchMode=yes")
         if self.configuration.get("connecttimeout") == "none" and not self.is_opaque:  # a proxy may wait for a person
             options.append(f"-oConnectTimeout={self.connect_timeout_s}")
-        return [*options, *self._list_proxy_options(may_ask=may_ask)]
+        return options + self._list_proxy_options(may_ask=may_ask)
 
     def _list_proxy_options(self, *, may_ask: bool) -> list[str]:
+        """Return the options that send ssh through our master on the jump host, or through the user's own proxy."""
         if self._jump_host:  # if its connection is gone, `false` keeps this ssh from logging in by itself
             forward = f"ssh -F /dev/null -S {self._jump_host._socket} -oProxyCommand=false -W '[%h]:%p' jump-host"
             return ["-oProxyUseFdpass=no", _make_proxy_option(forward, self._log)]
         if command := self.configuration.get("proxycommand"):
-            return [_make_proxy_option(command, "/dev/tty" if may_ask else self._log)]
-        # The overrides may select a jump host, which could fake a prompt (F-193).
-        return ["-oProxyCommand=none"] if may_ask and not self._may_prompt else []
+            errors_file = "/dev/tty" if may_ask else self._log
+            return [_make_proxy_option(command, errors_file)]
+        if may_ask and not self._may_prompt:  # the overrides may select a jump host, which could fake a prompt (F-193)
+            return ["-oProxyCommand=none"]
+        return []
 
     @property
     def _may_prompt(self) -> bool:
@@ -280,7 +366,7 @@ class Connection:
 
     @property
     def _jump_host(self) -> Connection | None:
-        return next(iter(self.route[1:]), None)
+        return self.route[1] if len(self.route) > 1 else None
 
     @property
     def _is_jump_host(self) -> bool:
@@ -288,13 +374,14 @@ class Connection:
 
     @property
     def _is_kept_by_user(self) -> bool:
-        """Whether their own ssh would leave the connection open for the next command."""
-        master, persistence = self.configuration.get("controlmaster"), self.configuration.get("controlpersist")
+        """Whether the user's own ssh would leave the connection open for the next command."""
+        master = self.configuration.get("controlmaster")
+        persistence = self.configuration.get("controlpersist")
         return bool(self._users_socket) and master == "auto" and persistence != "no"
 
     @property
     def _users_socket(self) -> str:
-        """It is empty unless it can be passed on as it is. An old `ssh -G` doesn't expand it."""
+        """The user's own ControlPath, or "" unless it can be passed on as it is. An old `ssh -G` doesn't expand it."""
         path = self.configuration.get("controlpath", "")
         return path if re.fullmatch(r"/[\w/.@:=,+-]+", path) else ""
 
@@ -308,5 +395,8 @@ class Connection:
 
 
 def _make_proxy_option(command: str, errors_file: str) -> str:
-    """With ControlPersist, ssh discards its proxy's errors, and with them the cause of a failure or a login URL."""
+    """Return the option that makes `command` the ProxyCommand, with its errors appended to `errors_file`.
+
+    With ControlPersist, ssh would discard them, and with them the cause of a failure or a login URL.
+    """
     return f"""-oProxyCommand=sh -c 'exec "$@" 2>>{errors_file}' sh {command}"""

@@ -98,7 +98,10 @@ def _await_response(channel: socket.socket, initiations: Sequence[_Initiation]) 
 
 
 class _Initiation:
-    """The first message of one handshake. Raises CryptoError if the responder's key is of low order."""
+    """The first message of one handshake. Raises CryptoError if the responder's key is of low order.
+
+    The steps follow section 5.4.2 of the paper, whose C is the `chaining_key` here, and whose H is the `transcript`.
+    """
 
     def __init__(self, probe: Probe, responder_key: bytes) -> None:
         self._probe = probe
@@ -124,7 +127,7 @@ class _Initiation:
         self.message = body + mac1 + bytes(_MAC_BYTES)  # the second MAC takes a cookie
 
     def is_answered_by(self, datagram: bytes) -> bool:
-        """Return whether this is an authentic response."""
+        """Return whether a datagram is an authentic response to this initiation, by section 5.4.3 of the paper."""
         if len(datagram) != _RESPONSE.size:
             return False
         kind, index, ephemeral_public_key, tag = _RESPONSE.unpack(datagram)

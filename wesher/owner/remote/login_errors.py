@@ -21,6 +21,7 @@ _NO_CONNECTION: Final = re.compile(
     "|no answer within|its jump host"
 )
 _NO_PATH: Final = re.compile("connect to host .*(?:timed out|No route|unreachable)")
+_SILENCE: Final = re.compile(r"ssh: connect to host ([\w.:-]+) port ([0-9]+): .*(?:timed out|No route)", re.ASCII)
 _DROPPED: Final = re.compile("_exchange_identification|Connection (closed|reset) by")
 
 _SUDO_FIXES: Final = {
@@ -32,17 +33,24 @@ _SUDO_FIXES: Final = {
 
 def may_need_terminal(host: Host, probe: Outcome) -> bool:
     """Return whether ssh may have a question, such as for a passphrase or about a new host key, and may ask it."""
-    is_safe = any(hop.may_have_terminal for hop in host.route)
-    return is_safe and probe.status == SSH_FAILED and not (_NO_CONNECTION.search(probe.errors) or _is_dropped(probe))
+    may_ask = any(hop.may_have_terminal for hop in host.route)
+    if not may_ask or probe.status != SSH_FAILED:
+        return False
+    return not _NO_CONNECTION.search(probe.errors) and not _is_dropped(probe)
 
 
 def may_be_limited(host: Host, probe: Outcome, *, any_works: bool) -> bool:
-    """A rate limit looks like a closed port, and sshd's MaxStartups like a proxy that has failed without a word."""
+    """Return whether a login may only have failed because of a limit on logins, so that waiting could help.
+
+    A rate limit looks like a closed port. sshd's MaxStartups drops the connection, but so does an opaque proxy that
+    fails without a word, so behind one, that only counts if another login works, as `any_works` says.
+    """
     is_busy = _is_dropped(probe) and (any_works or not has_opaque_proxy(host))
     return probe.status == SSH_FAILED and (is_busy or bool(REFUSED.search(probe.errors)))
 
 
 def _is_dropped(probe: Outcome) -> bool:
+    """Return whether ssh has only said that the other end has closed the connection."""
     return bool(probe.error_lines) and all(map(_DROPPED.search, probe.error_lines))
 
 
@@ -51,7 +59,10 @@ def has_opaque_proxy(host: Host) -> bool:
 
 
 def judge_probe(host: Host, probe: Outcome, trusted: Inventory) -> Root:
-    """Return how to become root, or raise HostError. This computer may be among the guests that are `trusted`."""
+    """Return how to become root, by the outcome of `Host.probe`. Raises HostError, with a fix, if that is impossible.
+
+    `trusted` only serves to explain a failure, since this computer may be one of its guests.
+    """
     if probe.status == SSH_FAILED:
         explanation = _explain_own_tunnel(host, probe.errors, trusted) or _explain_ssh(host, probe.errors)
         raise Unreachable(*probe.error_lines, explanation)
@@ -77,7 +88,10 @@ def check_sudo(host: Host, done: Outcome) -> None:
 
 
 def _explain_own_tunnel(host: Host, errors: str, trusted: Inventory) -> str:
-    """Return "" unless ssh has got no connection at all, and has tried to go through this computer's exit."""
+    """Return the cause and the fix if ssh has got no connection because this computer uses a guest's exit.
+
+    Otherwise return an empty string.
+    """
     if "Could not resolve hostname" in errors:
         return explain_own_exit(host, trusted, is_resolved=False)
     if _NO_PATH.search(errors):
@@ -86,56 +100,85 @@ def _explain_own_tunnel(host: Host, errors: str, trusted: Inventory) -> str:
 
 
 def _explain_ssh(host: Host, errors: str) -> str:
-    """ssh ends a refusal with the methods that the host would accept."""
-    listed = ",".join(filter(None, (os.environ.get(PROMPTS_VARIABLE), host.name)))
-    allow_prompts = f"set {PROMPTS_VARIABLE}={listed}"
-    allows_prompts = host.connection.allows_prompts
+    """Return the likeliest cause of a failed login, with its fix, from ssh's `errors`."""
     if host.connection.has_consent:
         return (
             "a host that may be locked out only gets a login with a key, and all host keys from there on must be "
             f"known; if that fails, give {host.login.destination} another route in your ssh configuration"
         )
-    if "no answer within" in errors and host.route and not allows_prompts:
-        return (
-            f"the login did not finish; if it waits for you, as in a browser, let it show its prompts: {allow_prompts}"
-        )
-    if has_opaque_proxy(host) and not allows_prompts and not _NO_CONNECTION.search(errors):
-        return (
-            f"ssh may not ask you anything behind this proxy; if `ssh {host.login.destination}` does, and you trust "
-            f"the proxy's prompts, {allow_prompts}"
-        )
+    if explanation := _explain_hidden_prompt(host, errors):
+        return explanation
     if NO_GREETING in errors:
         return "its sshd does not answer; if it is only slow, give it a longer ConnectTimeout in your ssh configuration"
     if refusal := re.search(r"Permission denied \((.*)\)", errors):
-        if allows_prompts or "keyboard-interactive" not in refusal[1]:
-            return "it refused the login; check your user name and key"
-        if refusal[1] == "keyboard-interactive":
-            return f"it requires an interactive login, such as a second factor; to allow its prompts, {allow_prompts}"
-        return f"it refused the login; check your user name and key or, if it normally prompts you, {allow_prompts}"
+        return _explain_refusal(host, methods=refusal[1])
+
     if host.login.host in (os.uname().nodename, find_local_name()):
         return f"cannot log in; for this computer, write {host.name}=local, which needs no ssh"
     if "Could not resolve hostname" in errors:
         return f"ssh cannot find {host.login.host}; name each host as you do for ssh, or write local for this computer"
-    silence = re.search(r"ssh: connect to host ([\w.:-]+) port ([0-9]+): .*(?:timed out|No route)", errors, re.ASCII)
-    reason = silence and _explain_silence(host, silence[1], silence[2])
-    return reason or f"cannot log in; try again once this works: ssh {host.login.destination}"
+    if silence := _SILENCE.search(errors):
+        explanation = _explain_silence(host, tried=silence[1], port=silence[2])
+        if explanation:
+            return explanation
+    return f"cannot log in; try again once this works: ssh {host.login.destination}"
+
+
+def _explain_hidden_prompt(host: Host, errors: str) -> str:
+    """Return the cause and the fix if the login may have failed because its prompts are turned off, or else ""."""
+    if host.connection.allows_prompts:
+        return ""
+    fix = _suggest_allowing_prompts(host)
+    if "no answer within" in errors and host.route:
+        return f"the login did not finish; if it waits for you, as in a browser, let it show its prompts: {fix}"
+    if has_opaque_proxy(host) and not _NO_CONNECTION.search(errors):
+        return (
+            f"ssh may not ask you anything behind this proxy; if `ssh {host.login.destination}` does, and you trust "
+            f"the proxy's prompts, {fix}"
+        )
+    return ""
+
+
+def _explain_refusal(host: Host, methods: str) -> str:
+    """Return the fix for a refused login. ssh ends its error with the `methods` that the host would accept."""
+    if host.connection.allows_prompts or "keyboard-interactive" not in methods:
+        return "it refused the login; check your user name and key"
+    fix = _suggest_allowing_prompts(host)
+    if methods == "keyboard-interactive":
+        return f"it requires an interactive login, such as a second factor; to allow its prompts, {fix}"
+    return f"it refused the login; check your user name and key or, if it normally prompts you, {fix}"
+
+
+def _suggest_allowing_prompts(host: Host) -> str:
+    """Return how to add this host to those whose prompts the user has allowed."""
+    listed = os.environ.get(PROMPTS_VARIABLE)
+    value = f"{listed},{host.name}" if listed else host.name
+    return f"set {PROMPTS_VARIABLE}={value}"
 
 
 def _explain_silence(host: Host, tried: str, port: str) -> str:
-    """Say what wesher on this computer knows, if ssh has tried to go through the mesh. A node's name stays in the hosts
-    file while it is away, and keeps ssh from asking the DNS."""
-    held = find_held_address(tried)
-    peer = find_local_peer(held or tried)
-    around = (
-        "to log in from outside the mesh, make the host's own address its ssh in the mesh file "
-        f"(with add, you can write {host.name}=ADDRESS)"
-    )
-    around += f" or, if the DNS knows it, run: sudo wesher release-name {tried}" if held else ""
+    """Return why the name or address that ssh has `tried` is silent, if it belongs to the mesh, or else "".
+
+    This goes by what wesher on this computer knows. A node's name stays in the hosts file while the node is away, and
+    keeps ssh from asking the DNS.
+    """
+    held_address = find_held_address(tried)
+    peer = find_local_peer(held_address or tried)
     if peer is not None and peer.is_alive:
         return (
             f"{peer.name} is in the mesh, but its port {port} does not answer; if it has just started, try again; "
             f"otherwise its firewall or an access rule may be in the way, so run: sudo wesher why {peer.name}:{port}"
         )
+
+    fix = (
+        "to log in from outside the mesh, make the host's own address its ssh in the mesh file "
+        f"(with add, you can write {host.name}=ADDRESS)"
+    )
+    if held_address:
+        fix += f" or, if the DNS knows it, run: sudo wesher release-name {tried}"
+
     if peer is not None:
-        return f"{peer.name} is offline, was rebuilt, or has no contact with this computer; {around}"
-    return f"the name {tried} still points into the mesh, but has no tunnel here; {around}" if held else ""
+        return f"{peer.name} is offline, was rebuilt, or has no contact with this computer; {fix}"
+    if held_address:
+        return f"the name {tried} still points into the mesh, but has no tunnel here; {fix}"
+    return ""

@@ -5,6 +5,7 @@ The app knows nothing of wesher, but while its tunnel carries a connection, the 
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from ipaddress import IPv4Address
 from typing import Final
 
@@ -18,28 +19,41 @@ _ON_THE_INTERNET: Final = IPv4Address("198.51.100.1")
 
 def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> str:
     """Return the cause and the fix if ssh's connection to `host`, or to its first jump host, takes a guest's exit.
-    Otherwise return "". Unless the name `is_resolved`, the exit's DNS server may be what has failed."""
+
+    Otherwise return "". Unless ssh has found the host's name, so that it `is_resolved`, the exit's DNS server may be
+    what has failed.
+    """
     guest = _find_own_guest(inventory, _ON_THE_INTERNET)
     if guest is None or not host.route:
         return ""
 
-    via = inventory.guests[guest].via
     first_hop = host.route[-1].configuration.get("hostname", "")
     target = _resolve(first_hop) if is_resolved else None
-    if target is not None:
-        is_in_mesh = inventory.net is not None and target in inventory.net
-        if is_in_mesh or _find_own_guest(inventory, target) != guest:
-            return ""
-        is_direct_login = host.name == via and not host.proxy
-        if is_direct_login or inventory.guest_nets[via].endpoint.host in (first_hop, str(target)):
-            return (
-                f"your own tunnel is in the way, because this computer is the guest {guest}, whose exit only leads to "
-                f"ports 80 and 443 of {via} itself; switch the tunnel off, and run this command again"
-            )
+    if target is not None and not _takes_exit(inventory, guest, target):
+        return ""
+
+    via = inventory.guests[guest].via
+    if target is not None and _is_serving_node(host, inventory, via, (first_hop, str(target))):
+        return (
+            f"your own tunnel is in the way, because this computer is the guest {guest}, whose exit only leads to "
+            f"ports 80 and 443 of {via} itself; switch the tunnel off, and run this command again"
+        )
     return (
         f"your own tunnel may be in the way, because this computer sends its traffic through {via}, as the guest "
         f"{guest}; switch the tunnel off, and try again once this works: ssh {host.login.destination}"
     )
+
+
+def _takes_exit(inventory: Inventory, guest: str, target: IPv4Address) -> bool:
+    """Return whether `target` is outside the mesh, and this computer sends to it as this guest."""
+    is_in_mesh = inventory.net is not None and target in inventory.net
+    return not is_in_mesh and _find_own_guest(inventory, target) == guest
+
+
+def _is_serving_node(host: Host, inventory: Inventory, via: str, first_hop_names: Collection[str]) -> bool:
+    """Return whether the first hop of the login, which goes by these names and addresses, is the node `via`."""
+    is_direct_login = host.name == via and not host.proxy
+    return is_direct_login or inventory.guest_nets[via].endpoint.host in first_hop_names
 
 
 def _find_own_guest(inventory: Inventory, target: IPv4Address) -> str | None:
@@ -47,9 +61,15 @@ def _find_own_guest(inventory: Inventory, target: IPv4Address) -> str | None:
     if not inventory.guests:
         return None
     source = paths.find_source_address(target)
-    return next((name for name, entry in inventory.guests.items() if entry.address == source), None)
+    for name, entry in inventory.guests.items():
+        if entry.address == source:
+            return name
+    return None
 
 
 def _resolve(name: str) -> IPv4Address | None:
-    """An exit only carries IPv4."""
-    return next((IPv4Address(text) for text in paths.look_up(name) if ":" not in text), None)
+    """Return the first IPv4 address of a name, if it has any. An exit carries no IPv6."""
+    for text in paths.look_up(name):
+        if ":" not in text:
+            return IPv4Address(text)
+    return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -24,67 +25,111 @@ class WrongPassword(HostError):
 
 @dataclass(eq=False)
 class Passwords:
-    """Each line of the file at `path` lists destinations that share their password."""
+    """The sudo passwords of one command. Each line of the file at `path` lists destinations that share theirs."""
 
     path: str
     _accepted: dict[str, str] = field(default_factory=dict, repr=False)  # by destination
     _previous: str = ""  # the last destination for which one was typed
 
     def provide(self, host: Host, *, may_share: bool = True) -> None:
-        """Give the host a password that its sudo accepts, and offer another's if it `may_share`. Raises HostError."""
-        own = host.login.destination
-        sharers = next((group for group in self._read_groups() if own in group), [])
-        if known := next((one for one in (own, *sharers) if one in self._accepted), None):
-            if self._try(host, self._accepted[known]):
+        """Give the host a password that its sudo accepts, and ask the user unless we have that already.
+
+        If it `may_share`, they can choose to reuse the password that they have typed last. Raises WrongPassword if sudo
+        rejects their answer, and HostError if there is no terminal, or if sudo fails for another reason.
+        """
+        destination = host.login.destination
+        sharers = self._find_sharers(destination)
+        known_password = self._find_accepted([destination, *sharers])
+        if known_password is not None:
+            if self._try(host, known_password):
                 return
-            self._share(own, None)
+            self._share(destination, None)
             sharers = []
+
+        offered = self._previous if may_share and not sharers else ""
+        self._ask(host, sharers, offered)
+
+    def _ask(self, host: Host, sharers: Sequence[str], offered: str) -> None:
+        """Have the user type the host's password, or press Enter to reuse that of the destination `offered`, if any."""
         if not terminal.has_terminal():
             raise HostError(
                 "sudo wants a password, and there is no terminal; log in as root, or allow sudo without one"
             )
-        previous = self._previous if may_share and not sharers else ""
-        hint = f" (press Enter if it is the same as on {previous})" if previous else ""
-        typed = terminal.read_password(f"sudo password on {', '.join(sharers) or own}{hint}: ")
-        if not self._try(host, self._accepted[previous] if previous and not typed else typed):
+        destination = host.login.destination
+        subject = ", ".join(sharers) or destination
+        hint = f" (press Enter if it is the same as on {offered})" if offered else ""
+        typed = terminal.read_password(f"sudo password on {subject}{hint}: ")
+
+        is_reused = bool(offered) and not typed
+        password = self._accepted[offered] if is_reused else typed
+        if not self._try(host, password):
             raise WrongPassword("sudo did not accept the password")
-        if previous and not typed:
-            self._share(own, previous)
+
+        if is_reused:
+            self._share(destination, offered)
         else:
-            self._previous = own
+            self._previous = destination
+
+    def _find_accepted(self, destinations: Sequence[str]) -> str | None:
+        """Return the password that has worked for the first of these destinations that has one."""
+        for destination in destinations:
+            if destination in self._accepted:
+                return self._accepted[destination]
+        return None
 
     def stop_sharing(self, destination: str) -> None:
-        """From now on, the host only gets a password that is typed for it."""
-        if any(destination in group for group in self._read_groups()):
+        """Take a destination out of its group, so that it only gets a password that is typed for it."""
+        if self._find_sharers(destination):
             self._share(destination, None)
 
     def follow(self, old: str, new: str) -> None:
-        """A host has got another destination."""
-        if any(old in group for group in self._read_groups()):
+        """Give a host's `new` destination the place that its `old` one has in a group, if any."""
+        if self._find_sharers(old):
             self._share(new, old)
             self._share(old, None)
 
     def _try(self, host: Host, password: str) -> bool:
+        """Give the host a password, and return whether its sudo accepts it. Raises HostError for other failures."""
         host.password = password
         done = host.try_sudo()
+        if done.status == 0:
+            self._accepted[host.login.destination] = password
+            return True
+
         if done.status == SSH_FAILED:
             raise host.explain(done, "the connection is lost")
-        if done.status:
-            if _WRONG_PASSWORD.search(done.errors):
-                return False
-            check_sudo(host, done)
-            raise HostError(*done.error_lines, "cannot become root; try again once this works there: sudo env true")
-        self._accepted[host.login.destination] = password
-        return True
+        if _WRONG_PASSWORD.search(done.errors):
+            return False
+        check_sudo(host, done)
+        raise HostError(*done.error_lines, "cannot become root; try again once this works there: sudo env true")
+
+    def _find_sharers(self, destination: str) -> list[str]:
+        """Return the group that has this destination, or an empty list if it shares its password with no other."""
+        for group in self._read_groups():
+            if destination in group:
+                return group
+        return []
 
     def _read_groups(self) -> list[list[str]]:
         return [line.split() for line in read_text(self.path).splitlines()]
 
-    def _share(self, own: str, other: str | None) -> None:
-        """Record that `own` has the password of `other`, or of no other destination."""
-        groups = [[one for one in group if one != own] for group in self._read_groups()]
-        if other is not None:
-            joined = next((group for group in groups if other in group), [other])
-            groups = [*(group for group in groups if group is not joined), [*joined, own]]
+    def _share(self, destination: str, partner: str | None) -> None:
+        """Record that `destination` has the password of `partner` or, if that is None, of no other destination."""
+        groups = []
+        for group in self._read_groups():
+            groups.append([member for member in group if member != destination])
+        if partner is not None:
+            partners = _pop_group(groups, partner)
+            groups.append([*partners, destination])
+
+        lines = [" ".join(group) + "\n" for group in groups if len(group) > 1]
         os.makedirs(os.path.dirname(self.path), 0o700, exist_ok=True)
-        write_file(self.path, "".join(f"{' '.join(group)}\n" for group in groups if len(group) > 1).encode())
+        write_file(self.path, "".join(lines).encode())
+
+
+def _pop_group(groups: list[list[str]], destination: str) -> list[str]:
+    """Remove the group that has this destination and return it, or else return a new one with only that."""
+    for index, group in enumerate(groups):
+        if destination in group:
+            return groups.pop(index)
+    return [destination]

@@ -44,7 +44,7 @@ from wesher.owner.remote.watchlist import Objection, Suspect, Watchlist
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 MAX_LOGINS: Final = 32
-"""At a time. However many hosts are behind a jump host, it gets only one (connection.py)."""
+"""Logins at a time. However many hosts are behind a jump host, it gets only one (connection.py)."""
 
 MAX_OPAQUE_LOGINS: Final = 8
 """The same for hosts behind a ProxyCommand. That may log in to a jump host each time, and sshd starts to refuse logins
@@ -66,7 +66,7 @@ _T = TypeVar("_T")
 
 @dataclass(eq=False)
 class Session:
-    """Hosts go by their nodes' names."""
+    """The hosts that one command works with, by their nodes' names, and the `failures` of those that are set aside."""
 
     directory: str
     passwords: Passwords
@@ -97,20 +97,14 @@ class Session:
         return self._watchlist.may_be_suspect(host)
 
     def log_in(self, logins: Mapping[str, Login], *, any_will_do: bool = False) -> None:
-        """A wrong password raises CommandError, or a typo would leave the mesh half changed, unless `any_will_do`."""
-        prompting = os.environ.get(PROMPTS_VARIABLE, "").split(",")
+        """Log in to those of the nodes that are new to the session, and become root. Set aside those that fail.
+
+        A wrong password raises CommandError, because a typo would otherwise leave the mesh half changed. It doesn't if
+        `any_will_do`, which means that the command only needs some of the nodes.
+        """
         names = [name for name in logins if name not in self.hosts and not self._watchlist.has_name(name)]
         for name in names:
-            login = logins[name]
-            is_listed = name in prompting or login.destination in prompting
-            connection = Connection(
-                Target(login.destination),
-                self.directory,
-                self.jump_hosts,
-                allows_prompts=is_listed,
-                is_suspect=self._watchlist.is_suspect,
-            )
-            self.hosts[name] = Host(name, login, connection)
+            self.hosts[name] = self._make_host(name, logins[name])
 
         objections, _ = self.try_each(self._watchlist.find_objection, names)
         for name, objection in objections.items():
@@ -118,16 +112,27 @@ class Session:
                 self._leave_out(self.hosts[name], objection)
         self._enter([name for name in names if name not in self.failures], any_will_do=any_will_do)
 
+    def _make_host(self, name: str, login: Login) -> Host:
+        """Return a host that isn't connected yet. Its server may only show prompts if the user has listed it."""
+        prompting = os.environ.get(PROMPTS_VARIABLE, "").split(",")
+        connection = Connection(
+            Target(login.destination),
+            self.directory,
+            self.jump_hosts,
+            allows_prompts=name in prompting or login.destination in prompting,
+            is_suspect=self._watchlist.is_suspect,
+        )
+        return Host(name, login, connection)
+
     def ask_for_left_out(self, needed: Collection[str], *, any_will_do: bool = False) -> list[str]:
         """Ask whether to use the logins of the `needed` nodes that were left out, and if so, log in like `log_in`.
 
         Return the nodes that work now. No option answers this question, and a refusal is not an error.
         """
-        objections = {
-            name: objection
-            for name, objection in self._objections.items()
-            if name in needed and objection.can_be_overruled
-        }
+        objections = {}
+        for name, objection in self._objections.items():
+            if name in needed and objection.can_be_overruled:
+                objections[name] = objection
         if not objections or not self._ask_to_overrule(objections):
             return []
 
@@ -140,17 +145,21 @@ class Session:
         return [name for name in objections if name not in self.failures]
 
     def _ask_to_overrule(self, objections: Mapping[str, Objection]) -> bool:
+        """Show the objections to these logins, and return whether the user wants to connect anyway."""
         if not terminal.has_terminal():
-            terminal.warn(f"to be asked whether to log in to {abbreviate_list([*objections])}, run this on a terminal")
+            names = abbreviate_list(list(objections))
+            terminal.warn(f"to be asked whether to log in to {names}, run this on a terminal")
             return False
 
         rows = [(name, objection.reason) for name, objection in objections.items()]
         warnings = [_PASSING_WARNING]
-        if doubtful := [name for name in objections if self._watchlist.may_end_at_suspect(self.hosts[name])]:
+        doubtful = [name for name in objections if self._watchlist.may_end_at_suspect(self.hosts[name])]
+        if doubtful:
             warnings.append(_SUDO_WARNING.format(abbreviate_list(doubtful)))
         return terminal.ask("Connect anyway?", terminal.Table(("NODE", "LEFT OUT BECAUSE"), rows), *warnings)
 
     def _leave_out(self, host: Host, objection: Objection) -> None:
+        """Set a host aside without logging in. If it may be a suspect's own, stop sharing passwords with it."""
         self._objections[host.name] = objection
         self.failures[host.name] = LeftOut(
             f"left out, because {objection.reason}",
@@ -171,67 +180,103 @@ class Session:
                     self.require([name], "nothing was changed")
 
     def _probe_patiently(self, names: Sequence[str], *, any_will_do: bool) -> dict[str, process.Outcome]:
-        """Go on for as long as waiting helps. All wait together, because they may share a limit that any attempt
-        prolongs. A revocation doesn't wait once it has a node to go to."""
-        probes, pause_s = self._probe(names), 0.0
-        while pause_s < RATE_LIMIT_S:
-            any_works = any(probe.status != SSH_FAILED for probe in probes.values())
+        """Like `_probe`, but wait and try again where a rate limit may have turned us away, for as long as that helps.
+
+        All hosts wait together, because they may share a limit that any attempt prolongs. If `any_will_do`, as for a
+        revocation, there is no waiting once one login works.
+        """
+        probes = self._probe(names)
+        futile_pause_s = 0.0  # the last pause, unless it has helped
+        while futile_pause_s < RATE_LIMIT_S:
+            any_works = _has_any_connected(probes.values())
             limited = [name for name in names if may_be_limited(self.hosts[name], probes[name], any_works=any_works)]
             if not limited or (any_will_do and any_works):
                 break
+
             is_refused = any(REFUSED.search(probes[name].errors) for name in limited)
-            pause_s = RATE_LIMIT_S if pause_s or is_refused else _BUSY_PAUSE_S
-            with terminal.step(
-                abbreviate_list(limited), f"turned away; waiting {pause_s:.0f} s in case of a rate limit"
-            ):
-                time.sleep(pause_s)
-            for connection in self._connections:
-                connection.failure = None
-            probes |= self._probe(limited)
-            if any(probes[name].status != SSH_FAILED for name in limited):
-                pause_s = 0
+            pause_s = RATE_LIMIT_S if futile_pause_s or is_refused else _BUSY_PAUSE_S
+            self._wait_out_limit(limited, pause_s)
+
+            new_probes = self._probe(limited)
+            probes |= new_probes
+            futile_pause_s = 0 if _has_any_connected(new_probes.values()) else pause_s
         return probes
 
+    def _wait_out_limit(self, names: Sequence[str], pause_s: float) -> None:
+        """Pause on behalf of these hosts, and then let every connection try again despite its last failure."""
+        with terminal.step(abbreviate_list(names), f"turned away; waiting {pause_s:.0f} s in case of a rate limit"):
+            time.sleep(pause_s)
+        for connection in self._connections:
+            connection.failure = None
+
     def _probe(self, names: Sequence[str]) -> dict[str, process.Outcome]:
-        """Several logins can't share the terminal, so those that need it take turns."""
-        hosts, has_terminal = [self.hosts[name] for name in names], terminal.has_terminal()
-        listed = (host for host in hosts if has_terminal and host.connection.allows_prompts and host.route)
-        probes = {host.name: _probe_on_terminal(host) for host in listed}
+        """Try to log in to each host, and return the outcomes of `Host.probe`.
 
-        is_opaque, _ = self.try_each(has_opaque_proxy, (name for name in names if name not in probes))
-        opaque = [name for name in is_opaque if is_opaque[name]]
-        others = [name for name in is_opaque if not is_opaque[name]]
-        quiet_probes = self.each("logging in", _probe_quietly, others, MAX_LOGINS)
-        quiet_probes |= self.each("logging in", _probe_quietly, opaque, MAX_OPAQUE_LOGINS)
-
-        for name, probe in quiet_probes.items():
+        Several logins can't share the terminal, so those that need it take turns. Those whose prompts the user has
+        allowed go first. The others are tried in parallel, and get the terminal afterwards if that may help.
+        """
+        has_terminal = terminal.has_terminal()
+        probes = {}
+        for name in names:
             host = self.hosts[name]
-            probes[name] = _probe_on_terminal(host) if has_terminal and may_need_terminal(host, probe) else probe
+            if has_terminal and host.connection.allows_prompts and host.route:
+                probes[name] = _probe_on_terminal(host)
+
+        remaining = [name for name in names if name not in probes]
+        for name, probe in self._probe_in_parallel(remaining).items():
+            host = self.hosts[name]
+            if has_terminal and may_need_terminal(host, probe):
+                probes[name] = _probe_on_terminal(host)
+            else:
+                probes[name] = probe
         return {name: probes[name] for name in names}
 
+    def _probe_in_parallel(self, names: Sequence[str]) -> dict[str, process.Outcome]:
+        """Try to log in to these hosts without the terminal. Those behind an opaque proxy go last, fewer at a time."""
+        opacity, _ = self.try_each(has_opaque_proxy, names)
+        plain_names = []
+        opaque_names = []
+        for name, has_opaque_hop in opacity.items():
+            if has_opaque_hop:
+                opaque_names.append(name)
+            else:
+                plain_names.append(name)
+
+        probes = self.each("logging in", _probe_quietly, plain_names, MAX_LOGINS)
+        probes |= self.each("logging in", _probe_quietly, opaque_names, MAX_OPAQUE_LOGINS)
+        return probes
+
     def dismiss(self, names: Iterable[str]) -> None:
-        """Have no more to do with these hosts."""
-        for host in [self.hosts.pop(name) for name in names if name in self.working]:
+        """Drop these hosts from the session, and close their connections. Any that has failed stays, to be quoted."""
+        dismissed = []
+        for name in names:
+            if name in self.working:
+                dismissed.append(self.hosts.pop(name))
+        for host in dismissed:
             if not host.connection.is_borrowed:
                 host.connection.close()
 
     def disconnect(self, keep: Collection[Connection] = ()) -> None:
-        """Those that are borrowed aren't ours to close."""
+        """Close all connections, apart from those to `keep`, and those that are borrowed from the user's own ssh."""
+        closing = []
+        for connection in self._connections:
+            if connection not in keep and not connection.is_borrowed:
+                closing.append(connection)
         with ThreadPoolExecutor(_MAX_COMMANDS) as pool:
-            list(
-                pool.map(
-                    Connection.close, [one for one in self._connections if one not in keep and not one.is_borrowed]
-                )
-            )
+            list(pool.map(Connection.close, closing))
 
     @property
     def _connections(self) -> list[Connection]:
-        return [*(host.connection for host in self.hosts.values()), *self.jump_hosts.values()]
+        return [host.connection for host in self.hosts.values()] + list(self.jump_hosts.values())
 
     def _become_root(self, host: Host, probe: process.Outcome) -> None:
+        """Set up the host to run commands as root, with a sudo password if necessary. Raises HostError if it can't."""
         host.root = judge_probe(host, probe, self.trusted)
-        if host.root is Root.PASSWORD and not (host.login.is_local and self._use_ticket(host)):
-            self.passwords.provide(host, may_share=not self._watchlist.may_end_at_suspect(host))
+        if host.root is not Root.PASSWORD:
+            return
+        if host.login.is_local and self._use_ticket(host):
+            return
+        self.passwords.provide(host, may_share=not self._watchlist.may_end_at_suspect(host))
 
     def _use_ticket(self, host: Host) -> bool:
         """Return whether sudo still remembers the user. If so, keep it from forgetting them halfway through."""
@@ -241,9 +286,12 @@ class Session:
                 with suppress(HostError):
                     host.try_sudo()
 
-        if replace(host, root=Root.SUDO, uses_ticket=True).try_sudo().status:
+        without_password = replace(host, root=Root.SUDO, uses_ticket=True)
+        if without_password.try_sudo().status != 0:
             return False
-        host.root, host.uses_ticket = Root.SUDO, True
+
+        host.root = Root.SUDO
+        host.uses_ticket = True
         with uninterrupted():  # the thread inherits this, or it would receive the signals that we defer
             threading.Thread(target=renew, daemon=True).start()
         return True
@@ -251,8 +299,14 @@ class Session:
     def each(
         self, activity: str, work: Callable[[Host], _T], names: Iterable[str] | None = None, limit: int = _MAX_COMMANDS
     ) -> dict[str, _T]:
-        """Return the results of the hosts that succeed, in their order. By default, these are all `working` ones."""
-        chosen = [name for name in (self.hosts if names is None else names) if name not in self.failures]
+        """Call `work` for these hosts, or by default for all, `limit` at a time, and show that as `activity`.
+
+        Return the results of those that succeed, in their order. A host that raises HostError is set aside, and one
+        that has failed before is skipped.
+        """
+        if names is None:
+            names = self.hosts
+        chosen = [name for name in names if name not in self.failures]
         terminal.announce(chosen, activity)
 
         def track(host: Host) -> _T:
@@ -264,7 +318,7 @@ class Session:
         return results
 
     def one(self, activity: str, work: Callable[[Host], _T], name: str, consequence: str) -> _T:
-        """Raises CommandError if the host fails."""
+        """Like `each`, for one host. If that fails, raise CommandError with the `consequence`, as `require` does."""
         results = self.each(activity, work, [name])
         self.require([name], consequence)
         return results[name]
@@ -273,15 +327,17 @@ class Session:
         self, work: Callable[[Host], _T], names: Iterable[str], limit: int = _MAX_COMMANDS
     ) -> tuple[dict[str, _T], dict[str, HostError]]:
         """Like `each`, but show nothing, and return the failures instead of setting those hosts aside."""
-        results, failures = dict[str, _T](), dict[str, HostError]()
+        results: dict[str, _T] = {}
+        failures: dict[str, HostError] = {}
         pool = ThreadPoolExecutor(limit)
         try:
-            for name, future in {name: pool.submit(work, self.hosts[name]) for name in names}.items():
+            futures = {name: pool.submit(work, self.hosts[name]) for name in names}
+            for name, future in futures.items():
                 try:
                     results[name] = future.result()
                 except HostError as error:
                     failures[name] = error
-        except BaseException:
+        except BaseException:  # such as Ctrl-C, which the other threads don't see
             process.cancelled.set()
             raise
         finally:
@@ -291,7 +347,8 @@ class Session:
     def add_failure(self, name: str, error: HostError) -> None:
         """Set a host aside, and keep any reason that it had already."""
         if earlier := self.failures.get(name):
-            error = type(earlier)(*dict.fromkeys((*earlier.lines, *error.lines)))
+            lines = dict.fromkeys(earlier.lines + error.lines)  # without repetitions
+            error = type(earlier)(*lines)
         self.failures[name] = error
 
     @contextmanager
@@ -305,32 +362,43 @@ class Session:
                 del self.failures[name]
 
     def require(self, names: Iterable[str], consequence: str) -> None:
-        """Raise CommandError if any of these hosts has failed."""
-        if failed := [name for name in names if name in self.failures]:
+        """Check that none of these hosts has failed. If any has, raise CommandError with the `consequence`."""
+        failed = [name for name in names if name in self.failures]
+        if failed:
             raise CommandError(f"{consequence}, because of the error on {abbreviate_list(failed)}")
 
     def survey(self, names: Iterable[str] | None = None, *, with_statements: bool = False) -> dict[str, Facts]:
+        """Return the facts of these hosts, or by default of all. Those that fail are set aside, as with `each`."""
         return self.each("reading its state", lambda host: read_facts(host, with_statements=with_statements), names)
 
     def survey_failed(self, names: Iterable[str]) -> dict[str, Facts]:
-        """Return what root can tell on those of the hosts that have failed since their login, as when an agent hangs.
-        They stay set aside, and are only good for taking access away."""
+        """Return the facts that root can read without the agent, on those hosts that have failed since their login.
+
+        That helps when an agent hangs. The hosts stay set aside, and are only good for taking access away.
+        """
         failed = [name for name in names if name in self.failures and self.hosts[name].is_logged_in]
         facts, _ = self.try_each(read_roots_facts, failed)
         return facts
 
     def observe_paths(self) -> dict[str, LoginPath]:
         """Return the paths of the logins, as far as this computer can see them."""
-        paths, _ = self.try_each(Host.observe_path, [name for name, host in self.hosts.items() if host.is_logged_in])
+        logged_in = [name for name, host in self.hosts.items() if host.is_logged_in]
+        paths, _ = self.try_each(Host.observe_path, logged_in)
         return {name: path for name, path in paths.items() if path}
 
 
+def _has_any_connected(probes: Iterable[process.Outcome]) -> bool:
+    return any(probe.status != SSH_FAILED for probe in probes)
+
+
 def _probe_quietly(host: Host) -> process.Outcome:
-    """The user's own ControlMaster comes second, since it may be stale, and proves nothing about new logins."""
+    """Try to log in without the terminal, again if sshd is slow to greet, and finally through the user's own master."""
     probe = host.probe(may_ask=False)
     if NO_GREETING in probe.errors and not host.proxy:  # behind one, a host that is off looks the same
         host.connection.connect_timeout_s = PATIENT_CONNECT_TIMEOUT_S
         probe = host.probe(may_ask=False)
+
+    # The user's own ControlMaster comes last, since it may be stale, and proves nothing about new logins.
     with suppress(process.Unresponsive):
         if probe.status == SSH_FAILED and host.route and host.connection.borrow():
             return host.probe(may_ask=False)
@@ -343,7 +411,10 @@ def _probe_on_terminal(host: Host) -> process.Outcome:
 
 
 def read_facts(host: Host, *, with_statements: bool = False) -> Facts:
-    """A login that leads to another node must not get this one's settings or approval."""
+    """Ask a node for its facts. Raises HostError if that fails, or if it goes by another name.
+
+    A login that leads to another node must not get this one's settings or approval.
+    """
     request = GetFacts(with_statements=with_statements, sent_at=int(clock.wall()))
     return check_name(host, host.ask(request, Facts))
 
@@ -368,18 +439,22 @@ def read_running(host: Host, *, with_statements: bool = False) -> Running:
 
 
 def require_running(facts: Facts) -> Running:
-    """Raises HostError if wesher is not running there."""
+    """Return what a node's running wesher has reported. Raises HostError if wesher is not running there."""
     if facts.running is None:
         raise HostError("wesher is not running; to see why, run there: sudo wesher status")
     return facts.running
 
 
 def retry(timeout_s: float, attempt: Callable[[], _T], is_good: Callable[[_T], object] = bool) -> _T:
-    """Return the first good result, or else the last outcome when time is up, even if that is a HostError."""
+    """Call `attempt` until its result `is_good`, and return that.
+
+    When time is up, return the last result, or raise the last attempt's HostError.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         try:
-            if is_good(result := attempt()) or time.monotonic() > deadline:
+            result = attempt()
+            if is_good(result) or time.monotonic() > deadline:
                 return result
         except HostError:
             if time.monotonic() > deadline or process.cancelled.is_set():
@@ -399,7 +474,7 @@ def uninterrupted() -> Iterator[None]:
 
 @contextmanager
 def open_session(passwords_file: str, trusted: Inventory) -> Iterator[Session]:
-    """At the end, close the connections, and quote the reasons of the hosts that have failed."""
+    """Yield a new session. At the end, close its connections, and quote the reasons of the hosts that have failed."""
     directory = tempfile.mkdtemp(prefix="wesher-owner.", dir="/tmp")  # macOS's TMPDIR is too long for ssh's sockets
     session = Session(directory, Passwords(passwords_file), trusted)
     try:

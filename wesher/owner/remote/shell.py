@@ -19,18 +19,28 @@ _FRAME: Final = f'mark() {{ echo $1; echo $1 >&2; }}; mark {_BEGIN}; "$@"; statu
 
 
 def join_words(words: Sequence[str]) -> str:
-    """Even in single quotes, tcsh interprets an exclamation mark, and fish a backslash."""
+    """Return a command line that sh, tcsh and fish all split into these words.
+
+    Even in single quotes, tcsh interprets an exclamation mark, and fish a backslash, so those are escaped outside them.
+    """
     return re.sub(r"[!\\]", r"'\\\g<0>'", shlex.join(words))
 
 
 def frame_command(words: Sequence[str]) -> str:
+    """Return a command line that runs `words`, and marks where their output begins and ends."""
     return join_words(["sh", "-c", _FRAME, "sh", *words])
 
 
 def strip_noise(done: Outcome) -> Outcome:
-    """If the command has never started, everything is kept, since it may say why."""
-    return Outcome(done.status, _cut(done.output), _cut(done.errors.encode("latin-1")).decode("latin-1"))
+    """Return the outcome of a framed command, with only what it has printed itself.
+
+    If the command has never started, everything is kept, since it may say why.
+    """
+    errors = _cut(done.errors.encode("latin-1")).decode("latin-1")
+    return Outcome(done.status, _cut(done.output), errors)
 
 
 def _cut(stream: bytes) -> bytes:
-    return stream.split(f"{_BEGIN}\n".encode(), 1)[-1].rsplit(f"{_END}\n".encode(), 1)[0]
+    """Return what lies between the first opening mark and the last closing one, either of which may be missing."""
+    after_begin = stream.split(f"{_BEGIN}\n".encode(), 1)[-1]
+    return after_begin.rsplit(f"{_END}\n".encode(), 1)[0]

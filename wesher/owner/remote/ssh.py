@@ -28,7 +28,12 @@ CHANGE_TIMEOUT_S: Final = 600.0
 _PROBE: Final = (
     "[ $(id -u) != 0 ] || exit 10; command -v sudo >/dev/null || exit 11; LC_ALL=C sudo -kn true && exit 12; exit 13"
 )
-_NOT_FOUND: Final = 12
+"""A shell script whose exit status is a `Root`."""
+
+_NOT_FOUND: Final = 12  # the exit status with which `lacks_wesher` has the host say yes
+_USAGE_STATUS: Final = 2
+_IN_CONTAINER_STATUS: Final = 5
+_NO_COMMAND_STATUS: Final = 127
 
 _COMMANDS_WITH_UNIT: Final = ("check", "join", "rpc", "set")
 
@@ -36,7 +41,10 @@ _T = TypeVar("_T")
 
 
 class Root(IntEnum):
-    """How to become root. None is 0 or 1, which a ForceCommand or a nologin shell returns without running the probe."""
+    """How to become root, as the exit status of the probe.
+
+    No value is 0 or 1, which a ForceCommand or a nologin shell returns without running the probe.
+    """
 
     ALREADY = 10
     NO_SUDO = 11
@@ -70,33 +78,37 @@ class LeftOut(Unreachable):
 
 @dataclass(eq=False)
 class Host:
-    """The methods raise HostError."""
+    """A node's host, and how to run commands as root there. The methods raise HostError."""
 
     name: str
     login: Login
     connection: Connection  # unused for this computer
     root: Root = Root.ALREADY
-    uses_ticket: bool = False  # sudo ties that to our terminal
+    uses_ticket: bool = False  # sudo still remembers the user, which only holds on our terminal
     password: str = field(default="", repr=False)
     delay_s: float = 0  # what the probe took, since a slow shell or sudo holds up every command
     is_logged_in: bool = False  # as root, whatever has failed since
     reported_path: LoginPath | None = None  # of our login, by the host's own word
 
     def ask(self, request: object, kind: type[_T], timeout_s: float = ANSWER_TIMEOUT_S) -> _T:
+        """Send a request to `wesher rpc`, and return its answer, which must be of this `kind`."""
         answer: _T = self.ask_for_any(request, (kind,), timeout_s)  # type: ignore[assignment]
         return answer
 
     def ask_for_any(self, request: object, kinds: Sequence[type], timeout_s: float = ANSWER_TIMEOUT_S) -> object:
-        """Return an answer of one of these `kinds`. Raises HostError for a refusal or an invalid answer."""
+        """Like `ask`, for an answer of any of these `kinds`. Raises HostError for a refusal or an invalid answer."""
         done = self.run(["wesher", "rpc"], protocol.encode(request), timeout_s)
         try:
             answer = protocol.decode(done.output, *kinds, protocol.Refusal)
         except ValueError:
-            if done.status == 2 and "wesher: error: " in done.errors:
+            if done.status == _USAGE_STATUS and "wesher: error: " in done.errors:
                 raise HostError("its wesher is too old for this command; run: wesher-owner upgrade FILE") from None
             raise self.explain(done, "its answer is invalid") from None
+
         if isinstance(answer, protocol.Refusal):
-            raise (InContainer if answer.is_container else HostError)(answer.text)
+            if answer.is_container:
+                raise InContainer(answer.text)
+            raise HostError(answer.text)
         return answer
 
     def run_ok(self, words: Sequence[str], data: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S) -> Outcome:
@@ -107,14 +119,19 @@ class Host:
         return done
 
     def explain(self, done: Outcome, fallback: str) -> HostError:
-        """Return the error for a command that has failed."""
-        if done.status == 127 and not self.login.wrapper and self.lacks_wesher():
+        """Return the error for a command that has failed. Its text is `fallback` if the command has printed none."""
+        if done.status == _NO_COMMAND_STATUS and not self.login.wrapper and self.lacks_wesher():
             return NotInstalled(f"wesher is not installed; after a rebuild, run: wesher-owner add {self.name}")
-        kind = {SSH_FAILED: Unreachable, 5: InContainer}.get(done.status, HostError)
-        return kind(*done.error_lines or [fallback])
+
+        lines = done.error_lines or [fallback]
+        if done.status == SSH_FAILED:
+            return Unreachable(*lines)
+        if done.status == _IN_CONTAINER_STATUS:
+            return InContainer(*lines)
+        return HostError(*lines)
 
     def lacks_wesher(self) -> bool:
-        """An error must not count as a yes, which may lead to an installation (F-119)."""
+        """Return whether wesher is certainly missing. An error doesn't count, since a yes may install it (F-119)."""
         return self.run(["sh", "-c", f"command -v wesher || exit {_NOT_FOUND}"]).status == _NOT_FOUND
 
     def run(
@@ -124,32 +141,40 @@ class Host:
         timeout_s: float = ANSWER_TIMEOUT_S,
         max_bytes: int = protocol.MAX_BYTES,
     ) -> Outcome:
+        """Run a command as root, with `data` as its input. A command of wesher goes to the node's container or mesh."""
         if words[0] == "wesher":
             words = _select_node(self.login, *words[1:])
-        return self.run_as_user(*self._elevate(words, data), timeout_s, max_bytes=max_bytes)
+        words, data = self._elevate(words, data)
+        return self.run_as_user(words, data, timeout_s, max_bytes=max_bytes)
 
     def try_sudo(self) -> Outcome:
-        """Its errors are in English, because its status is the same for every cause."""
+        """Run `true` as root. sudo's errors are made to be in English, since its status is the same for any cause."""
         words, data = self._elevate(["true"], b"")
         return self.run_as_user(["env", "LC_ALL=C", *words], data)
 
     def _elevate(self, words: Sequence[str], data: bytes) -> tuple[list[str], bytes]:
-        """-k and `env` make sudo read the password despite a ticket, or an exemption in sudoers. Otherwise the command
-        would get it."""
+        """Return the command and the input that run `words` as root, with `data` as their input."""
+        if self.root is Root.ALREADY:
+            return ["env", *words], data
         if self.root is Root.PASSWORD:
+            # -k and `env` make sudo read the password despite a ticket, or an exemption in sudoers. Otherwise the
+            # command would get it.
             return ["sudo", "-kS", "--prompt=", "env", *words], os.fsencode(f"{self.password}\n") + data
-        return [*(() if self.root is Root.ALREADY else ("sudo", "-n")), "env", *words], data
+        return ["sudo", "-n", "env", *words], data
 
     def probe(self, *, may_ask: bool) -> Outcome:
         """Open the connection that all later commands share. The status is a `Root` if that has worked."""
         script = _PROBE if self.login.needs_root else f"exit {Root.ALREADY}"
         try:
-            if may_ask and (failed := self.connection.open(may_ask=True)):
-                return failed
+            if may_ask:
+                failed = self.connection.open(may_ask=True)
+                if failed:
+                    return failed
             began = time.monotonic()
             done = self.run_as_user(["sh", "-c", f"echo $SSH_CONNECTION; {script}"], b"", LOGIN_TIMEOUT_S)
         except (Unresponsive, Unreachable) as error:
             return Outcome(SSH_FAILED, b"", f"{self.connection.read_log()}\n{error}")
+
         self.delay_s = time.monotonic() - began
         if not self.login.is_local:
             self.reported_path = parse_path(done.output.decode("latin-1"))
@@ -180,7 +205,10 @@ class Host:
             raise Unreachable(str(error)) from None
 
     def reconnect(self) -> None:
-        """Log in again if that takes the terminal, so call this outside any step. Otherwise the next command will."""
+        """Log in again now if that takes the terminal. Otherwise the next command does so by itself.
+
+        ssh may ask something, so call this outside any step that `terminal` is showing.
+        """
         if self.needs_terminal:
             with suppress(Unresponsive):
                 self.connection.open(may_ask=True)
@@ -191,10 +219,16 @@ class Host:
 
     @property
     def route(self) -> Sequence[Connection]:
-        """It is empty for this computer, and if ssh's configuration is unusable, which the probe reports."""
-        with suppress(Unresponsive):
-            return () if self.login.is_local else self.connection.route
-        return ()
+        """The host's connection, followed by those of its jump hosts, of which the last is nearest to us.
+
+        It is empty for this computer, and if ssh's configuration is unusable, which the probe reports.
+        """
+        if self.login.is_local:
+            return ()
+        try:
+            return self.connection.route
+        except Unresponsive:
+            return ()
 
     @property
     def configuration(self) -> Mapping[str, str]:

@@ -55,11 +55,19 @@ class _Endpoint(NamedTuple):
     shortcuts: frozenset[str]  # see `_list_shortcuts`
 
     def may_be(self, other: _Endpoint) -> bool:
+        """Return whether the two have any address, shortcut or name in common."""
         if self.addresses & other.addresses:
             return True
         if self.shortcuts & other.shortcuts:
             return True
-        return any(_may_be_same_name(name, other_name) for name in self.names for other_name in other.names)
+        for name in self.names:
+            for other_name in other.names:
+                if _may_be_same_name(name, other_name):
+                    return True
+        return False
+
+    def is_in(self, net: Network) -> bool:
+        return any(address in net for address in self.addresses)
 
     def is_same_sshd(self, other: _Endpoint) -> bool:
         if (self.port, self.proxy) != (other.port, other.proxy):
@@ -76,8 +84,12 @@ class Watchlist:
     _addresses: dict[str, frozenset[Address]] = field(default_factory=dict)
 
     def add(self, suspects: Iterable[Suspect]) -> None:
+        """Add suspects, and look up where their logins, names and addresses lead."""
         self.suspects.extend(suspects)
-        self._locate_all({target for suspect in self.suspects for target in _list_targets(suspect)})
+        targets: set[Target] = set()
+        for suspect in self.suspects:
+            targets.update(_list_targets(suspect))
+        self._locate_all(targets)
 
     def has_name(self, name: str) -> bool:
         return matches([suspect.name for suspect in self.suspects], name)
@@ -91,6 +103,7 @@ class Watchlist:
         return self._find_at(Target(host)) is not None
 
     def may_end_at_suspect(self, host: Host) -> bool:
+        """Return whether the login's own destination, as opposed to a jump host, may be a suspect's host."""
         return bool(host.route and self._find_at(host.connection.target))
 
     def find_objection(self, host: Host) -> Objection | None:
@@ -127,13 +140,16 @@ class Watchlist:
                 return suspect
             if any(matches([suspect.name], name) for name in endpoint.names):
                 return suspect
-            if any(address in net for address in endpoint.addresses for net in suspect.ranges):
+            if any(endpoint.is_in(net) for net in suspect.ranges):
                 return suspect
         return None
 
     def _find_sharing_host(self, host: Host) -> Suspect | None:
-        """Return the suspect on whose host this container or second mesh certainly runs. Two ordinary nodes can't
-        share a host, and a container's thief may not have its host, so those remain doubtful."""
+        """Return the suspect on whose host this container or second mesh certainly runs, if any.
+
+        Other matches remain doubtful, and don't count here: two ordinary nodes can't share a host, and the thief of a
+        suspect that is a container may not have its host.
+        """
         if not (host.login.wrapper or host.login.instance):
             return None
 
@@ -147,12 +163,15 @@ class Watchlist:
         return None
 
     def _find_in_proxy(self, hop: Connection) -> Suspect | None:
-        """Return a suspect that an opaque proxy names. Any of its words may be a destination with its own proxy."""
+        """Return a suspect that the hop's opaque proxy names, if any.
+
+        Any word of that command may be a destination with a proxy of its own, so those are searched too.
+        """
         if not self.suspects or not hop.is_opaque:
             return None
 
         targets = [hop.target]
-        for target in targets:
+        for target in targets:  # a breadth-first search, which appends to this list
             proxy_targets = list(_list_proxy_targets(target, self._read_configuration(target)))
             self._locate_all(proxy_targets)
             for proxy_target in proxy_targets:
@@ -170,6 +189,7 @@ class Watchlist:
             list(pool.map(self._locate, new_targets))
 
     def _locate(self, target: Target) -> _Endpoint:
+        """Return where ssh would connect for `target`, according to its configuration and the DNS."""
         configuration = self._read_configuration(target)
         alias = _normalise(target.destination)
         hostname = _normalise(configuration.get("hostname", alias))
@@ -220,14 +240,21 @@ def _list_proxy_targets(target: Target, configuration: Mapping[str, str]) -> Ite
     alias = Login(target.destination).host
     hostname = configuration.get("hostname", alias)
     proxy = _get_proxy(configuration).replace("%h", hostname).replace("%n", alias)
-    for word in _HOST_NAME.findall(_NOT_A_HOST.sub(" ", proxy)):
+    for host in _list_possible_hosts(proxy):
+        if host not in (alias, hostname):
+            yield Target(host)
+
+
+def _list_possible_hosts(command: str) -> Iterator[str]:
+    """Yield whatever could be a host name or an address in a command, which excludes options, paths and ports."""
+    for word in _HOST_NAME.findall(_NOT_A_HOST.sub(" ", command)):
         try:
-            hosts = [str(IPv6Address(word))]
+            parts = [str(IPv6Address(word))]
         except ValueError:
-            hosts = word.split(":")
-        for host in hosts:
-            if host and host not in (alias, hostname) and not host.isdigit():
-                yield Target(host)
+            parts = word.split(":")  # as in HOST:PORT
+        for part in parts:
+            if part and not part.isdigit():
+                yield part
 
 
 def _list_shortcuts(configuration: Mapping[str, str]) -> Iterator[str]:
