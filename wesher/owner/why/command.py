@@ -18,8 +18,11 @@ _UNTESTED_STATUS: Final = CommandError.exit_status
 
 
 def why(project: Project, source: str, target: str, *, as_json: bool) -> int:
-    """Show the steps from `source` to `target`, and the fix for the first broken one. Return the exit status, which is
-    only 0 if the path was seen to be open. Raises CommandError."""
+    """Show the steps from `source` to `target`, and the fix for the first broken one.
+
+    Return the exit status, which is only 0 if the path was seen to be open. Raises CommandError if the arguments are
+    invalid, or if the file is invalid or needs a review.
+    """
     file = project.read_trusted()
     arguments = Arguments.parse(file.inventory, source, target)
     with project.open_session() as session:
@@ -33,12 +36,10 @@ def why(project: Project, source: str, target: str, *, as_json: bool) -> int:
     culprit = find_culprit(findings)
     is_open = culprit is None and _is_complete(question, findings)
     if as_json:
-        rows = [
-            {"node": finding.node.raw, "step": finding.step, "state": finding.state, "text": finding.text}
-            for finding in findings
-        ]
+        steps = [_to_json(finding) for finding in findings]
+        fix = culprit.fix if culprit else None
         errors = {name: str(error) for name, error in session.failures.items()}
-        terminal.show_json({"open": is_open, "steps": rows, "fix": culprit and culprit.fix, "errors": errors})
+        terminal.show_json({"open": is_open, "steps": steps, "fix": fix, "errors": errors})
     else:
         terminal.show(_tabulate(findings), "", *_conclude(question, culprit, is_open=is_open))
 
@@ -54,6 +55,10 @@ def _is_complete(question: Question, findings: Sequence[Finding]) -> bool:
     return findings[-1].step == "service" and all(finding.state is StepState.GOOD for finding in findings)
 
 
+def _to_json(finding: Finding) -> dict[str, str]:
+    return {"node": finding.node.raw, "step": finding.step, "state": finding.state, "text": finding.text}
+
+
 def _tabulate(findings: Sequence[Finding]) -> terminal.Table:
     rows = []
     for finding in findings:
@@ -63,10 +68,12 @@ def _tabulate(findings: Sequence[Finding]) -> terminal.Table:
 
 
 def _conclude(question: Question, culprit: Finding | None, *, is_open: bool) -> Iterator[str]:
+    """Yield the paragraphs below the steps: the fix for the `culprit`, or else what the result means."""
     source = question.source
     if culprit is not None:
         heading = f"What to do, according to {culprit.node}" if culprit.is_quoted else "What to do"
-        yield f"{heading}: {culprit.fix or 'it has named no fix'}"
+        fix = culprit.fix or "it has named no fix"
+        yield f"{heading}: {fix}"
         return
 
     if not is_open:

@@ -40,12 +40,9 @@ def examine_admission(name: Name, entry: GuestEntry, facts: Mapping[str, Facts])
 
     hub = facts.get(entry.via)
     served = None if hub is None else find_served(entry, hub)
-    if served is not None and served.is_expired and served.expires_at is not None:
-        if served.expires_at != entry.expires_at and not has_expired(entry.expires_at, time.time()):
-            return _not_applied(f"the access of {name} expired at {format_expiry(served.expires_at)}")
-        return broken(Fault.GUEST_EXPIRED(name=name, date=format_expiry(served.expires_at)))
-    if served is None and entry.expires_at is not None and has_expired(entry.expires_at, time.time()):
-        return broken(Fault.GUEST_EXPIRED(name=name, date=format_expiry(entry.expires_at)))
+    expiry_step = _examine_expiry(name, entry, served)
+    if expiry_step is not None:
+        return expiry_step
 
     if hub is None:
         return unknown(f"{name} is in the mesh file, but only {entry.via} knows whether it serves it")
@@ -58,10 +55,29 @@ def examine_admission(name: Name, entry: GuestEntry, facts: Mapping[str, Facts])
     return good(f"{entry.via} serves {name} at {entry.address}")
 
 
+def _examine_expiry(name: Name, entry: GuestEntry, served: Guest | None) -> Step | None:
+    """Return a broken step if the guest has expired, according to its node or, if that doesn't serve it, the file."""
+    if served is None:
+        if entry.expires_at is not None and has_expired(entry.expires_at, time.time()):
+            return broken(Fault.GUEST_EXPIRED(name=name, date=format_expiry(entry.expires_at)))
+        return None
+
+    if not served.is_expired or served.expires_at is None:
+        return None
+    date = format_expiry(served.expires_at)
+    is_extended_in_file = served.expires_at != entry.expires_at and not has_expired(entry.expires_at, time.time())
+    if is_extended_in_file:
+        return _not_applied(f"the access of {name} expired at {date}")
+    return broken(Fault.GUEST_EXPIRED(name=name, date=date))
+
+
 def find_routed_subnet(node: Running, address: Address) -> Network | None:
     """Return the subnet with this address that the node advertises or accepts, if any."""
-    subnets = [*list_subnets(node.accept_routes), *(route.subnet for route in node.routes)]
-    return next((subnet for subnet in subnets if address in subnet), None)
+    advertised = [route.subnet for route in node.routes]
+    for subnet in list_subnets(node.accept_routes) + advertised:
+        if address in subnet:
+            return subnet
+    return None
 
 
 def explain_missing_route(file: MeshFile, name: Name, address: Address, advertised: Network | None) -> Step:
@@ -91,7 +107,10 @@ def examine_rules(file: MeshFile, question: Question, name: Name, facts: Facts |
         return good(f"the rules of {name} open {question.target} to {question.source}")
     else:
         return good(f"{name} has no access rules, so every port is open")
-    return broken(missing_rule) if missing_rule else _not_applied(difference)
+
+    if missing_rule:  # applying the file wouldn't help
+        return broken(missing_rule)
+    return _not_applied(difference)
 
 
 def _is_recognized(name: Name, entry: GuestEntry, facts: Facts) -> bool:
@@ -105,7 +124,10 @@ def _is_recognized(name: Name, entry: GuestEntry, facts: Facts) -> bool:
 
 
 def _find_missing_rule(file: MeshFile, question: Question, name: Name) -> Diagnosis | None:
-    """Return the fault unless the file's rules for the node `name` allow the connection."""
+    """Return None if the file's rules for the node `name` allow the connection, and otherwise the fault.
+
+    That names a section whose must-deny forbids the connection, if there is one, or else the rule to add.
+    """
     wanted = question.rule
     if allows_all(file.select_rules(name.raw), question.source.raw, wanted):
         return None

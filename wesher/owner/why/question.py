@@ -39,12 +39,8 @@ class Arguments(NamedTuple):
         if not host or not port:
             raise CommandError("write DESTINATION:PORT with a port number from 1 to 65535, such as db1:5432")
 
-        destination: Address | str
-        try:
-            destination = read_address(host.strip("[]"))
-        except ValueError:
-            destination = inventory.find_node(host) or host.removesuffix(f".{DOMAIN}")
-            destination = destination.lower()
+        destination = _parse_destination(inventory, host)
+        if isinstance(destination, str):
             is_guest = destination in inventory.guests
         else:
             is_guest = any(destination in guest_net.net for guest_net in inventory.guest_nets.values())
@@ -55,8 +51,18 @@ class Arguments(NamedTuple):
     def list_ends(self, inventory: Inventory) -> list[str]:
         """Return the file's nodes at which the connection enters and leaves the mesh, as far as the names tell."""
         guest = inventory.guests.get(self.source)
-        names = [guest.via if guest else self.source, str(self.destination)]
-        return [node for name in names if (node := inventory.find_node(name))]
+        entrance = guest.via if guest else self.source
+        nodes = [inventory.find_node(entrance), inventory.find_node(str(self.destination))]
+        return [node for node in nodes if node]
+
+
+def _parse_destination(inventory: Inventory, host: str) -> Address | str:
+    """Return `host` as an address, or else as a name in lower case, without the mesh's domain."""
+    try:
+        return read_address(host.strip("[]"))
+    except ValueError:
+        name = inventory.find_node(host) or host.removesuffix(f".{DOMAIN}")
+        return name.lower()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,11 +94,16 @@ class Question:
     @property
     def address(self) -> Address | None:
         """The destination's address. It is None for a node that no other has heard of."""
-        return self.destination.address if isinstance(self.destination, Member) else self.destination
+        if isinstance(self.destination, Member):
+            return self.destination.address
+        return self.destination
 
     @property
     def subnet_host(self) -> Address | None:
-        return None if isinstance(self.destination, Member) else self.destination
+        """The destination's address if it is a host in a subnet, and None if it is a node."""
+        if isinstance(self.destination, Member):
+            return None
+        return self.destination
 
     @property
     def rule(self) -> AccessRule:
@@ -102,14 +113,22 @@ class Question:
 
 
 def list_nodes(inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, Member]:
-    """Return the nodes that the file or any node in `facts` knows, by their names in lower case."""
+    """Return the nodes that the file or any node in `facts` knows, by their names in lower case.
+
+    What a node says about itself overrides what the others say, which in turn overrides the file.
+    """
+    nodes = {}
+    for name in (*inventory.nodes, *inventory.guest_nets):
+        nodes[name.lower()] = Member(name=Name(name), state="absent")
+
     running = census.list_running(facts)
-    nodes = {
-        name.lower(): Member(name=Name(name), state="absent") for name in (*inventory.nodes, *inventory.guest_nets)
-    }
     for member in census.list_others(running.values(), ()):
         key = member.name.raw.lower()
-        nodes[key] = replace(member, name=nodes[key].name) if key in nodes else member
+        if key in nodes:  # keep the spelling that we have
+            nodes[key] = replace(member, name=nodes[key].name)
+        else:
+            nodes[key] = member
+
     for name, node in running.items():
         subnets = tuple(route.subnet for route in node.routes)
         nodes[name.lower()] = Member(name=Name(name), state="alive", address=node.address, subnets=subnets)
@@ -117,9 +136,13 @@ def list_nodes(inventory: Inventory, facts: Mapping[str, Facts]) -> dict[str, Me
 
 
 def resolve(arguments: Arguments, inventory: Inventory, nodes: Mapping[str, Member]) -> Question:
-    """Look the arguments up among the file's guests and the `nodes`. Raises CommandError."""
+    """Look the arguments up among the file's guests and the `nodes`.
+
+    Raises CommandError if either end is unknown or outside the mesh, or if both are the same node.
+    """
     guest = inventory.guests.get(arguments.source)
-    entrance = nodes.get(guest.via.lower() if guest else arguments.source)
+    entrance_name = guest.via.lower() if guest else arguments.source
+    entrance = nodes.get(entrance_name)
     if entrance is None:
         fix = _suggest(arguments.source, [*inventory.guests, *nodes]) or "; `wesher-owner status` lists them"
         raise CommandError(f"{Name(arguments.source)} is neither a known node nor a guest of the mesh file{fix}")
@@ -137,13 +160,21 @@ def resolve(arguments: Arguments, inventory: Inventory, nodes: Mapping[str, Memb
 
 
 def find_advertised_subnet(nodes: Iterable[Member], address: Address) -> Network | None:
-    return next((subnet for node in nodes for subnet in node.subnets if address in subnet), None)
+    """Return a subnet with this address that one of the `nodes` advertises, if any."""
+    for node in nodes:
+        for subnet in node.subnets:
+            if address in subnet:
+                return subnet
+    return None
 
 
 def _find_destination(
     destination: Address | str, inventory: Inventory, nodes: Mapping[str, Member]
 ) -> Member | Address:
-    """Return the node with this name or overlay address, or else the address itself. Raises CommandError."""
+    """Return the node with this name or overlay address, or else the address itself, as that of a host in a subnet.
+
+    Raises CommandError for an unknown name, and for an address that can't be in a subnet.
+    """
     if isinstance(destination, str):
         if destination not in nodes:
             fix = _suggest(destination, nodes) or "; for a host in a subnet, use its address"

@@ -1,7 +1,7 @@
 """Follow a connection from node to node, and collect the steps in the order in which to fix them.
 
 A node that we can log in to simply tries the connection, and if that fails, the far end is asked why. Nobody can try it
-in a guest's name, so each node vouches for its own part:
+in a guest's name, so each node vouches for its own part. The hub is the node that serves the guest:
 
     guest        the hub serves it, and its access has not expired
     device       its packets reach the hub
@@ -38,7 +38,7 @@ from wesher.common.wording.steps import Step, StepState, broken, unknown
 from wesher.common.wording.text import Name, shorten
 from wesher.owner.local.project import list_logins
 from wesher.owner.remote.session import Session
-from wesher.owner.remote.ssh import TEST_TIMEOUT_S
+from wesher.owner.remote.ssh import TEST_TIMEOUT_S, Host
 from wesher.owner.why import file_steps
 from wesher.owner.why.question import Question, find_advertised_subnet, list_nodes
 
@@ -99,10 +99,15 @@ class Witnesses:
         return list_nodes(self.file.inventory, self.facts)
 
     def ask(self, name: Name, step: str, request: object) -> Leg:
-        """Have a running node take some steps. If it doesn't, return only `step`, as unknown."""
-        answers = self.session.each(
-            f"testing the step {step}", lambda host: host.ask(request, Steps, TEST_TIMEOUT_S), [name.raw]
-        )
+        """Send a running node the `request` for some steps, and return them, cut to a bounded size.
+
+        If it doesn't answer, return only `step`, as unknown.
+        """
+
+        def take_steps(host: Host) -> Steps:
+            return host.ask(request, Steps, TEST_TIMEOUT_S)
+
+        answers = self.session.each(f"testing the step {step}", take_steps, [name.raw])
         answer = answers.get(name.raw)
         if answer is None or not answer.steps:
             return Leg([Finding.of(name, step, unknown(f"{name} could not be asked"))])
@@ -130,6 +135,8 @@ class Witnesses:
 
 @dataclass(frozen=True, slots=True)
 class Walk:
+    """Takes the steps of one connection, by asking the `witnesses`."""
+
     witnesses: Witnesses
     question: Question
 
@@ -140,24 +147,31 @@ class Walk:
         return list(self._walk_from_guest(self.question.guest))
 
     def _walk_from_node(self) -> Iterator[Finding]:
-        question = self.question
-        source = question.entrance.name
+        """Have the source try the connection, and if that fails or it can't be asked, examine the far end."""
+        source = self.question.entrance.name
         if self.witnesses.get_running(source) is None:
             yield self.witnesses.explain_silence(source)
             if far := self._guess_far_end():
                 yield from self._walk_far_end(far, tests_tunnel=True)
             return
 
-        leg = self._cross_mesh(question.port)
+        leg = self._cross_mesh(self.question.port)
         if is_connected(leg.findings) or leg.end is None or leg.end == source:
             yield from leg.findings
             return
-        # The far end knows why the connection fails, so its steps come first.
-        yield from (finding for finding in leg.findings if finding.step != "connection")
+
+        # The far end knows why the connection fails, so its steps come before the failed attempt.
+        attempts = []
+        for finding in leg.findings:
+            if finding.step == "connection":
+                attempts.append(finding)
+            else:
+                yield finding
         yield from self._walk_far_end(leg.end)
-        yield from (finding for finding in leg.findings if finding.step == "connection")
+        yield from attempts
 
     def _walk_from_guest(self, guest: GuestEntry) -> Iterator[Finding]:
+        """Yield the steps at the guest's hub, those across the mesh, and those at the far end."""
         question = self.question
         hub = question.entrance.name
         admission = file_steps.examine_admission(question.source, guest, self.witnesses.facts)
@@ -182,14 +196,18 @@ class Walk:
             yield from self._walk_far_end(leg.end)
 
     def _cross_mesh(self, port: int) -> Leg:
-        """Have the first node, which must be running, test its path to the last. It connects unless `port` is 0."""
+        """Have the first node on the path, which must be running, test its tunnel or its route to the destination.
+
+        Unless `port` is 0, it also tries to connect.
+        """
         question = self.question
         near = question.entrance.name
         if isinstance(question.destination, Member):
             far = question.destination.name
             if far == near:
                 return Leg([], far)
-            return replace(self.witnesses.ask(near, "tunnel", ExamineTunnel(name=far, port=port)), end=far)
+            leg = self.witnesses.ask(near, "tunnel", ExamineTunnel(name=far, port=port))
+            return Leg(leg.findings, far)
 
         address = question.destination
         running = self.witnesses.get_running(near)
@@ -206,12 +224,16 @@ class Walk:
             return destination.name
         nodes = self.witnesses.list_nodes().values()
         gateways = [node for node in nodes if find_advertised_subnet([node], destination)]
-        gateways.sort(key=lambda node: not node.is_live)
+        for gateway in gateways:
+            if gateway.is_live:
+                return gateway.name
         return gateways[0].name if gateways else None
 
     def _walk_far_end(self, far: Name, *, tests_tunnel: bool = False) -> Iterator[Finding]:
-        """Yield the steps at the destination, or at the gateway of its subnet. If it `tests_tunnel`, that node does so
-        in place of the source."""
+        """Yield the steps at the node `far`, which is the destination, or the gateway of its subnet.
+
+        If it `tests_tunnel`, that node tests the tunnel in place of the source.
+        """
         question = self.question
         witnesses = self.witnesses
         witnesses.meet([far.raw])
@@ -228,14 +250,19 @@ class Walk:
         if not is_running:
             return
 
-        if question.guest is not None and far != question.entrance.name and rules.state is StepState.GOOD:
+        is_past_entrance = far != question.entrance.name
+        if question.guest is not None and is_past_entrance and rules.state is StepState.GOOD:
             yield self._examine_return_path(question.guest, far)
         yield from self._examine_firewall(far)
+        yield from self._examine_service(far)
+
+    def _examine_service(self, far: Name) -> Sequence[Finding]:
+        """Have the last node test whether a program accepts connections, on that node itself or in its subnet."""
+        question = self.question
         if question.subnet_host is None:
-            yield from witnesses.ask(far, "service", ExamineService(port=question.port)).findings
-        else:
-            leg = witnesses.ask(far, "service", ExamineRoute(address=question.subnet_host, port=question.port))
-            yield _summarize(leg, "service", f"{question.target} accepts a connection from {far}")
+            return self.witnesses.ask(far, "service", ExamineService(port=question.port)).findings
+        leg = self.witnesses.ask(far, "service", ExamineRoute(address=question.subnet_host, port=question.port))
+        return [_summarize(leg, "service", f"{question.target} accepts a connection from {far}")]
 
     def _examine_forwarding(self, guest: GuestEntry, far: Name) -> Iterator[Finding]:
         """Yield the steps by which the hub passes the guest's packets on."""
@@ -243,15 +270,20 @@ class Walk:
         running = self.witnesses.get_running(hub)
         if running is None:
             return
+
         served = file_steps.find_served(guest, self.witnesses.facts[hub.raw])
         address = self.question.subnet_host
-        if served is not None and address is not None and (subnet := file_steps.find_routed_subnet(running, address)):
-            step = file_steps.examine_reach(self.witnesses.file, self.question, served, subnet, address)
-            yield Finding.of(hub, "reach", step)
-        if far != hub:
+        if served is not None and address is not None:
+            subnet = file_steps.find_routed_subnet(running, address)
+            if subnet is not None:
+                step = file_steps.examine_reach(self.witnesses.file, self.question, served, subnet, address)
+                yield Finding.of(hub, "reach", step)
+
+        if far != hub:  # otherwise its firewall is examined as that of the far end
             yield from self._examine_firewall(hub)
 
     def _examine_return_path(self, guest: GuestEntry, far: Name) -> Finding:
+        """Return whether the node `far` routes its replies to the guest through the hub."""
         hub = self.question.entrance.name
         leg = self.witnesses.ask(far, "return path", ExamineRoute(address=guest.address))
         if leg.end not in (None, hub):
@@ -260,15 +292,19 @@ class Walk:
         return _summarize(leg, "return path", f"{far} routes its replies through {hub}")
 
     def _examine_firewall(self, name: Name) -> Sequence[Finding]:
+        """Have a node on the path check whether other programs' firewall rules block the connection."""
         question = self.question
         running = self.witnesses.get_running(name)
         if running is None or question.source_address is None or question.address is None:
             return [Finding.of(name, "firewall", unknown("not tested because the address of one end is unknown"))]
 
         guest = question.guest
+        source_net = running.net
+        if guest is not None:
+            source_net = self.witnesses.file.inventory.guest_nets[guest.via].net
         request = ExamineFirewall(
             source=question.source_address,
-            source_net=running.net if guest is None else self.witnesses.file.inventory.guest_nets[guest.via].net,
+            source_net=source_net,
             is_own_guest=guest is not None and name == question.entrance.name,
             address=question.address,
             port=question.port,
@@ -279,14 +315,18 @@ class Walk:
 def find_culprit(findings: Sequence[Finding]) -> Finding | None:
     """Return the broken step to fix first, if any. A node gives no fix for one that doesn't affect the connection."""
     broken_steps = [finding for finding in findings if finding.state is StepState.BROKEN]
-    with_fix = [finding for finding in broken_steps if finding.fix]
-    return next(iter(with_fix or broken_steps), None)
+    for finding in broken_steps:
+        if finding.fix:
+            return finding
+    return broken_steps[0] if broken_steps else None
 
 
 def _summarize(leg: Leg, step: str, good_text: str) -> Finding:
     """Return one step in place of a leg's: its culprit, or else the first that is unknown, or else a good one."""
-    doubts = (finding for finding in leg.findings if finding.state is StepState.UNKNOWN)
-    worst = find_culprit(leg.findings) or next(doubts, None)
-    if worst is None:
-        return replace(leg.findings[0], step=step, text=good_text)
-    return replace(worst, step=step)
+    culprit = find_culprit(leg.findings)
+    if culprit is not None:
+        return replace(culprit, step=step)
+    for finding in leg.findings:
+        if finding.state is StepState.UNKNOWN:
+            return replace(finding, step=step)
+    return replace(leg.findings[0], step=step, text=good_text)
