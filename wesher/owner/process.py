@@ -15,9 +15,10 @@ from wesher.common.rpc.protocol import MAX_BYTES
 
 _CHUNK_BYTES: Final = 1 << 16
 _POLL_INTERVAL_S: Final = 0.1
+_EXIT_POLL_INTERVAL_S: Final = 0.005  # once the program has closed its pipes, and is probably about to exit
 
 cancelled: Final = threading.Event()
-"""Stops the programs of all threads. A signal only interrupts the main one."""
+"""Set this to stop the programs that any thread is running. A signal only interrupts the main thread."""
 
 
 class Unresponsive(Exception):
@@ -25,13 +26,15 @@ class Unresponsive(Exception):
 
 
 class Outcome(NamedTuple):
+    """A program's exit status, standard output and standard error."""
+
     status: int
     output: bytes
     errors: str
 
     @property
     def error_lines(self) -> list[str]:
-        """Without the lines in which wesher has only said what it was waiting for."""
+        """The lines of `errors`, without wesher's prefix, and without those that only say what it was waiting for."""
         lines = (line.strip().removeprefix("wesher: error: ") for line in self.errors.split("\n"))
         return [line for line in lines if line and not line.endswith(" ...")]
 
@@ -47,62 +50,101 @@ def exchange(
     shows_errors: bool = False,
     max_bytes: int = MAX_BYTES,
 ) -> Outcome:
-    """Like subprocess.run, but with a limit on the output, and without waiting for ssh's master to close the pipes that
-    it has inherited. Unless the program `may_ask`, it has no terminal, or is only `in_background` on ours. Raises
-    Unresponsive, or OSError. If it `shows_errors`, they go straight to the terminal."""
+    """Run a program with `data` as its input and with further environment `variables`, and return its outcome.
+
+    Unlike subprocess.run, this limits the output, and doesn't wait for ssh's master to close the pipes that it has
+    inherited. The program has no terminal, unless it `may_ask` on ours, or runs `in_background` there. If it
+    `shows_errors`, they go straight to the terminal.
+
+    Raises Unresponsive if it takes too long, prints too much or is `cancelled`, and OSError if it can't be started.
+    """
     if shows_errors:
         command = ["sh", "-c", 'exec "$@" 2>/dev/tty', "sh", *command]
-    pipe, deadline = subprocess.PIPE, time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     child = subprocess.Popen(  # noqa: S603 - the mesh file names no programs
         command,
-        0,
-        stdin=pipe,
-        stdout=pipe,
-        stderr=pipe,
+        bufsize=0,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
         env={**os.environ, **variables},
         start_new_session=not (may_ask or in_background),
         process_group=0 if in_background else None,
     )
-    rest, output, errors = memoryview(data), bytearray(), bytearray()
+
     with ExitStack() as stack:
         stack.callback(_stop, child)
-        selector = stack.enter_context(selectors.PollSelector())
-        for stream, buffer in ((child.stdin, None), (child.stdout, output), (child.stderr, errors)):
-            os.set_blocking(stack.enter_context(cast("IO[bytes]", stream)).fileno(), False)
-            event = selectors.EVENT_WRITE if buffer is None else selectors.EVENT_READ
-            selector.register(cast("IO[bytes]", stream), event, buffer)
+        pipes = _Pipes(child, data, stack)
         while True:
             has_exited = child.poll() is not None
-            ready = selector.select(0 if has_exited else _POLL_INTERVAL_S if selector.get_map() else 0.005)
-            if has_exited and not ready:
-                return Outcome(child.returncode, bytes(output), errors.decode("latin-1"))
-            for key, _ in ready:
-                if key.data is None:
-                    is_open = bool(rest := _write_some(key.fd, rest))
-                else:
-                    key.data.extend(chunk := os.read(key.fd, _CHUNK_BYTES))
-                    is_open = bool(chunk)
-                if not is_open:
-                    selector.unregister(key.fd)
-                    cast("IO[bytes]", key.fileobj).close()
-            if len(output) + len(errors) > max_bytes:
+            was_any_ready = pipes.transfer(may_wait=not has_exited)
+            if has_exited and not was_any_ready:
+                return Outcome(child.returncode, bytes(pipes.output), pipes.errors.decode("latin-1"))
+            if len(pipes.output) + len(pipes.errors) > max_bytes:
                 raise Unresponsive("it sends too much")
             if time.monotonic() > deadline or cancelled.is_set():
                 raise Unresponsive(f"no answer within {timeout_s:.0f} s")
 
 
+class _Pipes:
+    """Feeds `data` to a child, and collects its `output` and `errors`. The `stack` closes whatever is still open."""
+
+    def __init__(self, child: subprocess.Popen[bytes], data: bytes, stack: ExitStack) -> None:
+        self.output = bytearray()
+        self.errors = bytearray()
+        self._unsent = memoryview(data)
+
+        self._selector = stack.enter_context(selectors.PollSelector())
+        for stream, event, buffer in (
+            (child.stdin, selectors.EVENT_WRITE, None),
+            (child.stdout, selectors.EVENT_READ, self.output),
+            (child.stderr, selectors.EVENT_READ, self.errors),
+        ):
+            pipe = stack.enter_context(cast("IO[bytes]", stream))
+            os.set_blocking(pipe.fileno(), False)
+            self._selector.register(pipe, event, buffer)
+
+    def transfer(self, *, may_wait: bool) -> bool:
+        """Move one chunk through each pipe that is ready, and return whether any was. Close those that are done."""
+        if not may_wait:
+            timeout_s = 0.0
+        elif self._selector.get_map():
+            timeout_s = _POLL_INTERVAL_S
+        else:
+            timeout_s = _EXIT_POLL_INTERVAL_S
+        ready = self._selector.select(timeout_s)
+
+        for key, _ in ready:
+            if key.events == selectors.EVENT_WRITE:
+                self._unsent = _write_some(key.fd, self._unsent)
+                is_done = not self._unsent
+            else:
+                chunk = os.read(key.fd, _CHUNK_BYTES)
+                key.data.extend(chunk)  # the buffer that was registered with this pipe
+                is_done = not chunk
+            if is_done:
+                self._selector.unregister(key.fd)
+                cast("IO[bytes]", key.fileobj).close()
+        return bool(ready)
+
+
 def _write_some(fd: int, data: memoryview) -> memoryview:
-    """Return what is left."""
+    """Write up to one chunk without blocking, and return what is left, which is nothing once the reader has gone."""
     try:
-        return data[os.write(fd, data[:_CHUNK_BYTES]) :]
+        written_bytes = os.write(fd, data[:_CHUNK_BYTES])
     except BlockingIOError:
         return data
     except BrokenPipeError:
         return data[:0]
+    return data[written_bytes:]
 
 
 def _stop(child: subprocess.Popen[bytes]) -> None:
-    """A prompt restores the terminal's echo on SIGTERM. A local sudo belongs to root, and may outlive us."""
+    """Terminate the child, and kill it if that doesn't work within a second.
+
+    SIGTERM comes first, because a prompt then restores the terminal's echo. A local sudo belongs to root, so we may be
+    unable to stop it at all.
+    """
     for stop in (child.terminate, child.kill):
         with suppress(PermissionError, subprocess.TimeoutExpired):
             stop()
@@ -111,8 +153,10 @@ def _stop(child: subprocess.Popen[bytes]) -> None:
 
 
 def run_on_terminal(command: Sequence[str]) -> Outcome:
-    """Run a trusted program that may ask for a passphrase. Without a terminal on its input, ssh-keygen would look for a
-    graphical prompt. Raises OSError."""
+    """Run a trusted program that may ask for a passphrase. Raises OSError if it can't be started.
+
+    Its input is the terminal, if there is one, because ssh-keygen would otherwise look for a graphical prompt.
+    """
     with ExitStack() as stack:
         keyboard: IO[bytes] | int = subprocess.DEVNULL
         with suppress(OSError):

@@ -15,7 +15,7 @@ import termios
 import textwrap
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple, TextIO
 
 import rich.table
@@ -30,13 +30,14 @@ from wesher.common.wording.text import Span, abbreviate_list, fold, replace_unpr
 MAX_REMARKS: Final = 24  # per node and occasion
 _MAX_REMARK_CHARS: Final = 1000
 _LOG_WIDTH_CHARS: Final = 1 << 20  # where there is no terminal, nothing is folded
+_SHELL_WORD: Final = re.compile(r"^ *\S+|(?:'[^']*'|\S)+")  # the first keeps its indentation; others may have quotes
 
 _remarks: dict[str, dict[str, None]] = {}
-"""The nodes that have said each text."""
+"""The names of the nodes that have said each text. The inner dictionary serves as an ordered set."""
 
 
 class Table(NamedTuple):
-    """A cell is a `Span`, or anything with a text. Without `headings`, there is no line for them."""
+    """Rows to show in columns. A cell is a `Span`, or is shown with `str`. The `headings` may be empty."""
 
     headings: Sequence[str]
     rows: Sequence[Sequence[object]]
@@ -77,7 +78,7 @@ def show_json(value: object) -> None:
 
 
 def say(*parts: Shown) -> None:
-    """Print anything else. A lost terminal must not stop the work halfway."""
+    """Print anything but a result, to standard error. That never fails, so a lost terminal can't stop the work."""
     with suppress(OSError):
         _write(sys.stderr, parts)
 
@@ -98,39 +99,58 @@ def noting(text: str) -> Iterator[None]:
 
 def quote(name: str, remarks: Iterable[object]) -> None:
     """Keep what a node has said for `show_remarks`."""
-    lines = [line for line in (str(one).strip() for one in remarks) if line]
-    for line in (*lines[:MAX_REMARKS], *["..."] * (len(lines) > MAX_REMARKS)):
-        _remarks.setdefault(shorten(line, _MAX_REMARK_CHARS), {})[name] = None
+    texts = [str(remark).strip() for remark in remarks]
+    lines = [text for text in texts if text]
+    if len(lines) > MAX_REMARKS:
+        lines = [*lines[:MAX_REMARKS], "..."]
+    for line in lines:
+        speakers = _remarks.setdefault(shorten(line, _MAX_REMARK_CHARS), {})
+        speakers[name] = None
 
 
 def show_remarks() -> None:
     """Show each remark once, after the names of all nodes that have made it."""
-    remarks = [(f"{abbreviate_list([*names], 3)}:", replace_unprintable(text)) for text, names in _remarks.items()]
+    remarks = []
+    for text, speakers in _remarks.items():
+        label = f"{abbreviate_list(list(speakers), 3)}:"
+        remarks.append((label, replace_unprintable(text)))
     _remarks.clear()
+
     indent = 2 + max((len(label) for label, _ in remarks), default=0)
     with suppress(OSError):
         for label, text in remarks:
-            lines = _fold_remark(replace_unprintable(label).ljust(indent), text, measure_width(sys.stderr))
+            padded_label = replace_unprintable(label).ljust(indent)
+            lines = _fold_remark(padded_label, text, measure_width(sys.stderr))
             print(paint_labels("\n".join(lines), sys.stderr), file=sys.stderr, flush=True)
 
 
 def _fold_remark(label: str, text: str, max_width: int | None) -> Iterator[str]:
-    """No line may overflow, or its rest could pass for another node's. So a command that is wider than the terminal
-    goes on after a backslash, and can still be pasted whole."""
+    """Yield the lines of one remark. None is wider than `max_width`, or its overflow could pass for another node's."""
     for line in wrap(text, max_width, label):
         pieces = [line]
-        if max_width is not None and len(line) > max_width:
-            command, _, comment = line.partition("  # ")
-            words = re.findall(r"^ *\S+|(?:'[^']*'|\S)+", command) or [""]
-            *continued, last = fold(words, max_width - 2, indent=4)
-            pieces = [*(f"{one} \\" for one in continued), last, *[f"  # {comment}"] * bool(comment)]
+        if max_width is not None and len(line) > max_width:  # `wrap` never breaks a command
+            pieces = _fold_command(line, max_width)
         for piece in pieces:
             yield from textwrap.wrap(
                 piece, max_width or _LOG_WIDTH_CHARS, subsequent_indent="    ", break_on_hyphens=False
             )
 
 
+def _fold_command(line: str, max_width: int) -> list[str]:
+    """Break a command into lines that go on after a backslash, so that it can still be pasted whole."""
+    command, _, comment = line.partition("  # ")
+    words = _SHELL_WORD.findall(command) or [""]
+    *continued_lines, last_line = fold(words, max_width - 2, indent=4)  # leaves room for the backslash
+
+    lines = [f"{text} \\" for text in continued_lines]
+    lines.append(last_line)
+    if comment:
+        lines.append(f"  # {comment}")
+    return lines
+
+
 def _write(stream: TextIO, parts: Sequence[Shown]) -> None:
+    """Print the parts to `stream`, each in its own format, with all unprintable characters replaced."""
     for part in parts:
         if isinstance(part, str):
             print(format_prose(replace_unprintable(part).rstrip(), stream), file=stream)
@@ -145,13 +165,21 @@ def _write(stream: TextIO, parts: Sequence[Shown]) -> None:
 
 
 def _make_console(stream: TextIO) -> Console:
+    """Return a console of rich that prints text literally, and that only folds lines on a terminal."""
     is_terminal = stream.isatty()
+    if is_terminal:
+        width = measure_width(stream)
+        height = None
+    else:
+        width = _LOG_WIDTH_CHARS
+        height = 1
+
     return Console(
         file=stream,
         force_terminal=is_terminal,
         color_system="auto" if has_colours(stream) else None,
-        width=measure_width(stream) if is_terminal else _LOG_WIDTH_CHARS,
-        height=None if is_terminal else 1,
+        width=width,
+        height=height,
         markup=False,
         emoji=False,
         highlight=False,
@@ -159,14 +187,24 @@ def _make_console(stream: TextIO) -> Console:
 
 
 def _render(table: Table) -> rich.table.Table:
-    """A long cell folds within its column, so it is never cut short, and can't start a line as another node."""
+    """Convert a table for rich.
+
+    A long cell folds within its column, so it is never cut short, and can't start a line as another node.
+    """
     rendered = rich.table.Table(box=None, pad_edge=False, show_header=bool(table.headings))
-    for heading in table.headings or [""] * len(table.rows[0]):
+    headings = table.headings or [""] * len(table.rows[0])
+    for heading in headings:
         rendered.add_column(heading, overflow="fold")
     for row in table.rows:
-        spans = (cell if isinstance(cell, Span) else Span(str(cell)) for cell in row)
-        rendered.add_row(*(Text(replace_unprintable(text), style=colour or "") for text, colour in spans))
+        rendered.add_row(*map(_render_cell, row))
     return rendered
+
+
+def _render_cell(cell: object) -> Text:
+    if not isinstance(cell, Span):
+        cell = Span(str(cell))
+    text, colour = cell
+    return Text(replace_unprintable(text), style=colour or "")
 
 
 # --- Progress
@@ -182,19 +220,14 @@ class _Steps:
 
     @contextmanager
     def showing(self, text: str) -> Iterator[None]:
+        """Show a line during the block. The first line starts the display, and the last one to go stops it."""
         with self._lock:
             if self._progress is None:
-                columns = SpinnerColumn("line"), TextColumn("{task.description}", markup=False), TimeElapsedColumn()
-                self._progress = Progress(
-                    *columns,
-                    console=_make_console(sys.stderr),
-                    transient=True,
-                    redirect_stdout=False,
-                    refresh_per_second=4,
-                )
+                self._progress = _make_progress()
                 self._progress.start()
             progress = self._progress
             task = progress.add_task(replace_unprintable(text))
+
         try:
             yield
         finally:
@@ -203,6 +236,18 @@ class _Steps:
                 if not progress.tasks:
                     self._progress = None
                     progress.stop()
+
+
+def _make_progress() -> Progress:
+    return Progress(
+        SpinnerColumn("line"),
+        TextColumn("{task.description}", markup=False),
+        TimeElapsedColumn(),
+        console=_make_console(sys.stderr),
+        transient=True,
+        redirect_stdout=False,
+        refresh_per_second=4,
+    )
 
 
 _steps: Final = _Steps()
@@ -229,8 +274,11 @@ def step(name: str, activity: str, *, may_ask: bool = False) -> Iterator[None]:
     """Like `announce` and `track` together. If ssh `may_ask` meanwhile, the step stays a plain line."""
     if may_ask or not is_animated(sys.stderr):
         say(f"{name}: {activity}")
-    with nullcontext() if may_ask else track(name, activity):
+    if may_ask:
         yield
+    else:
+        with track(name, activity):
+            yield
 
 
 # --- Questions
@@ -243,11 +291,13 @@ def has_terminal() -> bool:
 
 
 def ask(question: str, *parts: Shown) -> bool:
-    """Show `parts` on the terminal itself, and return whether the user agrees. There must be one."""
+    """Show `parts` on the terminal itself, and return whether the user agrees. The caller checks `has_terminal`."""
     with open("/dev/tty", encoding="utf-8", errors="replace") as keyboard, open("/dev/tty", "w") as screen:
         _write(screen, parts)
-        termios.tcflush(keyboard, termios.TCIFLUSH)  # it may answer a question that a server has faked (F-120)
-        print(format_prose(f"{replace_unprintable(question)} [y/N]", screen) + " ", end="", file=screen, flush=True)
+        # What has been typed so far may be the answer to a question that a server has faked (F-120).
+        termios.tcflush(keyboard, termios.TCIFLUSH)
+        prompt = format_prose(f"{replace_unprintable(question)} [y/N]", screen)
+        print(prompt + " ", end="", file=screen, flush=True)
         return keyboard.readline().strip().lower() in ("y", "yes")
 
 
@@ -259,10 +309,17 @@ def confirm(
     option: str = "--yes",
     no: str = "cancelled",
 ) -> None:
-    """Raise CommandError with the text `no` unless the user agrees, or has done so by passing `option`. That doesn't
-    count if there are `warnings`, which nobody can have agreed to in advance."""
+    """Show `parts`, and have the user agree to `question`.
+
+    They aren't asked if their consent `is_given`, which means that they have passed `option`. That doesn't count if
+    there are `warnings`, which nobody can have agreed to in advance. Raises CommandError with the text `no` if they
+    refuse, and with a fix if there is no terminal to ask on.
+    """
     if warnings:
-        parts, is_given, option = (*parts, *(f"WARNING: {text}" for text in warnings)), False, ""
+        parts += tuple(f"WARNING: {text}" for text in warnings)
+        is_given = False
+        option = ""
+
     if is_given:
         say(*parts)
     elif not has_terminal():
