@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Sequence
 from difflib import get_close_matches
 from functools import wraps
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 import click
 
@@ -46,32 +46,44 @@ _HEADINGS: Final = {
 }
 
 _FOR_GUESTS_TOO: Final = {"list": "status", "remove": "remove NAME", "revoke": "revoke NAME"}
+"""What to suggest for the subcommands that `guest` lacks, because the main commands also cover guests."""
 
 
 class _Group(click.Group):
+    """A group that suggests a fix for an unknown command, and lists the main commands under headings."""
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] not in self.commands and not args[0].startswith("-") and not ctx.resilient_parsing:
-            similar = get_close_matches(args[0], self.commands, 1)
-            fix = f"did you mean {similar[0]}?" if similar else f"see {ctx.command_path} --help"
-            if ctx.command is guest and args[0] in _FOR_GUESTS_TOO:
-                fix = f"use: wesher-owner {_FOR_GUESTS_TOO[args[0]]}"
-            raise click.UsageError(f"there is no command {args[0]!r}; {fix}")
+        name = args[0]
+        is_unknown = name not in self.commands and not name.startswith("-")
+        if is_unknown and not ctx.resilient_parsing:  # that is set during shell completion
+            raise click.UsageError(f"there is no command {name!r}; {self._suggest_fix(ctx, name)}")
         return super().resolve_command(ctx, args)
+
+    def _suggest_fix(self, ctx: click.Context, name: str) -> str:
+        if ctx.command is guest and name in _FOR_GUESTS_TOO:
+            return f"use: wesher-owner {_FOR_GUESTS_TOO[name]}"
+        similar = get_close_matches(name, self.commands, 1)
+        if similar:
+            return f"did you mean {similar[0]}?"
+        return f"see {ctx.command_path} --help"
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         headings = _HEADINGS if ctx.parent is None else {"Commands": tuple(self.commands)}
         for heading, names in headings.items():
             with formatter.section(heading):
-                formatter.write_dl([(name.ljust(7), self.commands[name].get_short_help_str(100)) for name in names])
+                rows = [(name.ljust(7), self.commands[name].get_short_help_str(100)) for name in names]
+                formatter.write_dl(rows)
 
 
 def _parsing(parse: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, str | None], Any]:
+    """Return a click callback that calls `parse` on each value, and turns its ValueError into a usage error."""
+
     def callback(_ctx: click.Context, _param: click.Parameter, value: str | tuple[str, ...] | None) -> Any:
         try:
             if isinstance(value, tuple):
-                return [*map(parse, value)]
+                return [parse(text) for text in value]
             return None if value is None else parse(value)
         except ValueError as error:
             raise click.BadParameter(str(error)) from None
@@ -80,7 +92,11 @@ def _parsing(parse: Callable[[str], Any]) -> Callable[[click.Context, click.Para
 
 
 def _complete_node(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """The file only has names that mean nothing to a shell. A message would appear in the middle of the command."""
+    """Return the file's nodes, guests and groups that start with `incomplete`, for shell completion.
+
+    The file needn't be trusted, since it only has names that mean nothing to a shell. Errors are ignored, because a
+    message would appear in the middle of the user's command.
+    """
     try:
         inventory = Project(ctx.find_root().params["path"], OwnerKey("")).read().inventory
     except (UserError, OSError):
@@ -125,6 +141,8 @@ _via: Final = click.option(
 
 
 def _pass_choices(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options that `init` and `add` share, and pass them to it as one argument, `choices`."""
+
     @click.option(
         "--release",
         "releases",
@@ -140,16 +158,50 @@ def _pass_choices(command: Callable[..., None]) -> Callable[..., None]:
     @_yes
     @wraps(command)
     def wrapper(
-        releases: Sequence[str], installer_from: str, at: str, via: str, may_open: Sequence[str], yes: bool, **rest: Any
+        *,
+        hosts: Sequence[str],
+        releases: Sequence[str],
+        installer_from: str,
+        at: str,
+        via: str,
+        may_open: Sequence[str],
+        yes: bool,
+        **other_arguments: Any,
     ) -> None:
-        files = [word for word in rest["hosts"] if releases and is_release_file(word)]  # --release wesher-*.run
-        rest["hosts"] = [word for word in rest["hosts"] if word not in files]
-        for word in (one for one in rest["hosts"] if releases and os.path.lexists(one)):  # a commit may have added it
-            raise click.UsageError(f"{word!r} is a file, and not a release; if you mean a host, write NAME=DESTINATION")
-        inviter = invitations.Inviter(via, at)
-        command(choices=adding.Choices((*releases, *files), installer_from, inviter, may_open, yes), **rest)
+        release_files: list[str] = []
+        if releases:
+            hosts, release_files = _separate_releases(hosts)
+        choices = adding.Choices(
+            releases=(*releases, *release_files),
+            installer_from=installer_from,
+            inviter=invitations.Inviter(via, at),
+            may_open=may_open,
+            yes=yes,
+        )
+        command(hosts=list(hosts), choices=choices, **other_arguments)
 
     return wrapper
+
+
+def _separate_releases(words: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Split the HOSTS of a command with --release into the hosts and the release files.
+
+    When a shell expands `--release wesher-*.run`, all files but the first end up among the HOSTS. Raises UsageError for
+    any other file, since a commit may have added it to have its name taken for a host.
+    """
+    release_files = [word for word in words if is_release_file(word)]
+    hosts = [word for word in words if word not in release_files]
+    for word in hosts:
+        if os.path.lexists(word):
+            raise click.UsageError(f"{word!r} is a file, and not a release; if you mean a host, write NAME=DESTINATION")
+    return hosts, release_files
+
+
+def _find_key_path(key_option: str | None) -> str:
+    """Return the path of the owner's private key. --key may name either half."""
+    if key_option:
+        return os.path.abspath(key_option.removesuffix(".pub"))
+    return os.path.expanduser(f"~/{OWNER_KEY_IN_HOME}")
 
 
 @click.group(cls=_Group, context_settings={"help_option_names": ["-h", "--help"]})
@@ -181,10 +233,13 @@ def cli(context: click.Context, path: str, key: str | None) -> None:
     NODES are names, patterns such as 'web*', or groups such as @admins, and default to all. A HOST is an ssh
     destination where you can become root, `local` for this computer, or NAME=DESTINATION.
     """
-    key_path = os.path.abspath(key.removesuffix(".pub")) if key else os.path.expanduser(f"~/{OWNER_KEY_IN_HOME}")
-    project = context.obj = Project(path, OwnerKey(key_path))
-    for suffix in ("", ".pub", ".trusted", ".signed", ".sudo") if key else ():
-        project.refuse_in_repository(key_path + suffix, "keep your key, and the files next to it, somewhere else")
+    key_path = _find_key_path(key)
+    project = Project(path, OwnerKey(key_path))
+    context.obj = project
+
+    if key:
+        for suffix in ("", ".pub", ".trusted", ".signed", ".sudo"):
+            project.refuse_in_repository(key_path + suffix, "keep your key, and the files next to it, somewhere else")
 
 
 @cli.command()
@@ -192,7 +247,7 @@ def cli(context: click.Context, path: str, key: str | None) -> None:
 @_allow_drift
 @_json
 @click.pass_obj
-def status(project: Project, nodes: Sequence[str], waived: Sequence[str], as_json: bool) -> None:
+def status(project: Project, nodes: Sequence[str], waived: Sequence[str], *, as_json: bool) -> None:
     """Show each node's health, version and drift from the file.
 
     Members without a login are asked for their access rules through another node, and those that wait for approval are
@@ -220,6 +275,7 @@ def plan(
     against: str | None,
     cut_off: Sequence[str],
     waived: Sequence[str],
+    *,
     as_json: bool,
 ) -> None:
     """Show what apply would change, and what that opens.
@@ -250,7 +306,7 @@ def plan(
 )
 @_json
 @click.pass_obj
-def access(project: Project, nodes: Sequence[str], source: str, as_json: bool) -> None:
+def access(project: Project, nodes: Sequence[str], source: str, *, as_json: bool) -> None:
     """Show who can reach which ports, by the rules that are in force.
 
     To ask about one port, write NODE:PORT, as in db1:5432.
@@ -263,7 +319,7 @@ def access(project: Project, nodes: Sequence[str], source: str, as_json: bool) -
 @click.argument("destination", metavar="DESTINATION:PORT", shell_complete=_complete_node)
 @_json
 @click.pass_obj
-def why(project: Project, source: str, destination: str, as_json: bool) -> None:
+def why(project: Project, source: str, destination: str, *, as_json: bool) -> None:
     """Find out why a device can't reach a service, as in: why bob-mac db1:5432.
 
     SOURCE is a guest or a node, DESTINATION a node or an address in a subnet, and PORT a TCP port. This asks the nodes
@@ -296,6 +352,7 @@ def report(project: Project) -> None:
 def apply(
     project: Project,
     nodes: Sequence[str],
+    *,
     yes: bool,
     may_open: Sequence[str],
     cut_off: Sequence[str],
@@ -318,7 +375,7 @@ def apply(
 @click.argument("name")
 @_yes
 @click.pass_obj
-def rename(project: Project, node: str, name: str, yes: bool) -> None:
+def rename(project: Project, node: str, name: str, *, yes: bool) -> None:
     """Rename a node, or leave it as it was if that would cut it off."""
     identity.change_identity(project, node, name, None, yes=yes)
 
@@ -328,7 +385,7 @@ def rename(project: Project, node: str, name: str, yes: bool) -> None:
 @click.argument("address", callback=_parsing(parse_overlay_addr))
 @_yes
 @click.pass_obj
-def address(project: Project, node: str, address: Address, yes: bool) -> None:
+def address(project: Project, node: str, address: Address, *, yes: bool) -> None:
     """Give a node a fixed overlay address, which it keeps through a rebuild."""
     identity.change_identity(project, node, None, address, yes=yes)
 
@@ -351,7 +408,7 @@ def upgrade(project: Project, files: Sequence[str]) -> None:
 @click.argument("words", nargs=-1, required=True, metavar="COMMAND...")
 @click.option("--yes", is_flag=True, help="Do not ask. This must come before NODES.")
 @click.pass_obj
-def run(project: Project, nodes: str, words: Sequence[str], yes: bool) -> None:
+def run(project: Project, nodes: str, words: Sequence[str], *, yes: bool) -> None:
     """Run a wesher command on some nodes, as in: run 'web*,db1' why db2.
 
     Unless the command only shows something, you are asked first.
@@ -397,7 +454,7 @@ def add(project: Project, hosts: Sequence[str], choices: adding.Choices) -> None
 @click.argument("address", required=False, callback=_parsing(parse_overlay_addr))
 @_yes
 @click.pass_obj
-def approve(project: Project, name: str, fingerprint: str, address: Address | None, yes: bool) -> None:
+def approve(project: Project, name: str, fingerprint: str, address: Address | None, *, yes: bool) -> None:
     """Approve a machine that you can't log in to.
 
     Its `wesher join` and `wesher status` print the arguments. Take them from the machine itself, or from someone you
@@ -426,6 +483,7 @@ def invite(
     prefix: str | None,
     addresses: Network | None,
     expires: int | None,
+    *,
     is_list: bool,
     at: str,
     via: str,
@@ -442,14 +500,16 @@ def invite(
         raise click.UsageError("--name is for one machine, and --for is for many; pass only one of them")
     if is_list and (name or prefix or at):
         raise click.UsageError("--list creates no token; leave out the other options")
+
+    inviter = invitations.Inviter(via, at)
     if is_list:
         invitations.list_tokens(project)
     elif name:
-        invitations.invite_by_name(project, invitations.Inviter(via, at), name)
+        invitations.invite_by_name(project, inviter, name)
     elif prefix is None:
-        invitations.invite(project, invitations.Inviter(via, at))
+        invitations.invite(project, inviter)
     else:
-        invitations.invite_machines(project, invitations.Inviter(via, at), prefix, addresses, expires or 0, yes=yes)
+        invitations.invite_machines(project, inviter, prefix, addresses, expires or 0, yes=yes)
 
 
 @cli.command()
@@ -457,7 +517,7 @@ def invite(
 @_yes
 @_cut_off
 @click.pass_obj
-def remove(project: Project, names: Sequence[str], yes: bool, cut_off: Sequence[str]) -> None:
+def remove(project: Project, names: Sequence[str], *, yes: bool, cut_off: Sequence[str]) -> None:
     """Retire nodes, guests or a group's devices, and delete their sections.
 
     A node is revoked along with its guests, and stopped if it answers. That takes a login, so use `revoke` for a stolen
@@ -471,7 +531,7 @@ def remove(project: Project, names: Sequence[str], yes: bool, cut_off: Sequence[
 @_yes
 @_cut_off
 @click.pass_obj
-def revoke(project: Project, names: Sequence[str], yes: bool, cut_off: Sequence[str]) -> None:
+def revoke(project: Project, names: Sequence[str], *, yes: bool, cut_off: Sequence[str]) -> None:
     """Lock nodes, guests or a group's devices out for good, without logging in to them.
 
     A NAME can also be a key, or the pattern of a token, such as 'web-*'. A node's login is removed from the file, and
@@ -483,7 +543,7 @@ def revoke(project: Project, names: Sequence[str], yes: bool, cut_off: Sequence[
 @cli.command()
 @_yes
 @click.pass_obj
-def trust(project: Project, yes: bool) -> None:
+def trust(project: Project, *, yes: bool) -> None:
     """Review the file's logins, owners, guests, overlay net and publisher.
 
     You need to do this after a clone, and whenever somebody else has changed them. Otherwise a commit could send a
@@ -543,7 +603,7 @@ def guest() -> None:
 @click.option("--no-apply", "is_file_only", is_flag=True, help="Only write the file, for your CI to apply.")
 @_yes
 @click.pass_obj
-def add_guest(project: Project, /, yes: bool, **arguments: Any) -> None:
+def add_guest(project: Project, /, *, yes: bool, **arguments: Any) -> None:
     """Put a device into the file, apply that, and show its QR code.
 
     It reaches whatever the access rules open to its NAME. Its private key is made on this computer, and goes neither to
@@ -569,7 +629,7 @@ def config(project: Project, name: str) -> None:
 @_yes
 @_cut_off
 @click.pass_obj
-def new_key(project: Project, node: str, yes: bool, cut_off: Sequence[str]) -> None:
+def new_key(project: Project, node: str, *, yes: bool, cut_off: Sequence[str]) -> None:
     """Replace the key by which the devices know NODE, and retire the old one.
 
     Use this if somebody else may have the key. Each device must be edited afterwards. If NODE itself was broken into,
@@ -601,7 +661,7 @@ def keygen(project: Project) -> None:
 @click.argument("key")
 @_yes
 @click.pass_obj
-def add_owner(project: Project, key: str, yes: bool) -> None:
+def add_owner(project: Project, key: str, *, yes: bool) -> None:
     """Make the holder of this key an owner too. A mesh can have four.
 
     KEY is the line from their `owners keygen`, in quotes, or a file with that line outside the git repository.
@@ -614,7 +674,7 @@ def add_owner(project: Project, key: str, yes: bool) -> None:
 @_yes
 @click.option("--cut-off", is_flag=True, help="With --yes, agree that the members that are named may be cut off.")
 @click.pass_obj
-def remove_owner(project: Project, owner: str, yes: bool, cut_off: bool) -> None:
+def remove_owner(project: Project, owner: str, *, yes: bool, cut_off: bool) -> None:
     """Remove an owner, by their name or fingerprint in `owners list`.
 
     You sign their revocations again, and their approvals of the nodes that you can log in to. The others are named, so
@@ -627,7 +687,7 @@ def remove_owner(project: Project, owner: str, yes: bool, cut_off: bool) -> None
 @_nodes
 @_yes
 @click.pass_obj
-def replace_owners(project: Project, nodes: Sequence[str], yes: bool) -> None:
+def replace_owners(project: Project, nodes: Sequence[str], *, yes: bool) -> None:
     """Make a new key the only owner, after a loss or a theft.
 
     You don't need the old key. If you name NODES, all others are locked out, as are those without a login.
@@ -636,36 +696,58 @@ def replace_owners(project: Project, nodes: Sequence[str], yes: bool) -> None:
 
 
 def _interrupt(*_: object) -> NoReturn:
-    """A second signal must not keep the connections from being closed. With SIG_IGN, Python would print a traceback
-    for one that has already arrived."""
+    """Handle a stop signal by raising KeyboardInterrupt, and ignore any further one.
+
+    A second signal must not keep the connections from being closed. It gets an empty handler, because with SIG_IGN,
+    Python would print a traceback for one that has already arrived.
+    """
     for number in STOP_SIGNALS:
         signal.signal(number, lambda *_: None)
     raise KeyboardInterrupt
 
 
-def run_command(arguments: Sequence[str]) -> int:
-    """Return the exit status, having shown what the nodes have said, and then any error."""
+class _Ending(NamedTuple):
+    """How a command has ended. `failure` is the exception whose notes (see `terminal.noting`) should be shown."""
+
+    status: int
+    error_text: str = ""
     failure: BaseException | None = None
-    text, status = "", 0
+
+
+def _run_cli(arguments: Sequence[str]) -> _Ending:
+    """Run a command, and return how it has ended. Only an unexpected exception propagates."""
     try:
-        status = cli.main(arguments, prog_name="wesher-owner", standalone_mode=False) or 0
+        status = cli.main(arguments, prog_name="wesher-owner", standalone_mode=False)
     except getattr(click.exceptions, "NoArgsIsHelpError", ()) as error:  # click 8.1 prints the help itself
         click.echo(error.format_message(), err=True)
-        status = 2
+        return _Ending(2)
     except SystemExit as error:
-        status = int(error.code or 0)
+        return _Ending(int(error.code or 0))
     except click.ClickException as error:
-        text, status = error.format_message(), error.exit_code
+        return _Ending(error.exit_code, error.format_message())
     except click.Abort as error:
-        failure, text, status = error.__cause__, "interrupted", 130
+        return _Ending(130, "interrupted", error.__cause__)
     except UserError as error:
-        failure, text, status = error, str(error), error.exit_status
+        return _Ending(error.exit_status, str(error), error)
     except OSError as error:
-        failure, text, status = error, f"{error.filename or 'system error'}: {error.strerror or error}", 1
+        subject = error.filename or "system error"
+        reason = error.strerror or error
+        return _Ending(1, f"{subject}: {reason}", error)
+    return _Ending(status or 0)
+
+
+def run_command(arguments: Sequence[str]) -> int:
+    """Run a command, show what the nodes have said and then any error, and return the exit status."""
+    ending = _run_cli(arguments)
     terminal.show_remarks()
-    notes = (line for note in getattr(failure, "__notes__", ()) for line in note.splitlines())
-    terminal.say(*[f"wesher-owner: error: {text}"] * bool(text), *notes)
-    return status
+
+    lines = []
+    if ending.error_text:
+        lines.append(f"wesher-owner: error: {ending.error_text}")
+    for note in getattr(ending.failure, "__notes__", ()):
+        lines += note.splitlines()
+    terminal.say(*lines)
+    return ending.status
 
 
 def main() -> NoReturn:
