@@ -239,7 +239,7 @@ class ServingPlan:
             yield GuestChange(self.node, name, f"gains {target}")
 
     def _keeps_configuration(self, old: Guest, name: str) -> bool:
-        """Return whether the device of a guest that leaves this node needn't be edited. `name` is that in the file."""
+        """Return whether a guest that leaves this node can keep its configuration. The file calls it `name`."""
         interface = self.facts.guest_interface
         if interface is None or self.heir != self.inventory.guests[name].via:
             return False

@@ -28,7 +28,7 @@ _Scalar = str | bool
 
 @dataclass(eq=False)
 class Editor:
-    """Each method changes both the `text` and `_meant`, which is what that text should then parse to."""
+    """Edits a mesh file's `text`, and keeps track in `_meant` of what that text should then parse to."""
 
     text: str
     _meant: dict[str, Any] = field(init=False)

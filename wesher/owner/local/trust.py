@@ -39,7 +39,7 @@ class Difference(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TrustFile:
-    """The entry for one `mesh_file` in the trust file at `path`. The methods raise CommandError if that is damaged."""
+    """The entry for one `mesh_file` in the trust file at `path`. The methods raise CommandError for bad JSON."""
 
     path: str
     mesh_file: str  # its absolute path

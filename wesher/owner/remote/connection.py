@@ -272,9 +272,10 @@ class Connection:
             raise Unresponsive("its login may lead to or through a host that is being locked out")
 
     def _prepare(self, *, may_ask: bool) -> Outcome | None:
-        """Clear the log and connect to the jump host, for a new login. Return the outcome if that login is pointless.
+        """Get ready for a new login: clear the log, and connect to the jump host, if any. Return None on success.
 
-        It is if the jump host fails, or if the last attempt has failed recently, unless this one adds the terminal.
+        Otherwise return the outcome of the jump host's failed login, or repeat that of our own recent failure. A
+        failure without the terminal isn't repeated if ssh `may_ask` this time.
         """
         last = self.failure
         if last and time.monotonic() < last.until:

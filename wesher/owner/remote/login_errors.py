@@ -42,8 +42,8 @@ def may_need_terminal(host: Host, probe: Outcome) -> bool:
 def may_be_limited(host: Host, probe: Outcome, *, any_works: bool) -> bool:
     """Return whether a login may only have failed because of a limit on logins, so that waiting could help.
 
-    A rate limit looks like a closed port. sshd's MaxStartups drops the connection, but so does an opaque proxy that
-    fails without a word, so behind one, that only counts if another login works, as `any_works` says.
+    A rate limit looks like a closed port, and sshd's MaxStartups like a dropped connection. An opaque proxy that fails
+    silently looks like the latter too, so behind such a proxy, a drop only counts if another login works (`any_works`).
     """
     is_busy = _is_dropped(probe) and (any_works or not has_opaque_proxy(host))
     return probe.status == SSH_FAILED and (is_busy or bool(REFUSED.search(probe.errors)))

@@ -20,8 +20,8 @@ _ON_THE_INTERNET: Final = IPv4Address("198.51.100.1")
 def explain_own_exit(host: Host, inventory: Inventory, *, is_resolved: bool) -> str:
     """Return the cause and the fix if ssh's connection to `host`, or to its first jump host, takes a guest's exit.
 
-    Otherwise return "". Unless ssh has found the host's name, so that it `is_resolved`, the exit's DNS server may be
-    what has failed.
+    Otherwise return "". `is_resolved` says whether ssh could look up the host's name. If it couldn't, the exit's DNS
+    server may be what has failed.
     """
     guest = _find_own_guest(inventory, _ON_THE_INTERNET)
     if guest is None or not host.route:

@@ -34,7 +34,8 @@ class Passwords:
     def provide(self, host: Host, *, may_share: bool = True) -> None:
         """Give the host a password that its sudo accepts, and ask the user unless we have that already.
 
-        If it `may_share`, they can choose to reuse the password that they have typed last. Raises WrongPassword if sudo
+        Its "sharers" are the group of destinations that are recorded as having the same password. If it has none and
+        `may_share`, the user can choose to reuse the password that they have typed last. Raises WrongPassword if sudo
         rejects their answer, and HostError if there is no terminal, or if sudo fails for another reason.
         """
         destination = host.login.destination
@@ -43,7 +44,7 @@ class Passwords:
         if known_password is not None:
             if self._try(host, known_password):
                 return
-            self._share(destination, None)
+            self._share(destination, None)  # it has another password now, so it leaves its group
             sharers = []
 
         offered = self._previous if may_share and not sharers else ""

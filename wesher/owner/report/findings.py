@@ -57,7 +57,7 @@ def judge(mesh: Mesh, cut_short: Collection[str]) -> list[Finding]:
 
 
 def _list_unexpectedly_down(mesh: Mesh) -> set[str]:
-    """Return the names of the nodes that are down, apart from those without a login that aren't expected back."""
+    """Return the names of the nodes that are down, apart from members that have departed and serve no guests."""
     departed_names = set()
     for check in mesh.survey.members.findings:
         name = check.member.name.raw
