@@ -5,6 +5,32 @@ tunnel or nowhere (routes.py). No request unblocks it. Only time and the adminis
 
     - it has had no tunnel for BLOCKED_FOR_S, or the administrator has configured a network that covers it (`check`)
     - the administrator stops a helper that was started by hand (`shut_down`), or leaves the mesh
+
+`Mesh` keeps several tables. They overlap, because WireGuard's peers outlive a helper, a change can fail halfway, and an
+address and its name outlive their peer.
+
+    table            by          what it is for
+    peers            public key  the peers that we have accepted and given to WireGuard; also indexed by address
+    unconfirmed      public key  the other peers that WireGuard may have, so that we can still remove them. The agent
+                                 *confirms* one by setting it again
+    inherited_ips    public key  the allowed IPs that the previous helper gave a peer, so that confirming it needn't
+                                 interrupt its traffic
+    _endpoints       public key  the endpoint that we last gave WireGuard, which may differ from the one in `peers` if
+                                 the agent has asked to keep it
+    blocked          address     the blocked addresses, with the time from which BLOCKED_FOR_S counts
+    names.entries    address     the name of the node that has the address, or had it (names.py)
+
+Until `take_down`, these invariants hold between any two requests or checks, even if one has failed:
+
+    1. Every peer that a helper has given to WireGuard, and not removed, is in `peers` or in `unconfirmed`. Only a
+       failed batch of changes to wireguard-go can break this, and the helper then exits (wireguard.py).
+    2. No key is in both. An address can be, because only accepted peers are dropped to make way for a new one.
+    3. Every key in `inherited_ips` is in `unconfirmed`.
+    4. Every key in `_endpoints` is in `peers` or in `unconfirmed`.
+    5. Every overlay address in `peers` or `unconfirmed` is in `blocked`, and so is the one that we have given the link.
+
+Peers and names don't match one to one: a peer may have no name yet, and a name is *held* after its peer is gone. On
+disk, `record` has `blocked` as of the last successful `save`.
 """
 
 import errno
@@ -38,8 +64,8 @@ MAX_BLOCKED: Final = 1 << 16
 days. Approved nodes are exempt, so that invented ones can't lock them out."""
 
 CONFIRM_BY: Final = "confirm-by "
-"""Starts the line of the record that passes `Mesh.confirm_by` on. Without it, an agent could keep an inherited peer
-forever by getting one helper after another killed."""
+"""The prefix of the record's line that passes `Mesh.confirm_by` on to the next helper. Without it, an agent could keep
+an inherited peer forever by getting one helper after another killed."""
 
 
 @dataclass(eq=False)
@@ -50,9 +76,10 @@ class Mesh:
     """
 
     pinned: Pinned
-    public_key: bytes
-    greeting: bytes = field(repr=False)
+    public_key: bytes  # this node's
+    greeting: bytes = field(repr=False)  # for Topic.GREETING
     clock: Callable[[], float]  # monotonic, in seconds
+
     host: "Host"
     routes: "Routes"
     device: "Device"
@@ -60,23 +87,25 @@ class Mesh:
     names: Names
     revoked: "RevokedKeys"
     record: "Record"  # of the blocked addresses, for the next boot
+
     blocked: dict[Address, float]  # when each last had a tunnel, counted from our start at the earliest
     unconfirmed: dict[bytes, Address | None]
     """The peers that WireGuard may have although we haven't accepted them, with their addresses, by public key. They
     were inherited from the previous helper, or their SET_PEER has failed halfway."""
-    inherited_ips: dict[bytes, tuple[Network, ...]]  # the allowed IPs of the inherited peers, until these are touched
+    inherited_ips: dict[bytes, tuple[Network, ...]]  # of each inherited peer, until it is set again or dropped
     confirm_by: float  # when `check` stops waiting for an agent to set the inherited peers again
 
-    address: Address | None = None
+    address: Address | None = None  # this node's; None until an agent has sent SET_ADDR to this helper
     peers: PeerTable = field(default_factory=PeerTable)
-    is_down: bool = False
+    is_down: bool = False  # `take_down` has been called
     has_news: bool = False  # the agent should be sent Event.CHANGED; the server resets this
-    failure_count: int = 0  # each may have left routes behind, which repairs.py then looks for
+    failure_count: int = 0  # of requests and checks; each may have left routes behind, which repairs.py looks for
     _endpoints: dict[bytes, Address] = field(default_factory=dict)  # the last that we gave WireGuard, by public key
-    _snapshot: bytes = field(default=b"", repr=False)
+    _snapshot: bytes = field(default=b"", repr=False)  # what `read` is returning in chunks
     _is_link_deleted: bool = False
 
     def __post_init__(self) -> None:
+        """Adopt the previous helper's deadline for the unconfirmed peers, if it is earlier than ours."""
         for line in self.record.saved:
             with suppress(ValueError):  # a damaged line
                 if line.startswith(CONFIRM_BY):
