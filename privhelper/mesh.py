@@ -114,25 +114,29 @@ class Mesh:
     # --- the requests
 
     def handle(self, op: Op, arguments: tuple[object, ...]) -> bytes:
-        """Carry out a decoded request, and return its result. Raises Violation."""
+        """Carry out a decoded request, and return its result. Raises Violation if no honest agent would send it."""
         if self.is_down:
             raise Violation("request after BYE")
+
         handlers: dict[Op, Callable[..., bytes | None]] = {
             Op.READ: self.read,
             Op.SET_ADDR: lambda attempt: self.set_address(attempt).packed,
             Op.SET_PEER: self._set_peers,
-            Op.DROP_PEER: self.drop_peer,
+            Op.DROP_PEER: lambda key, is_forgotten: self.drop_peer(key, is_forgotten=is_forgotten),
             Op.WRITE_HOSTS: self.write_hosts,
             Op.REVOKE: self.revoke,
             Op.BYE: self.take_down,
         }
+
         try:
-            return handlers[op](*arguments) or b""
+            result = handlers[op](*arguments)
         except OSError:
             self.failure_count += 1
             raise
+        return result or b""
 
     def read(self, topic: int, offset: int) -> bytes:
+        """Return a chunk of `topic`. Offset 0 takes a snapshot, and other offsets continue in the last one."""
         if offset == 0:
             self._snapshot = self._describe(Topic(topic))
         return self._snapshot[offset : offset + protocol.CHUNK_BYTES]
@@ -193,30 +197,37 @@ class Mesh:
         self.remove_tunnel(former_address)
         return verdict
 
-    def drop_peer(self, key: bytes, is_forgotten: bool = False) -> None:
-        """Remove the peer with `key`, even if another program has added it. Its name is held (names.py), unless the
-        node `is_forgotten` and the mesh has no owner: there, the agent could impersonate the node anyway."""
+    def drop_peer(self, key: bytes, *, is_forgotten: bool = False) -> None:
+        """Remove the peer with `key`, even if another program has added it.
+
+        Its name is held (names.py), unless the agent says that the node `is_forgotten` and the mesh has no owner. In
+        such a mesh, the agent could impersonate the node anyway.
+        """
         self._drop(key)
         if is_forgotten and not self.pinned.owners:
-            self.names.release(*(address for address, entry in self.names.entries.items() if key in entry.keys))
+            addresses = [address for address, entry in self.names.entries.items() if key in entry.keys]
+            self.names.release(*addresses)
 
     def write_hosts(self) -> None:
-        """Drop the inherited peers, since the agent has now set all that it wants, and write the names."""
+        """Drop the unconfirmed peers, since the agent has now set all that it wants, and write the names."""
         self._drop_unasked(self.unconfirmed)
         self.write_names()
 
     def revoke(self, key: bytes, signature: bytes) -> None:
-        """Refuse `key` from now on, even after a restart. Raises OSError (EBADMSG) unless an owner has signed that.
+        """Refuse `key` from now on, even after a restart, and drop the peers that depend on it.
 
-        If the kernel refuses to remove the tunnel, the key is still saved, and `check` tries again. If the disk is
-        full, the tunnel is still removed, and the next call saves the key.
+        Raises OSError (EBADMSG) unless an owner has signed the revocation. If the kernel refuses to remove a tunnel,
+        the key is still saved, and `check` tries again. If the disk is full, the tunnel is still removed, and the next
+        call saves the key.
         """
         if not is_signed(self.pinned.owners, self.pinned.overlay_net, revocation_statement(key), signature):
             raise OSError(errno.EBADMSG, "no owner has signed this revocation")
+
         try:
             if key not in self.revoked.keys:
                 self.revoked.add(key, signature)
-                self.confirm_by = self.clock()  # we can't tell which tokens admitted the inherited peers
+                # We can't tell which tokens admitted the unconfirmed peers, so their time is up, and they all go.
+                self.confirm_by = self.clock()
                 self._drop_refused()
                 with suppress(OSError):  # `check` tries again
                     self.write_names()
