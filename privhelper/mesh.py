@@ -142,21 +142,25 @@ class Mesh:
         return self._snapshot[offset : offset + protocol.CHUNK_BYTES]
 
     def set_address(self, attempt: int) -> Address:
-        """Give this node the overlay address for `attempt`, in place of any peer that has it or uses it as an endpoint.
-        Raises OSError (EADDRNOTAVAIL) if this host can't use it."""
-        address, name = rules.own_address(self.pinned, attempt), self.pinned.node_name
-        is_named = self.names.is_reserved(address) or not self.names.can_vacate(address, except_for=name)
-        is_reserved = is_named and self.pinned.address is None
-        if is_reserved or address not in rules.possible_addresses(self.pinned, self.host.surroundings()):
+        """Give this node the overlay address for `attempt` (addressing.py), and return it.
+
+        If the node moves from another address in the overlay net, any peer that has the new one or uses it as an
+        endpoint is dropped. Raises OSError (EADDRNOTAVAIL) if this host can't use the address.
+        """
+        address = rules.own_address(self.pinned, attempt)
+        if not self._may_take_address(address):
             raise OSError(errno.EADDRNOTAVAIL, "this node's overlay address cannot be used on this host")
+
         self._block(address)
-        self.names.vacate(address, except_for=name)
-        self.save()  # the address outlives a crash, so the next helper must not bring the name back
-        former = self.routes.assigned
+        self.names.vacate(address, except_for=self.pinned.node_name)
+        self.save()  # the address outlives a crash, so the next helper must not bring the vacated name back
+
+        former_address = self.routes.assigned
         self.routes.assign(address)
         self.address = address
-        if former is not None and former != address and former in self.pinned.overlay_net:
-            self._block(former)  # its three days begin now
+
+        if former_address is not None and former_address != address and former_address in self.pinned.overlay_net:
+            self._block(former_address)  # its three days begin now
             self._drop_refused()
         return address
 
@@ -279,7 +283,15 @@ class Mesh:
         self.record.save({*map(str, self.blocked), *deadline})
         self.names.save()
 
-    # --- the steps that those have in common
+    # --- setting this node's address and its peers
+
+    def _may_take_address(self, address: Address) -> bool:
+        """Return whether this node may have `address`, given the other nodes' names and the host's networks."""
+        own_name = self.pinned.node_name
+        has_other_name = self.names.is_reserved(address) or not self.names.can_vacate(address, except_for=own_name)
+        if has_other_name and self.pinned.address is None:  # the administrator's --address overrides any name
+            return False
+        return address in rules.possible_addresses(self.pinned, self.host.surroundings())
 
     def _set_peers(self, *peers: Peer) -> bytes:
         """wireguard-go may get the changes together at the end, unless rights are granted, which must follow them."""

@@ -282,7 +282,9 @@ SETS: Final = {
         excuses={
             "is_edge: 2 -> 3": "the size of a network is a power of two",
             "HELD_FOR_S: 3 -> 4": "the name goes with its address, which is unblocked after three days",
-            "Mesh.set_address: * -> former is not None and former in *": "this only saves judging all peers again",
+            "Mesh.set_address: * -> former_address is not None and former_address in *": (
+                "this only saves judging all peers again"
+            ),
             "Mesh._only_ends_deferral: * -> is_plain and before == *": "None is equal to no peer",
             "Mesh._forget: * -> address in self.blocked": "None is never blocked",
             "Names.claim: holder is not None and * -> self.is_reserved(holder, peer)": "None is never reserved",
