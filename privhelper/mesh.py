@@ -165,40 +165,32 @@ class Mesh:
         return address
 
     def set_peer(self, peer: Peer, around: Surroundings) -> PeerVerdict:
-        """Give `peer` a tunnel, in place of its rivals (peer_table.py). If it is refused, its key loses any tunnel."""
+        """Give `peer` a tunnel if the rules allow it, and return the verdict. `around` has the host's networks.
+
+        An accepted peer replaces its *rivals*, the peers that conflict with it (peer_table.py). A refused one loses any
+        tunnel that its key had. Raises Violation before SET_ADDR, or if the peer may not have the subnets it claims.
+        """
         if self.address is None:
             raise Violation("peer before address")
-        key, address = peer.public_key, peer.overlay_addr
-        if self._only_ends_deferral(peer):
-            self._forget(key)
+
+        if self._only_ends_deferral(peer):  # the tunnel stays as it is, and only our tables change
+            self._forget(peer.public_key)
             self.peers.add(peer)
             self.names.claim(peer)
             return PeerVerdict.ACCEPTED
+
         allowed_ips = rules.list_allowed_ips(self.pinned, peer)
         rivals = self.peers.find_rivals(peer)
-        verdict = self._judge(peer, around) or self._judge_room(peer, rivals)
-        if verdict is not PeerVerdict.ACCEPTED:
-            if self._is_on_device(key):
-                self._drop(key)
-            return verdict
-        self._drop_unasked(rivals)
+        verdict = self._judge(peer, around)
+        if verdict is PeerVerdict.ACCEPTED:
+            verdict = self._judge_room(peer, rivals)
 
-        patterns = rules.list_access_patterns(self.pinned, peer)
-        may_have_route = address in self.blocked
-        self._block(address)
-        if self.names.vacate(address, except_for=peer.name) and may_have_route:
-            self.save()  # names are restored from the record, so it must not have another one for the address
-        if may_have_route or peer.relay_port:
-            self.routes.route_peer(address, is_relayed=bool(peer.relay_port))
-        else:
-            self.routes.add_tunnel(address)
-        if self.access is not None:  # an address loses its old rights before another peer can send from it
-            self.access.withdraw(address, except_for=patterns)
-        former_address = self._set_on_device(peer, allowed_ips)
-        self.names.claim(peer)
-        if self.access is not None:
-            self.access.grant(address, patterns)
-        self.remove_tunnel(former_address)
+        if verdict is PeerVerdict.ACCEPTED:
+            self._drop_unasked(rivals)
+            self._prepare_address(peer)
+            self._admit(peer, allowed_ips)
+        elif self._is_on_device(peer.public_key):
+            self._drop(peer.public_key)
         return verdict
 
     def drop_peer(self, key: bytes, *, is_forgotten: bool = False) -> None:
@@ -294,17 +286,25 @@ class Mesh:
         return address in rules.possible_addresses(self.pinned, self.host.surroundings())
 
     def _set_peers(self, *peers: Peer) -> bytes:
-        """wireguard-go may get the changes together at the end, unless rights are granted, which must follow them."""
+        """Set each of `peers`, and return their verdicts, one byte each.
+
+        wireguard-go gets all changes together at the end, except with access rules: a peer's rights may be granted only
+        after WireGuard has the peer.
+        """
         around = self.host.surroundings()
-        with self.device.batch() if self.access is None else nullcontext():
+        batch = self.device.batch() if self.access is None else nullcontext()
+        with batch:
             return bytes(self.set_peer(peer, around) for peer in peers)
 
     def _only_ends_deferral(self, peer: Peer) -> bool:
-        """Return whether `peer` has been accepted already, and only asks for its name, as every new one does. If it
-        were set again, wireguard-go would send it a handshake, which can block for seconds."""
-        before = self.peers.by_key.get(peer.public_key)
-        is_plain = peer.keeps_endpoint and not peer.is_reset and not peer.is_name_deferred
-        return is_plain and before is not None and before == replace(peer, is_name_deferred=True)
+        """Return whether `peer` has been accepted with its name deferred, and now asks for nothing but that name.
+
+        Every new peer goes through this. If it were set again, wireguard-go would send it a handshake, which can block
+        for seconds.
+        """
+        accepted = self.peers.by_key.get(peer.public_key)
+        asks_only_for_name = peer.keeps_endpoint and not peer.is_reset and not peer.is_name_deferred
+        return asks_only_for_name and accepted is not None and accepted == replace(peer, is_name_deferred=True)
 
     def _describe(self, topic: Topic) -> bytes:
         match topic:
@@ -353,6 +353,35 @@ class Mesh:
         if address not in self.blocked:
             self.routes.block(address)
         self.blocked[address] = self.clock()
+
+    def _prepare_address(self, peer: Peer) -> None:
+        """Block the peer's overlay address, remove any other node's name from it, and route it into the tunnel."""
+        address = peer.overlay_addr
+        was_blocked = address in self.blocked  # only then can it have a tunnel route already
+        self._block(address)
+
+        may_have_had_name = self.names.vacate(address, except_for=peer.name)
+        if may_have_had_name and was_blocked:
+            self.save()  # names are restored from the record, so it must not have another one for the address
+
+        if was_blocked or peer.relay_port:
+            self.routes.route_peer(address, is_relayed=bool(peer.relay_port))
+        else:
+            self.routes.add_tunnel(address)
+
+    def _admit(self, peer: Peer, allowed_ips: list[Network]) -> None:
+        """Give `peer` to WireGuard, and then give it its name and its access rights. If its key had another address
+        before, that one loses its rights and its tunnel route."""
+        patterns = rules.list_access_patterns(self.pinned, peer)
+        if self.access is not None:  # an address loses its old rights before another peer can send from it
+            self.access.withdraw(peer.overlay_addr, except_for=patterns)
+
+        former_address = self._set_on_device(peer, allowed_ips)
+        self.names.claim(peer)
+        if self.access is not None:
+            self.access.grant(peer.overlay_addr, patterns)
+
+        self.remove_tunnel(former_address)
 
     def _set_on_device(self, peer: Peer, allowed_ips: list[Network]) -> Address | None:
         """Add or update the peer in WireGuard and in our books, and return the address that its key had before."""
