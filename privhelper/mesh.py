@@ -307,6 +307,7 @@ class Mesh:
         return asks_only_for_name and accepted is not None and accepted == replace(peer, is_name_deferred=True)
 
     def _describe(self, topic: Topic) -> bytes:
+        """Return the whole content of `topic`, as `Topic` documents it."""
         match topic:
             case Topic.GREETING:
                 return self.greeting
@@ -322,34 +323,47 @@ class Mesh:
                 return " ".join(map(str, around.lans + around.doubtful)).encode("ascii")
 
     def _judge(self, peer: Peer, around: Surroundings) -> PeerVerdict:
-        address, endpoint = peer.overlay_addr, peer.endpoint
+        """Return the first reason to refuse `peer`, or ACCEPTED. Peers that have a tunnel must keep passing this."""
         verdict = rules.judge_peer(
             self.pinned, peer, own_key=self.public_key, own_address=self.address, revoked=self.revoked.keys
         )
         if verdict is not PeerVerdict.ACCEPTED:
             return verdict
+
+        address = peer.overlay_addr
         if rules.is_local_address(around, address, is_blocked=address in self.blocked):
             return PeerVerdict.LOCAL_NETWORK
         if self.names.is_reserved(address, peer):
             return PeerVerdict.ADDRESS_RESERVED
+
+        endpoint = peer.endpoint
         if not rules.may_use_endpoint(peer, self.peers.by_address.get(endpoint)):
             return PeerVerdict.ENDPOINT_OVERLAY
         if peer.relay_port or endpoint == LEARNED or rules.is_carried(peer):
-            return PeerVerdict.ACCEPTED
+            return PeerVerdict.ACCEPTED  # the endpoint is a relay, unknown or the agent, so there's no route to check
         return self.host.judge_route(endpoint)
 
     def _judge_room(self, peer: Peer, rivals: set[bytes]) -> PeerVerdict:
+        """Return ACCEPTED if there is room for `peer` once its `rivals` are gone, or else the reason why not."""
         if not self.names.can_vacate(peer.overlay_addr, except_for=peer.name):
             return PeerVerdict.ADDRESS_RESERVED
-        others = len(self.peers.by_key) - len(rivals) - (peer.public_key in self.peers.by_key)
+
+        replaced_keys = self.peers.by_key.keys() & {peer.public_key, *rivals}
+        staying_count = len(self.peers.by_key) - len(replaced_keys)
+        if staying_count >= self.pinned.max_peers:
+            return PeerVerdict.TOO_MANY
+
         can_block = len(self.blocked) < MAX_BLOCKED or peer.overlay_addr in self.blocked
-        has_room = others < self.pinned.max_peers and (can_block or rules.is_approved(self.pinned, peer))
-        return PeerVerdict.ACCEPTED if has_room else PeerVerdict.TOO_MANY
+        if can_block or rules.is_approved(self.pinned, peer):
+            return PeerVerdict.ACCEPTED
+        return PeerVerdict.TOO_MANY
 
     def _is_on_device(self, key: bytes) -> bool:
+        """Return whether WireGuard may have a peer with `key`."""
         return key in self.peers.by_key or key in self.unconfirmed
 
     def _block(self, address: Address) -> None:
+        """Block `address` unless it is blocked already, and start its BLOCKED_FOR_S anew."""
         if address not in self.blocked:
             self.routes.block(address)
         self.blocked[address] = self.clock()
