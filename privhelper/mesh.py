@@ -398,26 +398,41 @@ class Mesh:
         self.remove_tunnel(former_address)
 
     def _set_on_device(self, peer: Peer, allowed_ips: list[Network]) -> Address | None:
-        """Add or update the peer in WireGuard and in our books, and return the address that its key had before."""
+        """Add or update the peer in WireGuard and in our tables, and return the address that its key had before."""
         key = peer.public_key
-        # An endpoint inside the mesh must be the one that has just been judged, or tunnels could form a loop after all.
-        given = self._endpoints.get(key, peer.endpoint)
-        may_keep = self._is_on_device(key) and (given == peer.endpoint or given not in self.pinned.overlay_net)
-        has_endpoint = peer.keeps_endpoint and may_keep and not peer.is_reset
-        sets_endpoint = peer.endpoint != LEARNED and not has_endpoint
-        before = self.peers.by_key.get(key)
-        had = self.inherited_ips.get(key) if before is None else rules.list_allowed_ips(self.pinned, before)
-        replaces_ips = had is None or not set(had) <= set(allowed_ips)  # which loses packets, so only if it must be
+        sets_endpoint = self._must_set_endpoint(peer)
+        replaces_ips = self._must_replace_ips(key, allowed_ips)
+
         former_address = self._forget(key)
         self.unconfirmed[key] = peer.overlay_addr  # if WireGuard fails, we can't tell whether it has the peer
         if peer.is_reset:
             self.device.remove_peer(key)  # the only way to drop a session
         self.device.set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint, replaces_ips=replaces_ips)
+
         del self.unconfirmed[key]
         self.peers.add(peer)
         if sets_endpoint:
             self._endpoints[key] = peer.endpoint
         return former_address
+
+    def _must_set_endpoint(self, peer: Peer) -> bool:
+        """Return whether WireGuard must be given the peer's endpoint, instead of keeping or learning one."""
+        if peer.endpoint == LEARNED:
+            return False
+        if not peer.keeps_endpoint or peer.is_reset or not self._is_on_device(peer.public_key):
+            return True
+
+        # The agent wants WireGuard to keep its endpoint. But an endpoint inside the mesh must be the one that has just
+        # been judged, or tunnels could form a loop after all.
+        last_endpoint = self._endpoints.get(peer.public_key, peer.endpoint)
+        return last_endpoint != peer.endpoint and last_endpoint in self.pinned.overlay_net
+
+    def _must_replace_ips(self, key: bytes, allowed_ips: list[Network]) -> bool:
+        """Return whether the peer with `key` may have allowed IPs in WireGuard that aren't among `allowed_ips`.
+        Replacing them loses packets, so otherwise we only add to them."""
+        accepted = self.peers.by_key.get(key)
+        former_ips = self.inherited_ips.get(key) if accepted is None else rules.list_allowed_ips(self.pinned, accepted)
+        return former_ips is None or not set(former_ips) <= set(allowed_ips)
 
     def _drop(self, key: bytes) -> None:
         self.device.remove_peer(key)
