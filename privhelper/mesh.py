@@ -434,42 +434,61 @@ class Mesh:
         former_ips = self.inherited_ips.get(key) if accepted is None else rules.list_allowed_ips(self.pinned, accepted)
         return former_ips is None or not set(former_ips) <= set(allowed_ips)
 
+    # --- removing peers
+
     def _drop(self, key: bytes) -> None:
+        """Remove the peer with `key` from WireGuard and from our tables, and then its rights and its tunnel route."""
         self.device.remove_peer(key)
         self._endpoints.pop(key, None)
-        self.remove_tunnel(self._forget(key))
+        address = self._forget(key)
+        self.remove_tunnel(address)
 
     def _drop_unasked(self, keys: Iterable[bytes]) -> None:
+        """Drop peers that the agent hasn't asked us to drop, and set `has_news` so that it learns of that. If one
+        can't be dropped, the others still are."""
         drops = [partial(self._drop, key) for key in keys]
-        self.has_news |= bool(drops)
+        if drops:
+            self.has_news = True
         try_all(*drops)
 
     def _drop_refused(self) -> None:
-        """Judge all peers again. The relayed ones come last, because they go with their relays."""
+        """Drop the unconfirmed peers if their time is up, and the accepted ones that the rules now refuse. The relayed
+        peers are judged last, because they are refused once their relay is gone."""
+        try_all(
+            self._drop_overdue,
+            partial(self._judge_again, is_relayed=False),
+            partial(self._judge_again, is_relayed=True),
+        )
 
-        def drop(*, is_relayed: bool) -> None:
-            peers = [peer for peer in self.peers.by_key.values() if bool(peer.relay_port) == is_relayed]
-            around = self.host.surroundings()
-            refused = (peer for peer in peers if self._judge(peer, around) is not PeerVerdict.ACCEPTED)
-            self._drop_unasked(peer.public_key for peer in refused)
+    def _drop_overdue(self) -> None:
+        if self.clock() >= self.confirm_by:
+            self._drop_unasked(self.unconfirmed)
 
-        overdue = list(self.unconfirmed) if self.clock() >= self.confirm_by else []
-        try_all(lambda: self._drop_unasked(overdue), partial(drop, is_relayed=False), partial(drop, is_relayed=True))
+    def _judge_again(self, *, is_relayed: bool) -> None:
+        """Judge either the relayed peers or all the others, and drop those that are refused."""
+        peers = [peer for peer in self.peers.by_key.values() if bool(peer.relay_port) == is_relayed]
+        around = self.host.surroundings()
+        refused_keys = [peer.public_key for peer in peers if self._judge(peer, around) is not PeerVerdict.ACCEPTED]
+        self._drop_unasked(refused_keys)
 
     def _forget(self, key: bytes) -> Address | None:
-        """Take the peer with `key` off our books, and return its address."""
+        """Remove `key` from `peers`, `unconfirmed` and `inherited_ips`, and return its address if it had one. That
+        address stays blocked, and its BLOCKED_FOR_S starts now."""
         peer = self.peers.by_key.get(key)
-        if peer is not None:
+        if peer is None:
+            address = self.unconfirmed.pop(key, None)
+        else:
             self.peers.remove(peer)
+            address = peer.overlay_addr
         self.inherited_ips.pop(key, None)
-        address = self.unconfirmed.pop(key, None) if peer is None else peer.overlay_addr
+
         if address is not None and address in self.blocked:
             self.blocked[address] = self.clock()
         return address
 
     def remove_tunnel(self, address: Address | None) -> None:
-        """Take the access rights and the tunnel route from `address`, unless a peer has it. The route goes last, so
-        that repairs.py can tell if this has failed."""
+        """Take the access rights and the tunnel route from `address`, unless an accepted peer has it. The route goes
+        last, so that a leftover route tells repairs.py that this has failed."""
         if address is None or address in self.peers.by_address:
             return
         if self.access is not None:
