@@ -236,9 +236,11 @@ class Mesh:
         self.is_down = True
         if self._is_link_deleted:
             return
-        try_all(self._release_names, self.save, self.device.clear, lambda: self.routes.delete_link(self.blocked))
+
+        try_all(self._release_names, self.save, self.device.clear, partial(self.routes.delete_link, self.blocked))
         self._is_link_deleted = True
         self.peers = PeerTable()
+
         if self.access is not None:
             with suppress(OSError):  # without tunnels, the table does no harm
                 self.access.delete_table()
@@ -255,24 +257,34 @@ class Mesh:
             raise
 
     def write_names(self) -> bool:
-        """Bring the hosts file up to date, and return whether it lacked a name."""
-        held = self._release_names()
+        """Bring the names, the records and the hosts file up to date, and return whether the file lacked a name."""
+        held_addresses = self._release_names()
         self.save()
-        return self.names.write(held=held, own=self.routes.assigned if self.routes.assigned in self.blocked else None)
+
+        # A name must only ever point to a blocked address, and that goes for this node's too.
+        own_address = self.routes.assigned if self.routes.assigned in self.blocked else None
+        return self.names.write(held=held_addresses, own=own_address)
 
     def shut_down(self, *, keeps_names: bool, unblocks: bool) -> None:
-        """Finish a stop that the administrator has asked for, after `take_down`. A name must never point to an open
-        address, so only a service that blocks the recorded addresses at boot `keeps_names` in the hosts file."""
+        """Finish a stop that the administrator has asked for, after `take_down`: write the hosts file for the last
+        time, and if the stop `unblocks`, release all names and remove the blocking routes.
+
+        A name must never point to an address that isn't blocked. So only a service, which blocks the recorded addresses
+        at boot, `keeps_names` in the hosts file.
+        """
         steps: list[Callable[[], None]] = [partial(self._close_hosts_file, keeps_names=keeps_names)]
         if unblocks:  # the record of the addresses stays, so that the next start blocks them again
             self.names.release(*self.names.entries)
-            steps += [self.save, lambda: self.routes.unblock_all(self.blocked, self.host.read_own_routes().direct)]
+            steps += [self.save, self._unblock_all]
         try_all(*steps)
 
     def save(self) -> None:
-        """Write the records for the next helper. A name must not survive a power cut that its address doesn't."""
-        deadline = [f"{CONFIRM_BY}{self.confirm_by}"] if self.unconfirmed else []
-        self.record.save({*map(str, self.blocked), *deadline})
+        """Record the blocked addresses and the names for the next helper. The addresses go first, because a name must
+        not survive a power cut that its address doesn't."""
+        lines = set(map(str, self.blocked))
+        if self.unconfirmed:
+            lines.add(f"{CONFIRM_BY}{self.confirm_by}")
+        self.record.save(lines)
         self.names.save()
 
     # --- setting this node's address and its peers
@@ -510,12 +522,22 @@ class Mesh:
         return idle_s.keys()
 
     def _close_hosts_file(self, *, keeps_names: bool) -> None:
+        """Write the hosts file for the last time: with no names, or with those that will be safe after a reboot."""
         hosts = self.names.hosts
-        if hosts is not None and not keeps_names:
+        if hosts is None:
+            return
+
+        if not keeps_names:
             hosts.write({}, at_exit=True)
-        elif hosts is not None and not hosts.is_replaced():
-            self.names.release(*(address for address in self.names.entries if str(address) not in self.record.saved))
+        elif not hosts.is_replaced():
+            # Only the addresses in the record are blocked again at boot.
+            unrecorded = [address for address in self.names.entries if str(address) not in self.record.saved]
+            self.names.release(*unrecorded)
             self.names.write(held=(), at_exit=True)
+
+    def _unblock_all(self) -> None:
+        direct_routes = self.host.read_own_routes().direct
+        self.routes.unblock_all(self.blocked, direct_routes)
 
     def _expire(self) -> None:
         """Write the names, and then unblock the addresses that no longer need it."""
