@@ -507,19 +507,30 @@ class Mesh:
             self.access.withdraw(address)
         self.routes.remove_tunnel(address)
 
+    # --- releasing names and unblocking addresses
+
     def _release_names(self) -> Collection[Address]:
-        """Release the names that are no longer to be held, and return the addresses that may still have a held one."""
+        """Release the names that are no longer to be held, and let the peers that lack a name claim theirs if it is
+        free. Return the addresses that may still have a held name."""
         around = self.host.surroundings()
-        idle_s = {}
-        for address in set(self.names.entries).difference(self.peers.by_address, self.unconfirmed.values()):
-            if address in self.blocked and address not in around.taken and not self._is_needless(address, around):
+        idle_addresses = set(self.names.entries).difference(self.peers.by_address, self.unconfirmed.values())
+        idle_s = {}  # how long each has been without a tunnel
+        for address in idle_addresses:
+            if self._may_hold_name(address, around):
                 idle_s[address] = self.clock() - self.blocked[address]
             else:
                 self.names.release(address)
         self.names.expire(idle_s, self.revoked.keys)
-        for address in set(self.peers.by_address).difference(self.names.entries):
+
+        nameless_addresses = set(self.peers.by_address).difference(self.names.entries)
+        for address in nameless_addresses:
             self.names.claim_if_free(self.peers.by_address[address])
         return idle_s.keys()
+
+    def _may_hold_name(self, address: Address, around: Surroundings) -> bool:
+        """Return whether a name may keep pointing to `address`, which has no tunnel. The address must be blocked and
+        stay so, and no other instance of wesher may have taken it."""
+        return address in self.blocked and address not in around.taken and not self._is_block_needless(address, around)
 
     def _close_hosts_file(self, *, keeps_names: bool) -> None:
         """Write the hosts file for the last time: with no names, or with those that will be safe after a reboot."""
@@ -540,32 +551,56 @@ class Mesh:
         self.routes.unblock_all(self.blocked, direct_routes)
 
     def _expire(self) -> None:
-        """Write the names, and then unblock the addresses that no longer need it."""
+        """Write the names, and then unblock the addresses that no longer need it. As long as there are unconfirmed
+        peers, no address is unblocked."""
         if self.unconfirmed:  # their names and addresses stay until they are set again or dropped
-            self.save()
-            with suppress(OSError):
-                if self.address is None and self.names.entries:  # from the record; the file may have lost them
-                    self.write_names()
-            if self.pinned.owners and not any(line.startswith(CONFIRM_BY) for line in self.record.saved):
-                self._drop_unasked(self.unconfirmed)  # the agent may have filled the disk to get more time
+            self._keep_unconfirmed()
             return
+
         around = self.host.surroundings()
-        # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.
-        relays = [ip for ip in self.blocked.keys() & self._endpoints.values() if not rules.covers(around.networks, ip)]
-        in_use = {self.routes.assigned, *self.peers.by_address, *relays}
-        needless = [address for address in self.blocked.keys() - in_use if self._is_needless(address, around)]
-        report = self.names.report
+        expired_addresses = self._list_needless_blocks(around)
+
+        former_report = self.names.report
         try:
             self.write_names()
-        except OSError:  # the agent learns of it from WRITE_HOSTS. A name may be left, so time alone unblocks nothing
-            needless = [address for address in needless if rules.covers(around.networks, address)]
-        self.has_news |= self.names.report != report
-        for address in needless:
-            self.remove_tunnel(address)  # in case that has failed; repairs.py looks only at blocked addresses
+        except OSError:  # the agent learns of it from WRITE_HOSTS
+            # A name may be left in the file, so time alone unblocks nothing. Only the administrator's networks do.
+            expired_addresses = [address for address in expired_addresses if rules.covers(around.networks, address)]
+        if self.names.report != former_report:
+            self.has_news = True
+
+        for address in expired_addresses:
+            self.remove_tunnel(address)  # in case that has failed before; repairs.py looks only at blocked addresses
             self.routes.unblock(address)
             del self.blocked[address]
 
-    def _is_needless(self, address: Address, around: Surroundings) -> bool:
+    def _keep_unconfirmed(self) -> None:
+        """Record the deadline of the unconfirmed peers, and until an agent sends SET_ADDR, keep the inherited names in
+        the hosts file. In a mesh with an owner, drop those peers at once if the deadline can't be recorded."""
+        self.save()
+
+        if self.address is None and self.names.entries:  # they come from the record, and the file may have lost them
+            with suppress(OSError):
+                self.write_names()
+
+        if self.pinned.owners and not self._is_deadline_saved():
+            self._drop_unasked(self.unconfirmed)  # the agent may have filled the disk to get more time
+
+    def _is_deadline_saved(self) -> bool:
+        return any(line.startswith(CONFIRM_BY) for line in self.record.saved)
+
+    def _list_needless_blocks(self, around: Surroundings) -> list[Address]:
+        """Return the blocked addresses that nothing uses any more, and that may be unblocked."""
+        # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.
+        blocked_endpoints = self.blocked.keys() & self._endpoints.values()
+        relay_addresses = [address for address in blocked_endpoints if not rules.covers(around.networks, address)]
+
+        addresses_in_use = {self.routes.assigned, *self.peers.by_address, *relay_addresses}
+        unused_addresses = self.blocked.keys() - addresses_in_use
+        return [address for address in unused_addresses if self._is_block_needless(address, around)]
+
+    def _is_block_needless(self, address: Address, around: Surroundings) -> bool:
+        """Return whether the unused `address` has been blocked long enough, or a configured network now covers it."""
         return self.clock() - self.blocked[address] > BLOCKED_FOR_S or rules.covers(around.networks, address)
 
 
