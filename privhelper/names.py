@@ -7,6 +7,19 @@ and talk to whatever it answers, unencrypted. So a name is *held* after its node
     - root releases it, by erasing its line in the record
     - another node takes its name or its address (but see `is_reserved`), or the address is unblocked
     - the agent reports the node as forgotten, which counts only in a mesh without an owner (`Mesh.drop_peer`)
+
+To *release* a name is to forget it, so that the next write removes its line. `Names` keeps track of names in five
+places:
+
+    entries          the names by address, both those of peers and the held ones. The other four follow from this
+    _address_of      the reverse index, from the name in the hosts file, in lower case, to the address
+    the record       a line on disk for each entry, from which the next helper restores `entries`
+    the hosts file   a line for each entry whose name is acceptable and not taken, and possibly one for this node
+    report           the entries that are held or have been refused a line, for the agent
+
+`entries` and `_address_of` are always exact inverses, so an address has at most one name, and a name at most one
+address, whatever its case. The other three lag behind: the record matches `entries` after a successful `save`, and the
+hosts file and `report` do after a successful `write`. The exception is `vacate`, which disables a line at once.
 """
 
 from collections.abc import Collection, Mapping
@@ -39,11 +52,13 @@ HELD_FOR_S: Final = {Admission.APPROVED: 3 * 86400.0, Admission.UNSIGNED: 3 * 86
 
 
 class Entry(NamedTuple):
+    """The name of the node that has an address, or had it."""
+
     name: str  # the node's
     admission: Admission
     keys: tuple[bytes, ...]  # its public key, and that of its token if it has one
-    hosts_name: str
-    verdict: HostsVerdict  # on the name by itself
+    hosts_name: str  # the name as it appears in the hosts file, with any suffix
+    verdict: HostsVerdict  # on the name by itself, whatever else is in the hosts file
     line: str  # in the record
 
 
