@@ -73,63 +73,85 @@ class Names:
         self._pinned = pinned
         self._record = record
         self._address_of: dict[str, Address] = {}  # by hosts name, in lower case
+
         for line in sorted(filter(str.isascii, record.saved)):
             with suppress(ValueError):  # a damaged line
-                address, name, admission, key, *token_key = line.split()
-                self._add(ip_address(address), name, Admission(admission), *map(bytes.fromhex, (key, *token_key)))
+                self._restore(line)
 
     def is_reserved(self, address: Address, peer: Peer | None = None) -> bool:
-        """Return whether `address` belongs to a name with a certificate, which `peer`, or else this node, may not
-        replace. An approved peer may replace any name, and a token's node only those that its token could have
-        admitted. Otherwise the agent could release the name, and hand its traffic to an accomplice."""
+        """Return whether `address` has a name that `peer` may not replace. Without `peer`, this node is asking.
+
+        A name that came with a certificate is protected, or the agent could release it, and hand its traffic to an
+        accomplice. An approved peer may still replace it. A token's node may replace only its own name, or that of
+        another token's node which has its token's prefix.
+        """
         entry = self.entries.get(address)
         if entry is None or entry.admission is Admission.UNSIGNED:
             return False
-        if not rules.needs_certificate(self._pinned, entry.name):
+        if not rules.needs_certificate(self._pinned, entry.name):  # the options have changed since it was recorded
             return False
+
+        # The name is protected, so the answer depends on how the newcomer was admitted.
         if peer is None or not rules.needs_certificate(self._pinned, peer.name):
             return True
-        prefix = peer.name[: get_prefix_length(peer)]  # empty for an approved peer
-        if prefix and entry.admission is Admission.APPROVED:
+        token_prefix = peer.name[: get_prefix_length(peer)]
+        if not token_prefix:  # an owner has approved it
+            return False
+        if entry.admission is Admission.APPROVED:
             return entry.name != peer.name
-        return not entry.name.lower().startswith(prefix.lower())
+        return not entry.name.lower().startswith(token_prefix.lower())
 
     def can_vacate(self, address: Address, *, except_for: str = "") -> bool:
-        """Return False if the hosts file has been replaced while it had another name for `address`. The new file is
-        probably a copy, and only the next helper can change it."""
+        """Return whether `vacate` would work. It wouldn't if the hosts file has been replaced while it had another name
+        for `address`: the new file is probably a copy, and only the next helper can change it."""
         if self.hosts is None or not self.hosts.is_replaced():
             return True
-        return not list(self.hosts.find_lines(address, except_for=rules.add_suffix(self._pinned, except_for)))
+        other_lines = list(self.hosts.find_lines(address, except_for=rules.add_suffix(self._pinned, except_for)))
+        return not other_lines
 
     def vacate(self, address: Address, *, except_for: str = "") -> bool:
-        """Make sure that no name but `except_for` points to `address`, before a node gets it, and return whether one
-        may have. The file changes at once, because the agent may never send WRITE_HOSTS."""
+        """Remove every name but `except_for` from `address`, before a node gets it, and return whether there may have
+        been one. The hosts file changes at once, because the agent may never send WRITE_HOSTS."""
         entry = self.entries.get(address)
-        if self.hosts is None or (entry is not None and entry.name == except_for):
+        has_same_name = entry is not None and entry.name == except_for
+        if self.hosts is None or has_same_name:
             return False
+
         self.release(address)
         with suppress(OSError):  # a broken hosts file must not stop the tunnels
             self.hosts.disable(address, except_for=rules.add_suffix(self._pinned, except_for))
         return True
 
     def claim(self, peer: Peer) -> None:
-        """Give an accepted peer its name, unless that would release one that the agent must not be able to."""
-        holder = self._address_of.get(rules.add_suffix(self._pinned, peer.name).lower())
-        former = None if holder is None else self.entries[holder]
-        if peer.is_name_deferred and (former is None or former.name != peer.name):
+        """Give the accepted `peer` its name, in place of any entry with the same address or hosts name.
+
+        Nothing happens if the name is new and deferred, or if it would displace one that the agent must not be able to
+        release.
+        """
+        hosts_name = rules.add_suffix(self._pinned, peer.name)
+        former_address = self._address_of.get(hosts_name.lower())
+        former_entry = None if former_address is None else self.entries[former_address]
+
+        is_new_name = former_entry is None or former_entry.name != peer.name
+        if peer.is_name_deferred and is_new_name:
             return
-        if holder is not None and self.is_reserved(holder, peer):  # another spelling of the same line
+        # Two nodes' names can share a line, such as `db` and `DB`, or `db` and `db.suffix`.
+        if former_address is not None and self.is_reserved(former_address, peer):
             return
+
         if not rules.needs_certificate(self._pinned, peer.name):  # nothing has checked what it says about a token
             self._add(peer.overlay_addr, peer.name, Admission.UNSIGNED, peer.public_key)
             return
+
         keys = list_revocable_keys(peer.public_key, peer.certificate)
         if rules.is_approved(self._pinned, peer):
             self._add(peer.overlay_addr, peer.name, Admission.APPROVED, *keys)
-        elif former is None or former.admission is not Admission.APPROVED:  # the certificate may be an old one
+        elif former_entry is None or former_entry.admission is not Admission.APPROVED:
+            # A token never replaces an approved entry, because the agent may be showing the node's old certificate.
             self._add(peer.overlay_addr, peer.name, Admission.TOKEN, *keys)
 
     def claim_if_free(self, peer: Peer) -> None:
+        """Give the accepted `peer` its name, unless an entry has the same hosts name."""
         if rules.add_suffix(self._pinned, peer.name).lower() not in self._address_of:
             self.claim(peer)
 
@@ -180,9 +202,25 @@ class Names:
             self.release(*(address for address, entry in self.entries.items() if entry.line in erased))
         self._record.save({entry.line for entry in self.entries.values()})
 
+    def _restore(self, line: str) -> None:
+        """Add the entry that a `line` of the record describes. Raises ValueError if the line is damaged."""
+        address, name, admission, node_key, *token_keys = line.split()
+        keys = [bytes.fromhex(key) for key in (node_key, *token_keys)]
+        self._add(ip_address(address), name, Admission(admission), *keys)
+
     def _add(self, address: Address, name: str, admission: Admission, *keys: bytes) -> None:
+        """Add an entry, in place of any that has the same address or the same hosts name."""
         hosts_name = rules.add_suffix(self._pinned, name)
-        self.release(address, self._address_of.get(hosts_name.lower(), address))
-        line = " ".join((str(address), name, admission, *(key.hex() for key in keys)))
-        self.entries[address] = Entry(name, admission, keys, hosts_name, rules.judge_name(self._pinned, name), line)
+        former_address = self._address_of.get(hosts_name.lower(), address)
+        self.release(address, former_address)
+
+        hex_keys = [key.hex() for key in keys]
+        self.entries[address] = Entry(
+            name=name,
+            admission=admission,
+            keys=keys,
+            hosts_name=hosts_name,
+            verdict=rules.judge_name(self._pinned, name),
+            line=" ".join((str(address), name, admission, *hex_keys)),
+        )
         self._address_of[hosts_name.lower()] = address

@@ -287,7 +287,7 @@ SETS: Final = {
             ),
             "Mesh._only_ends_deferral: * -> asks_only_for_name and accepted == *": "None is equal to no peer",
             "Mesh._forget: * -> address in self.blocked": "None is never blocked",
-            "Names.claim: holder is not None and * -> self.is_reserved(holder, peer)": "None is never reserved",
+            "Names.claim: former_address is not None and * -> self.is_reserved(*, peer)": "None is never reserved",
             "HELD_FOR_S: 86400.0 -> 86401.0": "the name goes with its address, too",
             "judge_peer: revoked and * -> any(*": "this only saves work",
             "judge_peer: bool(pinned.owners) and * -> is_certified(*": "without owners, no signature is valid",
