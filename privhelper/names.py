@@ -61,6 +61,10 @@ class Entry(NamedTuple):
     verdict: HostsVerdict  # on the name by itself, whatever else is in the hosts file
     line: str  # in the record
 
+    def encode_report(self, verdict: HostsVerdict) -> bytes:
+        """Return the NAME record that tells the agent the `verdict` on this name."""
+        return NAME.pack(self.keys[0], self.name.encode("ascii"), verdict)
+
 
 class Names:
     """At most one name for each address that has or had a tunnel. `hosts` is None if there is no file to write, and
@@ -156,51 +160,77 @@ class Names:
             self.claim(peer)
 
     def release(self, *addresses: Address) -> None:
+        """Forget the names of `addresses`, if they have any. Their lines stay until the next `write`."""
         for address in addresses:
-            if (entry := self.entries.pop(address, None)) is not None:
+            entry = self.entries.pop(address, None)
+            if entry is not None:
                 del self._address_of[entry.hosts_name.lower()]
 
     def expire(self, idle_s: Mapping[Address, float], revoked: Collection[bytes]) -> None:
-        """Release the revoked names, and the held ones whose time has come. `idle_s` says how long each of those
-        has been without a tunnel."""
-        if revoked:
-            self.release(*(ip for ip, entry in self.entries.items() if any(key in revoked for key in entry.keys)))
+        """Release the names with a `revoked` key, and the held ones that are too old or too many.
 
-        def may_stay(address: Address) -> bool:
-            entry = self.entries[address]
-            return entry.verdict is HostsVerdict.ACCEPTED and idle_s[address] <= HELD_FOR_S[entry.admission]
+        `idle_s` has the address of each held name, and how long it has been without a tunnel.
+        """
+        if revoked:
+            self._release_revoked(revoked)
 
         def rank(address: Address) -> tuple[int, float]:
+            """Put the most trusted names first, and among equals, those that had a tunnel most recently."""
             return list(Admission).index(self.entries[address].admission), idle_s[address]
 
-        staying = sorted((ip for ip in idle_s if ip in self.entries and may_stay(ip)), key=rank)
-        self.release(*idle_s.keys() - staying[: self._pinned.max_peers])
+        candidates = [address for address in idle_s if self._may_stay_held(address, idle_s[address])]
+        staying = sorted(candidates, key=rank)[: self._pinned.max_peers]
+        leaving = idle_s.keys() - staying
+        self.release(*leaving)
 
     def write(self, *, held: Collection[Address], own: Address | None = None, at_exit: bool = False) -> bool:
-        """Make the acceptable names our only lines, and return whether any was missing. `own` is this node's address. A
-        name that the operator uses gets its line back once they stop. Raises OSError."""
+        """Make the acceptable names our only lines in the hosts file, and return whether any was missing.
+
+        `own` is this node's address, which may get a line too. `report` then lists the names that got no line, and
+        those whose addresses are `held`. A name that the operator uses gets its line back once they stop. Raises
+        OSError if the file can't be read or written.
+        """
         if self.hosts is None:
             return False
-        taken, own_name = self.hosts.read_taken_names(), rules.find_own_hosts_name(self._pinned)
-        lines, report = {}, []
+        operators_names = self.hosts.read_taken_names()
+
+        lines = {}
+        report = []
         for address, entry in self.entries.items():
-            is_taken = entry.hosts_name.lower() in taken or entry.hosts_name.lower() in self.hosts.host_names
-            verdict = entry.verdict or (HostsVerdict.TAKEN if is_taken else None)
-            if verdict is None:
+            lower_name = entry.hosts_name.lower()
+            if entry.verdict is not HostsVerdict.ACCEPTED:
+                report.append(entry.encode_report(entry.verdict))
+            elif lower_name in operators_names or lower_name in self.hosts.host_names:
+                report.append(entry.encode_report(HostsVerdict.TAKEN))
+            else:
                 lines[address] = entry.hosts_name
-            if verdict is not None or address in held:
-                report.append(NAME.pack(entry.keys[0], entry.name.encode("ascii"), verdict or HostsVerdict.HELD))
-        if own is not None and own_name and own_name.lower() not in taken:
+                if address in held:
+                    report.append(entry.encode_report(HostsVerdict.HELD))
+
+        own_name = rules.find_own_hosts_name(self._pinned)
+        if own is not None and own_name and own_name.lower() not in operators_names:
             lines[own] = own_name
+
         self.report = b"".join(report)
         return self.hosts.write(lines, at_exit=at_exit)
 
     def save(self) -> None:
         """Release the names that root has erased from the record, and record the others."""
         with suppress(OSError):
-            erased = self._record.saved - self._record.read()
-            self.release(*(address for address, entry in self.entries.items() if entry.line in erased))
+            erased_lines = self._record.saved - self._record.read()
+            erased_addresses = [address for address, entry in self.entries.items() if entry.line in erased_lines]
+            self.release(*erased_addresses)
         self._record.save({entry.line for entry in self.entries.values()})
+
+    def _release_revoked(self, revoked: Collection[bytes]) -> None:
+        for address, entry in list(self.entries.items()):
+            if any(key in revoked for key in entry.keys):
+                self.release(address)
+
+    def _may_stay_held(self, address: Address, idle_s: float) -> bool:
+        """Return whether `address` has a name that is still worth holding after `idle_s` without a tunnel."""
+        entry = self.entries.get(address)
+        return entry is not None and entry.verdict is HostsVerdict.ACCEPTED and idle_s <= HELD_FOR_S[entry.admission]
 
     def _restore(self, line: str) -> None:
         """Add the entry that a `line` of the record describes. Raises ValueError if the line is damaged."""
