@@ -4,9 +4,14 @@ A managed line ends with a banner that names the interface. The Go wesher writes
 
     <overlay address> TAB <name> TAB # ! managed automatically by wesher interface <iface> LF
 
-The first byte of a line serves as its switch: overwriting it with `#` disables the line. A single byte can't be half
-written, and needs neither a lock nor disk space. New lines are written as comments and then enabled. Cutting out a
-disabled line moves the later ones, so in all but the smallest files, it stays as a gap for a new line to fill.
+Resolvers read the file at any time and take no lock, and the helper may be killed at any time. So every single write
+has to leave a file that is correct, and these are the means:
+
+    - The first byte of a line serves as its switch: overwriting it with `#` *disables* the line. A single byte can't be
+      half written, and needs neither a lock nor disk space.
+    - New lines are written as comments, and then enabled.
+    - A run of our disabled lines is a *gap*. Cutting one out moves the later lines, so in all but the smallest files,
+      it stays for new lines to fill, unless it is at the very end.
 
 The file is edited in place, because a rename fails on a bind mount, and would need write access to the directory, which
 would let the helper's user replace any file there. All other lines are the operator's, and we never touch them while
@@ -53,15 +58,18 @@ def make_banner(interface: str) -> bytes:
 @lru_cache(maxsize=1)
 def _scan_operators_lines(content: bytes) -> tuple[list[bytes], int]:
     """Return the operator's lines, and where the last one ends. This is the slowest part of a write."""
-    found = list(_OPERATORS_LINE.finditer(content))
-    return [line.group() for line in found], found[-1].end() if found else 0
+    matches = list(_OPERATORS_LINE.finditer(content))
+    lines = [match.group() for match in matches]
+    end = matches[-1].end() if matches else 0
+    return lines, end
 
 
 @lru_cache(maxsize=1)
 def parse_names(content: bytes) -> frozenset[str]:
     """Return the names in the operator's lines of a hosts file, in lower case."""
+    lines, _ = _scan_operators_lines(content)
     names: set[str] = set()
-    for line in _scan_operators_lines(content)[0]:
+    for line in lines:
         entry, _, _ = line.partition(b"#")
         fields = entry.replace(b"\0", b" ").split()  # C programs stop at a NUL and others don't, so count both sides
         names.update(field.decode("ascii", "replace").lower() for field in fields[1:])
@@ -71,54 +79,59 @@ def parse_names(content: bytes) -> frozenset[str]:
 class HostsFile:
     """The open hosts file `fd`, in which the lines that end with `banner` are ours. Methods raise OSError.
 
-    `host_name` may differ from the node's name, and no peer may have it even if none of the operator's lines has it.
+    `host_name` may differ from the node's name. `host_names` has it with and without its domain, and no peer may have
+    either, even if it is in none of the operator's lines.
     """
 
     def __init__(self, fd: int, path: str, banner: bytes, host_name: str = "") -> None:
         self._fd = fd
         self._path = path
         self._line_end = banner + b"\n"
+
         our_line = rb".*%s[^\S\n]*$\n?" % re.escape(banner)
         self._enabled_line = re.compile(rb"(?m)^(?!#)" + our_line)
         self._gap = re.compile(rb"(?m)(?:^(?=#)%s)+" % our_line)  # one or more disabled lines
-        self.host_names = {host_name.lower(), host_name.lower().partition(".")[0]} - {""}
+
+        full_name = host_name.lower()
+        short_name, _, _ = full_name.partition(".")
+        self.host_names = {full_name, short_name} - {""}
 
     def read_taken_names(self) -> frozenset[str]:
         """Return the names in the operator's lines, in lower case."""
         return parse_names(self._read())
 
     def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> bool:
-        """Make `names` our only lines, and return whether any was missing. Raises OSError (ESTALE) if the file has been
-        replaced.
+        """Make `names` our only lines, and return whether any was missing.
 
         Stale lines are disabled first, so they stop resolving even if the rest fails. Only `at_exit` do we move the
         operator's lines, wait for the disk, and carry on without the lock: a name that outlived its blocked address
         would send traffic unencrypted, which is worse than colliding with another writer.
+
+        Raises OSError, with ESTALE if the file has been replaced, and EAGAIN if another process keeps it locked.
         """
         if self.is_replaced():  # the new file may hold a copy of our lines, but we can't open it
             raise OSError(errno.ESTALE, "the hosts file was replaced; remove wesher's lines from the new file")
-        missing = {self._encode_line(address, name) for address, name in names.items()}
+
+        wanted_lines = {self._encode_line(address, name) for address, name in names.items()}
         content = self._read()
-        is_torn = not content.endswith(b"\n")  # whatever the operator appends would become part of that line
-        if not at_exit and not is_torn and sorted(self._enabled_line.findall(content)) == sorted(missing):
+        if not at_exit and self._is_up_to_date(content, wanted_lines):
             return False
+
         is_locked = self._lock()
         try:
-            for line in self._enabled_line.finditer(self._read()):
-                if line.group() in missing:
-                    missing.remove(line.group())
-                else:
-                    self._pwrite(b"#", line.start())
+            missing_lines = self._disable_stale_lines(wanted_lines)
             if not is_locked and not at_exit:
                 raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+
             self._cut_out_disabled(at_exit=at_exit)
-            if rest := self._fill_gaps(missing):
-                self._append(b"".join(rest), sync=False)
+            unplaced_lines = self._fill_gaps(missing_lines)
+            if unplaced_lines:
+                self._append(b"".join(unplaced_lines), sync=False)
         finally:
             self._set_lock(fcntl.F_UNLCK)
             if at_exit:
                 os.fsync(self._fd)
-        return bool(missing)
+        return bool(missing_lines)
 
     def disable(self, address: Address, *, except_for: str = "") -> None:
         """Disable our lines for `address`, except the one with the name `except_for`."""
@@ -126,19 +139,22 @@ class HostsFile:
             self._pwrite(b"#", offset)
 
     def find_lines(self, address: Address, *, except_for: str) -> Iterator[int]:
-        """Yield the offsets of the lines that `disable` would change."""
-        content, start = self._read(), f"{address}\t".encode("ascii")
-        at = -1
-        while (at := content.find(start, at + 1)) >= 0:
-            line = self._enabled_line.match(content, at)
+        """Yield the offsets of our enabled lines for `address`, except the one with the name `except_for`."""
+        content = self._read()
+        address_field = f"{address}\t".encode("ascii")
+
+        offset = content.find(address_field)
+        while offset >= 0:
+            line = self._enabled_line.match(content, offset)  # None unless one of our enabled lines starts there
             if line is not None and line.group() != self._encode_line(address, except_for):
                 yield line.start()
+            offset = content.find(address_field, offset + 1)
 
     def is_replaced(self) -> bool:
         """Return whether our file is no longer the one at the path, whether or not there is another."""
         try:
-            ours = os.fstat(self._fd)
-            return ours.st_nlink == 0 or not os.path.samestat(ours, os.stat(self._path))
+            our_file = os.fstat(self._fd)
+            return our_file.st_nlink == 0 or not os.path.samestat(our_file, os.stat(self._path))
         except OSError:
             return True
 
@@ -151,6 +167,22 @@ class HostsFile:
 
     def _encode_line(self, address: Address, name: str) -> bytes:
         return f"{address}\t{name}\t".encode("ascii") + self._line_end
+
+    def _is_up_to_date(self, content: bytes, wanted_lines: Set[bytes]) -> bool:
+        """Return whether `content` ends with a line break, and our enabled lines in it are exactly `wanted_lines`."""
+        if not content.endswith(b"\n"):  # whatever the operator appends would become part of the last line
+            return False
+        return sorted(self._enabled_line.findall(content)) == sorted(wanted_lines)
+
+    def _disable_stale_lines(self, wanted_lines: Set[bytes]) -> set[bytes]:
+        """Disable our lines that aren't wanted or are duplicates, and return the wanted ones that the file lacks."""
+        missing_lines = set(wanted_lines)
+        for line in self._enabled_line.finditer(self._read()):
+            if line.group() in missing_lines:
+                missing_lines.remove(line.group())
+            else:
+                self._pwrite(b"#", line.start())
+        return missing_lines
 
     def _cut_out_disabled(self, *, at_exit: bool) -> None:
         """Remove our disabled lines, without any other line being missing or torn at any moment. Until `at_exit`, none
