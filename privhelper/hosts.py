@@ -185,26 +185,56 @@ class HostsFile:
         return missing_lines
 
     def _cut_out_disabled(self, *, at_exit: bool) -> None:
-        """Remove our disabled lines, without any other line being missing or torn at any moment. Until `at_exit`, none
-        of the operator's lines may move, and ours only if a resolver reads the whole file at once."""
-        old = self._read()
-        gaps = list(self._gap.finditer(old)) if at_exit else self._list_gaps(old)
-        if gaps and not at_exit and 2 * len(old) - gaps[0].start() > ONE_READ_BYTES:  # that includes the copy below
-            gaps = [gap for gap in gaps if gap.end() == len(old)]
-        if not gaps or os.fstat(self._fd).st_size != len(old):  # `echo >>` takes no lock
+        """Remove the gaps that may be removed now, without any other line being missing or torn at any moment."""
+        content = self._read()
+        gaps = self._list_removable_gaps(content, at_exit=at_exit)
+        if not gaps:
             return
-        start, end = gaps[0].start(), len(old)
-        moving = self._gap.sub(b"", old[start:])
-        if moving:
-            # First, a copy of the moving lines goes to the end of the file, behind a banner.
-            copy = self._line_end + moving
-            end = self._append(copy, sync=at_exit)
-            # Then everything up to that banner becomes one long disabled line of ours, which is safe to overwrite.
-            self._pwrite(b"#" * (end - len(copy) - start), start)
-            self._write_lines(moving, start, sync=at_exit)
-        appended_meanwhile = os.pread(self._fd, MAX_FILE, end)
-        self._write_lines(appended_meanwhile, start + len(moving), sync=False)
-        os.ftruncate(self._fd, start + len(moving) + len(appended_meanwhile))
+        if os.fstat(self._fd).st_size != len(content):  # another program has just written: `echo >>` takes no lock
+            return
+
+        # The lines after the first gap move up to where it starts. That leaves `new_end` to `old_end` spare.
+        start = gaps[0].start()
+        moving_lines = self._gap.sub(b"", content[start:])
+        old_end = len(content)
+        if moving_lines:
+            old_end = self._move_lines_up(moving_lines, start, sync=at_exit)
+        new_end = start + len(moving_lines)
+
+        # Cut off the spare part, but keep whatever another program has appended in the meantime.
+        appended = os.pread(self._fd, MAX_FILE, old_end)
+        self._write_lines(appended, new_end, sync=False)
+        os.ftruncate(self._fd, new_end + len(appended))
+
+    def _list_removable_gaps(self, content: bytes, *, at_exit: bool) -> list[re.Match[bytes]]:
+        """Return the gaps that may be cut out now, which moves all the lines after them.
+
+        Until `at_exit`, none of the operator's lines may move, and ours only if resolvers read the whole file at once.
+        """
+        if at_exit:
+            return list(self._gap.finditer(content))
+
+        gaps = self._list_gaps(content)
+        if not gaps:
+            return []
+
+        copy_bytes = len(content) - gaps[0].start()  # an estimate of what `_move_lines_up` appends
+        if len(content) + copy_bytes <= ONE_READ_BYTES:
+            return gaps
+        return [gap for gap in gaps if gap.end() == len(content)]  # nothing has to move for a gap at the very end
+
+    def _move_lines_up(self, lines: bytes, start: int, *, sync: bool) -> int:
+        """Overwrite the file from `start` on with `lines`, which are further down in it, so that each resolves at all
+        times. That takes a copy of them at the end, which the caller must cut off. Return where the copy ends."""
+        # First, the copy goes to the end of the file, behind a banner.
+        copy = self._line_end + lines
+        copy_end = self._append(copy, sync=sync)
+        copy_start = copy_end - len(copy)
+
+        # Then everything up to that banner becomes one long disabled line of ours, which is safe to overwrite.
+        self._pwrite(b"#" * (copy_start - start), start)
+        self._write_lines(lines, start, sync=sync)
+        return copy_end
 
     def _fill_gaps(self, lines: Set[bytes]) -> list[bytes]:
         """Write `lines` over disabled ones, and return those that don't fit."""
