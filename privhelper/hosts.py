@@ -237,47 +237,75 @@ class HostsFile:
         return copy_end
 
     def _fill_gaps(self, lines: Set[bytes]) -> list[bytes]:
-        """Write `lines` over disabled ones, and return those that don't fit."""
-        waiting = sorted(lines)
-        for gap in self._list_gaps(self._read()) if waiting else ():
-            at, last_banner = gap.start(), gap.end() - len(self._line_end)
-            for line in waiting.copy() if gap.group().endswith(self._line_end) else ():
-                end = at + len(line)
-                if end == gap.end() or end <= last_banner:
-                    # Everything up to the next banner becomes one disabled line, and what is left of that stays one.
-                    # Merging the whole gap would stop Go's resolver, which reads nothing after a line of 64 KiB.
-                    self._pwrite(b"#" * (gap.string.index(self._line_end, min(end, last_banner)) - at), at)
-                    self._write_lines(line, at, sync=False)
-                    waiting.remove(line)
-                    at = end
-        return waiting
+        """Write `lines` over disabled ones, and return those that fit nowhere."""
+        if not lines:
+            return []
+
+        unplaced_lines = sorted(lines)
+        for gap in self._list_gaps(self._read()):
+            if gap.group().endswith(self._line_end):  # an editor may have added white space, or removed the last LF
+                unplaced_lines = self._fill_gap(gap, unplaced_lines)
+        return unplaced_lines
+
+    def _fill_gap(self, gap: re.Match[bytes], lines: list[bytes]) -> list[bytes]:
+        """Write as many of `lines` into `gap` as fit, and return the others.
+
+        A line fits if it fills the rest of the gap exactly, or leaves the gap's last banner intact, so that the
+        remainder is still a disabled line of ours.
+        """
+        content = gap.string
+        last_banner_at = gap.end() - len(self._line_end)
+
+        unplaced_lines = []
+        start = gap.start()
+        for line in lines:
+            end = start + len(line)
+            fits = end == gap.end() or end <= last_banner_at
+            if not fits:
+                unplaced_lines.append(line)
+                continue
+
+            # First merge the disabled lines that the new one overlaps, by filling them with `#` up to the next banner.
+            # Merging the whole gap would stop Go's resolver, which reads nothing after a line of 64 KiB.
+            next_banner_at = content.index(self._line_end, min(end, last_banner_at))
+            self._pwrite(b"#" * (next_banner_at - start), start)
+            self._write_lines(line, start, sync=False)
+            start = end
+        return unplaced_lines
 
     def _list_gaps(self, content: bytes) -> list[re.Match[bytes]]:
         """Return the gaps after the operator's last line."""
-        return list(self._gap.finditer(content, _scan_operators_lines(content)[1]))
+        _, operators_end = _scan_operators_lines(content)
+        return list(self._gap.finditer(content, operators_end))
 
     def _append(self, lines: bytes, *, sync: bool) -> int:
         """Append all of `lines`, or none if the disk is full. Return the offset of their end."""
-        old = self._read()
-        gap = b"\n" if old and not old.endswith(b"\n") else b""
+        content = self._read()
+        is_last_line_open = bool(content) and not content.endswith(b"\n")
+        line_break = b"\n" if is_last_line_open else b""
+        start = len(content) + len(line_break)
+
         try:
-            self._pwrite(gap, len(old))
-            self._write_lines(lines, len(old) + len(gap), sync=sync)
+            self._pwrite(line_break, len(content))
+            self._write_lines(lines, start, sync=sync)
         except OSError:
-            os.ftruncate(self._fd, len(old))
+            os.ftruncate(self._fd, len(content))
             raise
-        return len(old) + len(gap) + len(lines)
+        return start + len(lines)
 
     def _write_lines(self, lines: bytes, offset: int, *, sync: bool) -> None:
         """Write `lines` as comments, and then enable each one. With `sync`, wait until they are on disk."""
-        self._pwrite(re.sub(rb"(?m)^.", b"#", lines), offset)
+        disabled_lines = re.sub(rb"(?m)^.", b"#", lines)
+        self._pwrite(disabled_lines, offset)
         for first_byte in re.finditer(rb"(?m)^[^\n#]", lines):
             self._pwrite(first_byte.group(), offset + first_byte.start())
         if sync:
             os.fsync(self._fd)
 
     def _read(self) -> bytes:
-        # A buffer of MAX_FILE only fits at the top of the heap, which would creep up with every content that is cached.
+        """Return the whole file. Raises OSError (EFBIG) if it is larger than MAX_FILE."""
+        # Ask for no more than the file has, at first. A buffer of MAX_FILE only fits at the top of the heap, so the
+        # heap would grow with every content that is cached.
         size = min(os.fstat(self._fd).st_size, MAX_FILE)
         content = os.pread(self._fd, size + 1, 0)
         if len(content) > size:  # the file may have just grown
@@ -287,6 +315,7 @@ class HostsFile:
         return content
 
     def _pwrite(self, data: bytes, offset: int) -> None:
+        """Write all of `data` at `offset`, in as many system calls as it takes."""
         while data:
             written = os.pwrite(self._fd, data, offset)
             data = data[written:]
