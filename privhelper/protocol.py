@@ -112,13 +112,19 @@ class Peer:
 
 
 def decode_request(request: bytes, *, has_owner: bool) -> tuple[Op, tuple[Any, ...]]:
-    """Return the operation and the arguments of a request in our version. Raises Violation."""
+    """Return the operation and the arguments of a request, whose version the caller has checked. Raises Violation if it
+    is malformed, or is a revocation in a mesh without an owner."""
     if len(request) < 2 or request[1] not in LAYOUTS:
         raise Violation("unknown operation")
-    op, body = Op(request[1]), request[2:]
+    op = Op(request[1])
+    body = request[2:]
     layout = LAYOUTS[op]
-    if op is Op.SET_PEER and body and len(body) % layout.size == 0 and len(request) <= MAX_REQUEST_BYTES:
+
+    if op is Op.SET_PEER:  # the only request that may repeat its record
+        if not body or len(body) % layout.size != 0 or len(request) > MAX_REQUEST_BYTES:
+            raise Violation("wrong length")
         return op, tuple(decode_peer(fields, has_owner=has_owner) for fields in layout.iter_unpack(body))
+
     if len(body) != layout.size:
         raise Violation("wrong length")
     fields = layout.unpack(body)
@@ -133,15 +139,16 @@ def decode_request(request: bytes, *, has_owner: bool) -> tuple[Op, tuple[Any, .
 
 
 def decode_peer(fields: tuple[Any, ...], *, has_owner: bool) -> Peer:
-    """Make a peer from the fields of a SET_PEER record. Without an owner, its certificate is ignored. Raises
-    Violation."""
-    public_key, endpoint, address, name, certificate, *rest = fields
+    """Make a peer from the fields of a SET_PEER record. Without an owner, its certificate is ignored. Raises Violation
+    if its name or an address is invalid, or if it has both a relay's port and a NAT's."""
+    public_key, endpoint, address, name, certificate, *later_fields = fields
     if not _NODE_NAME.fullmatch(name):
         raise Violation("invalid name")
     if len(endpoint) not in (4, 16) or len(address) not in (4, 16):
         raise Violation("invalid address")
+
     certificate = certificate if has_owner else b""
-    peer = Peer(public_key, ip_address(endpoint), ip_address(address), name.decode("ascii"), certificate, *rest)
+    peer = Peer(public_key, ip_address(endpoint), ip_address(address), name.decode("ascii"), certificate, *later_fields)
     if peer.relay_port and peer.nat_port:
         raise Violation("two ports")
     return peer
