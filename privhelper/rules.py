@@ -84,28 +84,39 @@ def judge_peer(
 ) -> PeerVerdict:
     """Return the first reason to refuse `peer` that depends neither on the host's networks nor on other peers.
     `revoked` holds the keys of the nodes and tokens that an owner has revoked."""
-    address, endpoint, net = peer.overlay_addr, peer.endpoint, pinned.overlay_net
+    address = peer.overlay_addr
+    net = pinned.overlay_net
+
     if revoked and any(key in revoked for key in list_revocable_keys(peer.public_key, peer.certificate)):
         return PeerVerdict.REVOKED
     has_certificate = bool(pinned.owners) and is_certified(pinned.owners, net, peer)  # which covers its address
     if needs_certificate(pinned, peer.name) and not has_certificate:
         return PeerVerdict.NOT_SIGNED
+
     fits_name = has_certificate or pinned.static_addresses or is_derived(net, peer.name.encode("ascii"), address)
     has_top_bit = peer.public_key[31] & 0x80  # X25519 ignores it, so it would give every key a second form
-    refusals = (
-        (PeerVerdict.ENDPOINT_CLASS, not _has_acceptable_endpoint(pinned, peer)),
-        (PeerVerdict.OUTSIDE_NET, address not in net),
-        (PeerVerdict.OWN_ADDRESS, address == own_address),
-        (PeerVerdict.NOT_DERIVED, not fits_name),
-        (PeerVerdict.ENDPOINT_OVERLAY, endpoint in (own_address, address)),
-        (PeerVerdict.OWN_KEY, peer.public_key == own_key),
-        (PeerVerdict.WEAK_KEY, has_top_bit or is_low_order(peer.public_key)),
-    )
-    return next((verdict for verdict, applies in refusals if applies), PeerVerdict.ACCEPTED)
+
+    if not _has_acceptable_endpoint(pinned, peer):
+        return PeerVerdict.ENDPOINT_CLASS
+    if address not in net:
+        return PeerVerdict.OUTSIDE_NET
+    if address == own_address:
+        return PeerVerdict.OWN_ADDRESS
+    if not fits_name:
+        return PeerVerdict.NOT_DERIVED
+    if peer.endpoint in (own_address, address):
+        return PeerVerdict.ENDPOINT_OVERLAY
+
+    if peer.public_key == own_key:
+        return PeerVerdict.OWN_KEY
+    if has_top_bit or is_low_order(peer.public_key):
+        return PeerVerdict.WEAK_KEY
+    return PeerVerdict.ACCEPTED
 
 
 def needs_certificate(pinned: Pinned, name: str) -> bool:
-    """Return whether a node with this name is admitted only with a certificate."""
+    """Return whether a node with this name is admitted only with a certificate: the mesh has an owner, and
+    `pinned.unsigned` has neither the name nor "", which stands for all names."""
     return bool(pinned.owners) and "" not in pinned.unsigned and name not in pinned.unsigned
 
 
@@ -121,8 +132,8 @@ def is_low_order(public_key: bytes) -> bool:
 
 def list_allowed_ips(pinned: Pinned, peer: Peer) -> list[Network]:
     """Return what WireGuard may send to `peer` and accept from it: its overlay address, and the accepted subnets for
-    which it is the gateway. Raises Violation if it may not be."""
-    if peer.subnets >> len(pinned.accept_routes):
+    which it is the gateway. Raises Violation if it claims a subnet that isn't accepted, or not from this gateway."""
+    if peer.subnets >> len(pinned.accept_routes):  # a bit is set for which there is no subnet
         raise Violation("subnet not accepted")
     subnets = [subnet for bit, subnet in enumerate(pinned.accept_routes) if peer.subnets & (1 << bit)]
     if not all(matches_name(subnet.gateways, peer.name) for subnet in subnets):
@@ -141,15 +152,24 @@ def matches_name(patterns: Collection[str], name: str) -> bool:
     if not patterns:
         return True
     name = name.lower()
-    return any(name.startswith(one[:-1]) if one.endswith("*") else name == one for one in map(str.lower, patterns))
+    return any(_matches_pattern(pattern, name) for pattern in map(str.lower, patterns))
+
+
+def _matches_pattern(pattern: str, name: str) -> bool:
+    if pattern.endswith("*"):
+        return name.startswith(pattern[:-1])
+    return name == pattern
 
 
 # --- overlay addresses -----------------------------------------------------------------------------------------------
 
 
 def is_local_address(around: Surroundings, address: Address, *, is_blocked: bool) -> bool:
-    """Return whether `address` belongs to this host or its networks, so that no peer may have it. A stranger can
-    advertise any LAN, so those don't count against an address that has had a tunnel, and so `is_blocked`."""
+    """Return whether `address` belongs to this host or its networks, so that no peer may have it.
+
+    A stranger can advertise any LAN. So LANs, like the addresses that other instances have blocked, count only if they
+    were here first, and not against an address that we have blocked already because it has had a tunnel.
+    """
     if address in around.taken or address in around.needed or address in around.addresses:
         return True
     was_here_first = address in around.held or covers(around.lans, address)
@@ -185,6 +205,7 @@ _6TO4: Final = IPv6Network("2002::/16")  # embeds any IPv4 address; only recent 
 
 
 def _has_acceptable_endpoint(pinned: Pinned, peer: Peer) -> bool:
+    """Return whether the peer's endpoint is of a kind that WireGuard may send to, whatever the host's routes are."""
     if peer.nat_port:
         return is_carried(peer) or is_nat_endpoint(pinned, peer.endpoint, peer.nat_port)
     return peer.endpoint == LEARNED or is_foreign_unicast(peer.endpoint)
@@ -212,6 +233,7 @@ def is_nat_endpoint(pinned: Pinned, address: Address, port: int) -> bool:
 
 
 def can_relay(peer: Peer) -> bool:
+    """Return whether `peer` can be a relay: it isn't relayed itself, and we know its endpoint."""
     return not peer.relay_port and peer.endpoint != LEARNED
 
 
@@ -244,22 +266,29 @@ would take priority. `home.arpa` is allowed, because it is the domain for home n
 
 def judge_name(pinned: Pinned, name: str) -> HostsVerdict:
     """Return the first reason to refuse a hosts line for the node `name`, whatever else is in the file."""
-    full = add_suffix(pinned, name).lower()
-    verdict = judge_host_name(full)
+    hosts_name = add_suffix(pinned, name).lower()
+    verdict = judge_host_name(hosts_name)
     if verdict is not HostsVerdict.ACCEPTED:
         return verdict
-    own = pinned.node_name.lower()
-    if full in (own.partition(".")[0], add_suffix(pinned, own).lower()):
+
+    own_name = pinned.node_name.lower()
+    own_short_name, _, _ = own_name.partition(".")
+    if hosts_name in (own_short_name, add_suffix(pinned, own_name).lower()):
         return HostsVerdict.OWN_NAME
-    return HostsVerdict.ACCEPTED if _is_in_our_domain(pinned, full) else HostsVerdict.OTHER_DOMAIN
+    return HostsVerdict.ACCEPTED if _is_in_our_domain(pinned, hosts_name) else HostsVerdict.OTHER_DOMAIN
 
 
 def find_own_hosts_name(pinned: Pinned) -> str:
-    """Return the name under which the other nodes list this one, or "" unless that has the suffix. Without one, the
-    name is the host's, and as with the Go wesher, what it means here is the operator's business."""
-    full = add_suffix(pinned, pinned.node_name)
-    is_listed = pinned.hosts_suffix and _is_in_our_domain(pinned, full.lower()) and not judge_host_name(full)
-    return full if is_listed else ""
+    """Return the name for this node's own line in the hosts file, or "" if it gets none.
+
+    It gets one only if the other nodes list it under a name with the suffix. Without a suffix, the name is the host's,
+    and as with the Go wesher, what it means here is the operator's business.
+    """
+    hosts_name = add_suffix(pinned, pinned.node_name)
+    has_suffix = pinned.hosts_suffix and _is_in_our_domain(pinned, hosts_name.lower())
+    if has_suffix and judge_host_name(hosts_name) is HostsVerdict.ACCEPTED:
+        return hosts_name
+    return ""
 
 
 def judge_host_name(name: str) -> HostsVerdict:
@@ -278,7 +307,8 @@ def add_suffix(pinned: Pinned, name: str) -> str:
 
 
 def _is_in_our_domain(pinned: Pinned, name: str) -> bool:
-    """A node in another domain could impersonate a server that this host uses. `name` is in lower case."""
+    """Return whether `name`, which is in lower case, has our suffix. If there is none, it must have this node's domain
+    or none at all. A node in another domain could impersonate a server that this host uses."""
     if pinned.hosts_suffix:
         return name.endswith(f".{pinned.hosts_suffix.lower()}")
     _, _, domain = name.partition(".")
