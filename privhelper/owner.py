@@ -30,7 +30,11 @@ from typing import Final, NamedTuple, Self
 from privhelper.addressing import Address, Network, is_derived
 from privhelper.protocol import Peer
 
-CERTIFICATE, REVOCATION, TOKEN, EXPIRING_TOKEN = b"\x01", b"\x02", b"\x05", b"\x06"
+# The first byte of each kind of statement.
+CERTIFICATE: Final = b"\x01"
+REVOCATION: Final = b"\x02"
+TOKEN: Final = b"\x05"
+EXPIRING_TOKEN: Final = b"\x06"
 
 PROOF: Final = struct.Struct("!32s 64s 32s 64s B B I")
 
@@ -61,9 +65,12 @@ def revocation_statement(key: bytes) -> bytes:
 
 
 def token_statement(token_key: bytes, prefix: str, addresses: Network, expires_at: int = 0) -> bytes:
+    """Return the statement that lets `token_key` admit nodes whose names have `prefix`, at any of `addresses`."""
     packed_range = bytes([addresses.prefixlen]) + addresses.network_address.packed
     body = bytes([len(prefix)]) + prefix.encode("ascii") + token_key + packed_range
-    return EXPIRING_TOKEN + body + expires_at.to_bytes(4, "big") if expires_at else TOKEN + body
+    if expires_at:
+        return EXPIRING_TOKEN + body + expires_at.to_bytes(4, "big")
+    return TOKEN + body
 
 
 def read_token_scope(proof: Proof, name: str, address: Address) -> tuple[str, Network] | None:
@@ -88,8 +95,10 @@ def is_certified(owners: tuple[bytes, ...], net: Network, peer: Peer) -> bool:
     """Return whether one of `owners` has admitted `peer`, directly or through a token. Revocations aren't checked."""
     proof = Proof.unpack(peer.certificate)
     statement = certificate_statement(peer.name, peer.public_key, proof.gossip_key, peer.overlay_addr)
-    if not proof.prefix_length:
+    if not proof.prefix_length:  # there is no token, so an owner must have signed the certificate
         return is_signed(owners, net, statement, proof.signature)
+
+    # Otherwise an owner must have signed the token, and the token the certificate.
     scope = read_token_scope(proof, peer.name, peer.overlay_addr)
     if scope is None:
         return False

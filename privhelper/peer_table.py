@@ -6,7 +6,7 @@ from privhelper.rules import may_use_endpoint
 
 
 class PeerTable:
-    """No two of its peers have the same key, address or name, ignoring case."""
+    """The accepted peers. No two of them have the same key, address or name, ignoring case."""
 
     def __init__(self) -> None:
         self.by_key: dict[bytes, Peer] = {}
@@ -16,11 +16,15 @@ class PeerTable:
 
     def find_rivals(self, peer: Peer) -> set[bytes]:
         """Return the keys of the other peers that can't stay beside `peer`: those with its address or its name, and
-        those whose endpoint its route would capture."""
-        users = self._by_endpoint.get(peer.overlay_addr, ())
-        captured = [other for other in users if not may_use_endpoint(other, peer)]
-        rivals = (self.by_address.get(peer.overlay_addr), self._by_name.get(peer.name.lower()), *captured)
-        return {rival.public_key for rival in rivals if rival is not None} - {peer.public_key}
+        those whose endpoint is its address, unless it can be their relay."""
+        same_address = self.by_address.get(peer.overlay_addr)
+        same_name = self._by_name.get(peer.name.lower())
+        rivals = [rival for rival in (same_address, same_name) if rival is not None]
+
+        for sender in self._by_endpoint.get(peer.overlay_addr, ()):
+            if not may_use_endpoint(sender, peer):  # the new peer's route would capture its packets
+                rivals.append(sender)
+        return {rival.public_key for rival in rivals} - {peer.public_key}
 
     def add(self, peer: Peer) -> None:
         """Add a peer whose key is new, and that has no rivals."""
@@ -33,7 +37,8 @@ class PeerTable:
         del self.by_key[peer.public_key]
         del self.by_address[peer.overlay_addr]
         del self._by_name[peer.name.lower()]
-        users = self._by_endpoint[peer.endpoint]
-        users.remove(peer)
-        if not users:
+
+        senders = self._by_endpoint[peer.endpoint]
+        senders.remove(peer)
+        if not senders:
             del self._by_endpoint[peer.endpoint]
