@@ -55,16 +55,27 @@ class Configuration:
 
     @classmethod
     def from_json(cls, text: bytes) -> Self:
+        """Decode what the launcher has written, and give each field its real type."""
         values = json.loads(text)
         values["pinned"] = Pinned(**parse_pinned(values["pinned"]))
         values["revoked"] = frozenset(map(bytes.fromhex, values["revoked"]))
         for name in ("public_key", "greeting"):
             values[name] = bytes.fromhex(values[name])
+
         for name in ("resolvers", "blocked"):
             values[name] = tuple(map(ip_address, values[name]))
-        values["link_address"] = values["link_address"] and ip_address(values["link_address"])
-        values["inherited"] = {bytes.fromhex(key): ip and ip_address(ip) for key, ip in values["inherited"]}
-        values["inherited_ips"] = {bytes.fromhex(k): tuple(map(ip_network, ips)) for k, ips in values["inherited_ips"]}
+        values["link_address"] = _parse_optional_address(values["link_address"])
+
+        # These two come as lists of pairs.
+        values["inherited"] = {bytes.fromhex(key): _parse_optional_address(ip) for key, ip in values["inherited"]}
+        values["inherited_ips"] = {
+            bytes.fromhex(key): tuple(map(ip_network, networks)) for key, networks in values["inherited_ips"]
+        }
+
         values["log"] = Log(**values["log"])
         values["sandbox"] = Sandbox(**values["sandbox"])
         return cls(**values)
+
+
+def _parse_optional_address(text: str | None) -> Address | None:
+    return ip_address(text) if text else None

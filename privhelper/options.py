@@ -16,9 +16,11 @@ class AcceptedSubnet(NamedTuple):
 
 
 class AccessRule(NamedTuple):
-    """A rule of --allow. Nodes whose names match one of `names` (`rules.matches_name`) may connect to `ports`, which
-    are ranges of TCP and UDP ports, each as its first and last. Without any, they may send everything. A `destination`
-    limits the rule to packets for that part of a subnet."""
+    """A rule of --allow: nodes whose names match one of `names` (`rules.matches_name`) may connect to `ports`.
+
+    Those are ranges of TCP and UDP ports, each as its first and last. Without any, the nodes may send everything. A
+    `destination` limits the rule to packets for that part of a subnet.
+    """
 
     pattern: str  # the names, joined by +. They share one set; the empty pattern matches no node
     ports: tuple[tuple[int, int], ...] = ()
@@ -65,17 +67,20 @@ class Pinned:
 
 def parse_pinned(values: dict[str, Any]) -> dict[str, Any]:
     """Given `Pinned` as parsed JSON, return its fields with their real types. Other keys are passed through."""
-    return values | {
-        "overlay_net": ip_network(values["overlay_net"]),
-        "address": None if values["address"] is None else ip_address(values["address"]),
-        "address_range": None if values["address_range"] is None else ip_network(values["address_range"]),
-        "owners": tuple(map(bytes.fromhex, values["owners"])),
-        "unsigned": tuple(values["unsigned"]),
-        "accept_routes": tuple(
-            AcceptedSubnet(ip_network(subnet), tuple(gateways)) for subnet, gateways in values["accept_routes"]
-        ),
-        "allow": tuple(read_access_rule(*fields) for fields in values["allow"]),
-    }
+    fields = dict(values)
+    fields["overlay_net"] = ip_network(values["overlay_net"])
+    if values["address"] is not None:
+        fields["address"] = ip_address(values["address"])
+    if values["address_range"] is not None:
+        fields["address_range"] = ip_network(values["address_range"])
+
+    fields["owners"] = tuple(map(bytes.fromhex, values["owners"]))
+    fields["unsigned"] = tuple(values["unsigned"])
+    fields["accept_routes"] = tuple(
+        AcceptedSubnet(ip_network(subnet), tuple(gateways)) for subnet, gateways in values["accept_routes"]
+    )
+    fields["allow"] = tuple(read_access_rule(*rule) for rule in values["allow"])
+    return fields
 
 
 def read_access_rule(pattern: str, ports: list[Any], destination: str | None = None) -> AccessRule:
