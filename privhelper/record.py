@@ -17,8 +17,8 @@ MAX_LINES: Final = 1 << 17
 class Record:
     """A set of lines in the file `fd`, which is None if it couldn't be opened. Reading raises OSError.
 
-    Lines are padded to `line_bytes`, which divides a disk sector. A power cut may lose the latest change, but can't
-    damage another line.
+    Each line is padded to fill a *slot* of `line_bytes`, which divides a disk sector. A power cut may lose the latest
+    change, but can't damage another line.
     """
 
     def __init__(self, fd: int | None, line_bytes: int, warn: Callable[[str], None] = lambda _: None) -> None:
@@ -30,6 +30,7 @@ class Record:
         """The lines that we know to be on disk."""
 
     def read(self) -> set[str]:
+        """Return the lines that are in the file now. They differ from `saved` if somebody else has edited it."""
         return set(self._read_slots()) - {""}
 
     def save(self, lines: Set[str]) -> None:
@@ -37,33 +38,49 @@ class Record:
         failure is only reported to `warn`, and once."""
         if self._fd is None or (lines == self.saved and not self._has_failed):
             return
+
         try:
             self._write(self._fd, lines)
         except OSError as error:
             if not self._has_failed:
                 self._warn(f"cannot record the blocked addresses and their names for the next boot: {error.strerror}")
             self._has_failed = True
-            self.saved &= lines
+            self.saved &= lines  # the others may have been erased already
         else:
             self._has_failed = False
             self.saved = set(lines)
 
     def _write(self, fd: int, lines: Set[str]) -> None:
+        """Make the file hold `lines` without moving any that it has already, and wait for the disk. Raises OSError."""
         slots = self._read_slots()
-        free = [number for number, line in enumerate(slots) if line not in lines]
-        changes = {number: "" for number in free if slots[number]}
-        changes.update(zip(chain(free, count(len(slots))), sorted(lines - set(slots)), strict=False))
+        free_numbers = [number for number, line in enumerate(slots) if line not in lines]
+        new_lines = sorted(lines - set(slots))
+
+        # Unwanted lines are blanked. New ones take the free slots first, and then go to the end of the file.
+        changes = {number: "" for number in free_numbers if slots[number]}
+        available_numbers = chain(free_numbers, count(len(slots)))
+        changes.update(zip(available_numbers, new_lines, strict=False))
+
         for number, line in sorted(changes.items()):
-            padded = line.ljust(self._line_bytes - 1).encode("ascii") + b"\n"
-            if number >= MAX_LINES or os.pwrite(fd, padded, number * self._line_bytes) < len(padded):
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            self._write_slot(fd, number, line)
         os.fdatasync(fd)
 
+    def _write_slot(self, fd: int, number: int, line: str) -> None:
+        """Write `line` into a slot. Raises OSError (ENOSPC) if the file has reached MAX_LINES or the disk is full."""
+        padded = line.ljust(self._line_bytes - 1).encode("ascii") + b"\n"
+        if number >= MAX_LINES:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        written = os.pwrite(fd, padded, number * self._line_bytes)
+        if written < len(padded):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
     def _read_slots(self) -> list[str]:
+        """Return the line in each slot of the file, or "" where it is blank."""
         if self._fd is None:
             return []
         size = self._line_bytes
-        content = os.pread(self._fd, min(os.fstat(self._fd).st_size // size, MAX_LINES) * size, 0)
+        slot_count = min(os.fstat(self._fd).st_size // size, MAX_LINES)
+        content = os.pread(self._fd, slot_count * size, 0)
         return [content[at : at + size].decode("ascii", "replace").strip() for at in range(0, len(content), size)]
 
 
@@ -82,6 +99,8 @@ class RevokedKeys:
         self._unsaved += f"{key.hex()} {signature.hex()}\n".encode("ascii")
 
     def save(self) -> None:
-        """Raises OSError. A disk that is filling up takes only a part, and the next call writes the rest."""
+        """Append the keys that aren't in the file yet. Raises OSError if that fails. A disk that is filling up takes
+        only a part, and the next call writes the rest."""
         while self._unsaved and self._fd is not None:
-            self._unsaved = self._unsaved[os.write(self._fd, self._unsaved) :]
+            written = os.write(self._fd, self._unsaved)
+            self._unsaved = self._unsaved[written:]
