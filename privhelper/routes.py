@@ -109,7 +109,8 @@ class Routes:
             self._delete(rt.DELETE_ADDRESS, self._encode_address(former))
 
     def block(self, to: Address | Network, *, is_tunnelled: bool = False) -> None:
-        """Add a blocking route in front of other programs' routes, or behind our tunnel route if there may be one."""
+        """Add a blocking route for `to`, in front of other programs' routes. If `to` already `is_tunnelled`, the route
+        is appended instead, so that it stays behind our tunnel route."""
         self._add(self._encode_block(to), APPEND if is_tunnelled else 0)
 
     def unblock(self, to: Address | Network) -> None:
@@ -119,26 +120,32 @@ class Routes:
         self._add(self._encode_tunnel(to))
 
     def route_peer(self, address: Address, *, is_relayed: bool) -> None:
-        """Add a peer's tunnel route, or adapt it to the peer's path without ever leaving the address unrouted."""
-        route, present = self._encode_tunnel(address), self._read_sizes(address)
-        wanted = _compute_relayed_sizes(self._pinned.mtu, address.version) if is_relayed else _Sizes()
-        if present is None:
-            self._add(route + wanted.encode())
-        elif present != wanted and address.version == 4:
-            self._add(route + wanted.encode())
-            self._delete(rt.DELETE_ROUTE, route + present.encode())
-        elif present != wanted:  # IPv6 can't have both, but it replaces the first route, and puts none before ours
-            self._routing.change(rt.NEW_ROUTE, route + wanted.encode(), REPLACE)
+        """Add a peer's tunnel route, or adapt its MTU to the peer's path without ever leaving the address unrouted."""
+        route = self._encode_tunnel(address)
+        present_sizes = self._read_sizes(address)
+        wanted_sizes = _compute_relayed_sizes(self._pinned.mtu, address.version) if is_relayed else _Sizes()
+        if present_sizes == wanted_sizes:
+            return
+
+        if present_sizes is None:
+            self._add(route + wanted_sizes.encode())
+        elif address.version == 4:
+            self._add(route + wanted_sizes.encode())
+            self._delete(rt.DELETE_ROUTE, route + present_sizes.encode())
+        else:  # IPv6 can't have both routes at once. But it replaces the first route, and puts none before ours
+            self._routing.change(rt.NEW_ROUTE, route + wanted_sizes.encode(), REPLACE)
 
     def remove_tunnel(self, to: Address | Network) -> None:
-        for _ in range(2):  # `route_peer` may have been interrupted
+        for _ in range(2):  # there are two routes if `route_peer` was interrupted
             self._delete(rt.DELETE_ROUTE, self._encode_tunnel(to))
 
     def delete_link(self, blocked: Iterable[Address]) -> None:
-        """Delete the link if it still exists, or only empty it. Its tunnel routes lead to some of `blocked`."""
+        """Delete the link if it still exists. If the administrator created it, only remove what we have put on it: the
+        tunnel routes, to `blocked` addresses and accepted subnets, the address and the alias."""
         if not self._keeps_link:
             self._delete(rt.DELETE_LINK, self._encode_link())
             return
+
         for to in (*blocked, *self._pinned.accepted_subnets):
             self.remove_tunnel(to)
         if self.assigned is not None:
@@ -228,20 +235,28 @@ class Routes:
         body = self._routing.ask(rt.GET_ROUTE, rt.encode_route(address, flags=rt.RTM_F_FIB_MATCH))
         if body is None:
             return None
-        _, length, _, _, table, *_ = rt.ROUTE.unpack_from(body)
-        found = attributes(body, rt.ROUTE.size)
-        link, metric = (unpack_int(found.get(kind, b"")) for kind in (rt.RTA_OIF, rt.RTA_PRIORITY))
-        ours = address.max_prefixlen, rt.MAIN_TABLE, self._link, TUNNEL_METRIC[address.version]
-        if (length, table, link, metric) != ours:
+
+        _, prefix_length, _, _, table, *_ = rt.ROUTE.unpack_from(body)
+        route = attributes(body, rt.ROUTE.size)
+        is_our_tunnel_route = (
+            prefix_length == address.max_prefixlen
+            and table == rt.MAIN_TABLE
+            and unpack_int(route.get(rt.RTA_OIF, b"")) == self._link
+            and unpack_int(route.get(rt.RTA_PRIORITY, b"")) == TUNNEL_METRIC[address.version]
+        )
+        if not is_our_tunnel_route:
             return None
-        metrics = attributes(found.get(rt.RTA_METRICS, b""))
-        return _Sizes(*(unpack_int(metrics.get(kind, b"")) for kind in (rt.RTAX_MTU, rt.RTAX_ADVMSS)))
+
+        metrics = attributes(route.get(rt.RTA_METRICS, b""))
+        return _Sizes(mtu=unpack_int(metrics.get(rt.RTAX_MTU, b"")), mss=unpack_int(metrics.get(rt.RTAX_ADVMSS, b"")))
 
     def _add(self, route: bytes, flags: int = 0) -> None:
-        """This never replaces a route, because an existing one might not be ours, and would be lost for good."""
+        """Add `route`, unless the kernel has it already. This never replaces a route, because an existing one might not
+        be ours, and would be lost for good."""
         self._routing.change(rt.NEW_ROUTE, route, CREATE | flags, harmless=(errno.EEXIST,))
 
     def _delete(self, kind: int, body: bytes) -> None:
+        """Request a change of the type `kind` that removes something. It is no error if that is already gone."""
         self._routing.change(kind, body, harmless=ALREADY_GONE)
 
     def _encode_link(self, set_flags: int = 0) -> bytes:
