@@ -160,7 +160,7 @@ class Routes:
             self._delete(rt.DELETE_ROUTE, self._encode_direct(subnet, link))
         self._delete(rt.DELETE_RULE, self._encode_rule())
 
-    # --- undoing other programs' changes; each returns a short label for everything that was wrong
+    # --- undoing other programs' changes; `repair_link` and `repair` return a short label for each fault
 
     def repair_link(self) -> list[str]:
         """Restore the link's settings, the rule and the subnets' routes. Raises TunnelsLost if the link is gone."""
@@ -168,15 +168,26 @@ class Routes:
         if answer is None:
             raise TunnelsLost(f"interface {self._pinned.interface} was deleted")
         link = rt.unpack_link(answer)
-        faults = {"alias": link.alias != ALIAS, "MTU": link.mtu != self._pinned.mtu, "link down": not link.is_up}
-        if any(faults.values()):
+
+        faults = []
+        if link.alias != ALIAS:
+            faults.append("alias")
+        if link.mtu != self._pinned.mtu:
+            faults.append("MTU")
+        if not link.is_up:
+            faults.append("link down")
+        if faults:
             settings = attribute(rt.IFLA_ALIAS, ALIAS.encode()) + attribute(rt.IFLA_MTU, u32(self._pinned.mtu))
             self._routing.change(rt.NEW_LINK, self._encode_link(rt.IFF_UP) + settings)
-        faults["routing rule"] = self.place_rule() and self.assigned is not None  # or else this is the first start
+
+        was_rule_missing = self.place_rule()
+        if was_rule_missing and self.assigned is not None:  # without an address, this is the first start
+            faults.append("routing rule")
+
         for subnet in self._pinned.accepted_subnets:
             self.block(subnet)
             self.add_tunnel(subnet)
-        return [label for label, is_wrong in faults.items() if is_wrong]
+        return faults
 
     def place_rule(self) -> bool:
         """Put our routing rule in front of other programs' rules, and return whether it was missing from there.
@@ -184,49 +195,74 @@ class Routes:
         It may have to move again and again, because the kernel puts every rule that is added without a number first.
         """
         own_rules = {}  # by priority
-        priority = RULE_PRIORITY
+        wanted_priority = RULE_PRIORITY
         for body in self._routing.dump(rt.GET_RULE, self._encode_rule(), bytes):
-            found = attributes(body, rt.ROUTE.size)
-            number = unpack_int(found.get(rt.RTA_PRIORITY, b""))
+            rule = attributes(body, rt.ROUTE.size)
+            priority = unpack_int(rule.get(rt.RTA_PRIORITY, b""))
             if is_own_rule(body, self._pinned.interface):
-                own_rules[number] = body
-            elif number != 0 and _FRA_SUPPRESS_IFGROUP not in found:  # not the kernel's, nor another instance's
-                priority = max(_LOWEST_RULE_PRIORITY, min(priority, number - 1))
-        is_missing = own_rules.pop(priority, None) is None
+                own_rules[priority] = body
+            elif priority != 0 and _FRA_SUPPRESS_IFGROUP not in rule:  # not the kernel's, nor another instance's
+                wanted_priority = min(wanted_priority, priority - 1)
+        wanted_priority = max(wanted_priority, _LOWEST_RULE_PRIORITY)
+
+        is_missing = wanted_priority not in own_rules
         if is_missing:
-            self._routing.change(rt.NEW_RULE, self._encode_rule() + attribute(rt.RTA_PRIORITY, u32(priority)), CREATE)
-        for body in own_rules.values():
-            self._delete(rt.DELETE_RULE, body)
+            new_rule = self._encode_rule() + attribute(rt.RTA_PRIORITY, u32(wanted_priority))
+            self._routing.change(rt.NEW_RULE, new_rule, CREATE)
+
+        for priority, body in own_rules.items():
+            if priority != wanted_priority:
+                self._delete(rt.DELETE_RULE, body)
         return is_missing
 
-    def repair(self, found: OwnRoutes, blocked: Collection[Address], tunnelled: Container[Address | None]) -> list[str]:
-        """Add what the kernel lacks: our address, the routes for `blocked` and for those of them that are `tunnelled`,
-        and the direct routes."""
-        repaired = set()
-        if self.assigned is not None and self.assigned not in found.addresses:
+    def repair(
+        self, present: OwnRoutes, blocked: Collection[Address], tunnelled: Container[Address | None]
+    ) -> list[str]:
+        """Add what the kernel lacks, given what is `present`: our address, the routes for the `blocked` addresses and
+        for those of them that are `tunnelled`, and the direct routes."""
+        faults = set()
+        if self.assigned is not None and self.assigned not in present.addresses:
             self._routing.change(rt.NEW_ADDRESS, self._encode_address(self.assigned), CREATE | REPLACE)
-            repaired.add("address")
-        for address in blocked:
-            is_routed, is_blocked = address in found.routed, address in found.blocked
-            if address in found.shadowed:  # once they are added again, ours are in front
-                self.remove_tunnel(address)
-                self.unblock(address)
-                is_routed = is_blocked = False
-            if not is_blocked:
-                self.block(address, is_tunnelled=is_routed and address in tunnelled)
-                repaired.add("routes")
-            if not is_routed and address in tunnelled:
-                self.add_tunnel(address)
-                repaired.add("routes")
+            faults.add("address")
 
-        for subnet, link in found.direct - found.attachments.keys():
+        for address in blocked:
+            was_wrong = self._repair_host_routes(present, address, needs_tunnel=address in tunnelled)
+            if was_wrong:
+                faults.add("routes")
+
+        self._repair_direct_routes(present)
+        return sorted(faults)
+
+    def _repair_host_routes(self, present: OwnRoutes, address: Address, *, needs_tunnel: bool) -> bool:
+        """Restore the blocking route of `address`, and its tunnel route if it needs one. Return whether either had to
+        be added."""
+        has_tunnel = address in present.routed
+        has_block = address in present.blocked
+        if address in present.shadowed:  # another program's route comes first, until ours are added again
+            self.remove_tunnel(address)
+            self.unblock(address)
+            has_tunnel = has_block = False
+
+        if not has_block:
+            self.block(address, is_tunnelled=has_tunnel and needs_tunnel)
+        lacks_tunnel = needs_tunnel and not has_tunnel
+        if lacks_tunnel:
+            self.add_tunnel(address)
+        return not has_block or lacks_tunnel
+
+    def _repair_direct_routes(self, present: OwnRoutes) -> None:
+        """Make the direct routes match the wider networks that the host is attached to now."""
+        for subnet, link in present.direct - present.attachments.keys():
             self._delete(rt.DELETE_ROUTE, self._encode_direct(subnet, link))
-        for (subnet, link), source in found.attachments.items():
-            tie = attribute(rt.RTA_PREFSRC, source.packed) if source.version == 4 else b""  # it goes with the address
+
+        for (subnet, link), source in present.attachments.items():
+            if (subnet, link) in present.direct:
+                continue
+            route = self._encode_direct(subnet, link)
+            if source.version == 4:  # so that the kernel removes the route along with this address
+                route += attribute(rt.RTA_PREFSRC, source.packed)
             with suppress(OSError):  # the link or the address may be gone, and its next change brings another attempt
-                if (subnet, link) not in found.direct:
-                    self._add(self._encode_direct(subnet, link) + tie)
-        return sorted(repaired)
+                self._add(route)
 
     # --- messages
 
