@@ -50,13 +50,16 @@ class AccessSets:
         self._sets = sets
 
     def grant(self, address: Address, patterns: Collection[str]) -> None:
-        if patterns:
-            commit(self._netfilter, [Change(_ADD_ELEMENTS, self._encode(one, address), CREATE) for one in patterns])
+        """Add `address` to the sets for `patterns`."""
+        changes = [Change(_ADD_ELEMENTS, self._encode(pattern, address), CREATE) for pattern in patterns]
+        if changes:
+            commit(self._netfilter, changes)
 
     def withdraw(self, address: Address, *, except_for: Collection[str] = ()) -> None:
         """Remove `address` from the sets, except from those for the patterns `except_for`.
 
-        The same transaction adds it first. Deleting a missing element would fail, and a rollback takes milliseconds.
+        The same transaction adds it to each set first, because deleting a missing element would fail, and the rollback
+        would take milliseconds.
         """
         changes = []
         for pattern in self._sets.keys() - except_for:
