@@ -131,50 +131,100 @@ def _is_inside(address: bytes, length: int, overlay: Network) -> bool:
 # --- what it means for the overlay -----------------------------------------------------------------------------------
 
 
+class _Origins:
+    """The addresses and networks of `host`, sorted by who put them there, whether or not they lie in the overlay net.
+    `other_instances` has the links of the other instances of wesher."""
+
+    def __init__(self, host: HostNetworks, other_instances: set[int]) -> None:
+        self.configured: set[Address | Network] = set()  # by the administrator
+        self.taken: set[Address] = set()  # by other instances
+        self.needed: set[Address] = set()  # resolvers, and the addresses and gateways from DHCP or a router
+        self.lans: set[Network] = set()  # the networks from DHCP or a router
+
+        self._other_instances = other_instances
+        # The links and the destination of the route that the kernel makes for each permanent address.
+        self._connected = {
+            (frozenset([address.index]), address.network) for address in host.addresses if address.is_permanent
+        }
+
+    def add_address(self, address: rt.HostAddress) -> None:
+        both_ends = (address.local, address.other_end)
+        if address.index in self._other_instances:
+            self.taken.update(both_ends)
+        elif address.is_permanent:
+            self.configured.update(both_ends)
+        else:
+            self.needed.update(both_ends)
+
+    def add_route(self, route: HostRoute) -> None:
+        if route.links and route.links <= self._other_instances:
+            self.taken.update(route.gateways)
+            if route.is_host_route:
+                self.taken.add(route.destination.network_address)
+        elif self._is_configured(route):
+            self.configured.update(route.gateways)
+            self.configured.add(route.destination)
+        else:
+            self.lans.add(route.destination)
+            self.needed.update(route.gateways)
+
+    def _is_configured(self, route: HostRoute) -> bool:
+        """Return whether the administrator is behind `route`: its protocol is "static", the kernel made it for a
+        permanent address, or it delivers to this host.
+
+        The protocol "boot", the default of `ip route add`, doesn't count, because DHCP clients use it too.
+        """
+        is_connected = route.protocol == rt.PROTOCOL_KERNEL and (route.links, route.destination) in self._connected
+        return is_connected or route.protocol == rt.PROTOCOL_STATIC or route.kind in rt.OF_THIS_HOST
+
+
 def surroundings(
     host: HostNetworks, overlay: Network, resolvers: Iterable[Address] = (), own_link: int = 0
 ) -> Surroundings:
     """Sort the addresses, networks and gateways of `host` that lie in `overlay` by who put them there. Those of this
-    instance's `own_link` count only as `addresses`.
-
-    A route counts as configured if its protocol is "static", or if the kernel made it for a permanent address. The
-    protocol "boot", the default of `ip route add`, doesn't count, because DHCP clients use it too.
-    """
+    instance's `own_link` count only as `addresses`."""
     other_instances = {link.index for link in host.links if link.alias == ALIAS} - {own_link}
-    connected = {(frozenset([one.index]), one.network) for one in host.addresses if one.is_permanent}
-    configured: set[Address | Network] = set()
-    taken: set[Address] = set()
-    needed = set(resolvers)
-    lans = set()
-    for one in host.addresses:
-        if one.index != own_link:
-            kind = taken if one.index in other_instances else configured if one.is_permanent else needed
-            kind.update((one.local, one.other_end))
-    for route in host.routes:
-        if route.instance or route.links == {own_link} or not _counts_as_network(route, overlay):
-            continue
-        is_connected = route.protocol == rt.PROTOCOL_KERNEL and (route.links, route.destination) in connected
-        if route.links and route.links <= other_instances:
-            taken.update(route.gateways, [route.destination.network_address] * route.is_host_route)
-        elif is_connected or route.protocol == rt.PROTOCOL_STATIC or route.kind in rt.OF_THIS_HOST:
-            configured.update(route.gateways, [route.destination])
-        else:
-            lans.add(route.destination)
-            needed.update(route.gateways)
+    origins = _Origins(host, other_instances)
+    origins.needed.update(resolvers)
 
-    advertised = _select_within(lans, overlay)
-    plausible = select_plausible_lans(advertised, overlay)
-    local = [route.destination for route in host.routes if route.is_host_route and route.kind in rt.OF_THIS_HOST]
-    numbers = {instance_number(link.name) for link in host.links if link.index in other_instances}
-    held = [route.destination for route in host.routes if route.instance in numbers and route.is_host_route]
+    for address in host.addresses:
+        if address.index != own_link:
+            origins.add_address(address)
+
+    for route in host.routes:
+        if route.instance or route.links == {own_link}:  # any instance's blocking or direct route, or our tunnel route
+            continue
+        if _counts_as_network(route, overlay):
+            origins.add_route(route)
+
+    configured_networks = _select_within(map(ip_network, origins.configured), overlay)
+    advertised_lans = _select_within(origins.lans, overlay)
+    plausible_lans = select_plausible_lans(advertised_lans, overlay)
     return Surroundings(
-        networks=tuple(sorted(_select_within(map(ip_network, configured), overlay))),
-        taken=frozenset(address for address in taken if address in overlay),
-        needed=frozenset(address for address in needed if address in overlay),
-        lans=tuple(sorted(plausible)),
-        doubtful=tuple(sorted(advertised.difference(plausible))),
-        addresses=frozenset([*(one.local for one in host.addresses), *(net.network_address for net in local)]),
-        held=frozenset(net.network_address for net in held),
+        networks=tuple(sorted(configured_networks)),
+        taken=frozenset(address for address in origins.taken if address in overlay),
+        needed=frozenset(address for address in origins.needed if address in overlay),
+        lans=tuple(sorted(plausible_lans)),
+        doubtful=tuple(sorted(advertised_lans.difference(plausible_lans))),
+        addresses=_find_host_addresses(host),
+        held=_find_held_addresses(host, other_instances),
+    )
+
+
+def _find_host_addresses(host: HostNetworks) -> frozenset[Address]:
+    """Return the addresses of the host's links, and any other single address that a route delivers to this host."""
+    addresses = [address.local for address in host.addresses]
+    for route in host.routes:
+        if route.is_host_route and route.kind in rt.OF_THIS_HOST:
+            addresses.append(route.destination.network_address)
+    return frozenset(addresses)
+
+
+def _find_held_addresses(host: HostNetworks, other_instances: set[int]) -> frozenset[Address]:
+    """Return the addresses that are blocked by the instances of wesher whose links are `other_instances`."""
+    numbers = {instance_number(link.name) for link in host.links if link.index in other_instances}
+    return frozenset(
+        route.destination.network_address for route in host.routes if route.instance in numbers and route.is_host_route
     )
 
 
@@ -184,9 +234,10 @@ def select_plausible_lans(networks: Iterable[Network], overlay_net: Network) -> 
     A new peer must not take the address of a neighbour on the LAN. But a stranger on the LAN can advertise any network,
     and no peer could join if we believed them all. So we believe the narrowest, up to 1/LAN_PART of `overlay_net`.
     """
+    narrowest_first = sorted(networks, key=lambda network: (-network.prefixlen, network.network_address))
     room = overlay_net.num_addresses // LAN_PART
     plausible = []
-    for network in sorted(networks, key=lambda network: (-network.prefixlen, network.network_address)):
+    for network in narrowest_first:
         room -= network.num_addresses
         if room < 0:
             break
