@@ -47,7 +47,8 @@ def instance_number(interface: str) -> int:
 
 def unpack_instance(route: Mapping[int, bytes]) -> int:
     """Return the instance number in the attributes of a blocking or direct route, or 0 for any other route."""
-    number = unpack_int(attributes(route.get(rt.RTA_METRICS, b"")).get(rt.RTAX_SSTHRESH, b""))
+    metrics = attributes(route.get(rt.RTA_METRICS, b""))
+    number = unpack_int(metrics.get(rt.RTAX_SSTHRESH, b""))
     return number if (number & ~0xFFFF) == _INSTANCE_PREFIX else 0
 
 
@@ -94,28 +95,30 @@ def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRout
     family, length, _, _, _, protocol, _, kind, _ = rt.ROUTE.unpack_from(body)
     if family not in FAMILY.values():  # MPLS has routes too
         return None
-    found = attributes(body, rt.ROUTE.size)
-    if unpack_int(found[rt.RTA_TABLE]) not in (rt.MAIN_TABLE, rt.LOCAL_TABLE):
+    route = attributes(body, rt.ROUTE.size)
+    if unpack_int(route[rt.RTA_TABLE]) not in (rt.MAIN_TABLE, rt.LOCAL_TABLE):
         return None
-    destination = rt.packed_destination(family, found)
-    links, gateways = rt.next_hops(found)
-    metric = unpack_int(found.get(rt.RTA_PRIORITY, b""))
-    matters = (
+
+    destination = rt.packed_destination(family, route)
+    links, gateways = rt.next_hops(route)
+    metric = unpack_int(route.get(rt.RTA_PRIORITY, b""))
+    is_relevant = (
         own_link in links
         or metric == DIRECT_METRIC
         or kind in rt.OF_THIS_HOST
         or _is_inside(destination, length, overlay)
         or any(_is_inside(gateway, 8 * len(gateway), overlay) for gateway in gateways)
     )
-    if not matters:
+    if not is_relevant:
         return None
+
     return HostRoute(
         destination=ip_network((ip_address(destination), length)),
         kind=kind,
         protocol=protocol,
         links=frozenset(links),
         gateways=tuple(map(ip_address, gateways)),
-        instance=unpack_instance(found),
+        instance=unpack_instance(route),
         metric=metric,
     )
 
@@ -265,6 +268,8 @@ def _select_within(networks: Iterable[Network], overlay: Network) -> set[Network
 
 @dataclass(slots=True)
 class OwnRoutes:
+    """The addresses and routes that the kernel has of this instance (routes.py), for comparison with what it should."""
+
     addresses: set[Address] = field(default_factory=set)  # of our link
     routed: set[Address] = field(default_factory=set)  # with our tunnel route
     blocked: set[Address] = field(default_factory=set)  # with our blocking route
@@ -276,30 +281,57 @@ class OwnRoutes:
 
 
 def find_own_routes(host: HostNetworks, pinned: Pinned, own_link: int) -> OwnRoutes:
-    found = OwnRoutes({address.local for address in host.addresses if address.index == own_link})
+    """Pick this instance's addresses and routes out of `host`, and work out which direct routes it should have."""
     instance = instance_number(pinned.interface)
     wesher_links = {own_link} | {link.index for link in host.links if link.alias == ALIAS}
-    seen = set()
-    for route in host.routes:  # in the kernel's order, which decides among IPv4 routes with the same metric
-        address = route.destination.network_address
-        if route.instance == instance and route.metric == DIRECT_METRIC:
-            found.direct.update((route.destination, link) for link in route.links)
-        if not route.is_host_route or route.metric >= DIRECT_METRIC or route.kind in rt.OF_THIS_HOST:
-            continue
-        if route.instance == instance:
-            found.blocked.add(address)
-        elif route.links == {own_link} and route.kind == rt.UNICAST:
-            found.routed.add(address)
-        elif address.version == 4 and address not in seen and route.links - wesher_links:
-            found.shadowed.add(address)  # SIOCADDRT, which ConnMan uses, puts a route in front of ours
-        seen.add(address)
+    own_routes = OwnRoutes(
+        addresses={address.local for address in host.addresses if address.index == own_link},
+        direct=_find_direct_routes(host, instance),
+        attachments=_find_attachments(host, pinned, wesher_links),
+    )
 
+    seen_addresses = set()
+    for route in host.routes:  # in the kernel's order, which decides among IPv4 routes with the same metric
+        if not _may_route_a_peer(route):
+            continue
+        address = route.destination.network_address
+        is_first = address not in seen_addresses
+        seen_addresses.add(address)
+
+        if route.instance == instance:
+            own_routes.blocked.add(address)
+        elif route.links == {own_link} and route.kind == rt.UNICAST:
+            own_routes.routed.add(address)
+        elif address.version == 4 and is_first and not route.links <= wesher_links:
+            own_routes.shadowed.add(address)  # SIOCADDRT, which ConnMan uses, puts a route in front of ours
+    return own_routes
+
+
+def _may_route_a_peer(route: HostRoute) -> bool:
+    """Return whether `route` could be a peer's tunnel or blocking route, or compete with one: it is for a single
+    address that isn't this host's, and its metric is below those of our routes to subnets."""
+    return route.is_host_route and route.metric < DIRECT_METRIC and route.kind not in rt.OF_THIS_HOST
+
+
+def _find_direct_routes(host: HostNetworks, instance: int) -> set[tuple[Network, int]]:
+    """Return the subnet and the link of each direct route that `instance` has made."""
+    direct_routes: set[tuple[Network, int]] = set()
+    for route in host.routes:
+        if route.instance == instance and route.metric == DIRECT_METRIC:
+            direct_routes.update((route.destination, link) for link in route.links)
+    return direct_routes
+
+
+def _find_attachments(host: HostNetworks, pinned: Pinned, wesher_links: set[int]) -> dict[tuple[Network, int], Address]:
+    """Return this host's addresses in networks that are wider than an accepted subnet and contain it, by that subnet
+    and their link. Only links that are up and aren't wesher's count."""
     other_links = {link.index for link in host.links if link.is_up} - wesher_links
+    attachments = {}
     for subnet in pinned.accepted_subnets:
-        for one in host.addresses:
-            if one.index in other_links and one.prefix < subnet.prefixlen and subnet.overlaps(one.network):
-                found.attachments[subnet, one.index] = one.local
-    return found
+        for address in host.addresses:
+            if address.index in other_links and address.prefix < subnet.prefixlen and subnet.overlaps(address.network):
+                attachments[subnet, address.index] = address.local
+    return attachments
 
 
 # --- following changes -----------------------------------------------------------------------------------------------
@@ -323,8 +355,8 @@ class Host:
         """Return the current networks and addresses that concern the overlay. Accepted subnets count as configured."""
         count = self.count_changes()
         if count != self._read_at:
-            found = surroundings(self._read(), self.pinned.overlay_net, self.resolvers, self.link)
-            self._surroundings = replace(found, networks=(*found.networks, *self.pinned.accepted_subnets))
+            around = surroundings(self._read(), self.pinned.overlay_net, self.resolvers, self.link)
+            self._surroundings = replace(around, networks=(*around.networks, *self.pinned.accepted_subnets))
             self._read_at = count
         return self._surroundings
 
@@ -332,7 +364,7 @@ class Host:
         return find_own_routes(self._read(), self.pinned, self.link)
 
     def judge_route(self, endpoint: Address) -> PeerVerdict:
-        """Ask the kernel where it would send a packet for `endpoint`. It must leave this host, outside the tunnels."""
+        """Return ACCEPTED unless the kernel would deliver a packet for `endpoint` to this host, or into our tunnels."""
         route = self.routing.ask(rt.GET_ROUTE, rt.encode_route(endpoint, flags=rt.RTM_F_FIB_MATCH))
         if route is None:  # the network may yet come up
             return PeerVerdict.ACCEPTED
@@ -355,13 +387,14 @@ class Host:
             except OSError:
                 self._change_count += 1
             else:
-                self._change_count += any(self._is_relevant_change(message) for message in messages(data))
+                if any(self._is_relevant_change(message) for message in messages(data)):
+                    self._change_count += 1
         return self._change_count
 
     def _is_relevant_change(self, message: NetlinkMessage) -> bool:
         if message.kind not in (rt.NEW_ROUTE, rt.DELETE_ROUTE):
             return True
-        if message.port == self.routing.port:
+        if message.port == self.routing.port:  # we have made this change
             return False
         return relevant_route(message.body, self.pinned.overlay_net, self.link) is not None
 
