@@ -101,6 +101,7 @@ def attributes(data: bytes, offset: int = 0) -> dict[int, bytes]:
 
 
 def messages(datagram: bytes) -> Iterator[NetlinkMessage]:
+    """Yield each message in `datagram`."""
     offset = 0
     while offset + _HEADER.size <= len(datagram):
         length, kind, flags, sequence, port = _HEADER.unpack_from(datagram, offset)
@@ -172,19 +173,24 @@ class Netlink:
             flags = 0
             for message in self._exchange(kind, body, _DUMP):
                 flags |= message.flags
-                if message.kind not in (_ERROR, _DONE) and (item := parse(message.body)) is not None:
+                if message.kind in (_ERROR, _DONE):
+                    continue
+                item = parse(message.body)
+                if item is not None:
                     items.append(item)
-            if not flags & _DUMP_INTERRUPTED:
+
+            if not flags & _DUMP_INTERRUPTED:  # otherwise the list has changed while the kernel was sending it
                 break
         return items
 
     def _exchange(self, kind: int, body: bytes, flags: int) -> Iterator[NetlinkMessage]:
         """Send a request, and yield the answers up to and including the one that ends them. Raises OSError."""
-        self._sequence = self._sequence % 0xFFFFFFFF + 1
+        self._sequence = self._sequence % 0xFFFFFFFF + 1  # a u32 that skips 0
         self.socket.send(_pack_request(kind, flags, self._sequence, body))
+
         while True:
             for message in messages(self.socket.recv(MAX_DATAGRAM)):
-                if message.sequence != self._sequence:
+                if message.sequence != self._sequence:  # left over from an earlier request
                     continue
                 if message.kind in (_ERROR, _DONE):
                     _check_answer(message)
@@ -193,6 +199,7 @@ class Netlink:
                 yield message
 
     def _drain(self) -> list[NetlinkMessage]:
+        """Return the messages that are waiting in the socket, without blocking."""
         waiting: list[NetlinkMessage] = []
         with suppress(BlockingIOError):
             while True:

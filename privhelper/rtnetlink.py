@@ -111,14 +111,14 @@ def read_routes(routing: Netlink, parse: Callable[[bytes], _T | None]) -> list[_
 
 def unpack_link(body: bytes) -> HostLink:
     _, _, index, flags, _ = LINK.unpack_from(body)
-    found = attributes(body, LINK.size)
-    info = attributes(found.get(IFLA_LINKINFO, b""))
+    link = attributes(body, LINK.size)
+    info = attributes(link.get(IFLA_LINKINFO, b""))
     return HostLink(
         index=index,
-        name=_unpack_string(found.get(IFLA_NAME, b"")),
+        name=_unpack_string(link.get(IFLA_NAME, b"")),
         kind=_unpack_string(info.get(IFLA_INFO_KIND, b"")),
-        alias=_unpack_string(found.get(IFLA_ALIAS, b"")),
-        mtu=unpack_int(found.get(IFLA_MTU, b"")),
+        alias=_unpack_string(link.get(IFLA_ALIAS, b"")),
+        mtu=unpack_int(link.get(IFLA_MTU, b"")),
         is_up=bool(flags & IFF_UP),
     )
 
@@ -128,19 +128,32 @@ def _unpack_string(value: bytes) -> str:
 
 
 def _unpack_address(body: bytes) -> HostAddress | None:
-    """Return None for an address that is neither IPv4 nor IPv6."""
+    """Decode an address of a link, or return None if it is neither IPv4 nor IPv6."""
     family, prefix, flags, _, index = ADDRESS.unpack_from(body)
     if family not in FAMILY.values():
         return None
-    found = attributes(body, ADDRESS.size)
-    other_end = found.get(IFA_ADDRESS) or found[IFA_LOCAL]
-    local = found.get(IFA_LOCAL) or other_end
-    return HostAddress(index, ip_address(local), ip_address(other_end), prefix, bool(flags & _IFA_F_PERMANENT))
+
+    # The kernel may send only one of the two ends, which then stands for both.
+    ends = attributes(body, ADDRESS.size)
+    other_end = ends.get(IFA_ADDRESS) or ends[IFA_LOCAL]
+    local = ends.get(IFA_LOCAL) or other_end
+    return HostAddress(
+        index=index,
+        local=ip_address(local),
+        other_end=ip_address(other_end),
+        prefix=prefix,
+        is_permanent=bool(flags & _IFA_F_PERMANENT),
+    )
 
 
 def encode_route(to: Address | Network, *, protocol: int = 0, scope: int = 0, kind: int = 0, flags: int = 0) -> bytes:
     """Return the header and the destination of a route or a rule for the main table."""
-    address, length = (to.network_address, to.prefixlen) if isinstance(to, Network) else (to, to.max_prefixlen)
+    if isinstance(to, Network):
+        address = to.network_address
+        length = to.prefixlen
+    else:
+        address = to
+        length = to.max_prefixlen
     header = ROUTE.pack(FAMILY[to.version], length, 0, 0, MAIN_TABLE, protocol, scope, kind, flags)
     return header + attribute(RTA_DST, address.packed)
 
@@ -164,7 +177,9 @@ def packed_destination(family: int, route: Mapping[int, bytes]) -> bytes:
 def next_hops(route: Mapping[int, bytes]) -> tuple[list[int], list[bytes]]:
     """Return the links and the packed gateways in a route's attributes. An IPv4 route may have an IPv6 gateway."""
     links = [unpack_int(route[RTA_OIF])] if RTA_OIF in route else []
-    hops = [route]
+    hops = [route]  # the attributes of each next hop; a route with only one has them among its own
+
+    # A route with several next hops lists them in RTA_MULTIPATH, each as a header followed by attributes.
     multipath = route.get(RTA_MULTIPATH, b"")
     offset = 0
     while offset + _NEXT_HOP.size <= len(multipath):
@@ -172,9 +187,10 @@ def next_hops(route: Mapping[int, bytes]) -> tuple[list[int], list[bytes]]:
         links.append(link)
         hops.append(attributes(multipath[offset : offset + length], _NEXT_HOP.size))
         offset += max(_NEXT_HOP.size, aligned(length))
+
     gateways = [hop[RTA_GATEWAY] for hop in hops if RTA_GATEWAY in hop]
     for hop in hops:
-        via = hop.get(RTA_VIA, b"")[2:]  # after the address family
+        via = hop.get(RTA_VIA, b"")[2:]  # a gateway of another IP version, after its address family
         if len(via) in (4, 16):
             gateways.append(via)
     return links, gateways
