@@ -21,9 +21,11 @@ from privhelper.protocol import Peer
 
 
 class Reading(NamedTuple):
+    """What a device says about itself."""
+
     has_key: bool  # no other program has changed the key that the launcher gave the device
     port: int
-    peers: bytes
+    peers: bytes  # in the device's own format
 
 
 # --- the kernel ------------------------------------------------------------------------------------------------------
@@ -91,12 +93,15 @@ class KernelDevice:
             nested(ALLOWED_IPS, *map(_encode_allowed_ip, allowed_ips)),
         ]
         if sets_endpoint:
-            version, port = peer.endpoint.version, (peer.port or self._pinned.wireguard_port).to_bytes(2, "big")
-            fields.append(attribute(ENDPOINT, SOCKADDR[version].pack(FAMILY[version], port, peer.endpoint.packed)))
+            version = peer.endpoint.version
+            port = peer.port or self._pinned.wireguard_port
+            sockaddr = SOCKADDR[version].pack(FAMILY[version], port.to_bytes(2, "big"), peer.endpoint.packed)
+            fields.append(attribute(ENDPOINT, sockaddr))
         self._set(nested(PEERS, nested(0, *fields)))
 
     def remove_peer(self, key: bytes) -> None:
-        self._set(nested(PEERS, nested(0, attribute(PEER_KEY, key), attribute(_PEER_FLAGS, u32(_F_REMOVE_ME)))))
+        fields = [attribute(PEER_KEY, key), attribute(_PEER_FLAGS, u32(_F_REMOVE_ME))]
+        self._set(nested(PEERS, nested(0, *fields)))
 
     def clear(self) -> None:
         """Remove all peers and the private key, unless the link is gone."""
@@ -104,12 +109,17 @@ class KernelDevice:
         self._set(attribute(_DEVICE_FLAGS, u32(_F_REPLACE_PEERS)) + no_key, harmless=(errno.ENODEV,))
 
     def listen(self) -> None:
+        """Set the device's port to the pinned one."""
         self._set(attribute(LISTEN_PORT, _U16.pack(self._pinned.wireguard_port)))
 
     def read(self) -> Reading:
         parts = read_device(self._generic, self._family, self._index)
-        peers = b"".join(part.get(PEERS, b"") for part in parts)
-        return Reading(parts[0].get(PUBLIC_KEY) == self._public_key, unpack_int(parts[0][LISTEN_PORT]), peers)
+        device = parts[0]  # the later parts only continue the list of peers
+        return Reading(
+            has_key=device.get(PUBLIC_KEY) == self._public_key,
+            port=unpack_int(device[LISTEN_PORT]),
+            peers=b"".join(part.get(PEERS, b"") for part in parts),
+        )
 
     def _set(self, changes: bytes, harmless: Sequence[int] = ()) -> None:
         request = _SET_DEVICE + attribute(_IFINDEX, u32(self._index)) + changes
@@ -147,13 +157,14 @@ class UserspaceDevice:
         self.socket = connection
         self._pinned = pinned
         self._key_hash: int | None = None  # of the private key at the first `read`, to detect a later change
-        self._batch: list[str] | None = None
+        self._batch: list[str] | None = None  # inside `batch`, the lines that are waiting to be sent
 
     @contextmanager
     def batch(self) -> Iterator[None]:
         """Send the changes to peers in one request at the end of the block. If that fails, nobody knows which were
         made, so the connection is shut down."""
-        lines = self._batch = []
+        lines: list[str] = []
+        self._batch = lines
         try:
             yield
         finally:
@@ -165,14 +176,17 @@ class UserspaceDevice:
                 raise
 
     def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool, replaces_ips: bool) -> None:
+        """Add or update `peer`, as `KernelDevice.set_peer` does."""
         lines = [f"public_key={peer.public_key.hex()}"]
         if sets_endpoint:
             host = f"[{peer.endpoint}]" if peer.endpoint.version == 6 else peer.endpoint
-            lines.append(f"endpoint={host}:{peer.port or self._pinned.wireguard_port}")
+            port = peer.port or self._pinned.wireguard_port
+            lines.append(f"endpoint={host}:{port}")
         lines.append(f"persistent_keepalive_interval={self._pinned.keepalive}")
         if replaces_ips:
             lines.append("replace_allowed_ips=true")
-        self._change_peers(*lines, *(f"allowed_ip={network}" for network in allowed_ips))
+        lines += [f"allowed_ip={network}" for network in allowed_ips]
+        self._change_peers(*lines)
 
     def remove_peer(self, key: bytes) -> None:
         self._change_peers(f"public_key={key.hex()}", "remove=true")
@@ -185,36 +199,53 @@ class UserspaceDevice:
         self.exchange("set=1", f"listen_port={self._pinned.wireguard_port}")
 
     def read(self) -> Reading:
-        own, peers = self.read_sections()
-        key_hash = hash(own.get(b"private_key"))
+        """Describe the device. Its key counts as unchanged if it is the same as at the first call."""
+        device_fields, peers = self.read_sections()
+        key_hash = hash(device_fields.get(b"private_key"))
         if self._key_hash is None:
             self._key_hash = key_hash
-        port = own.get(b"listen_port", b"")
-        return Reading(key_hash == self._key_hash, int(port) if port.isdigit() and len(port) <= 5 else 0, peers)
+
+        port_text = device_fields.get(b"listen_port", b"")
+        port = int(port_text) if port_text.isdigit() and len(port_text) <= 5 else 0
+        return Reading(has_key=key_hash == self._key_hash, port=port, peers=peers)
 
     def read_sections(self) -> tuple[dict[bytes, bytes], bytes]:
         """Return the device's own fields by name, and the lines about its peers."""
-        own, separator, peers = (b"\n" + self.exchange("get=1")).partition(b"\npublic_key=")
-        return dict(line.partition(b"=")[::2] for line in own.split()), separator + peers
+        answer = b"\n" + self.exchange("get=1")
+        device_lines, separator, peer_lines = answer.partition(b"\npublic_key=")  # that field starts each peer
+
+        device_fields = {}
+        for line in device_lines.split():
+            name, _, value = line.partition(b"=")
+            device_fields[name] = value
+        return device_fields, separator + peer_lines
 
     def exchange(self, *lines: str) -> bytes:
-        """Send a request, and return the answer without its errno.
+        """Send a request, and return the answer without its errno. Raises OSError if that isn't 0.
 
-        A late or malformed answer also shuts the connection down, because the rest of it would be mistaken for the next
-        answer. The helper then exits.
+        A late or malformed answer raises OSError (EPROTO) and also shuts the connection down, because the rest of it
+        would be mistaken for the next answer. The helper then exits.
         """
-        answer = b""
-        with suppress(OSError):
-            answer = self._transfer("\n".join(lines).encode("ascii") + b"\n\n")
-        end = _END_OF_ANSWER.fullmatch(answer, max(0, answer.rfind(b"errno=")))
-        if end is None or answer.count(b"\n\n") != 1:
+        request = "\n".join(lines).encode("ascii") + b"\n\n"
+        try:
+            answer = self._transfer(request)
+        except OSError:
+            answer = b""  # which counts as malformed
+
+        # A well-formed answer ends with its errno and an empty line, and has no other empty line.
+        errno_at = max(0, answer.rfind(b"errno="))
+        ending = _END_OF_ANSWER.fullmatch(answer, errno_at)
+        if ending is None or answer.count(b"\n\n") != 1:
             self._shut_down()
             raise OSError(errno.EPROTO, "wireguard-go does not answer correctly")
-        if code := int(end[1]):
+
+        code = int(ending[1])
+        if code:
             raise OSError(code, os.strerror(code))
-        return answer[: end.start()]
+        return answer[: ending.start()]
 
     def _change_peers(self, *lines: str) -> None:
+        """Send `lines` now, or at the end of the current `batch` if there is one."""
         if self._batch is not None:
             self._batch += lines
         elif lines:
@@ -229,8 +260,12 @@ class UserspaceDevice:
         deadline = time.monotonic() + ANSWER_TIMEOUT_S
         self.socket.settimeout(ANSWER_TIMEOUT_S)
         self.socket.sendall(request)
+
         received = bytearray()
-        while len(received) <= MAX_ANSWER_BYTES and (data := self.socket.recv(1 << 16)):
+        while len(received) <= MAX_ANSWER_BYTES:
+            data = self.socket.recv(1 << 16)
+            if not data:
+                break
             received += data
             if received.endswith(b"\n\n"):
                 break
