@@ -57,11 +57,11 @@ class Lifetime:
     """The helper's state at one moment. Times are in seconds, on any one clock."""
 
     started: float
-    linger: float | None  # None if the launcher started the agent
+    linger: float | None  # how long the tunnels stay up without an agent; None if the launcher started the agent
     has_successor: bool = False  # a service manager holds the socket, and starts the next helper for the next agent
     has_agent: bool = False
     has_left: bool = False  # the agent has sent BYE, and there won't be another one
-    is_stopping: bool = False
+    is_stopping: bool = False  # there has been a STOP or a RESTART
 
     # The exit, unless something else happens first.
     end_at: float = NEVER
@@ -71,7 +71,7 @@ class Lifetime:
     hands_over: bool = False  # everything stays as it is, for the successor
 
     def after(self, cause: Cause, now: float) -> Self:
-        """Return the state after `cause` has happened."""
+        """Return the state after `cause` has happened. The table at the top of this module has the rules."""
         match cause:
             case Cause.CONNECT if not self._is_ending:
                 return replace(self, has_agent=True, end_at=NEVER, reason="")
@@ -80,7 +80,7 @@ class Lifetime:
                 return replace(self, has_left=True, end_at=end_at, status=0, reason="")
             case Cause.DISCONNECT:
                 return self._after_disconnect(now)
-            case Cause.RESTART if self.has_successor and not self._is_ending:
+            case Cause.RESTART if self.has_successor and not self._is_ending:  # a handover
                 return replace(self, end_at=now, hands_over=True, is_stopping=True, has_left=True, reason="")
             case Cause.STOP if not self.has_successor:
                 return replace(self._after_stop(now), unblocks=True)
@@ -95,6 +95,8 @@ class Lifetime:
         return self.has_left or self.is_stopping
 
     def _after_disconnect(self, now: float) -> Self:
+        """Return the state after the agent has disconnected. Only a listening helper that isn't stopping, and hasn't
+        received BYE, waits for another agent."""
         if self.linger is None or self.is_stopping:
             return replace(self, has_agent=False, end_at=now, status=0 if self.has_left else 1, reason="")
         if self.has_left:
@@ -103,6 +105,7 @@ class Lifetime:
         return replace(self, has_agent=False, end_at=now + self.linger, reason=reason)
 
     def _after_stop(self, now: float) -> Self:
+        """Return the state after STOP or RESTART. The helper exits at once, unless an agent needs time to leave."""
         if not self.has_agent:
             return replace(self, is_stopping=True, end_at=now, reason="")
         if self._is_ending:  # the agent has its deadline already

@@ -19,11 +19,12 @@ and change often."""
 
 @dataclass(slots=True)
 class Schedule:
-    """All times are in seconds, on one monotonic clock that doesn't start below zero."""
+    """When the next check is due, and whether it may repair anything. All times are in seconds, on one monotonic clock
+    that doesn't start below zero."""
 
     check_at: float = 0.0
-    _rest_until: float = 0.0
-    _repair_from: float = 0.0
+    _rest_until: float = 0.0  # no check starts before this
+    _repair_from: float = 0.0  # the end of the pause, before which checks repair nothing
     _pause_s: float = FIRST_PAUSE_S
     _found_at: float = 0.0  # when a check last found something to repair
 
@@ -31,19 +32,28 @@ class Schedule:
         return now >= self._repair_from
 
     def on_change(self, now: float) -> None:
+        """Bring the next check forward, because another program has changed something."""
         self.check_at = min(self.check_at, max(self._rest_until, now + SETTLE_S))
 
     def on_checked(self, began: float, ended: float, *, has_found: bool, peer_count: int = 0) -> None:
+        """Schedule the next check, after one that ran from `began` to `ended`. `has_found` says whether that one
+        has repaired something or failed."""
         was_paused = not self.may_repair(began)
         if not was_paused:
-            if has_found:
-                self._pause_s = min(LONGEST_PAUSE_S, 2 * self._pause_s)
-                self._found_at = ended
-            elif ended - self._found_at > 2 * LONGEST_PAUSE_S:  # not sooner: the other program may be slower than us
-                self._pause_s = FIRST_PAUSE_S
-            self._repair_from = ended + self._pause_s
+            self._start_pause(ended, has_found=has_found)
         self._rest_until = ended + min(REST_FACTOR * (ended - began), LONGEST_PAUSE_S)
-        interval_s = CHECK_INTERVAL_S * max(1.0, peer_count / PEERS_PER_INTERVAL)
-        # After a repair, look again when the pause is over, to see whether the repair has lasted.
-        due_at = self._repair_from if has_found or was_paused else ended + interval_s
+
+        if has_found or was_paused:  # look again when the pause is over, to see whether the repair has lasted
+            due_at = self._repair_from
+        else:
+            due_at = ended + CHECK_INTERVAL_S * max(1.0, peer_count / PEERS_PER_INTERVAL)
         self.check_at = max(due_at, self._rest_until)
+
+    def _start_pause(self, now: float, *, has_found: bool) -> None:
+        """Start a pause in repairs. Each fault doubles its length, and a long time without one resets it."""
+        if has_found:
+            self._pause_s = min(LONGEST_PAUSE_S, 2 * self._pause_s)
+            self._found_at = now
+        elif now - self._found_at > 2 * LONGEST_PAUSE_S:  # not sooner: the other program may be slower than us
+            self._pause_s = FIRST_PAUSE_S
+        self._repair_from = now + self._pause_s
