@@ -79,7 +79,10 @@ class Server:
         self._repairs = Repairs(self.mesh)
 
     def run(self) -> None:
-        """Serve agents until `lifetime` is over. Raises Violation and TunnelsLost. The caller takes everything down."""
+        """Serve agents until `lifetime` is over. The caller then takes everything down.
+
+        Raises Violation if an agent breaks the protocol, and TunnelsLost if the link or its key is gone.
+        """
         self._check()
         if self.agent is not None:
             self._attach_agent(self.agent)
@@ -88,6 +91,7 @@ class Server:
                 self._advance_lifetime(Cause.DISCONNECT)
             self.manager.ready("waiting for the agent")
             self._ping_watchdog()
+
         while time.monotonic() < self.lifetime.end_at:
             if time.monotonic() >= self._watchdog_at:
                 self._ping_watchdog()
@@ -97,32 +101,46 @@ class Server:
             self._notice_changes()
 
     def _wait_and_handle(self) -> None:
-        """Wait until the next deadline, or handle the first source that is readable. Signals come before requests."""
+        """Wait until the next deadline, or handle the first source that is readable."""
+        handlers = self._choose_handlers()
+        poller = select.poll()
+        for source in handlers:
+            poller.register(source, select.POLLIN)
+        poller.register(self.mesh.host.notifications, select.POLLIN)  # only ends the wait; `_notice_changes` reads it
+
+        deadline = min(self.lifetime.end_at, self._schedule.check_at, self._watchdog_at)
+        timeout_ms = max(0.0, deadline - time.monotonic()) * 1000
+        events_by_fd = dict(poller.poll(timeout_ms))
+
+        for source, handler in handlers.items():
+            fd = source if isinstance(source, int) else source.fileno()
+            if fd in events_by_fd:
+                handler()
+                return
+
+    def _choose_handlers(self) -> dict[socket.socket | int, Callable[[], None]]:
+        """Return the sources to wait for, each with its handler, in order of priority: signals come before requests."""
         handlers: dict[socket.socket | int, Callable[[], None]] = {self.signals: self._on_signal}
         if self.hosts_watch is not None:
             handlers[self.hosts_watch] = partial(self._on_hosts_file_written, self.hosts_watch)
         if isinstance(self.mesh.device, UserspaceDevice) and not self.mesh.is_down:
             handlers[self.mesh.device.socket] = partial(self._advance_lifetime, Cause.WIREGUARD_GONE)
+
         if self.agent is not None:
             handlers[self.agent] = partial(self._on_request, self.agent)
         elif self.listener is not None and not self.mesh.is_down:
             handlers[self.listener] = partial(self._on_connection, self.listener)
-        poller = select.poll()
-        for source in (*handlers, self.mesh.host.notifications):
-            poller.register(source, select.POLLIN)
-        deadline = min(self.lifetime.end_at, self._schedule.check_at, self._watchdog_at)
-        readable = dict(poller.poll(max(0.0, deadline - time.monotonic()) * 1000))
-        for source, handler in handlers.items():
-            if (source if isinstance(source, int) else source.fileno()) in readable:
-                handler()
-                return
+        return handlers
 
     def _advance_lifetime(self, cause: Cause) -> None:
         self.lifetime = self.lifetime.after(cause, time.monotonic())
 
     def _ping_watchdog(self) -> None:
         self.manager.alive()
-        self._watchdog_at = time.monotonic() + (self.manager.interval / 3 or NEVER)
+        if self.manager.interval:
+            self._watchdog_at = time.monotonic() + self.manager.interval / 3
+        else:
+            self._watchdog_at = NEVER
 
     # --- agents
 
@@ -132,32 +150,36 @@ class Server:
             agent, _ = listener.accept()
         except OSError:  # the agent disconnected while it was waiting
             return
-        _, uid, _ = _UCRED.unpack(agent.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
+
+        credentials = agent.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
+        _, uid, _ = _UCRED.unpack(credentials)
         if uid != self.agent_uid:
             agent.close()
             if uid not in self._refused_uids:
                 self.log.warning(f"refused a connection from uid {uid}, which is not the agent's; see --agent-uid")
                 self._refused_uids.add(uid)
             return
+
         self.manager.send("STATUS=serving the agent")
         self._attach_agent(agent)
-        if self.is_hosts_file_replaced:  # an agent could be away during every check
+        if self.is_hosts_file_replaced:  # a handover needs an agent, which could be away during every check
             self._handle_replaced_hosts_file()
 
     def _attach_agent(self, agent: socket.socket) -> None:
         agent.setblocking(False)
         refuse_passed_fds(agent)
         self.agent = agent
-        self._unanswered = {Event.CHANGED, Event.REPAIRED}  # it is about to read everything anyway
+        self._unanswered = {Event.CHANGED, Event.REPAIRED}  # so no news is sent: it is about to read everything
         self._advance_lifetime(Cause.CONNECT)
 
     def _on_request(self, agent: socket.socket) -> None:
-        """Carry out one request, and reply. Raises Violation."""
+        """Receive one request and answer it, or notice that the agent has gone. Raises Violation if it is invalid."""
         # With recv instead of recvmsg, the kernel drops any passed file descriptors. An empty packet counts as EOF.
         try:
             request = agent.recv(protocol.MAX_REQUEST_BYTES + 1)
         except ConnectionResetError:  # the agent exited without reading a reply
             request = b""
+
         if not request:
             self._detach_agent()
             return
@@ -168,6 +190,10 @@ class Server:
             return
 
         op, arguments = protocol.decode_request(request, has_owner=bool(self.mesh.pinned.owners))
+        self._answer_request(op, arguments)
+
+    def _answer_request(self, op: Op, arguments: tuple[object, ...]) -> None:
+        """Carry out a decoded request, send the reply and any news, and keep the service manager informed."""
         try:
             reply = protocol.encode_reply(op, self.mesh.handle(op, arguments))
         except OSError as error:
@@ -175,10 +201,12 @@ class Server:
         if op is Op.BYE:
             self._advance_lifetime(Cause.BYE)
         self._send(reply)
+
         self._unanswered.clear()
         if self.mesh.has_news:
             self._send_news(Event.CHANGED)
-        if self.listener is None:
+
+        if self.listener is None:  # the launcher has started the agent, so the two processes are one service
             self.manager.alive()  # a request shows that the agent is alive, so the watchdog covers both processes
             if op is Op.WRITE_HOSTS:
                 self.manager.ready("in the mesh")
@@ -215,11 +243,13 @@ class Server:
     # --- signals
 
     def _on_signal(self) -> None:
-        received = self.signals.recv(4096)
+        received_numbers = self.signals.recv(4096)
         for number, cause in SIGNALS.items():
-            if number in received and cause is Cause.RELOAD:
+            if number not in received_numbers:
+                continue
+            if cause is Cause.RELOAD:
                 self._forward_reload()
-            elif number in received:
+            else:
                 self._begin_stopping(cause)
 
     def _forward_reload(self) -> None:
