@@ -270,6 +270,7 @@ class Server:
     # --- changes by other programs
 
     def _notice_changes(self) -> None:
+        """Read the kernel's notifications, and bring the next check forward if any of them is relevant."""
         count = self.mesh.host.count_changes()
         if count != self._seen_changes:
             self._seen_changes = count
@@ -277,52 +278,69 @@ class Server:
             self._schedule.on_change(time.monotonic())
 
     def _check(self) -> None:
-        """Check the host, tell the agent what it needs to know, and schedule the next check. Raises TunnelsLost."""
+        """Check the host, schedule the next check, and tell the agent what it needs to know. Raises TunnelsLost if the
+        link or its key is gone."""
         began = time.monotonic()
-        may_repair = self._schedule.may_repair(began)
-        try:
-            repaired = self._repairs.check(may_repair=may_repair)
-        except OSError as error:
-            if may_repair:  # so the messages back off as the repairs do
-                self.log.error(f"cannot repair the network settings: {error.strerror}")
-            has_found = True
-        else:
-            if repaired:
-                self.log.warning("repaired: " + ", ".join(repaired))
-            has_found = bool(repaired)
-        # Inherited peers have a deadline, which the agent must not be able to postpone by adding others.
-        peer_count = 0 if self.mesh.unconfirmed else len(self.mesh.peers.by_key)
-        self._schedule.on_checked(began, time.monotonic(), has_found=has_found, peer_count=peer_count)
+        has_found_fault = self._check_and_log(may_repair=self._schedule.may_repair(began))
 
-        if self._handle_replaced_hosts_file() or has_found:
+        # More peers stretch the interval. But unconfirmed peers have a deadline, which the agent must not be able to
+        # postpone by adding others.
+        peer_count = 0 if self.mesh.unconfirmed else len(self.mesh.peers.by_key)
+        self._schedule.on_checked(began, time.monotonic(), has_found=has_found_fault, peer_count=peer_count)
+
+        is_newly_replaced = self._handle_replaced_hosts_file()
+        if is_newly_replaced or has_found_fault:
             self._send_news(Event.REPAIRED)
         elif self._has_host_changed or self.mesh.has_news:
             self._send_news(Event.CHANGED)
         self._has_host_changed = False
 
+    def _check_and_log(self, *, may_repair: bool) -> bool:
+        """Run the check of repairs.py, log its outcome, and return whether it has repaired something or failed."""
+        try:
+            repaired = self._repairs.check(may_repair=may_repair)
+        except OSError as error:
+            if may_repair:  # so the messages back off as the repairs do
+                self.log.error(f"cannot repair the network settings: {error.strerror}")
+            return True
+
+        if repaired:
+            self.log.warning("repaired: " + ", ".join(repaired))
+        return bool(repaired)
+
     def _on_hosts_file_written(self, watch: int) -> None:
-        """Restore the names at once. A check could be minutes away, and until then, programs would follow the DNS."""
+        """Restore the names as soon as another program has written the hosts file. A check could be minutes away, and
+        until then, programs would follow the DNS."""
         events = _INOTIFY_EVENT.iter_unpack(os.read(watch, 4096))
-        if self._handle_replaced_hosts_file():
+        is_newly_replaced = self._handle_replaced_hosts_file()
+        if is_newly_replaced:
             self._send_news(Event.REPAIRED)
-        if not any(mask & _IN_CLOSE_WRITE for (mask,) in events):
-            return  # the other program may be halfway through
-        with suppress(OSError):  # the next check tries again
-            report, was_missing = self.mesh.names.report, self.mesh.write_names()
-            if self.mesh.names.report != report:  # the operator has taken a name, or given it back
-                self._send_news(Event.CHANGED)
-            elif was_missing:
-                self.log.warning("repaired: the names in the hosts file")
-                if self.removals is not None:
-                    os.write(self.removals, b"!")
+
+        has_writer_finished = any(mask & _IN_CLOSE_WRITE for (mask,) in events)
+        if has_writer_finished:
+            with suppress(OSError):  # the next check tries again
+                self._restore_names()
+
+    def _restore_names(self) -> None:
+        """Write the names again, and report what the other program has changed. Raises OSError."""
+        former_report = self.mesh.names.report
+        was_missing = self.mesh.write_names()
+        if self.mesh.names.report != former_report:  # the operator has taken a name, or given it back
+            self._send_news(Event.CHANGED)
+        elif was_missing:
+            self.log.warning("repaired: the names in the hosts file")
+            if self.removals is not None:
+                os.write(self.removals, b"!")
 
     def _handle_replaced_hosts_file(self) -> bool:
-        """Return whether the hosts file has been replaced since the last check. The sandbox keeps us from opening the
-        new one, so hand over to the next helper if there will be one."""
+        """Hand over to the next helper, if there will be one, when another file has replaced the hosts file. The
+        sandbox keeps us from opening the new one. Return whether the file has been replaced since the last call."""
         hosts = self.mesh.names.hosts
         if hosts is None:
             return False
-        was_replaced, self.is_hosts_file_replaced = self.is_hosts_file_replaced, hosts.is_replaced()
+        was_replaced = self.is_hosts_file_replaced
+        self.is_hosts_file_replaced = hosts.is_replaced()
+
         # Without an agent, a restart would only put off the end of the tunnels.
         is_settled = self.agent is not None and time.monotonic() > self.lifetime.started + CHECK_INTERVAL_S
         if self.lifetime.has_successor and is_settled and hosts.has_replacement():
