@@ -41,9 +41,11 @@ inactive unit would lose its stored socket, and before Linux 6.9 the rules with 
 
 
 def main() -> NoReturn:
+    """Run the helper, wait for its child processes, and exit."""
     with os.fdopen(CONFIGURATION_FD, "rb") as file:
         config = Configuration.from_json(file.read())
     log = config.log
+
     status = 1
     try:
         server = _build_server(config)
@@ -53,6 +55,7 @@ def main() -> NoReturn:
         log.error(str(error))
     except Exception:
         log.error(f"stopping: {traceback.format_exc()}")
+
     if config.children:
         _wait_for_children(config.children, log)
         os.close(2)  # the log process exits when its last writer is gone
@@ -65,30 +68,44 @@ def _build_server(config: Configuration) -> Server:
     fds = config.descriptors
     if config.pinned.owners:
         owner.load_library()
+
+    linger = config.linger if "listener" in fds else None
     return Server(
         mesh=_build_mesh(config),
-        lifetime=Lifetime(time.monotonic(), config.linger if "listener" in fds else None, config.has_successor),
+        lifetime=Lifetime(time.monotonic(), linger, has_successor=config.has_successor),
         manager=ServiceManager(os.environ),
         signals=catch_signals(),
         log=config.log,
-        agent=socket.socket(fileno=fds["agent"]) if "agent" in fds else None,
-        listener=socket.socket(fileno=fds["listener"]) if "listener" in fds else None,
+        agent=_wrap_socket(fds.get("agent")),
+        listener=_wrap_socket(fds.get("listener")),
         agent_uid=config.agent_uid,
         hosts_watch=fds.get("hosts watch"),
         removals=fds.get("removals"),
     )
 
 
+def _wrap_socket(fd: int | None) -> socket.socket | None:
+    return None if fd is None else socket.socket(fileno=fd)
+
+
 def _build_mesh(config: Configuration) -> Mesh:
-    pinned, fds, now = config.pinned, config.descriptors, time.monotonic()
+    """Build the mesh from the inherited file descriptors, and from what the previous helper has left."""
+    pinned = config.pinned
+    fds = config.descriptors
+    now = time.monotonic()
     routing = Netlink(socket.socket(fileno=fds["routing"]))
-    hosts = access = None
+
+    hosts = None
     if "hosts" in fds:
         hosts = HostsFile(fds["hosts"], pinned.hosts_file, make_banner(pinned.interface), config.host_name)
+
+    access = None
     if pinned.allow:
         from privhelper.access import AccessSets  # noqa: PLC0415 - other helpers don't need it
 
-        access = AccessSets(Netlink(socket.socket(fileno=fds["netfilter"])), config.access_table, config.access_sets)
+        netfilter = Netlink(socket.socket(fileno=fds["netfilter"]))
+        access = AccessSets(netfilter, config.access_table, config.access_sets)
+
     return Mesh(
         pinned=pinned,
         public_key=config.public_key,
@@ -144,10 +161,8 @@ def _serve(server: Server) -> int:
 
     if failure:
         status = 1
-    if reason:
-        (server.log.error if status else server.log.warning)(reason)
-    if failure:
-        server.log.error(f"cannot remove everything: {failure}")
+    _log_exit(server.log, reason, failure, is_error=status != 0)
+
     if hands_over and (server.is_hosts_file_replaced or server.mesh.access is not None):
         status = RESTART_STATUS
     if server.agent is not None:
@@ -155,13 +170,29 @@ def _serve(server: Server) -> int:
     return status
 
 
+def _log_exit(log: Log, reason: str, failure: str | None, *, is_error: bool) -> None:
+    """Log the `reason` for the exit and the `failure` to clean up, either of which may be empty."""
+    if reason and is_error:
+        log.error(reason)
+    elif reason:
+        log.warning(reason)
+    if failure:
+        log.error(f"cannot remove everything: {failure}")
+
+
 def _finish(mesh: Mesh, lifetime: Lifetime, *, hands_over: bool) -> str | None:
-    """Save the records, remove whatever isn't handed over, and return the first error."""
-    steps = [mesh.save if hands_over else mesh.take_down]
-    if lifetime.is_stopping and not hands_over:
-        steps.append(lambda: mesh.shut_down(keeps_names=lifetime.has_successor, unblocks=lifetime.unblocks))
+    """Save the records for a handover, or else take everything down. Return the first error's text, if there is one."""
+
+    def shut_down() -> None:
+        mesh.shut_down(keeps_names=lifetime.has_successor, unblocks=lifetime.unblocks)
+
     try:
-        try_all(*steps)
+        if hands_over:
+            mesh.save()
+        elif lifetime.is_stopping:
+            try_all(mesh.take_down, shut_down)
+        else:
+            mesh.take_down()
     except OSError as error:
         return error.strerror
     return None
