@@ -72,6 +72,7 @@ class Sandbox:
         size = os.fstat(self.program).st_size
         instructions = ctypes.create_string_buffer(os.pread(self.program, size, 0), size)
         program = _SOCK_FPROG.pack(size // _INSTRUCTION_BYTES, ctypes.addressof(instructions))
+
         result = LIBC.syscall(self.seccomp, _SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_TSYNC, program)
         error = ctypes.get_errno()
         os.close(self.program)
@@ -97,6 +98,7 @@ def drop_privileges(keep: Collection[int] = ()) -> None:
     # The sandbox would keep these from being loaded on first use: the time zone, and the code that prints a traceback.
     time.localtime()
     traceback.format_exception(ValueError())
+
     check_libc_result(LIBC.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0))
     set_capabilities(keep)
     prctl.set_no_new_privs(True)
@@ -109,6 +111,7 @@ def set_capabilities(held: Collection[int], inheritable: Collection[int] = ()) -
     capset(2) isn't called, because a service manager may forbid it."""
     wanted = {prctl.CAP_EFFECTIVE: held, prctl.CAP_PERMITTED: held, prctl.CAP_INHERITABLE: inheritable}
     current = prctl.get_caps((prctl.ALL_CAPS, prctl.ALL_FLAGS))
+
     changes = []
     for capability_set, capabilities in wanted.items():
         for capability in prctl.ALL_CAPS:
@@ -120,7 +123,7 @@ def set_capabilities(held: Collection[int], inheritable: Collection[int] = ()) -
 
 
 def check_libc_result(result: int) -> None:
-    """Raise OSError with the current errno unless a function of LIBC has returned 0."""
+    """Check the `result` of a function of LIBC, and raise OSError with the current errno unless it is 0."""
     if result != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 

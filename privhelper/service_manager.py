@@ -22,10 +22,12 @@ class ServiceManager:
         """The watchdog's timeout in seconds, within which `alive` must be called, or 0 if there is no watchdog."""
         self._socket: socket.socket | None = None
         self._ready_message: str | None = None
+
         address = environment.get("NOTIFY_SOCKET", "")
         if not address:
             return
         self.interval = _read_watchdog_timeout(environment)
+
         if address.startswith("@"):  # the abstract namespace
             address = "\0" + address[1:]
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
@@ -61,6 +63,7 @@ def _read_watchdog_timeout(environment: Mapping[str, str]) -> float:
     """Return the timeout in seconds, or 0 if there is no watchdog or it watches another process."""
     microseconds = environment.get("WATCHDOG_USEC", "")
     own_pid = str(os.getpid())
-    if not microseconds.isdigit() or environment.get("WATCHDOG_PID", own_pid) != own_pid:
+    watched_pid = environment.get("WATCHDOG_PID", own_pid)
+    if not microseconds.isdigit() or watched_pid != own_pid:
         return 0.0
     return int(microseconds) / 1e6
