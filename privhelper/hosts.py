@@ -193,7 +193,8 @@ class HostsFile:
         if os.fstat(self._fd).st_size != len(content):  # another program has just written: `echo >>` takes no lock
             return
 
-        # The lines after the first gap move up to where it starts. That leaves `new_end` to `old_end` spare.
+        # The lines after the first gap move up to where it starts, and then end at `new_end`. The bytes from there to
+        # `old_end` are spare. They include the copy that `_move_lines_up` has appended.
         start = gaps[0].start()
         moving_lines = self._gap.sub(b"", content[start:])
         old_end = len(content)

@@ -16,7 +16,7 @@ address and its name outlive their peer.
     inherited_ips    public key  the allowed IPs that the previous helper gave a peer, so that confirming it needn't
                                  interrupt its traffic
     _endpoints       public key  the endpoint that we last gave WireGuard, which may differ from the one in `peers` if
-                                 the agent has asked to keep it
+                                 that is LEARNED, or the agent has asked us to keep the former one
     blocked          address     the blocked addresses, with the time from which BLOCKED_FOR_S counts
     names.entries    address     the name of the node that has the address, or had it (names.py)
 
@@ -27,10 +27,11 @@ Until `take_down`, these invariants hold between any two requests or checks, eve
     2. No key is in both. An address can be, because only accepted peers are dropped to make way for a new one.
     3. Every key in `inherited_ips` is in `unconfirmed`.
     4. Every key in `_endpoints` is in `peers` or in `unconfirmed`.
-    5. Every overlay address in `peers` or `unconfirmed` is in `blocked`, and so is the one that we have given the link.
+    5. Every overlay address in `peers` or `unconfirmed` is in `blocked`. So is the one that this helper has last given
+       the link; one that was inherited isn't, if it lies outside the overlay net.
 
 Peers and names don't match one to one: a peer may have no name yet, and a name is *held* after its peer is gone. On
-disk, `record` has `blocked` as of the last successful `save`.
+disk, `record` has `blocked` as of the last successful `save`, and `confirm_by` if there were unconfirmed peers then.
 """
 
 import errno
@@ -435,7 +436,7 @@ class Mesh:
             return True
 
         # The agent wants WireGuard to keep its endpoint. But an endpoint inside the mesh must be the one that has just
-        # been judged, or tunnels could form a loop after all.
+        # been judged, or tunnels could form a loop after all. We don't know an inherited peer's, so that one is kept.
         last_endpoint = self._endpoints.get(peer.public_key, peer.endpoint)
         return last_endpoint != peer.endpoint and last_endpoint in self.pinned.overlay_net
 

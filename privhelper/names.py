@@ -115,7 +115,8 @@ class Names:
 
     def vacate(self, address: Address, *, except_for: str = "") -> bool:
         """Remove every name but `except_for` from `address`, before a node gets it, and return whether there may have
-        been one. The hosts file changes at once, because the agent may never send WRITE_HOSTS."""
+        been one. The hosts file changes at once, because the agent may never send WRITE_HOSTS. Without a hosts file,
+        nothing happens, so the entry goes on reserving the address."""
         entry = self.entries.get(address)
         has_same_name = entry is not None and entry.name == except_for
         if self.hosts is None or has_same_name:
@@ -167,7 +168,7 @@ class Names:
                 del self._address_of[entry.hosts_name.lower()]
 
     def expire(self, idle_s: Mapping[Address, float], revoked: Collection[bytes]) -> None:
-        """Release the names with a `revoked` key, and the held ones that are too old or too many.
+        """Release the names with a `revoked` key, and the held ones that are unacceptable, too old or too many.
 
         `idle_s` has the address of each held name, and how long it has been without a tunnel.
         """

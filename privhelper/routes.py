@@ -141,7 +141,7 @@ class Routes:
 
     def delete_link(self, blocked: Iterable[Address]) -> None:
         """Delete the link if it still exists. If the administrator created it, only remove what we have put on it: the
-        tunnel routes, to `blocked` addresses and accepted subnets, the address and the alias."""
+        tunnel routes (to `blocked` addresses and to accepted subnets), the address and the alias."""
         if not self._keeps_link:
             self._delete(rt.DELETE_LINK, self._encode_link())
             return
@@ -219,7 +219,11 @@ class Routes:
         self, present: OwnRoutes, blocked: Collection[Address], tunnelled: Container[Address | None]
     ) -> list[str]:
         """Add what the kernel lacks, given what is `present`: our address, the routes for the `blocked` addresses and
-        for those of them that are `tunnelled`, and the direct routes."""
+        for those of them that are `tunnelled`, and the direct routes. Outdated direct routes are removed.
+
+        Return "address" and "routes" for what was missing. The direct routes just follow the host's networks, so they
+        don't count as a fault.
+        """
         faults = set()
         if self.assigned is not None and self.assigned not in present.addresses:
             self._routing.change(rt.NEW_ADDRESS, self._encode_address(self.assigned), CREATE | REPLACE)

@@ -167,8 +167,8 @@ def _matches_pattern(pattern: str, name: str) -> bool:
 def is_local_address(around: Surroundings, address: Address, *, is_blocked: bool) -> bool:
     """Return whether `address` belongs to this host or its networks, so that no peer may have it.
 
-    A stranger can advertise any LAN. So LANs, like the addresses that other instances have blocked, count only if they
-    were here first, and not against an address that we have blocked already because it has had a tunnel.
+    If the address `is_blocked`, it has had a tunnel, so the mesh had it first. It then doesn't matter that it lies in a
+    LAN, which any stranger can advertise, or that another instance of wesher has blocked it too.
     """
     if address in around.taken or address in around.needed or address in around.addresses:
         return True
@@ -307,8 +307,9 @@ def add_suffix(pinned: Pinned, name: str) -> str:
 
 
 def _is_in_our_domain(pinned: Pinned, name: str) -> bool:
-    """Return whether `name`, which is in lower case, has our suffix. If there is none, it must have this node's domain
-    or none at all. A node in another domain could impersonate a server that this host uses."""
+    """Return whether `name`, which is in lower case, ends with the pinned suffix. If no suffix is pinned, return
+    whether it has this node's domain, or no domain. A node in another domain could impersonate a server that this host
+    uses."""
     if pinned.hosts_suffix:
         return name.endswith(f".{pinned.hosts_suffix.lower()}")
     _, _, domain = name.partition(".")

@@ -333,8 +333,11 @@ class Server:
                 os.write(self.removals, b"!")
 
     def _handle_replaced_hosts_file(self) -> bool:
-        """Hand over to the next helper, if there will be one, when another file has replaced the hosts file. The
-        sandbox keeps us from opening the new one. Return whether the file has been replaced since the last call."""
+        """Look whether the hosts file has been replaced, and return True if that has happened since the last call.
+
+        The sandbox keeps us from opening the new file. So this also starts a handover to the next helper, provided that
+        there will be one, an agent is connected, and we have run for CHECK_INTERVAL_S.
+        """
         hosts = self.mesh.names.hosts
         if hosts is None:
             return False
