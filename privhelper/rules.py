@@ -93,15 +93,13 @@ def judge_peer(
     if needs_certificate(pinned, peer.name) and not has_certificate:
         return PeerVerdict.NOT_SIGNED
 
-    fits_name = has_certificate or pinned.static_addresses or is_derived(net, peer.name.encode("ascii"), address)
-    has_top_bit = peer.public_key[31] & 0x80  # X25519 ignores it, so it would give every key a second form
-
     if not _has_acceptable_endpoint(pinned, peer):
         return PeerVerdict.ENDPOINT_CLASS
     if address not in net:
         return PeerVerdict.OUTSIDE_NET
     if address == own_address:
         return PeerVerdict.OWN_ADDRESS
+    fits_name = has_certificate or pinned.static_addresses or is_derived(net, peer.name.encode("ascii"), address)
     if not fits_name:
         return PeerVerdict.NOT_DERIVED
     if peer.endpoint in (own_address, address):
@@ -109,6 +107,7 @@ def judge_peer(
 
     if peer.public_key == own_key:
         return PeerVerdict.OWN_KEY
+    has_top_bit = peer.public_key[31] & 0x80  # X25519 ignores it, so it would give every key a second form
     if has_top_bit or is_low_order(peer.public_key):
         return PeerVerdict.WEAK_KEY
     return PeerVerdict.ACCEPTED
