@@ -361,7 +361,8 @@ class Mesh:
         if not self.names.can_vacate(peer.overlay_addr, except_for=peer.name):
             return PeerVerdict.ADDRESS_RESERVED
 
-        replaced_keys = self.peers.by_key.keys() & {peer.public_key, *rivals}
+        # The peer takes the place of its rivals, and of its own earlier self.
+        replaced_keys = [key for key in {peer.public_key, *rivals} if key in self.peers.by_key]
         staying_count = len(self.peers.by_key) - len(replaced_keys)
         if staying_count >= self.pinned.max_peers:
             return PeerVerdict.TOO_MANY
