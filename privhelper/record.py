@@ -58,8 +58,9 @@ class Record:
 
         # Unwanted lines are blanked. New ones take the free slots first, and then go to the end of the file.
         changes = {number: "" for number in free_numbers if slots[number]}
-        available_numbers = chain(free_numbers, count(len(slots)))
-        changes.update(zip(available_numbers, new_lines, strict=False))
+        numbers_past_end = count(len(slots))
+        for number, line in zip(chain(free_numbers, numbers_past_end), new_lines, strict=False):
+            changes[number] = line
 
         for number, line in sorted(changes.items()):
             self._write_slot(fd, number, line)
