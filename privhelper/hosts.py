@@ -193,19 +193,20 @@ class HostsFile:
         if os.fstat(self._fd).st_size != len(content):  # another program has just written: `echo >>` takes no lock
             return
 
-        # The lines after the first gap move up to where it starts, and then end at `new_end`. The bytes from there to
-        # `old_end` are spare. They include the copy that `_move_lines_up` has appended.
+        # The lines after the first gap move up to where it starts, which leaves spare bytes at the end of the file.
         start = gaps[0].start()
         moving_lines = self._gap.sub(b"", content[start:])
-        old_end = len(content)
+        spare_end = len(content)
         if moving_lines:
-            old_end = self._move_lines_up(moving_lines, start, sync=at_exit)
-        new_end = start + len(moving_lines)
+            spare_end = self._move_lines_up(moving_lines, start, sync=at_exit)
+        self._cut_off(start + len(moving_lines), spare_end)
 
-        # Cut off the spare part, but keep whatever another program has appended in the meantime.
-        appended = os.pread(self._fd, MAX_FILE, old_end)
-        self._write_lines(appended, new_end, sync=False)
-        os.ftruncate(self._fd, new_end + len(appended))
+    def _cut_off(self, start: int, end: int) -> None:
+        """Remove the bytes from `start` to `end`, which was the end of the file, but keep whatever another program has
+        appended in the meantime."""
+        appended = os.pread(self._fd, MAX_FILE, end)
+        self._write_lines(appended, start, sync=False)
+        os.ftruncate(self._fd, start + len(appended))
 
     def _list_removable_gaps(self, content: bytes, *, at_exit: bool) -> list[re.Match[bytes]]:
         """Return the gaps that may be cut out now, which moves all the lines after them.
