@@ -97,8 +97,13 @@ class Firewall:
 
     @property
     def closed_ports(self) -> Ports:
-        """An access rule names no protocol. TCP is assumed, unless the port has been opened for UDP on purpose."""
-        return intersect_ports(self.tcp, self.udp) if _is_majority(self.udp) else self.tcp
+        """The ports that count as closed for an access rule, which names no protocol.
+
+        TCP is assumed, unless the firewall drops UDP by default and has opened the port for it on purpose.
+        """
+        if _is_majority(self.udp):
+            return intersect_ports(self.tcp, self.udp)
+        return self.tcp
 
 
 class Severity(Enum):
@@ -122,48 +127,74 @@ class Ingress:
     def judge(
         self, rules: Rules, *, has_owner: bool, is_gateway: bool, asserted: Rules = (), is_in_force: bool = True
     ) -> Iterator[tuple[Severity, str]]:
-        """Yield at most one finding per firewall, with its fix. The ports of `asserted` count as named by a rule.
-        Unless filtering `is_in_force` already, no fix relies on the rules."""
+        """Yield what the firewalls wrongly drop, given this node's access `rules`, with the severity and the fix.
+
+        The ports of `asserted` count as named by a rule. Unless filtering `is_in_force` already, no fix relies on the
+        rules.
+        """
         if self.drops_replies:
             yield Severity.PROBLEM, str(Fault.OUTPUT_CLOSED(interface=self.interface, version=self.net.version))
-        own_rules = [one for one in (*rules, *asserted) if one != NOBODY and one.destination is None]
-        if rules and not own_rules:
+
+        host_rules = [rule for rule in (*rules, *asserted) if rule != NOBODY and rule.destination is None]
+        if rules and not host_rules:  # no node is meant to reach this host
             return
         if not self.is_readable:
             yield Severity.WARNING, str(Fault.INGRESS_UNKNOWN())
-        yield from ((Severity.WARNING, str(one)) for one in self.find_closed_to_guests(rules if is_in_force else ()))
-        named = [ports for rule in own_rules for ports in rule.ports]
+
+        rules_in_force = rules if is_in_force else ()
+        for diagnosis in self.find_closed_to_guests(rules_in_force):
+            yield Severity.WARNING, str(diagnosis)
+
+        allows_only_named_ports = bool(rules) and all(rule.ports for rule in host_rules)
         for firewall in self.firewalls:
-            values = {
-                "firewall": firewall.name,
-                "open_ingress": self.explain_opening(firewall, rules if is_in_force else ()),
-            }
-            open_tcp = subtract_ports(ALL_PORTS, (*firewall.tcp, *self.own_ports))
-            if not open_tcp and not subtract_ports(ALL_PORTS, (*firewall.udp, *self.own_ports, *_DHCP_CLIENT_PORTS)):
-                unless = "if that is intended, give it the setting allow=none; otherwise, " * (
-                    has_owner and not is_gateway
-                )
-                severity = Severity.WARNING if is_gateway else Severity.PROBLEM
-                yield severity, str(Fault.INGRESS_CLOSED(unless=unless, **values))
-            elif closed := intersect_ports(named, firewall.closed_ports):
-                yield Severity.WARNING, str(Fault.ALLOWED_PORT_CLOSED(ports=_describe(closed), **values))
-            elif _is_majority(firewall.tcp) and not (rules and all(one.ports for one in own_rules)):
-                ports = f"TCP {_describe(open_tcp)}" if open_tcp else "some UDP ports"
-                yield Severity.NOTE, str(Fault.INGRESS_LIMITED(ports=ports, **values))
+            fix = self.explain_opening(firewall, rules_in_force)
+            closed_ports = _find_closed_named_ports(firewall, host_rules)
+            if self._closes_everything(firewall):
+                yield _report_all_closed(firewall, fix, has_owner=has_owner, is_gateway=is_gateway)
+            elif closed_ports:
+                ports = _describe(closed_ports)
+                diagnosis = Fault.ALLOWED_PORT_CLOSED(ports=ports, firewall=firewall.name, open_ingress=fix)
+                yield Severity.WARNING, str(diagnosis)
+            elif _is_majority(firewall.tcp) and not allows_only_named_ports:
+                ports = self._describe_open_ports(firewall)
+                diagnosis = Fault.INGRESS_LIMITED(ports=ports, firewall=firewall.name, open_ingress=fix)
+                yield Severity.NOTE, str(diagnosis)
+
+    def _find_open_tcp_ports(self, firewall: Firewall) -> Ports:
+        """Return the TCP ports that the firewall may let through, other than wesher's own."""
+        return subtract_ports(ALL_PORTS, (*firewall.tcp, *self.own_ports))
+
+    def _closes_everything(self, firewall: Firewall) -> bool:
+        """Return whether the firewall leaves no port open but wesher's own and the DHCP client's."""
+        if self._find_open_tcp_ports(firewall):
+            return False
+        open_udp_ports = subtract_ports(ALL_PORTS, (*firewall.udp, *self.own_ports, *_DHCP_CLIENT_PORTS))
+        return not open_udp_ports
+
+    def _describe_open_ports(self, firewall: Firewall) -> str:
+        open_tcp_ports = self._find_open_tcp_ports(firewall)
+        return f"TCP {_describe(open_tcp_ports)}" if open_tcp_ports else "some UDP ports"
 
     def find_closed_to_guests(self, rules: Rules) -> Iterator[Diagnosis]:
-        for one in self.against_guests:
-            ports, fix = _describe(one.tcp), self.explain_opening(one, rules)
-            yield Fault.GUEST_INGRESS_CLOSED(firewall=one.name, ports=ports, address=one.source, open_ingress=fix)
+        """Yield a diagnosis for each firewall in `against_guests`, in the same order."""
+        for firewall in self.against_guests:
+            yield Fault.GUEST_INGRESS_CLOSED(
+                firewall=firewall.name,
+                ports=_describe(firewall.tcp),
+                address=firewall.source,
+                open_ingress=self.explain_opening(firewall, rules),
+            )
 
     def find_closed_gossip(self, cluster_port: int) -> Iterator[str]:
-        """Yield the warnings for a node behind NAT, whatever its access rules are."""
-        for one in self.list_dropping(cluster_port):
-            command = self._fill_in(_WORDINGS[one.manager].open_port, one, cluster_port)
-            yield str(Fault.GOSSIP_INGRESS_CLOSED(firewall=one.name, port=cluster_port, command=command))
+        """Yield a warning for each firewall that closes the cluster port to the tunnels. A node behind NAT needs that
+        port, whatever its access rules are."""
+        for firewall in self.list_dropping(cluster_port):
+            command = self._fill_in(_WORDINGS[firewall.manager].open_port, firewall, cluster_port)
+            yield str(Fault.GOSSIP_INGRESS_CLOSED(firewall=firewall.name, port=cluster_port, command=command))
 
     def list_dropping(self, tcp_port: int) -> list[Firewall]:
-        return [one for one in self.firewalls if any(first <= tcp_port <= last for first, last in one.tcp)]
+        """Return the firewalls that certainly drop the nodes' connections to this port."""
+        return [firewall for firewall in self.firewalls if _includes(firewall.tcp, tcp_port)]
 
     def explain_opening(self, firewall: Firewall, rules: Rules, port: int | None = None) -> str:
         """Return how to let the tunnels' traffic through. The text ends with the command for the whole interface."""
@@ -178,9 +209,38 @@ class Ingress:
         return self._fill_in(fix, firewall, port)
 
     def _fill_in(self, fix: str, firewall: Firewall, port: int | None) -> str:
-        place = {"family": firewall.family, "table": firewall.table, "chain": firewall.chain, "zone": firewall.zone}
-        source = firewall.source or self.net
-        return fix.format(interface=self.interface, net=self.net, source=source, port=port or "PORT", **place)
+        """Return the template `fix` with its placeholders replaced."""
+        return fix.format(
+            interface=self.interface,
+            net=self.net,
+            source=firewall.source or self.net,
+            port=port or "PORT",
+            family=firewall.family,
+            table=firewall.table,
+            chain=firewall.chain,
+            zone=firewall.zone,
+        )
+
+
+def _find_closed_named_ports(firewall: Firewall, rules: Rules) -> Ports:
+    """Return the ports that one of the access `rules` names, but that the firewall drops."""
+    named_ports: list[tuple[int, int]] = []
+    for rule in rules:
+        named_ports += rule.ports
+    return intersect_ports(named_ports, firewall.closed_ports)
+
+
+def _report_all_closed(firewall: Firewall, fix: str, *, has_owner: bool, is_gateway: bool) -> tuple[Severity, str]:
+    """Return the finding for a firewall that drops everything. On a gateway, which has other traffic, it is mild."""
+    unless = ""
+    if has_owner and not is_gateway:
+        unless = "if that is intended, give it the setting allow=none; otherwise, "
+    severity = Severity.WARNING if is_gateway else Severity.PROBLEM
+    return severity, str(Fault.INGRESS_CLOSED(unless=unless, firewall=firewall.name, open_ingress=fix))
+
+
+def _includes(ports: Ports, port: int) -> bool:
+    return any(first <= port <= last for first, last in ports)
 
 
 def _is_majority(ports: Ports) -> bool:
@@ -189,5 +249,5 @@ def _is_majority(ports: Ports) -> bool:
 
 
 def _describe(ports: Ports) -> str:
-    text = abbreviate_list([join_ports([one]) for one in ports])
+    text = abbreviate_list([join_ports([port_range]) for port_range in ports])
     return f"port {text}" if text.isdigit() else f"ports {text}"

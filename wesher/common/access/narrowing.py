@@ -1,8 +1,8 @@
 """The part of a change of settings that only takes access away.
 
-Closing must always work, so this part gets special treatment at both ends. wesher-owner applies it even if it has to
-leave the rest of a change undone, and a node keeps it whatever its agent says. Settings are mappings by variable, in
-which an empty value means the default.
+Taking access away must always work, so this part gets special treatment at both ends. wesher-owner applies it even if
+it has to leave the rest of a change undone, and a node keeps it whatever its agent says. Settings are mappings from
+environment variables to their values, in which an empty value means the default.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
 
     old_rules = _read(old, "allow")
     new_rules = _read(new, "allow")
-    if old_rules and (not new_rules or any(list_gains(old_rules, new_rules))):
+    if old_rules and not new_rules:  # a node without rules doesn't filter
+        return False
+    if old_rules and any(list_gains(old_rules, new_rules)):
         return False
 
     for name in ("guests", "routes", "accept-routes"):
@@ -42,7 +44,8 @@ def only_closes(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
             return False
 
     dropped = [route.network for route in _read(old, "accept-routes") if route not in _read(new, "accept-routes")]
-    return select_guest_nets(dropped, _read(old, "guests")) == dropped
+    dropped_guest_nets = select_guest_nets(dropped, _read(old, "guests"))
+    return dropped_guest_nets == dropped
 
 
 def narrow(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, str]:
@@ -55,53 +58,85 @@ def narrow(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, s
 
     # A network that merely changes its size stays, or it would take the remaining guests with it.
     routes = [route for route in _read(present, "routes") if _overlaps(route.network, _read(wanted, "routes"))]
+
+    # Only a network of guests is dropped from the accepted subnets; see `only_closes`.
     accepted = []
     for route in _read(present, "accept-routes"):
-        has_guests = select_guest_nets([route.network], _read(present, "guests"))
-        if not has_guests or _overlaps(route.network, _read(wanted, "accept-routes")):
+        if not _has_guests(route.network, present) or _overlaps(route.network, _read(wanted, "accept-routes")):
             accepted.append(route)
 
-    changes = _keep(present, "guests", guests) | _keep(present, "routes", routes)
+    changes = _keep(present, "guests", guests)
+    changes |= _keep(present, "routes", routes)
     changes |= _keep(present, "accept-routes", accepted)
-
-    present_rules = _read(present, "allow")
-    rules = intersect_rules(present_rules, _read(wanted, "allow"))
-    usable = [rule for rule in rules if _is_routed(rule, routes)]
-    if rules and (not present_rules or len(usable) < len(rules) or any(list_gains(rules, present_rules))):
-        changes[SETTABLE["allow"].env_var] = describe_value(tuple(usable)) or NO_RULES
+    changes |= _narrow_rules(_read(present, "allow"), _read(wanted, "allow"), routes)
     return changes
 
 
+def _narrow_rules(present_rules: Rules, wanted_rules: Rules, routes: Sequence[Any]) -> dict[str, str]:
+    """Return the change to `allow`, if any, that leaves only what both sets of rules allow.
+
+    Rules for a subnet outside the remaining `routes` are dropped too.
+    """
+    common_rules = intersect_rules(present_rules, wanted_rules)
+    if not common_rules:  # neither of them filters
+        return {}
+
+    usable_rules = [rule for rule in common_rules if _is_routed(rule, routes)]
+    starts_filtering = not present_rules
+    loses_subnet = len(usable_rules) < len(common_rules)
+    losses = list_gains(common_rules, present_rules)  # what going back to the present rules would gain
+    if starts_filtering or loses_subnet or any(losses):
+        return {SETTABLE["allow"].env_var: describe_value(tuple(usable_rules)) or NO_RULES}
+    return {}
+
+
 def leaves_open(narrowed: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
-    """Return whether settings that `narrow` has produced still allow more than the `wanted` ones, because a subnet
-    should shrink, or the guests' network should come from another node. Raises ValueError if a setting is invalid."""
+    """Return whether settings that `narrow` has produced still allow more than the `wanted` ones.
+
+    They do if a subnet should shrink, or if the guests' network should come from another node. Raises ValueError if a
+    setting is invalid.
+    """
     for route in _read(narrowed, "routes"):
-        if not _is_routed(AccessRule("", (), route.network), _read(wanted, "routes")):
+        whole_subnet = AccessRule("", (), route.network)
+        if not _is_routed(whole_subnet, _read(wanted, "routes")):
             return True
-    gateways = {tuple(route.gateways) for route in _read(wanted, "accept-routes")}
+
+    wanted_gateways = {tuple(route.gateways) for route in _read(wanted, "accept-routes")}
     for route in _read(narrowed, "accept-routes"):
-        if select_guest_nets([route.network], _read(narrowed, "guests")) and tuple(route.gateways) not in gateways:
+        if _has_guests(route.network, narrowed) and tuple(route.gateways) not in wanted_gateways:
             return True
     return False
 
 
 def intersect_rules(first: Rules, second: Rules) -> Rules:
     """Return rules that allow exactly what both do. Those of the `second` keep their form as far as possible."""
-    if not first or not second:
-        return first or second
+    if not first:
+        return second
+    if not second:
+        return first
 
-    rules = []
+    common_rules: list[AccessRule] = []
     for rule in second:
-        if rule == NOBODY:
-            continue
-        covered = [name for name in rule.names if allows_all(first, name, rule)]
-        if covered:
-            rules.append(rule._replace(pattern="+".join(covered)))
-        others = [name for name in rule.names if name not in covered]
-        for other_rule in first:
-            if others and other_rule != NOBODY:
-                rules += _intersect_pair(rule._replace(pattern="+".join(others)), other_rule)
-    return [*dict.fromkeys(rules)] or [NOBODY]
+        if rule != NOBODY:
+            common_rules += _restrict_rule(rule, first)
+    if not common_rules:
+        return [NOBODY]
+    return list(dict.fromkeys(common_rules))
+
+
+def _restrict_rule(rule: AccessRule, limits: Rules) -> Iterator[AccessRule]:
+    """Yield the parts of `rule` that the `limits` allow too. Names that lose nothing stay together in one rule."""
+    covered_names = [name for name in rule.names if allows_all(limits, name, rule)]
+    if covered_names:
+        yield rule._replace(pattern="+".join(covered_names))
+
+    other_names = [name for name in rule.names if name not in covered_names]
+    if not other_names:
+        return
+    remainder = rule._replace(pattern="+".join(other_names))
+    for limit in limits:
+        if limit != NOBODY:
+            yield from _intersect_pair(remainder, limit)
 
 
 def _intersect_pair(first: AccessRule, second: AccessRule) -> Iterator[AccessRule]:
@@ -125,21 +160,30 @@ def _intersect_pair(first: AccessRule, second: AccessRule) -> Iterator[AccessRul
     yield AccessRule("+".join(names), ports, destination)
 
 
-def _keep(settings: Mapping[str, str], name: str, kept: Sequence[Any]) -> dict[str, str]:
-    """Return the change, if any, that leaves only these items in a list, spelled as they are."""
+def _keep(settings: Mapping[str, str], name: str, kept_items: Sequence[Any]) -> dict[str, str]:
+    """Return the change, if any, that leaves only the `kept_items` in the setting `name`, spelled as they are now."""
     items = _read(settings, name)
-    if len(kept) == len(items):
+    if len(kept_items) == len(items):
         return {}
+
     variable = SETTABLE[name].env_var
-    remaining = set(kept)
-    texts = [text.strip() for text, item in zip(settings[variable].split(","), items, strict=True) if item in remaining]
-    return {variable: ",".join(texts)}
+    texts = settings[variable].split(",")
+    remaining = set(kept_items)
+    kept_texts = [text.strip() for text, item in zip(texts, items, strict=True) if item in remaining]
+    return {variable: ",".join(kept_texts)}
+
+
+def _has_guests(network: Network, settings: Mapping[str, str]) -> bool:
+    return bool(select_guest_nets([network], _read(settings, "guests")))
 
 
 def _is_routed(rule: AccessRule, routes: Sequence[Any]) -> bool:
-    """A node refuses a rule for a subnet that it doesn't advertise."""
+    """Return whether the rule's destination, if any, lies within one of the `routes`. A node refuses a rule for a
+    subnet that it doesn't advertise."""
     subnet = rule.destination
-    return subnet is None or any(subnet[0] in route.network and subnet[-1] in route.network for route in routes)
+    if subnet is None:
+        return True
+    return any(subnet[0] in route.network and subnet[-1] in route.network for route in routes)
 
 
 def _overlaps(network: Network, routes: Sequence[Any]) -> bool:
@@ -147,7 +191,7 @@ def _overlaps(network: Network, routes: Sequence[Any]) -> bool:
 
 
 def _read(settings: Mapping[str, str], name: str) -> Sequence[Any]:
-    """Return the items of a list. Raises ValueError."""
+    """Return the items of the setting `name`, which is a list. Raises ValueError if it is invalid."""
     option = SETTABLE[name]
     text = settings.get(option.env_var, "")
     items: Sequence[Any] = option.parse(text) if text else ()

@@ -23,13 +23,20 @@ from wesher.common.config.options import NOBODY, join_ports, parse_access_rules
 
 
 def parse_rules(text: str) -> Rules:
-    """Raises ValueError."""
+    """Parse the value of --allow, which is empty if there are no rules. Raises ValueError if a rule is invalid."""
     return parse_access_rules(text) if text else ()
 
 
 def turns_filtering_off(old: Rules, new: Rules) -> bool:
-    """Even the rule `*` keeps out the hosts that go around the tunnels."""
-    return bool(old) and (not new or (is_wide_open(new) and not is_wide_open(old)))
+    """Return whether the change removes the last rule, or opens every port to every node.
+
+    Removing the rule `*` counts too, because even that keeps out the hosts that go around the tunnels.
+    """
+    if not old:
+        return False
+    if not new:
+        return True
+    return is_wide_open(new) and not is_wide_open(old)
 
 
 def allows_all(rules: Rules, source: str, wanted: AccessRule) -> bool:
@@ -38,29 +45,52 @@ def allows_all(rules: Rules, source: str, wanted: AccessRule) -> bool:
 
 
 def allows_any(rules: Rules, source: str, wanted: AccessRule) -> bool:
-    """Return whether `source` reaches any of them."""
-    own = (rule for rule in rules if matches_name(rule.names, source) and _overlaps(rule, wanted))
-    ranges = [ports for rule in own for ports in rule.ports or ALL_PORTS]
-    asked = wanted.ports or ALL_PORTS
-    return not rules or any(low <= last and first <= high for low, high in ranges for first, last in asked)
+    """Return whether `source` reaches at least one of the ports in `wanted`, at some address of its destination."""
+    if not rules:
+        return True
+
+    open_ranges: list[tuple[int, int]] = []
+    for rule in rules:
+        if matches_name(rule.names, source) and _overlaps(rule, wanted):
+            open_ranges += rule.ports or ALL_PORTS
+
+    for wanted_first, wanted_last in wanted.ports or ALL_PORTS:
+        if any(first <= wanted_last and wanted_first <= last for first, last in open_ranges):
+            return True
+    return False
 
 
 def list_gains(old: Rules, new: Rules) -> Iterator[AccessRule]:
     """Yield what the `new` rules allow and the `old` ones didn't, as rules with only those names and ports."""
-    for rule in (one for one in new if one != NOBODY):
-        gaining: dict[Ports, list[str]] = {}
+    for rule in new:
+        if rule == NOBODY:
+            continue
+
+        names_by_gained_ports: dict[Ports, list[str]] = {}
         for name in rule.names:
-            if ports := find_closed_ports(old, name, rule):
-                gaining.setdefault(ports, []).append(name)
-        yield from (AccessRule("+".join(names), ports, rule.destination) for ports, names in gaining.items())
+            gained_ports = find_closed_ports(old, name, rule)
+            if gained_ports:
+                names_by_gained_ports.setdefault(gained_ports, []).append(name)
+
+        for gained_ports, names in names_by_gained_ports.items():
+            yield AccessRule("+".join(names), gained_ports, rule.destination)
 
 
 def restrict_to_subnet(rules: Rules, subnet: Network) -> list[AccessRule]:
-    """Return what a gateway with these rules lets into `subnet`, each rule with its part of that as the destination."""
-    found = (one for one in rules or [AccessRule("*")] if one != NOBODY and _overlaps(one, AccessRule("", (), subnet)))
-    return [
-        one._replace(destination=max(subnet, one.destination or subnet, key=lambda net: net.prefixlen)) for one in found
-    ]
+    """Return what a gateway with these rules lets into `subnet`, as rules whose destinations lie within it."""
+    if not rules:
+        rules = [AccessRule("*")]
+
+    whole_subnet = AccessRule("", (), subnet)
+    restricted_rules = []
+    for rule in rules:
+        if rule == NOBODY or not _overlaps(rule, whole_subnet):
+            continue
+        if rule.destination is not None and rule.destination.prefixlen > subnet.prefixlen:
+            restricted_rules.append(rule)
+        else:
+            restricted_rules.append(rule._replace(destination=subnet))
+    return restricted_rules
 
 
 def describe_target(rule: AccessRule) -> str:
@@ -70,13 +100,22 @@ def describe_target(rule: AccessRule) -> str:
 
 
 def _describe_ports(ports: Ports) -> str:
-    if ports[0][0] > 0:
-        return f"port {text}" if (text := join_ports(ports)).isdigit() else f"ports {text}"
-    if (others := subtract_ports(ALL_TRAFFIC, ports)) == ALL_PORTS:
+    """Return words for the sorted `ports`. If they include the other protocols (port 0), name what is left out."""
+    lowest_port = ports[0][0]
+    if lowest_port > 0:
+        text = join_ports(ports)
+        return f"port {text}" if text.isdigit() else f"ports {text}"
+
+    missing_ports = subtract_ports(ALL_TRAFFIC, ports)
+    if missing_ports == ALL_PORTS:
         return "the protocols other than TCP and UDP"
-    return f"every port except {join_ports(others)}" if others else "every port"
+    if missing_ports:
+        return f"every port except {join_ports(missing_ports)}"
+    return "every port"
 
 
 def _overlaps(rule: AccessRule, wanted: AccessRule) -> bool:
-    one, other = rule.destination, wanted.destination
-    return one is None or other is None or (one.version == other.version and one.overlaps(other))
+    """Return whether the two destinations have an address in common. A missing one means everywhere."""
+    if rule.destination is None or wanted.destination is None:
+        return True
+    return rule.destination.version == wanted.destination.version and rule.destination.overlaps(wanted.destination)

@@ -6,7 +6,7 @@ names it matches. Port 0, which no rule can name, stands for the protocols other
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from hashlib import blake2b
 from typing import Final
@@ -25,45 +25,84 @@ ALL_PORTS: Final = ((1, 65535),)
 
 
 def is_wide_open(rules: Rules) -> bool:
-    """A rule such as `*` opens as much as having no rules does."""
+    """Return whether every node reaches every port. A rule such as `*` opens as much as having no rules does."""
     return not find_closed_ports(rules, "*", AccessRule("", ALL_PORTS))
 
 
 def find_closed_ports(rules: Rules, source: str, wanted: AccessRule) -> Ports:
     """Return the ports of `wanted` that are closed to `source` at any address of its destination."""
-    return _find_uncovered(wanted, [one for one in rules if matches_name(one.names, source)]) if rules else ()
+    if not rules:
+        return ()
+    rules_for_source = [rule for rule in rules if matches_name(rule.names, source)]
+    return _find_uncovered(wanted, rules_for_source)
 
 
 @cache  # any member can ask for it
 def digest_rules(rules: tuple[AccessRule, ...], guests: tuple[GuestAddress, ...] = ()) -> bytes:
-    """Return a hash that doesn't depend on the order of the rules, on how names and ports are spread over them, or on
-    whatever a broader rule already allows. It covers the names and addresses of those `guests` that the rules admit.
-    It is part of the wire format."""
-    by_name: dict[str, list[AccessRule]] = {}
-    for rule in rules:
-        for name in filter(None, rule.names):
-            by_name.setdefault(name, []).append(rule)
-    lines = []
-    for name, own in by_name.items():
-        patterns = {f"{name[:length]}*" for length in range(len(name.removesuffix("*")) + 1)} - {name}
-        inherited = {rule for pattern in patterns for rule in by_name.get(pattern, ())}
-        for destination in {rule.destination for rule in own}:
-            same = [rule for rule in own if rule.destination == destination]
-            broader = (rule for rule in (*inherited, *{*own}.difference(same)) if _contains(rule, same[0]))
-            ports = subtract_ports(_list_ports(same), _list_ports(broader))
-            lines += [f"{name} {destination or '*'} {first}-{last}\n" for first, last in ports]
+    """Return a hash of what the rules allow, and of the names and addresses of those `guests` that they admit.
+
+    The hash doesn't depend on the order of the rules, on how names and ports are spread over them, or on whatever a
+    broader rule already allows. It is part of the wire format.
+    """
+    rules_by_name = _group_by_name(rules)
+    lines: list[str] = []
+    for name, named_rules in rules_by_name.items():
+        inherited_rules = _find_inherited_rules(name, rules_by_name)
+        lines += _list_digest_lines(name, named_rules, inherited_rules)
     lines += [f"{guest}\n" for guest in list_admitted(rules, guests)]
-    return blake2b(
-        ("".join(sorted(lines)) + ("" if rules else "unfiltered")).encode(), digest_size=DIGEST_SIZE
-    ).digest()
+
+    text = "".join(sorted(lines))
+    if not rules:
+        text += "unfiltered"
+    return blake2b(text.encode(), digest_size=DIGEST_SIZE).digest()
+
+
+def _group_by_name(rules: Rules) -> dict[str, list[AccessRule]]:
+    """Map each name or pattern to the rules that list it."""
+    rules_by_name: dict[str, list[AccessRule]] = {}
+    for rule in rules:
+        for name in rule.names:
+            if name:
+                rules_by_name.setdefault(name, []).append(rule)
+    return rules_by_name
+
+
+def _find_inherited_rules(name: str, rules_by_name: Mapping[str, Rules]) -> set[AccessRule]:
+    """Return the rules of the broader patterns that match `name`. For `db`, those are `*`, `d*` and `db*`."""
+    stem = name.removesuffix("*")
+    inherited_rules: set[AccessRule] = set()
+    for length in range(len(stem) + 1):
+        pattern = f"{stem[:length]}*"
+        if pattern != name:
+            inherited_rules.update(rules_by_name.get(pattern, ()))
+    return inherited_rules
+
+
+def _list_digest_lines(name: str, named_rules: Rules, inherited_rules: set[AccessRule]) -> Iterator[str]:
+    """Yield a line for each destination and range of ports that the `named_rules` open to `name`.
+
+    Ports are left out if an inherited rule, or a rule for a larger destination, opens them anyway.
+    """
+    for destination in {rule.destination for rule in named_rules}:
+        rules_here = [rule for rule in named_rules if rule.destination == destination]
+        other_rules = inherited_rules | set(named_rules).difference(rules_here)
+        broader_rules = [rule for rule in other_rules if _contains(rule, rules_here[0])]
+
+        target = destination or "*"
+        for first, last in subtract_ports(_list_ports(rules_here), _list_ports(broader_rules)):
+            yield f"{name} {target} {first}-{last}\n"
 
 
 def _list_ports(rules: Iterable[AccessRule]) -> Ports:
-    return tuple(ports for rule in rules for ports in rule.ports or ALL_TRAFFIC)
+    """Return the ranges of all the rules, which may overlap. A rule without ports allows all traffic."""
+    ranges: list[tuple[int, int]] = []
+    for rule in rules:
+        ranges += rule.ports or ALL_TRAFFIC
+    return tuple(ranges)
 
 
 def subtract_ports(ports: Iterable[tuple[int, int]], others: Iterable[tuple[int, int]]) -> Ports:
-    """The result is sorted, and none of its ranges touch."""
+    """Return the `ports` that aren't among the `others`. The result is sorted, and none of its ranges touch."""
     return _invert((*_invert(ports), *others))
 
 
@@ -72,8 +111,11 @@ def intersect_ports(ports: Iterable[tuple[int, int]], others: Iterable[tuple[int
 
 
 def _invert(ports: Iterable[tuple[int, int]]) -> Ports:
-    gaps, start = [], 0
-    for first, last in (*sorted(ports), (65536, 65536)):
+    """Return the ranges from 0 to 65535 that the `ports` leave out."""
+    past_the_end = (65536, 65536)  # so that the loop finds the last gap too
+    gaps = []
+    start = 0
+    for first, last in (*sorted(ports), past_the_end):
         if start < first:
             gaps.append((start, first - 1))
         start = max(start, last + 1)
@@ -81,15 +123,24 @@ def _invert(ports: Iterable[tuple[int, int]]) -> Ports:
 
 
 def _find_uncovered(wanted: AccessRule, rules: Rules) -> Ports:
-    """This ignores the names. Rules for the parts of a subnet may cover it together."""
-    ports = subtract_ports(_list_ports([wanted]), _list_ports(one for one in rules if _contains(one, wanted)))
-    narrower = [one for one in rules if _contains(wanted, one) and not _contains(one, wanted)]
-    if not ports or not narrower or wanted.destination is None:
+    """Return the ports of `wanted` that the `rules` leave closed at any address of its destination, ignoring names."""
+    covering_rules = [rule for rule in rules if _contains(rule, wanted)]
+    ports = subtract_ports(_list_ports([wanted]), _list_ports(covering_rules))
+    narrower_rules = [rule for rule in rules if _contains(wanted, rule) and not _contains(rule, wanted)]
+    if not ports or not narrower_rules or wanted.destination is None:
         return ports
-    halves = (AccessRule("", ports, half) for half in wanted.destination.subnets())
-    return subtract_ports((one for half in halves for one in _find_uncovered(half, narrower)), ())
+
+    # Rules for the parts of a subnet may cover it together, so try each half on its own.
+    uncovered: list[tuple[int, int]] = []
+    for half in wanted.destination.subnets():
+        uncovered += _find_uncovered(AccessRule("", ports, half), narrower_rules)
+    return subtract_ports(uncovered, ())  # which sorts and merges the ranges
 
 
 def _contains(rule: AccessRule, other: AccessRule) -> bool:
-    outer, inner = rule.destination, other.destination
-    return outer is None or (inner is not None and inner[0] in outer and inner[-1] in outer)
+    """Return whether the destination of `rule` includes all of the `other`'s. A missing one means everywhere."""
+    if rule.destination is None:
+        return True
+    if other.destination is None:
+        return False
+    return other.destination[0] in rule.destination and other.destination[-1] in rule.destination
