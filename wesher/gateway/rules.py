@@ -23,7 +23,7 @@ about what a node or guest sends, because their users can modify their software.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from typing import Final, NamedTuple
@@ -54,10 +54,11 @@ NOT_PUBLIC: Final = tuple(
         *("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3"),  # this host, multicast, and reserved
     )
 )
-"""What an exit never leads to (RFC 6890)."""
+"""The networks that a guest never reaches through the exit, its access to the Internet (RFC 6890)."""
 
 WEB_PORTS: Final = (80, 443)
-"""What an exit leads to at this node's own public address. A cloud's firewall may be all that protects the others."""
+"""The ports that a guest with an exit reaches at this node's own public address. A cloud's firewall may be all that
+protects the other ports."""
 
 _QUERY_LIMIT: Final = "limit rate over 100/second burst 150 packets"
 """For each guest. All share the name server's socket, which has room for a few hundred queries."""
@@ -96,9 +97,13 @@ class Overlay(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Forwarding:
-    """The meshes and guests for which this host forwards packets. `guests_port` is the UDP port of the guests' link,
-    and `guests_address` this host's address on it, which is only known if a guest has names. `guests_mesh` is the
-    interface of the mesh whose file has claimed that link, if any."""
+    """The meshes and guests for which this host forwards packets.
+
+    guests_port      the UDP port of the guests' link
+    guests_address   this host's address on that link, which is only known if a guest may use the name server
+    guests_net       the network of that link
+    guests_mesh      the interface of the mesh whose file has claimed that link, if any
+    """
 
     overlays: Sequence[Overlay] = ()
     guests: Sequence[Guest] = ()
@@ -110,26 +115,38 @@ class Forwarding:
     @property
     def guest_overlays(self) -> list[Overlay]:
         """The meshes that the guests belong to. Without a mesh file, they belong to the host, and so to all."""
-        return [one for one in self.overlays if self.guests_mesh in ("", one.interface)]
+        if self.guests_mesh == "":
+            return list(self.overlays)
+        return [overlay for overlay in self.overlays if overlay.interface == self.guests_mesh]
 
     def select(self, version: int) -> Forwarding:
         """Return only the subnets and guests of this IP version."""
-        return replace(
-            self,
-            overlays=[
-                one._replace(subnets=[net for net in one.subnets if net.version == version]) for one in self.overlays
-            ],
-            guests=[guest for guest in self.guests if guest.address.version == version],
-            guests_net=self.guests_net if self.guests_net and self.guests_net.version == version else None,
-        )
+        overlays = []
+        for overlay in self.overlays:
+            subnets = [subnet for subnet in overlay.subnets if subnet.version == version]
+            overlays.append(overlay._replace(subnets=subnets))
+
+        guests = [guest for guest in self.guests if guest.address.version == version]
+        guests_net = None
+        if self.guests_net and self.guests_net.version == version:
+            guests_net = self.guests_net
+        return replace(self, overlays=overlays, guests=guests, guests_net=guests_net)
 
     def is_empty(self) -> bool:
         """Return whether there is nothing to forward."""
-        return not any(one.subnets for one in self.overlays) and not self.guests
+        return not any(overlay.subnets for overlay in self.overlays) and not self.guests
 
     def list_interfaces(self) -> set[str]:
         """Return the interfaces that have rules of their own."""
-        return {GUESTS_INTERFACE, *(one.interface for one in self.overlays)}
+        return {GUESTS_INTERFACE, *(overlay.interface for overlay in self.overlays)}
+
+
+class _Chain(NamedTuple):
+    """A chain of the table. One without a `type`, which includes the hook and the priority, is only jumped to."""
+
+    name: str
+    rules: Iterable[str]
+    type: str = ""
 
 
 def build_table(
@@ -140,45 +157,33 @@ def build_table(
     own_addresses: Collection[Address] = (),
     translated: Mapping[Address, Address] | None = None,
 ) -> str:
-    """Return the commands that replace the table for this IP version. Packets that arrive on `closed_interfaces`
-    are only forwarded if they are replies, or for a published port. `exits` has the interfaces of each subnet, and
-    `own_addresses` are those of this host that are not its address in a mesh. `translated` maps each public address
-    that a cloud or a router translates to this host to the address that the host has in its place.
+    """Return the commands that replace the table for this IP version.
+
+    closed_interfaces   packets that arrive on these are only forwarded if they are replies, or for a published port
+    exits               the interfaces through which this host reaches each subnet
+    own_addresses       this host's addresses, other than its address in a mesh
+    translated          maps each public address that a cloud or a router translates to this host to the address that
+                        the host has in its place
 
     Raises ValueError for an interface name that nft can't express.
     """
-    family, wanted = get_family(version), forwarding.select(version)
-    closed = sorted(set(closed_interfaces).difference(wanted.list_interfaces()))
+    family = get_family(version)
+    forwarding = forwarding.select(version)
+    closed = sorted(set(closed_interfaces).difference(forwarding.list_interfaces()))
     translated = translated or {}
-    chains = {
+
+    arriving = _list_arriving_rules(family, forwarding, own_addresses, translated)
+    crossing = _list_crossing_rules(family, forwarding, closed, exits)
+    leaving = _list_leaving_rules(family, forwarding)
+    chains = [
+        *_list_jump_targets(family, forwarding),
         # This comes after the priority `mangle`, at which wg-quick and others overwrite marks.
-        "arriving": (
-            "filter hook prerouting priority dstnat - 10",
-            _list_arriving_rules(family, wanted, own_addresses, translated),
-        ),
-        "crossing": ("filter hook forward priority filter", _list_crossing_rules(family, wanted, closed, exits)),
-        "leaving": ("nat hook postrouting priority srcnat", _list_leaving_rules(family, wanted)),
-    }
-    if queries := _match_queries(family, wanted):  # before Docker's rules, in case a container has port 53
-        chains["naming"] = ("nat hook prerouting priority dstnat - 5", iter([f"{queries} redirect to :{NAMES_PORT}"]))
-    if translated:  # after the rules of Docker, Podman, Kubernetes and firewalld
-        returning = (f"ct original ip daddr {outer} ip daddr {own} dnat to {own}" for outer, own in translated.items())
-        chains["returning"] = ("nat hook prerouting priority dstnat + 50", returning)
-    if routed := [guest for guest in wanted.guests if guest.is_from_file]:
-        # Only the first translation counts, even if it changes nothing. A mere `accept` would leave it to the next.
-        keeping = f"{_match_guests(routed)} oifname {_format_tunnels(wanted.overlays)} snat to ip saddr"
-        chains["keeping"] = ("nat hook postrouting priority srcnat - 10", iter([keeping]))
-    if wanted.guests_mesh and wanted.guests_net:
-        chains["vouching"] = ("filter hook postrouting priority srcnat + 100", _list_vouching_rules(wanted, routed))
-    called = {name: _list_access_rules(family, wanted.guests, one) for name, one in _name_access_chains(wanted).items()}
-    if queries:
-        called["queries"] = (f"{family} saddr {guest.address} {_QUERY_LIMIT} drop" for guest in wanted.guests)
-    lines = [f"table {family} {TABLE} {{"]
-    for name, rules in called.items():
-        lines += [f"  chain {name} {{", *(f"    {rule}" for rule in rules), "  }"]
-    for name, (hook, rules) in chains.items():
-        lines += [f"  chain {name} {{", f"    type {hook}", *(f"    {rule}" for rule in rules), "  }"]
-    return build_table_removal(version) + "\n".join([*lines, "}", ""])
+        _Chain("arriving", arriving, "filter hook prerouting priority dstnat - 10"),
+        _Chain("crossing", crossing, "filter hook forward priority filter"),
+        _Chain("leaving", leaving, "nat hook postrouting priority srcnat"),
+        *_list_optional_chains(family, forwarding, translated),
+    ]
+    return build_table_removal(version) + _format_table(family, chains)
 
 
 def build_table_removal(version: int) -> str:
@@ -197,36 +202,110 @@ def get_family(version: int) -> str:
     return "ip" if version == 4 else "ip6"
 
 
+def _list_jump_targets(family: str, forwarding: Forwarding) -> Iterator[_Chain]:
+    """Yield the chains to which `arriving` jumps: `access_N` and `queries`."""
+    for name, access_rules in _name_access_chains(forwarding).items():
+        yield _Chain(name, _list_access_rules(family, forwarding.guests, access_rules))
+    if _match_queries(family, forwarding):
+        limits = [f"{family} saddr {guest.address} {_QUERY_LIMIT} drop" for guest in forwarding.guests]
+        yield _Chain("queries", limits)
+
+
+def _list_optional_chains(
+    family: str, forwarding: Forwarding, translated: Mapping[Address, Address]
+) -> Iterator[_Chain]:
+    """Yield those of the chains `naming`, `returning`, `keeping` and `vouching` that are needed."""
+    queries = _match_queries(family, forwarding)
+    if queries:
+        # This comes before Docker's rules, in case a container has port 53.
+        naming = [f"{queries} redirect to :{NAMES_PORT}"]
+        yield _Chain("naming", naming, "nat hook prerouting priority dstnat - 5")
+
+    if translated:
+        # This comes after the rules of Docker, Podman, Kubernetes and firewalld.
+        returning = [
+            f"ct original ip daddr {outer} ip daddr {inner} dnat to {inner}" for outer, inner in translated.items()
+        ]
+        yield _Chain("returning", returning, "nat hook prerouting priority dstnat + 50")
+
+    file_guests = [guest for guest in forwarding.guests if guest.is_from_file]
+    if file_guests:
+        # Only the first translation counts, even if it changes nothing. A mere `accept` would leave it to the next.
+        keeping = [f"{_match_guests(file_guests)} oifname {_format_tunnels(forwarding.overlays)} snat to ip saddr"]
+        yield _Chain("keeping", keeping, "nat hook postrouting priority srcnat - 10")
+
+    if forwarding.guests_mesh and forwarding.guests_net:
+        vouching = _list_vouching_rules(forwarding, file_guests)
+        yield _Chain("vouching", vouching, "filter hook postrouting priority srcnat + 100")
+
+
+def _format_table(family: str, chains: Iterable[_Chain]) -> str:
+    """Return the table with these chains in nft's syntax."""
+    lines = [f"table {family} {TABLE} {{"]
+    for chain in chains:
+        lines.append(f"  chain {chain.name} {{")
+        if chain.type:
+            lines.append(f"    type {chain.type}")
+        for rule in chain.rules:
+            lines.append(f"    {rule}")
+        lines.append("  }")
+    lines.append("}")
+    return "\n".join(lines) + "\n"
+
+
 def _list_arriving_rules(
     family: str, forwarding: Forwarding, own_addresses: Collection[Address], translated: Mapping[Address, Address]
 ) -> Iterator[str]:
+    """Yield the chain `arriving`: first the checks that every packet must pass, then those of its destination."""
     yield from _list_expiry_rules(f"iifname {_quote(GUESTS_INTERFACE)} {family} saddr", forwarding.guests)
     if forwarding.guests:
-        addresses, mark = _format_set([guest.address for guest in forwarding.guests]), f"{FILTERED_MARK:#x}"
-        yield f"iifname {_quote(GUESTS_INTERFACE)} meta mark set meta mark | {mark}"
-        yield f"ct direction reply ct original {family} saddr {addresses} meta mark set meta mark | {mark}"
-        yield from _list_loop_rules(family, forwarding)
-        # An ICMP error about another host's connection would pass as a reply, and an untracked packet skips all NAT.
-        yield f"iifname {_quote(GUESTS_INTERFACE)} ct state invalid,related,untracked drop"
-        if family == "ip":  # with a source route among the options, the destination is only the first hop
-            yield f"iifname {_quote(GUESTS_INTERFACE)} ip hdrlength > 5 drop"
-        yield _make_rpf_rule(family, GUESTS_INTERFACE, addresses)
-        yield from _list_query_limits(family, forwarding)
-    for interface, net, *_ in forwarding.overlays:
-        if get_family(net.version) == family:
-            yield _make_rpf_rule(family, interface, str(net))
+        yield from _list_guest_screening_rules(family, forwarding)
+    for overlay in forwarding.overlays:
+        if get_family(overlay.net.version) == family:
+            yield _make_rpf_rule(family, overlay.interface, str(overlay.net))
+
     yield "ct direction reply accept"
-    for interface, _, subnets, _ in forwarding.overlays:
-        name, others = _quote(interface), f"{family} daddr != {_format_set(subnets)} " if subnets else ""
-        yield f"iifname {name} fib daddr type != {{ local, broadcast, multicast }} {others}drop"
-        if subnets:  # another node can have an address in one of them
-            yield f"iifname {name} fib daddr type unicast fib daddr oifname {name} drop"
-    if queries := _match_queries(family, forwarding):
+    for overlay in forwarding.overlays:
+        yield from _list_node_rules(family, overlay)
+
+    queries = _match_queries(family, forwarding)
+    if queries:
         yield f"{queries} accept"
-    if forwarding.guests_net:  # it is among the subnets only for the replies, and this host has an address in it
+    if forwarding.guests_net:
+        # The guests' network is among the subnets only for the sake of replies, and this host has an address in it.
         senders = '!= "lo"' if forwarding.guests_mesh else _format_tunnels(forwarding.overlays)
         yield f"iifname {senders} {family} daddr {forwarding.guests_net} drop"
     yield from _list_guest_rules(family, forwarding, own_addresses, translated)
+
+
+def _list_guest_screening_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
+    """Yield the rules that mark the guests' traffic for the interlock, and drop packets that are forged or abusive."""
+    link = _quote(GUESTS_INTERFACE)
+    addresses = _format_addresses(forwarding.guests)
+    set_mark = f"meta mark set meta mark | {FILTERED_MARK:#x}"
+    yield f"iifname {link} {set_mark}"
+    yield f"ct direction reply ct original {family} saddr {addresses} {set_mark}"
+
+    yield from _list_loop_rules(family, forwarding)
+    # An ICMP error about another host's connection would pass as a reply, and an untracked packet skips all NAT.
+    yield f"iifname {link} ct state invalid,related,untracked drop"
+    if family == "ip":  # with a source route among the options, the destination is only the first hop
+        yield f"iifname {link} ip hdrlength > 5 drop"
+    yield _make_rpf_rule(family, GUESTS_INTERFACE, addresses)
+    yield from _list_query_limits(family, forwarding)
+
+
+def _list_node_rules(family: str, overlay: Overlay) -> Iterator[str]:
+    """Yield the rules that drop what the nodes of a mesh send, unless it is for this host or one of its subnets."""
+    tunnel = _quote(overlay.interface)
+    for_other_host = f"iifname {tunnel} fib daddr type != {{ local, broadcast, multicast }}"
+    if not overlay.subnets:
+        yield f"{for_other_host} drop"
+        return
+
+    yield f"{for_other_host} {family} daddr != {_format_set(overlay.subnets)} drop"
+    # Another node can have an address in one of the subnets, so nothing may go back into the tunnel.
+    yield f"iifname {tunnel} fib daddr type unicast fib daddr oifname {tunnel} drop"
 
 
 def _list_loop_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
@@ -258,6 +337,7 @@ def _match_time_from(seconds: int) -> str:
 def _list_guest_rules(
     family: str, forwarding: Forwarding, own_addresses: Collection[Address], translated: Mapping[Address, Address]
 ) -> Iterator[str]:
+    """Yield the rules that decide which destinations each guest may reach."""
     has_exit = any(guest.has_exit for guest in forwarding.guests)
     tunnels = _format_tunnels(forwarding.guest_overlays)
     if has_exit:
@@ -266,40 +346,78 @@ def _list_guest_rules(
         yield f"iifname {_quote(GUESTS_INTERFACE)} fib daddr oifname != {tunnels} jump {chain}"
     if has_exit:
         yield from _list_web_rules(forwarding, translated)
+
     yield _make_reach_rule(family, {guest.address: guest.reach for guest in forwarding.guests})
-    if forwarding.guests:
-        nets = [one.net for one in forwarding.overlays]
-        served = [subnet for one in forwarding.guest_overlays for subnet in one.subnets]
-        # The mesh file's guests reach another gateway's subnet only through that gateway, which has the rules for it.
-        named = {
-            one.address: [*served, *(net for net in one.reach if net not in nets and not one.is_from_file)]
-            for one in forwarding.guests
-        }
-        yield _make_reach_rule(family, named, f"fib daddr type != local fib daddr oifname != {tunnels} ")
-        inside = [net for net in nets if get_family(net.version) == family]
-        if own := sorted((one for one in own_addresses if any(one in net for net in inside)), key=int):
-            yield _make_reach_rule(family, named, f"{family} daddr {_format_set(own)} ")
+    if not forwarding.guests:
+        return
+
+    # To reach the overlay net is to reach its nodes, and not whatever else has an address there: neither a host outside
+    # the tunnels, nor another interface of this host.
+    named_networks = {guest.address: _list_named_networks(guest, forwarding) for guest in forwarding.guests}
+    yield _make_reach_rule(family, named_networks, f"fib daddr type != local fib daddr oifname != {tunnels} ")
+    addresses_inside = _select_in_overlay_nets(family, own_addresses, forwarding.overlays)
+    if addresses_inside:
+        yield _make_reach_rule(family, named_networks, f"{family} daddr {_format_set(addresses_inside)} ")
+
+
+def _list_named_networks(guest: Guest, forwarding: Forwarding) -> list[Network]:
+    """Return the networks in which the guest's packets may bypass the tunnels, because root has named them.
+
+    They are this node's subnets and, for a guest that was added by hand, its reach other than the overlay nets. The
+    mesh file's guests reach another gateway's subnet only through that gateway, which has the rules for it.
+    """
+    networks = _list_subnets(forwarding.guest_overlays)
+    if not guest.is_from_file:
+        overlay_nets = [overlay.net for overlay in forwarding.overlays]
+        networks += [network for network in guest.reach if network not in overlay_nets]
+    return networks
+
+
+def _select_in_overlay_nets(family: str, addresses: Collection[Address], overlays: Sequence[Overlay]) -> list[Address]:
+    """Return those of the `addresses` that lie in an overlay net of this `family`, in ascending order."""
+    nets = [overlay.net for overlay in overlays if get_family(overlay.net.version) == family]
+    selected = []
+    for address in addresses:
+        if any(address in net for net in nets):
+            selected.append(address)
+    return sorted(selected, key=int)
+
+
+def _list_subnets(overlays: Sequence[Overlay]) -> list[Network]:
+    subnets: list[Network] = []
+    for overlay in overlays:
+        subnets += overlay.subnets
+    return subnets
 
 
 def _name_access_chains(forwarding: Forwarding) -> dict[str, Sequence[AccessRule]]:
-    """A guest has to pass the rules of each mesh that it belongs to."""
-    ruled = [one.access_rules for one in forwarding.guest_overlays if one.access_rules and forwarding.guests]
-    return {f"access_{number}": rules for number, rules in enumerate(ruled)}
+    """Return the access rules of each mesh that has any, by the name of their chain. A guest has to pass the rules of
+    each mesh that it belongs to."""
+    if not forwarding.guests:
+        return {}
+    rule_sets = [overlay.access_rules for overlay in forwarding.guest_overlays if overlay.access_rules]
+    return {f"access_{number}": rules for number, rules in enumerate(rule_sets)}
 
 
 def _list_access_rules(family: str, guests: Sequence[Guest], access_rules: Sequence[AccessRule]) -> Iterator[str]:
     """Yield a chain that drops what a node with the guest's name couldn't send. The guest's reach still applies."""
-    yield f"fib daddr type local {'icmp' if family == 'ip' else 'icmpv6'} type echo-request return"
+    icmp = "icmp" if family == "ip" else "icmpv6"
+    yield f"fib daddr type local {icmp} type echo-request return"
+
     for rule in access_rules:
-        if named := [guest.address for guest in guests if select_rules(guest, [rule])]:
-            ends = f"{family} saddr {_format_set(named)}"
-            if rule.destination is not None:
-                if get_family(rule.destination.version) != family:
-                    continue
-                ends += f" {family} daddr {rule.destination}"
-            if ports := [first if first == last else f"{first}-{last}" for first, last in rule.ports]:
-                ends += f" meta l4proto {{ tcp, udp }} th dport {_format_set(ports)}"
-            yield f"{ends} return"
+        named_guests = [guest for guest in guests if select_rules(guest, [rule])]
+        if not named_guests:
+            continue
+        if rule.destination is not None and get_family(rule.destination.version) != family:
+            continue
+
+        match = f"{family} saddr {_format_addresses(named_guests)}"
+        if rule.destination is not None:
+            match += f" {family} daddr {rule.destination}"
+        if rule.ports:
+            ports = [_format_port_range(first, last) for first, last in rule.ports]
+            match += f" meta l4proto {{ tcp, udp }} th dport {_format_set(ports)}"
+        yield f"{match} return"
     yield "drop"
 
 
@@ -313,10 +431,11 @@ def _list_query_limits(family: str, forwarding: Forwarding) -> Iterator[str]:
 
 
 def _match_queries(family: str, forwarding: Forwarding) -> str:
-    """Return the match for DNS queries from the guests that have names, or "" if none has."""
-    if not (askers := [guest.address for guest in forwarding.guests if guest.names]):
+    """Return the match for DNS queries from the guests that may use the name server, or "" if none may."""
+    askers = [guest for guest in forwarding.guests if guest.names]
+    if not askers:
         return ""
-    addresses = f"{family} saddr {_format_set(askers)} {family} daddr {forwarding.guests_address}"
+    addresses = f"{family} saddr {_format_addresses(askers)} {family} daddr {forwarding.guests_address}"
     return f"iifname {_quote(GUESTS_INTERFACE)} {addresses} meta l4proto {{ tcp, udp }} th dport 53"
 
 
@@ -324,12 +443,14 @@ def _make_exit_rule(forwarding: Forwarding) -> str:
     """Return the rule that lets guests out to the Internet. Overlay nets and subnets may have public addresses too, and
     so may this host and whatever lies behind a tunnel, which only the routes can tell."""
     guests = [guest for guest in forwarding.guests if guest.has_exit]
-    subnets = [subnet for overlay in forwarding.overlays for subnet in overlay.subnets]
-    excepted = [network for guest in guests for network in guest.excepted]
+    excluded = _list_subnets(forwarding.overlays)
+    for guest in guests:
+        excluded += guest.excepted
+
+    tunnels = _format_interfaces(sorted(forwarding.list_interfaces()))
     return (
-        f"{_match_guests(guests)} {_match_public(forwarding, [*subnets, *excepted])} "
-        "fib daddr type unicast fib daddr oif != 0 "
-        f"fib daddr oifname != {_format_set([*map(_quote, sorted(forwarding.list_interfaces()))])} accept"
+        f"{_match_guests(guests)} {_match_public(forwarding, excluded)} "
+        f"fib daddr type unicast fib daddr oif != 0 fib daddr oifname != {tunnels} accept"
     )
 
 
@@ -344,19 +465,27 @@ def _list_web_rules(forwarding: Forwarding, translated: Mapping[Address, Address
     guests = [guest for guest in forwarding.guests if guest.has_exit]
     to_web = f"meta l4proto {{ tcp, udp }} th dport {_format_set(WEB_PORTS)}"
     yield f"{_match_guests(guests)} {_match_public(forwarding)} {to_web} fib daddr type local accept"
-    for outer, own in translated.items():
-        if others := [guest for guest in guests if not any(outer in network for network in guest.reach)]:
-            yield f"{_match_guests(others)} ip daddr {outer} {to_web} ip daddr set {own} accept"
+
+    for outer, inner in translated.items():
+        redirected_guests = [guest for guest in guests if not _is_in_reach(outer, guest)]
+        if redirected_guests:
+            yield f"{_match_guests(redirected_guests)} ip daddr {outer} {to_web} ip daddr set {inner} accept"
+
+
+def _is_in_reach(address: Address, guest: Guest) -> bool:
+    return any(address in network for network in guest.reach)
 
 
 def _match_guests(guests: Sequence[Guest]) -> str:
-    return f"iifname {_quote(GUESTS_INTERFACE)} ip saddr {_format_set([guest.address for guest in guests])}"
+    return f"iifname {_quote(GUESTS_INTERFACE)} ip saddr {_format_addresses(guests)}"
 
 
 def _match_public(forwarding: Forwarding, excluded: Sequence[Network] = ()) -> str:
     """Return the match for public IPv4 destinations, other than the overlay nets and `excluded`."""
-    closed = _merge([*NOT_PUBLIC, *(overlay.net for overlay in forwarding.overlays), *excluded])
-    return f"ip daddr != {_format_set([network for network in closed if network.version == 4])}"
+    overlay_nets = [overlay.net for overlay in forwarding.overlays]
+    closed = _merge([*NOT_PUBLIC, *overlay_nets, *excluded])
+    closed_ipv4 = [network for network in closed if network.version == 4]
+    return f"ip daddr != {_format_set(closed_ipv4)}"
 
 
 def _make_rpf_rule(family: str, tunnel: str, sources: str) -> str:
@@ -367,57 +496,86 @@ def _make_rpf_rule(family: str, tunnel: str, sources: str) -> str:
 def _make_reach_rule(family: str, reach: Mapping[Address, Sequence[Network]], condition: str = "") -> str:
     """Return the rule that drops each guest's packets, unless they are for one of its networks in `reach`.
 
+    A `condition`, which ends with a space, limits the rule to the packets that match it.
+
     Linux 6.1 activates a new table a moment before it fills this kind of set. The set lists what is allowed, so that
     this can only lose packets, and never let one through."""
-    allowed = [f"{address} . {network}" for address, networks in reach.items() for network in _merge(networks)]
-    others = f"{family} saddr . {family} daddr != {_format_set(allowed)} " if allowed else ""
-    return f"iifname {_quote(GUESTS_INTERFACE)} {condition}{others}drop"
+    allowed_pairs = []
+    for address, networks in reach.items():
+        for network in _merge(networks):
+            allowed_pairs.append(f"{address} . {network}")
+
+    match = f"iifname {_quote(GUESTS_INTERFACE)} {condition}"
+    if allowed_pairs:
+        match += f"{family} saddr . {family} daddr != {_format_set(allowed_pairs)} "
+    return f"{match}drop"
 
 
 def _list_crossing_rules(
     family: str, forwarding: Forwarding, closed_interfaces: Sequence[str], exits: Mapping[Network, Collection[str]]
 ) -> Iterator[str]:
-    tunnels = _format_set([*map(_quote, sorted(forwarding.list_interfaces()))])
+    """Yield the chain `crossing`, which clamps the MSS, and drops packets that leave or arrive by a wrong interface."""
+    tunnels = _format_interfaces(sorted(forwarding.list_interfaces()))
     yield f"iifname {tunnels} {_CLAMP_MSS}"
     yield f"oifname {tunnels} {_CLAMP_MSS}"
     yield "ct direction reply accept"
     yield "ct status dnat accept"
-    for subnet in dict.fromkeys(subnet for overlay in forwarding.overlays for subnet in overlay.subnets):
+
+    for subnet in dict.fromkeys(_list_subnets(forwarding.overlays)):
         allowed = sorted({*exits[subnet], *forwarding.list_interfaces()})  # a node can have an address in the subnet
-        yield f"iifname {tunnels} {family} daddr {subnet} oifname != {_format_set([*map(_quote, allowed)])} drop"
+        yield f"iifname {tunnels} {family} daddr {subnet} oifname != {_format_interfaces(allowed)} drop"
     if closed_interfaces:
-        yield f"iifname {_format_set([*map(_quote, closed_interfaces)])} drop"
+        yield f"iifname {_format_interfaces(closed_interfaces)} drop"
 
 
 def _list_leaving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
+    """Yield the chain `leaving`, which masquerades the nodes' packets for the subnets, and the guests' packets."""
     for condition, ports in _MASQUERADE:
-        for interface, _, subnets, _ in forwarding.overlays:
-            if subnets:
-                target = f"ct original {family} daddr {_format_set(subnets)}"
-                yield f"iifname {_quote(interface)} {condition}{target} masquerade{ports}"
+        for overlay in forwarding.overlays:
+            if overlay.subnets:
+                target = f"ct original {family} daddr {_format_set(overlay.subnets)}"
+                yield f"iifname {_quote(overlay.interface)} {condition}{target} masquerade{ports}"
         if forwarding.guests:
             yield f"iifname {_quote(GUESTS_INTERFACE)} {condition}masquerade{ports}"
 
 
 def _list_vouching_rules(forwarding: Forwarding, guests: Sequence[Guest]) -> Iterator[str]:
-    """Yield the rules by which the mesh file's `guests` get only replies, and enter only their own mesh and only under
-    their own addresses, which nobody else can use. They see this host's own packets too, after all translations."""
-    link, tunnels = _quote(GUESTS_INTERFACE), _format_tunnels(forwarding.overlays)
+    """Yield the chain `vouching`, which lets other nodes trust the addresses of the mesh file's `guests`.
+
+    Those guests get only replies. They enter only their own mesh, and only under their own addresses, which nobody else
+    can use. The chain sees this host's own packets too, after all translations.
+    """
+    link = _quote(GUESTS_INTERFACE)
+    tunnels = _format_tunnels(forwarding.overlays)
     yield from _list_expiry_rules(f"oifname {link} ip daddr", guests)  # `arriving` would miss this host's own streams
+
     if guests:
-        addresses = _format_set([guest.address for guest in guests])
+        addresses = _format_addresses(guests)
         # A guest that the file has adopted may still have connections under this node's address.
         for end in ("iifname", "oifname"):
             yield f"{end} {tunnels} ct status snat ct original ip saddr {addresses} drop"
         yield f"{_match_guests(guests)} oifname {_quote(forwarding.guests_mesh)} accept"
         yield f"oifname != {link} ip daddr {addresses} drop"  # while the link is down, they would leave unencrypted
+
     yield f"oifname {tunnels} ip saddr {forwarding.guests_net} drop"
     yield f"oifname {link} ct direction reply accept"
     yield f"oifname {link} drop"
 
 
 def _format_tunnels(overlays: Sequence[Overlay]) -> str:
-    return _format_set([_quote(one.interface) for one in overlays])
+    return _format_interfaces([overlay.interface for overlay in overlays])
+
+
+def _format_interfaces(interfaces: Sequence[str]) -> str:
+    return _format_set([_quote(interface) for interface in interfaces])
+
+
+def _format_addresses(guests: Sequence[Guest]) -> str:
+    return _format_set([guest.address for guest in guests])
+
+
+def _format_port_range(first: int, last: int) -> str:
+    return str(first) if first == last else f"{first}-{last}"
 
 
 def _merge(networks: Sequence[Network]) -> Iterator[Network]:
@@ -427,7 +585,7 @@ def _merge(networks: Sequence[Network]) -> Iterator[Network]:
 
 
 def _format_set(elements: Sequence[object]) -> str:
-    return f"{{ {', '.join(map(str, elements))} }}"
+    return "{ " + ", ".join(map(str, elements)) + " }"
 
 
 def _quote(interface: str) -> str:
