@@ -94,11 +94,12 @@ class Flow(NamedTuple):
         tunnel = frozenset([self.interface])
         if self.hook == "input":
             ports = ((NAMES_PORT, NAMES_PORT),)
-            return (Packet(tunnel, self.exits, self.source, self.destination, "new", "udp", ports, is_redirected=True),)
-        return (
-            Packet(tunnel, self.exits, self.source, self.destination, "new"),
-            Packet(self.exits, tunnel, self.destination, self.source, "established"),
-        )
+            query = Packet(tunnel, self.exits, self.source, self.destination, "new", "udp", ports, is_redirected=True)
+            return (query,)
+
+        first = Packet(tunnel, self.exits, self.source, self.destination, "new")
+        reply = Packet(self.exits, tunnel, self.destination, self.source, "established")
+        return (first, reply)
 
 
 class Blocker(NamedTuple):
@@ -109,33 +110,59 @@ class Blocker(NamedTuple):
 
 
 def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
-    """Yield each table that drops some of the flows. Raises ListingError."""
+    """Yield each table that drops some of the flows. Raises ListingError if the firewall's rules can't be read."""
     for version in VERSIONS:
-        wanted = [flow for flow in flows if flow.destination.version == version]
-        for base in read_base_chains(version, sorted({flow.hook for flow in wanted})) if wanted else ():
-            dropped = [
-                flow
-                for flow in wanted
-                if flow.hook == base.hook
-                and any(is_dropped(base.chains, base.name, base.policy, packet) for packet in flow.list_packets())
-            ]
-            if dropped:
-                what, firewalls = _HOOKS[base.hook]
-                fitting = (one for one in firewalls if base.program or "{iptables}" not in one.sender_command)
-                firewall = next(one for one in fitting if one.mark in " ".join([*base.chains, ""]))
-                whose = f", probably {firewall.name}'s" if firewall.name else ""
-                commands = " && ".join(_list_opening_commands(firewall, version, base, dropped))
-                unsaved = "" if firewall.name else "  # until the next reload, unless you add it to your saved rules"
-                table = f"{base.table} of {base.program}" if "legacy" in base.program else f"{base.family} {base.table}"
-                yield Blocker(dropped, f"table {table} drops {what}{whose}; run: {commands}{unsaved}")
+        version_flows = [flow for flow in flows if flow.destination.version == version]
+        if not version_flows:
+            continue
+
+        hooks = sorted({flow.hook for flow in version_flows})
+        for base in read_base_chains(version, hooks):
+            dropped_flows = [flow for flow in version_flows if _drops_flow(base, flow)]
+            if dropped_flows:
+                yield Blocker(dropped_flows, _make_warning(version, base, dropped_flows))
 
 
-def _list_opening_commands(firewall: Firewall, version: int, base: BaseChain, flows: Sequence[Flow]) -> Iterator[str]:
+def _drops_flow(base: BaseChain, flow: Flow) -> bool:
+    """Return whether the chain certainly drops the flow's first packet or the reply."""
+    if flow.hook != base.hook:
+        return False
+    return any(is_dropped(base.chains, base.name, base.policy, packet) for packet in flow.list_packets())
+
+
+def _make_warning(version: int, base: BaseChain, dropped_flows: Sequence[Flow]) -> str:
+    """Return a warning that names the chain's table, and the commands that let the flows through."""
+    traffic, firewalls = _HOOKS[base.hook]
+    firewall = _recognize_firewall(base, firewalls)
+    commands = " && ".join(_list_opening_commands(firewall, version, base, dropped_flows))
+
+    if "legacy" in base.program:
+        problem = f"table {base.table} of {base.program} drops {traffic}"
+    else:
+        problem = f"table {base.family} {base.table} drops {traffic}"
+
+    if firewall.name:
+        return f"{problem}, probably {firewall.name}'s; run: {commands}"
+    return f"{problem}; run: {commands}  # until the next reload, unless you add it to your saved rules"
+
+
+def _recognize_firewall(base: BaseChain, firewalls: Sequence[Firewall]) -> Firewall:
+    """Return the first of the `firewalls` whose mark is in the name of one of the table's chains. The last one has an
+    empty mark, and so always fits."""
+    if not base.program:  # iptables can't edit this table
+        firewalls = [firewall for firewall in firewalls if "{iptables}" not in firewall.sender_command]
+    chain_names = "".join(f"{name} " for name in base.chains)  # a mark with a final space matches the end of a name
+    return next(firewall for firewall in firewalls if firewall.mark in chain_names)
+
+
+def _list_opening_commands(firewall: Firewall, version: int, base: BaseChain, flows: Sequence[Flow]) -> list[str]:
+    """Return the commands that make the firewall let the `flows` through, without duplicates."""
     iptables = base.program if base.table == "filter" else f"{base.program} -t {base.table}"
     values = {"version": version, "chain": f"{base.family} {base.table} {base.name}", "iptables": iptables}
-    commands = [
-        *firewall.first_commands,
-        *(firewall.sender_command.format(**values, interface=flow.interface, source=flow.source) for flow in flows),
-        *(command.format(**values) for command in firewall.last_commands),
-    ]
-    yield from (f"sudo {command}" for command in dict.fromkeys(commands))
+
+    commands = list(firewall.first_commands)
+    for flow in flows:
+        commands.append(firewall.sender_command.format(**values, interface=flow.interface, source=flow.source))
+    for command in firewall.last_commands:
+        commands.append(command.format(**values))
+    return [f"sudo {command}" for command in dict.fromkeys(commands)]

@@ -56,6 +56,14 @@ class _Condition(NamedTuple):
     values: Sequence[str]
 
 
+class _ParsedConditions(NamedTuple):
+    """A rule's conditions: the `known` ones, whether there are others, and the `protocols` that those others imply."""
+
+    known: Sequence[_Condition]
+    protocols: Sequence[str]
+    has_unknown: bool
+
+
 class _Match(IntEnum):
     NO = 0
     MAYBE = 1
@@ -65,6 +73,7 @@ class _Match(IntEnum):
 _EVERY_PORT: Final = (1 << 65536) - 1
 
 _MASKS: Final = {_Match.NO: (0, 0), _Match.MAYBE: (_EVERY_PORT, 0), _Match.YES: (_EVERY_PORT, _EVERY_PORT)}
+"""For a match that doesn't depend on the port: the masks of the ports that may match, and that certainly do."""
 
 _MAX_CACHED_RULES: Final = 10_000  # each rule is tried with several packets, and again after any rule has changed
 
@@ -87,22 +96,40 @@ _PROTOCOL_NUMBERS: Final = {"tcp": "6", "udp": "17"}
 
 def parse_nft(listing: str) -> Chains:
     """Return the chains in the output of `nft list table`."""
-    return {name: [*_parse_nft_chain(body)] for name, body in _CHAIN.findall(listing)}
+    return {name: list(_parse_nft_chain(body)) for name, body in _CHAIN.findall(listing)}
 
 
 def _parse_nft_chain(body: str) -> Iterator[Rule]:
-    for line in _NOISE.sub("", re.sub(r",\n\s*", ", ", body)).splitlines():
-        if found := _VERDICT_MAP.search(line):
-            rules = [f"{found[1]} {entry.replace(' : ', ' ')}" for entry in found[2].split(", ")]
-        else:
-            rules = [re.sub(r'xt target "?REJECT"?', "reject", line)]
-        for rule in rules:
-            if action := _ACTION.search(rule):
-                yield Rule(rule[: action.start()], action[1], action[2] or "")
-            elif " vmap @" in rule:
-                yield Rule(rule, "accept")
-            elif translation := _TRANSLATION.search(rule):
-                yield Rule(rule[: translation.start()], "dnat")
+    """Yield those rules of a chain that can decide a packet's fate."""
+    unwrapped = re.sub(r",\n\s*", ", ", body)  # nft spreads a long set over several lines
+    for line in _NOISE.sub("", unwrapped).splitlines():
+        for text in _expand_line(line):
+            rule = _parse_rule(text)
+            if rule is not None:
+                yield rule
+
+
+def _parse_rule(text: str) -> Rule | None:
+    """Return the rule in `text`, or None if it neither has a verdict nor changes the destination."""
+    action = _ACTION.search(text)
+    if action:
+        return Rule(conditions=text[: action.start()], action=action[1], target=action[2] or "")
+    if " vmap @" in text:  # we don't read named maps, so this one may accept anything
+        return Rule(conditions=text, action="accept")
+    translation = _TRANSLATION.search(text)
+    if translation:
+        return Rule(conditions=text[: translation.start()], action="dnat")
+    return None
+
+
+def _expand_line(line: str) -> list[str]:
+    """Return a line of nft's listing as plain rules: one for each entry of a verdict map, or else just one."""
+    verdict_map = _VERDICT_MAP.search(line)
+    if not verdict_map:
+        return [re.sub(r'xt target "?REJECT"?', "reject", line)]
+
+    key, entries = verdict_map.groups()
+    return [key + " " + entry.replace(" : ", " ") for entry in entries.split(", ")]
 
 
 def is_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> bool:
@@ -119,54 +146,73 @@ def may_be_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> b
 def find_dropped_ports(chains: Chains, first: str, policy: str, packet: Packet) -> Ports:
     """Return those of the packets' ports at which the base chain `first` certainly drops them."""
     accepted, returned = _trace(chains, first, packet, ("accept", "queue", "dnat"))
-    return _list_ranges(_make_mask(packet.ports) & ~(accepted if policy == "drop" else accepted | returned))
+    if policy != "drop":
+        accepted |= returned
+    return _list_ranges(_make_mask(packet.ports) & ~accepted)
 
 
 def find_translated_ports(chains: Chains, first: str, packet: Packet) -> Ports:
     """Return the ports at which the NAT chain `first` may send such packets elsewhere, such as to a container."""
-    return _list_ranges(_trace(chains, first, packet, ("dnat",))[0])
+    translated, _ = _trace(chains, first, packet, ("dnat",))
+    return _list_ranges(translated)
 
 
 def is_matched(rule: Rule, packet: Packet) -> bool:
     """Return whether the rule certainly applies to all such packets."""
-    return not _make_mask(packet.ports) & ~_match_rule(rule.conditions, packet)[1]
+    _, certain = _match_rule(rule.conditions, packet)
+    unmatched = _make_mask(packet.ports) & ~certain
+    return not unmatched
 
 
 def _trace(chains: Chains, first: str, packet: Packet, actions: Collection[str]) -> tuple[int, int]:
-    """Return the masks of the ports that may meet one of the `actions`, and of those that may return from `first`."""
+    """Send the packet through the chain `first`, and through those that it jumps to.
+
+    Return two masks: the ports that may meet one of the `actions`, and those that may return from `first`.
+    """
 
     @cache
     def follow(chain: str) -> tuple[int, int]:
-        found, returned, pending = 0, 0, _make_mask(packet.ports)
+        """Return the two masks for all the packet's ports, as if they entered at this chain."""
+        met = 0
+        returned = 0
+        pending = _make_mask(packet.ports)  # the ports that may get as far as the next rule
         for conditions, action, target in chains.get(chain, ()):
             possible, certain = _match_rule(conditions, packet)
-            if not (possible := possible & pending):
+            possible &= pending
+            if not possible:
                 continue
+
             if action in actions:
-                found |= possible
+                met |= possible
             elif action == "return":
                 returned |= possible
-            elif action in ("jump", "goto"):
-                found_there, back = follow(target)
-                found |= possible & found_there
-                if action == "jump":
-                    certain &= ~back
-                else:
-                    returned |= possible & back
-            if certain and not (pending := pending & ~certain):
+            elif action == "jump":
+                met_there, returned_there = follow(target)
+                met |= possible & met_there
+                certain &= ~returned_there  # these go on with the next rule
+            elif action == "goto":
+                met_there, returned_there = follow(target)
+                met |= possible & met_there
+                returned |= possible & returned_there  # these skip the rest of this chain
+
+            if certain:
+                pending &= ~certain
+            if not pending:
                 break
-        return found, returned | pending
+        return met, returned | pending
 
     return follow(first)
 
 
 def _make_mask(ports: Ports) -> int:
-    """The ranges must not overlap."""
+    """Return an integer in which bit N is set for each port N. The ranges must not overlap."""
     return sum((2 << last) - (1 << first) for first, last in ports)
 
 
 def _list_ranges(mask: int) -> Ports:
-    return tuple((run.start(), run.end() - 1) for run in re.finditer("1+", f"{mask:b}"[::-1]))
+    """Return the ports whose bits are set in the mask."""
+    bits = f"{mask:b}"[::-1]  # so that port N is at index N
+    return tuple((run.start(), run.end() - 1) for run in re.finditer("1+", bits))
 
 
 def _match_rule(conditions: str, packet: Packet) -> tuple[int, int]:
@@ -174,77 +220,126 @@ def _match_rule(conditions: str, packet: Packet) -> tuple[int, int]:
     known, protocols, has_unknown = _split_conditions(conditions)
     if any(protocol != packet.protocol for protocol in protocols):
         return _MASKS[_Match.NO]
+
     possible, certain = _MASKS[_Match.MAYBE if has_unknown else _Match.YES]
     for key, is_negated, values in known:
+        # A condition on the header of another IP version or protocol never matches, even if it is negated.
         if key.startswith("ip") and key.startswith("ip6") != (packet.source.version == 6):
             return _MASKS[_Match.NO]
         if key.endswith("dport") and not key.startswith((packet.protocol, "th")):
             return _MASKS[_Match.NO]
-        may, must = (
-            _match_ports(values, packet) if key.endswith("dport") else _MASKS[_match_values(key, values, packet)]
-        )
+
+        if key.endswith("dport"):
+            may_match, must_match = _match_ports(values, packet)
+        else:
+            may_match, must_match = _MASKS[_match_values(key, values, packet)]
         if is_negated:
-            may, must = ~must, ~may
-        possible, certain = possible & may, certain & must
+            may_match, must_match = ~must_match, ~may_match
+
+        possible &= may_match
+        certain &= must_match
         if not possible:
             break
     return possible, certain
 
 
 @lru_cache(maxsize=_MAX_CACHED_RULES)
-def _split_conditions(conditions: str) -> tuple[Sequence[_Condition], Sequence[str], bool]:
-    """Return the conditions that we understand, the protocols that the others imply, and whether there are others."""
+def _split_conditions(conditions: str) -> _ParsedConditions:
+    """Separate the conditions that we understand from the others."""
     if _EXPRESSION.search(conditions):
-        return (), (), True
-    known = [
-        _Condition(key, bool(negation), re.findall(r'[^\s{},"]+', text))
-        for key, negation, text in _CONDITION.findall(conditions)
-    ]
-    rest = _CONDITION.sub("", conditions)
-    return known, _HEADER.findall(rest), bool(rest.strip())
+        return _ParsedConditions(known=(), protocols=(), has_unknown=True)
+
+    known = []
+    for key, negation, text in _CONDITION.findall(conditions):
+        values = re.findall(r'[^\s{},"]+', text)
+        known.append(_Condition(key, is_negated=bool(negation), values=values))
+
+    unknown_text = _CONDITION.sub("", conditions)
+    return _ParsedConditions(known, protocols=_HEADER.findall(unknown_text), has_unknown=bool(unknown_text.strip()))
 
 
 def _match_values(key: str, values: Collection[str], packet: Packet) -> _Match:
+    """Return whether the packet's property `key`, which is anything but a port, has one of the `values`."""
     if any(value.startswith("@") for value in values):  # a named set
         return _Match.MAYBE
-    if key.startswith(("iif", "oif")):
-        names = packet.arrives_by if key.startswith("iif") else packet.leaves_by
-        hits = [any(fnmatchcase(name, value) for value in values) for name in names]
-        return _Match.YES if all(hits) else _Match.MAYBE if any(hits) else _Match.NO
+    if key.startswith("iif"):
+        return _match_interfaces(values, packet.arrives_by)
+    if key.startswith("oif"):
+        return _match_interfaces(values, packet.leaves_by)
     if key.endswith("addr"):
         addresses = packet.source if key.endswith("saddr") else packet.destination
         return max(_match_addresses(value, addresses) for value in values)
     if key == "meta nfproto":
         return _Match.YES if f"ipv{packet.source.version}" in values else _Match.NO
-    if key == "ct state":
-        return _Match.YES if packet.state in values or (packet.is_redirected and "dnat" in values) else _Match.NO
-    if key == "ct direction":
-        return _Match.YES if ("reply" in values) == (packet.state == "established") else _Match.NO
-    if key == "ct status":
-        return _Match.NO if [*values] == ["dnat"] and not packet.is_redirected else _Match.MAYBE
+    if key.startswith("ct "):
+        return _match_connection(key, values, packet)
+
+    # The remaining keys are `meta l4proto` and `ip protocol`.
     if packet.protocol not in values and _PROTOCOL_NUMBERS[packet.protocol] not in values:
         return _Match.NO
-    return _Match.MAYBE if packet.ports == _ALL_TRAFFIC else _Match.YES
+    if packet.ports == _ALL_TRAFFIC:  # which stands for other protocols too
+        return _Match.MAYBE
+    return _Match.YES
+
+
+def _match_interfaces(patterns: Collection[str], interfaces: Collection[str]) -> _Match:
+    """Return whether all, some or none of the `interfaces` match one of the `patterns`."""
+    hits = []
+    for interface in interfaces:
+        hits.append(any(fnmatchcase(interface, pattern) for pattern in patterns))
+    if all(hits):
+        return _Match.YES
+    if any(hits):
+        return _Match.MAYBE
+    return _Match.NO
+
+
+def _match_connection(key: str, values: Collection[str], packet: Packet) -> _Match:
+    """Return whether the packet meets a condition on `ct state`, `ct direction` or `ct status`."""
+    if key == "ct state":
+        has_state = packet.state in values or (packet.is_redirected and "dnat" in values)
+        return _Match.YES if has_state else _Match.NO
+
+    if key == "ct direction":
+        wants_reply = "reply" in values
+        is_reply = packet.state == "established"
+        return _Match.YES if wants_reply == is_reply else _Match.NO
+
+    if list(values) == ["dnat"] and not packet.is_redirected:
+        return _Match.NO
+    return _Match.MAYBE
 
 
 def _match_ports(values: Collection[str], packet: Packet) -> tuple[int, int]:
-    """Each value is a port, a range or something unknown, such as a named set."""
+    """Return the masks of the ports that may be among the `values`, and of those that certainly are.
+
+    Each value is a port, a range or something unknown, such as a named set.
+    """
     mask = 0
     for value in values:
-        if packet.ports == _ALL_TRAFFIC or not (found := re.fullmatch(r"(\d+)(?:[-:](\d+))?", value)):
+        if packet.ports == _ALL_TRAFFIC:
             return _MASKS[_Match.MAYBE]
-        mask |= _make_mask(((int(found[1]), int(found[2] or found[1])),))
+        port_range = re.fullmatch(r"(\d+)(?:[-:](\d+))?", value)
+        if not port_range:
+            return _MASKS[_Match.MAYBE]
+
+        first = int(port_range[1])
+        last = int(port_range[2]) if port_range[2] else first
+        mask |= _make_mask(((first, last),))
     return mask, mask
 
 
 def _match_addresses(value: str, addresses: Network) -> _Match:
+    """Return whether all, some or none of the `addresses` are in `value`. Anything but a network may match."""
     try:
         network = _parse_network(value)
     except ValueError:  # a range
         return _Match.MAYBE
     if not network.overlaps(addresses):
         return _Match.NO
-    return _Match.YES if network.prefixlen <= addresses.prefixlen else _Match.MAYBE
+    if network.prefixlen > addresses.prefixlen:  # it has only some of them
+        return _Match.MAYBE
+    return _Match.YES
 
 
 @lru_cache(maxsize=_MAX_CACHED_RULES)

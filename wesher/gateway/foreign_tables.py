@@ -76,74 +76,123 @@ class BaseChain(NamedTuple):
     program: str
 
 
+class _ListedTable(NamedTuple):
+    """A table of nftables, with its content as nft lists it."""
+
+    family: str
+    name: str
+    listing: str
+
+
 class ListingError(UserError):
     """The other programs' rules can't be read at the moment."""
 
 
 def read_base_chains(version: int, hooks: Collection[str]) -> list[BaseChain]:
-    """Return the other programs' chains for this IP version at the `hooks`. Raises ListingError."""
+    """Return the other programs' chains for this IP version at the `hooks`. Raises ListingError if nft can't list
+    them."""
     return [*_read_nft_chains(version, hooks), *_read_legacy_chains(version, hooks)]
 
 
 def _read_nft_chains(version: int, hooks: Collection[str]) -> Iterator[BaseChain]:
-    wanted = [(_CHAIN_TYPES[hook], hook) for hook in hooks]
+    """Yield the chains of nftables at the `hooks`, unless their table is switched off (dormant)."""
     for family, table, listing in _list_nft_tables(version, hooks):
-        found = [one for one in _BASE_CHAIN.findall(listing) if one[1:3] in wanted]
-        if found and not re.search(r"^\tflags .*dormant", listing, re.MULTILINE):
-            is_of_iptables = family != "inet" and table in IPTABLES_TABLES
-            program, chains = _IPTABLES[version] if is_of_iptables else "", parse_nft(listing)
-            for name, _, hook, policy in found:
-                yield BaseChain(family, table, name, hook, policy, chains, program)
+        hooked_chains = []
+        for name, chain_type, hook, policy in _BASE_CHAIN.findall(listing):
+            if hook in hooks and chain_type == _CHAIN_TYPES[hook]:
+                hooked_chains.append((name, hook, policy))
+        if not hooked_chains or re.search(r"^\tflags .*dormant", listing, re.MULTILINE):
+            continue
+
+        is_of_iptables = family != "inet" and table in IPTABLES_TABLES
+        program = _IPTABLES[version] if is_of_iptables else ""
+        chains = parse_nft(listing)
+        for name, hook, policy in hooked_chains:
+            yield BaseChain(family, table, name, hook, policy, chains, program)
 
 
 def _read_legacy_chains(version: int, hooks: Collection[str]) -> Iterator[BaseChain]:
+    """Yield the chains of iptables-legacy at the `hooks`."""
     program = f"{_IPTABLES[version]}-legacy"
     for hook in hooks:
-        names = IPTABLES_TABLES if _CHAIN_TYPES[hook] == "filter" else ["nat"]
-        for table, content in read_legacy_tables(version, names).items():
-            name, chains = hook.upper(), parse_legacy(content)
-            yield BaseChain(get_family(version), table, name, hook, chains[name][-1].action, chains, program)
+        name = hook.upper()
+        table_names = IPTABLES_TABLES if _CHAIN_TYPES[hook] == "filter" else ["nat"]
+        for table, content in read_legacy_tables(version, table_names).items():
+            chains = parse_legacy(content)
+            policy = chains[name][-1].action
+            yield BaseChain(get_family(version), table, name, hook, policy, chains, program)
 
 
-def _list_nft_tables(version: int, hooks: Collection[str]) -> Iterator[tuple[str, str, str]]:
-    """Yield the family, the name and nft's listing of each table that handles packets of this IP version at one of the
-    `hooks`, and perhaps of others. Raises ListingError."""
+def _list_nft_tables(version: int, hooks: Collection[str]) -> Iterator[_ListedTable]:
+    """Yield each table that handles packets of this IP version at one of the `hooks`, and perhaps other tables too.
+    Raises ListingError if nft can't list them."""
     listings = None
     with suppress(OSError):
         listings = _list_tables_one_by_one(version, hooks)
-    if listings is None and (listings := _run_listing("--terse", "list", "ruleset")) is None:
+    if listings is None:
+        listings = _run_listing("--terse", "list", "ruleset")
+    if listings is None:
         raise ListingError("nft cannot list the firewall's rules; see: sudo nft list ruleset")
+
     for family, name, listing in _LISTED_TABLE.findall(listings):
         if family in ("inet", get_family(version)) and name != TABLE:
-            yield family, name, listing
+            yield _ListedTable(family, name, listing)
 
 
 def _list_tables_one_by_one(version: int, hooks: Collection[str]) -> str | None:
-    """Return None if one of the tables has a named set. Unlike a terse `list ruleset`, `list table` would fetch its
-    elements, which takes seconds for a large blocklist. Also return None if a table has just gone, or nft takes its
-    name for a keyword."""
+    """Return nft's listings of only the tables that have a chain at one of the `hooks`.
 
-    types = {attribute(_CHAIN_TYPE, f"{_CHAIN_TYPES[hook]}\0".encode()) for hook in hooks}
+    Return None if one of them has a named set. Unlike a terse `list ruleset`, `list table` would fetch its elements,
+    which takes seconds for a large blocklist. Also return None if a table has just gone, or nft takes its name for a
+    keyword.
+    """
+    with closing(Netlink(connect(NETLINK_NETFILTER))) as kernel:
+        tables = _find_hooked_tables(kernel, version, hooks)
+        for family, name in tables:
+            request = _REQUEST.pack(family) + attribute(_TABLE_NAME, name)
+            if any(kernel.dump(_GET_SET, request, _is_named_set)):
+                return None
+
+    listings = []
+    for family, name in tables:
+        table = name.rstrip(b"\0").decode(errors="replace")
+        listings.append(_run_listing("list", "table", _FAMILIES[family], table))
+    if None in listings:
+        return None
+    return "".join(listing for listing in listings if listing)
+
+
+def _find_hooked_tables(kernel: Netlink, version: int, hooks: Collection[str]) -> list[tuple[int, bytes]]:
+    """Return the family and the name of each foreign table with a chain for this IP version at one of the `hooks`."""
+    type_attributes = {attribute(_CHAIN_TYPE, f"{_CHAIN_TYPES[hook]}\0".encode()) for hook in hooks}
+    hook_numbers = [HOOK_NAMES.index(hook.upper()) for hook in hooks]
 
     def find_table(chain: bytes) -> tuple[int, bytes] | None:
-        if not any(one in chain for one in types) or _FAMILIES.get(chain[0]) not in ("inet", get_family(version)):
+        """Return the table of the chain in a netlink message, or None if that chain is of no interest."""
+        # Searching the bytes rules out most chains without parsing them.
+        if not any(type_attribute in chain for type_attribute in type_attributes):
             return None
-        found = attributes(chain, _REQUEST.size)
-        number = int.from_bytes(attributes(found.get(_CHAIN_HOOK, b"")).get(_HOOK_NUMBER, b""))
-        is_wanted = number in [HOOK_NAMES.index(hook.upper()) for hook in hooks]
-        return (chain[0], found[_TABLE_NAME]) if is_wanted and not found[_TABLE_NAME].startswith(_OWN_TABLES) else None
+        family = chain[0]
+        if _FAMILIES.get(family) not in ("inet", get_family(version)):
+            return None
 
-    def is_named(found: bytes) -> bool:
-        return not int.from_bytes(attributes(found, _REQUEST.size).get(_SET_FLAGS, b"")) & _IS_ANONYMOUS
+        chain_attributes = attributes(chain, _REQUEST.size)
+        hook_attributes = attributes(chain_attributes.get(_CHAIN_HOOK, b""))
+        if int.from_bytes(hook_attributes.get(_HOOK_NUMBER, b"")) not in hook_numbers:
+            return None
 
-    with closing(Netlink(connect(NETLINK_NETFILTER))) as kernel:
-        tables = dict.fromkeys(kernel.dump(_GET_CHAIN, _REQUEST.pack(0), find_table))
-        for family, name in tables:
-            if any(kernel.dump(_GET_SET, _REQUEST.pack(family) + attribute(_TABLE_NAME, name), is_named)):
-                return None
-    names = [(_FAMILIES[family], name.rstrip(b"\0").decode(errors="replace")) for family, name in tables]
-    listings = [_run_listing("list", "table", *name) for name in names]
-    return None if None in listings else "".join(filter(None, listings))
+        name = chain_attributes[_TABLE_NAME]
+        if name.startswith(_OWN_TABLES):
+            return None
+        return family, name
+
+    tables = kernel.dump(_GET_CHAIN, _REQUEST.pack(0), find_table)
+    return list(dict.fromkeys(tables))
+
+
+def _is_named_set(message: bytes) -> bool:
+    flags = int.from_bytes(attributes(message, _REQUEST.size).get(_SET_FLAGS, b""))
+    return not flags & _IS_ANONYMOUS
 
 
 def _run_listing(*arguments: str) -> str | None:
@@ -168,14 +217,19 @@ def read_legacy_tables(version: int, names: Collection[str] = IPTABLES_TABLES) -
 
 
 def _read_legacy_table(version: int, name: bytes) -> LegacyTable:
-    """Raises OSError."""
+    """Fetch a table of iptables-legacy from the kernel. Raises OSError if that fails, or the table keeps changing."""
+    level = _LEVELS[version]
     with socket.socket(FAMILY[version], socket.SOCK_DGRAM) as sock:
         for _ in range(_LEGACY_ATTEMPTS):
-            info = exchange_socket_option(sock, _LEVELS[version], _GET_INFO, name.ljust(_INFO.size, b"\0"))
-            _, hooks, *starts, size = _INFO.unpack(info)
-            with suppress(BlockingIOError):  # the table has changed its size in between
-                request = _ENTRIES.pack(name, size) + bytes(size)
-                entries = exchange_socket_option(sock, _LEVELS[version], _GET_ENTRIES, request)[_ENTRIES.size :]
-                chains = {start: HOOK_NAMES[hook] for hook, start in enumerate(starts) if hooks >> hook & 1}
-                return clear_counters(LegacyTable(version, chains, entries))
+            info = exchange_socket_option(sock, level, _GET_INFO, name.ljust(_INFO.size, b"\0"))
+            _, hook_bits, *starts, size = _INFO.unpack(info)
+
+            request = _ENTRIES.pack(name, size) + bytes(size)
+            try:
+                response = exchange_socket_option(sock, level, _GET_ENTRIES, request)
+            except BlockingIOError:  # the table has changed its size in between
+                continue
+
+            built_in_chains = {start: HOOK_NAMES[hook] for hook, start in enumerate(starts) if hook_bits & (1 << hook)}
+            return clear_counters(LegacyTable(version, built_in_chains, entries=response[_ENTRIES.size :]))
     raise OSError(errno.EAGAIN, "the table keeps changing")

@@ -19,7 +19,7 @@ HOOK_NAMES: Final = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 
 
 class LegacyTable(NamedTuple):
-    """`starts` has the names of the built-in chains by the offsets of their first entries."""
+    """A table as the kernel hands it out. `starts` maps the offset of each built-in chain's first entry to its name."""
 
     version: int
     starts: Mapping[int, str]
@@ -39,6 +39,15 @@ class _Header(NamedTuple):
     flags: int
     inverted: int
     target_at: int
+
+
+class _Entry(NamedTuple):
+    """An entry that holds a rule. `verdict` is the name of its target, a negative code, or the offset to jump to."""
+
+    offset: int
+    header: _Header
+    matches: bytes
+    verdict: int | str
 
 
 _HEADERS: Final = {
@@ -74,38 +83,56 @@ _UNKNOWN: Final = "unknown"
 
 
 def clear_counters(table: LegacyTable) -> LegacyTable:
-    """Return a table that equals another as long as their rules are the same."""
-    entries, size = bytearray(table.entries), _HEADERS[table.version].size
-    for at, _ in _locate_entries(table):
-        entries[at + size - _COUNTERS_BYTES : at + size] = bytes(_COUNTERS_BYTES)
+    """Return the table with its packet counters at zero, so that it equals another one with the same rules."""
+    entries = bytearray(table.entries)
+    header_size = _HEADERS[table.version].size
+    for start, _ in _locate_entries(table):
+        header_end = start + header_size
+        entries[header_end - _COUNTERS_BYTES : header_end] = bytes(_COUNTERS_BYTES)
     return table._replace(entries=bytes(entries))
 
 
 def parse_legacy(table: LegacyTable) -> dict[str, list[Rule]]:
     """Return the table's chains. The last rule of a built-in one is its policy."""
-    layout, names, decoded = _HEADERS[table.version], dict(table.starts), []
-    for at, end in _locate_entries(table):
-        header = _Header(*layout.unpack_from(table.entries, at))
-        ((target, _, data),) = _read_extensions(table.entries[at + header.target_at : end])
-        if target == "ERROR":
-            names[end] = _decode(data)
-        else:
-            matches = table.entries[at + layout.size : at + header.target_at]
-            decoded.append((at, header, matches, target or _VERDICT.unpack_from(data)[0]))
+    entries, chain_names = _decode_entries(table)
 
     chains: dict[str, list[Rule]] = {}
-    rules: list[Rule] = []
-    for at, header, matches, verdict in decoded:
-        if at in names:
-            rules = chains[names[at]] = []
+    rules: list[Rule] = []  # of the current chain
+    for offset, header, matches, verdict in entries:
+        if offset in chain_names:
+            rules = []
+            chains[chain_names[offset]] = rules
+
         conditions = " ".join([*_translate_header(header, table.version), *_translate_matches(matches)])
-        if verdict in names:
-            rules.append(
-                Rule(conditions, "goto" if header.flags & _GOTO_FLAG[table.version] else "jump", names[verdict])
-            )
+        if isinstance(verdict, int) and verdict in chain_names:
+            action = "goto" if header.flags & _GOTO_FLAG[table.version] else "jump"
+            rules.append(Rule(conditions, action, target=chain_names[verdict]))
         elif verdict in _ACTIONS:
             rules.append(Rule(conditions, _ACTIONS[verdict]))
     return chains
+
+
+def _decode_entries(table: LegacyTable) -> tuple[list[_Entry], dict[int, str]]:
+    """Return the entries that hold rules, and the name of each chain by the offset of its first entry."""
+    layout = _HEADERS[table.version]
+    entries = []
+    chain_names = dict(table.starts)
+    for start, end in _locate_entries(table):
+        header = _Header(*layout.unpack_from(table.entries, start))
+        target_start = start + header.target_at
+        (target,) = _read_extensions(table.entries[target_start:end])
+        target_name, _, target_data = target
+        if target_name == "ERROR":  # a chain begins after this entry
+            chain_names[end] = _decode(target_data)
+            continue
+
+        matches = table.entries[start + layout.size : target_start]
+        if target_name:
+            verdict = target_name
+        else:
+            (verdict,) = _VERDICT.unpack_from(target_data)
+        entries.append(_Entry(start, header, matches, verdict))
+    return entries, chain_names
 
 
 def _locate_entries(table: LegacyTable) -> Iterator[tuple[int, int]]:
@@ -129,39 +156,63 @@ def _decode(name: bytes) -> str:
     return name.partition(b"\0")[0].decode(errors="replace")
 
 
-def _format(key: str, value: object, is_inverted: int) -> str:
-    return f"{key} != {value}" if is_inverted else f"{key} {value}"
+def _format(key: str, value: object, inverted_bit: int) -> str:
+    """Return a condition in nft's syntax, which is negated unless `inverted_bit` is 0."""
+    return f"{key} != {value}" if inverted_bit else f"{key} {value}"
 
 
 def _translate_header(header: _Header, version: int) -> Iterator[str]:
-    for key, name, bit in (("iifname", header.arrives_by, 0x01), ("oifname", header.leaves_by, 0x02)):
-        if text := _decode(name):
-            yield _format(key, f"{text[:-1]}*" if text.endswith("+") else text, header.inverted & bit)
+    """Yield the conditions on interfaces, addresses and the protocol, which are all in an entry's header."""
+    yield from _translate_interface("iifname", header.arrives_by, header.inverted & 0x01)
+    yield from _translate_interface("oifname", header.leaves_by, header.inverted & 0x02)
+
     family = "ip" if version == 4 else "ip6"
-    for key, address, mask, bit in (
-        ("saddr", header.source, header.source_mask, 0x08),
-        ("daddr", header.destination, header.destination_mask, 0x10),
-    ):
-        if bits := f"{int.from_bytes(mask):0{8 * len(mask)}b}".rstrip("0"):
-            network = f"{ip_address(address)}/{len(bits)}"
-            yield _UNKNOWN if "0" in bits else _format(f"{family} {key}", network, header.inverted & bit)
+    yield from _translate_network(f"{family} saddr", header.source, header.source_mask, header.inverted & 0x08)
+    yield from _translate_network(
+        f"{family} daddr", header.destination, header.destination_mask, header.inverted & 0x10
+    )
+
     if header.protocol:
         yield _format("meta l4proto", header.protocol, header.inverted & 0x40)
     if header.flags & _OTHER_MATCH_FLAG[version]:
         yield _UNKNOWN
 
 
+def _translate_interface(key: str, raw_name: bytes, inverted_bit: int) -> Iterator[str]:
+    """Yield the condition on an interface, if there is one. The wildcard of iptables is `+`, and that of nft `*`."""
+    name = _decode(raw_name)
+    if name.endswith("+"):
+        name = f"{name[:-1]}*"
+    if name:
+        yield _format(key, name, inverted_bit)
+
+
+def _translate_network(key: str, address: bytes, mask: bytes, inverted_bit: int) -> Iterator[str]:
+    """Yield the condition on an address, if there is one."""
+    mask_bits = f"{int.from_bytes(mask):b}".zfill(8 * len(mask))
+    prefix_bits = mask_bits.rstrip("0")
+    if "0" in prefix_bits:  # a mask with gaps isn't a network
+        yield _UNKNOWN
+    elif prefix_bits:
+        yield _format(key, f"{ip_address(address)}/{len(prefix_bits)}", inverted_bit)
+
+
 def _translate_matches(matches: bytes) -> Iterator[str]:
     for name, revision, data in _read_extensions(matches):
         translate = _MATCHES.get((name, revision))
-        yield from translate(data) if translate else [_UNKNOWN]
+        if translate:
+            yield from translate(data)
+        else:
+            yield _UNKNOWN
 
 
-def _translate_ports(data: bytes, is_inverted: int, has_more: bool = False) -> Iterator[str]:
-    ports = _PORTS.unpack_from(data)
-    if ports[2:] != _ALL_PORTS:
-        yield _format("th dport", f"{ports[2]}-{ports[3]}", is_inverted & 0x02)
-    if ports[:2] != _ALL_PORTS or has_more:
+def _translate_ports(data: bytes, inverted_bits: int, *, has_more: bool = False) -> Iterator[str]:
+    """Yield the conditions of a TCP or UDP match, of which we only understand the destination ports. `has_more` says
+    that the match tests something besides ports."""
+    first_source, last_source, first, last = _PORTS.unpack_from(data)
+    if (first, last) != _ALL_PORTS:
+        yield _format("th dport", f"{first}-{last}", inverted_bits & 0x02)
+    if (first_source, last_source) != _ALL_PORTS or has_more:
         yield _UNKNOWN
 
 
@@ -171,16 +222,26 @@ def _translate_tcp(data: bytes) -> Iterator[str]:
 
 
 def _translate_multiport(data: bytes) -> Iterator[str]:
+    """Yield the condition of a match on a list of ports, such as `th dport 22,80-90`."""
     which, count, *ports, begins_range, inverted = _MULTIPORT.unpack_from(data)
-    text = "".join(f"{port}{'-' if begins else ','}" for port, begins in zip(ports[:count], begins_range, strict=False))
-    yield _format("th dport", text.rstrip(","), inverted) if which == 1 else _UNKNOWN
+    if which != 1:  # it tests the source port, or either port
+        yield _UNKNOWN
+        return
+
+    text = ""
+    for port, is_start_of_range in zip(ports[:count], begins_range, strict=False):
+        separator = "-" if is_start_of_range else ","
+        text += f"{port}{separator}"
+    yield _format("th dport", text.rstrip(","), inverted)
 
 
-def _translate_states(states: int, is_inverted: int = 0) -> Iterator[str]:
-    yield _format("ct state", ",".join(name for bit, name in _STATES.items() if states & bit) or "other", is_inverted)
+def _translate_states(states: int, inverted_bit: int = 0) -> Iterator[str]:
+    names = [name for bit, name in _STATES.items() if states & bit]
+    yield _format("ct state", ",".join(names) or "other", inverted_bit)
 
 
 def _translate_conntrack(data: bytes) -> Iterator[str]:
+    """Yield the conditions of a conntrack match, of which we only understand the states (bit 0x01)."""
     matched, inverted, states = _CONNTRACK.unpack_from(data)
     if matched & 0x01:
         yield from _translate_states(states, inverted & 0x01)
