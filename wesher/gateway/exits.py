@@ -9,6 +9,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing
+from functools import partial
 from typing import Final, NamedTuple
 
 from privhelper import rtnetlink
@@ -48,10 +49,14 @@ def is_catch_all(destination: Network) -> bool:
 
 def choose_exits(subnet: Network, routes: Iterable[KernelRoute]) -> set[Exit]:
     """Return the exits of the most specific route that covers `subnet`, and of all routes to parts of it."""
-    found = [route for route in routes if route.destination.overlaps(subnet) and not is_catch_all(route.destination)]
-    lengths = [route.destination.prefixlen for route in found]
-    longest_covering = max((length for length in lengths if length <= subnet.prefixlen), default=0)
-    return {route.exit for route in found if route.destination.prefixlen >= longest_covering}
+    overlapping_routes = [
+        route for route in routes if route.destination.overlaps(subnet) and not is_catch_all(route.destination)
+    ]
+    longest_covering_prefix = 0
+    for route in overlapping_routes:
+        if route.destination.prefixlen <= subnet.prefixlen:
+            longest_covering_prefix = max(longest_covering_prefix, route.destination.prefixlen)
+    return {route.exit for route in overlapping_routes if route.destination.prefixlen >= longest_covering_prefix}
 
 
 def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
@@ -59,23 +64,35 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
     if not subnets:
         return {}
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        names = {index: name for index, name in socket.if_nameindex() if name not in tunnels}
+        interfaces = {index: name for index, name in socket.if_nameindex() if name not in tunnels}
+        hops_by_route = rtnetlink.read_routes(routing, partial(_parse_route, subnets, interfaces))
 
-        def parse_route(body: bytes) -> list[KernelRoute] | None:
-            family, *_, kind, flags = rtnetlink.ROUTE.unpack_from(body)
-            found = attributes(body, rtnetlink.ROUTE.size)
-            if family not in FAMILY.values() or rtnetlink.RTA_DST not in found:
-                return None
-            destination = rtnetlink.destination(body)
-            is_own_address = kind in rtnetlink.OF_THIS_HOST and destination in subnets
-            if not is_own_address and not (kind == rtnetlink.UNICAST and any(map(destination.overlaps, subnets))):
-                return None
-            links = [names[index] for index in rtnetlink.next_hops(found)[0] if index in names]
-            return [KernelRoute(destination, Exit(name, not flags & _LINK_DOWN)) for name in links]
-
-        dumped = rtnetlink.read_routes(routing, parse_route)
-    routes = [route for hops in dumped for route in hops]
+    routes: list[KernelRoute] = []
+    for hops in hops_by_route:
+        routes += hops
     return {subnet: choose_exits(subnet, routes) for subnet in subnets}
+
+
+def _parse_route(subnets: Collection[Network], interfaces: Mapping[int, str], body: bytes) -> list[KernelRoute] | None:
+    """Return the next hops of the route in a netlink message, or None if it has nothing to do with the `subnets`.
+
+    Only hops through the `interfaces`, which are names by index, are returned.
+    """
+    family, *_, kind, flags = rtnetlink.ROUTE.unpack_from(body)
+    route_attributes = attributes(body, rtnetlink.ROUTE.size)
+    if family not in FAMILY.values() or rtnetlink.RTA_DST not in route_attributes:
+        return None
+
+    destination = rtnetlink.destination(body)
+    is_own_address = kind in rtnetlink.OF_THIS_HOST and destination in subnets
+    is_into_subnet = kind == rtnetlink.UNICAST and any(map(destination.overlaps, subnets))
+    if not is_own_address and not is_into_subnet:
+        return None
+
+    indexes, _ = rtnetlink.next_hops(route_attributes)
+    names = [interfaces[index] for index in indexes if index in interfaces]
+    has_carrier = not flags & _LINK_DOWN
+    return [KernelRoute(destination, Exit(name, has_carrier=has_carrier)) for name in names]
 
 
 def read_other_addresses(tunnels: Collection[str]) -> set[Address]:
@@ -83,7 +100,8 @@ def read_other_addresses(tunnels: Collection[str]) -> set[Address]:
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
         indexes = {index for index, name in socket.if_nameindex() if name in tunnels}
         addresses = read_addresses(routing)
-    return {one.local for one in addresses} - {one.local for one in addresses if one.index in indexes}
+    on_tunnels = {address.local for address in addresses if address.index in indexes}
+    return {address.local for address in addresses} - on_tunnels
 
 
 def find_local_overlaps(subnets: Collection[Network], gateways: Collection[Address] = ()) -> list[Diagnosis]:
@@ -93,34 +111,43 @@ def find_local_overlaps(subnets: Collection[Network], gateways: Collection[Addre
         return []
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
         links = {link.index for link in read_links(routing) if link.is_up and link.alias != ALIAS}
-        attached = dict.fromkeys(one.network for one in read_addresses(routing) if one.index in links)
-    return [
-        Fault.NETWORK_IS_LOCAL(address=subnet, other_address=network)
-        for subnet in subnets
-        for network in attached
-        if subnet.overlaps(network) and not any(gateway in network for gateway in gateways)
-    ]
+        attached = dict.fromkeys(address.network for address in read_addresses(routing) if address.index in links)
+
+    warnings = []
+    for subnet in subnets:
+        for network in attached:
+            if subnet.overlaps(network) and not any(gateway in network for gateway in gateways):
+                warnings.append(Fault.NETWORK_IS_LOCAL(address=subnet, other_address=network))
+    return warnings
 
 
 def find_translated(guests: Iterable[Guest]) -> dict[Address, Address]:
     """Map each of this node's public addresses that isn't on an interface to the address from which the host reaches
     it, which is the one that a cloud or a router translates it to."""
-    excepted = [network for guest in guests if guest.has_exit for network in guest.excepted]
-    outer = [network[0] for network in excepted if network.version == 4 and network.num_addresses == 1]
-    sources = {address: find_source_address(address) for address in outer}
+    excepted: list[Network] = []
+    for guest in guests:
+        if guest.has_exit:
+            excepted += guest.excepted
+
+    public_addresses = [network[0] for network in excepted if network.version == 4 and network.num_addresses == 1]
+    sources = {address: find_source_address(address) for address in public_addresses}
     return {address: source for address, source in sources.items() if source is not None and source != address}
 
 
 def read_uplinks(version: int) -> set[str]:
     """Return the interfaces that have a default route of this IP version."""
-
-    def parse(body: bytes) -> Collection[int] | None:
-        """Return the outgoing ifindexes of a default route, or None for any other route."""
-        family, length, *_, kind, _ = rtnetlink.ROUTE.unpack_from(body)
-        is_default = (family, length, kind) == (FAMILY[version], 0, rtnetlink.UNICAST)
-        return rtnetlink.next_hops(attributes(body, rtnetlink.ROUTE.size))[0] if is_default else None
-
+    uplink_indexes: set[int] = set()
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
         request = rtnetlink.ROUTE.pack(FAMILY[version], 0, 0, 0, 0, 0, 0, 0, 0)
-        indexes = {index for hops in routing.dump(rtnetlink.GET_ROUTE, request, parse) for index in hops}
-    return {name for index, name in socket.if_nameindex() if index in indexes}
+        for indexes in routing.dump(rtnetlink.GET_ROUTE, request, partial(_parse_default_route, version)):
+            uplink_indexes.update(indexes)
+    return {name for index, name in socket.if_nameindex() if index in uplink_indexes}
+
+
+def _parse_default_route(version: int, body: bytes) -> list[int] | None:
+    """Return the indexes of a default route's outgoing interfaces, or None for any other route."""
+    family, prefix_length, *_, kind, _ = rtnetlink.ROUTE.unpack_from(body)
+    if family != FAMILY[version] or prefix_length != 0 or kind != rtnetlink.UNICAST:
+        return None
+    indexes, _ = rtnetlink.next_hops(attributes(body, rtnetlink.ROUTE.size))
+    return indexes

@@ -19,7 +19,7 @@ _INTERNET: Final = ip_network("0.0.0.0/0")
 
 
 def list_subnets(plan: Forwarding) -> list[tuple[str, Network]]:
-    """Return each subnet with the interface of the mesh that may reach it."""
+    """Return each subnet, preceded by the interface of the mesh that may reach it."""
     return [(overlay.interface, subnet) for overlay in plan.overlays for subnet in overlay.subnets]
 
 
@@ -34,58 +34,101 @@ def read_plan_exits(plan: Forwarding) -> Exits:
 def judge(
     plan: Forwarding, exits: Exits, blockers: Iterable[Blocker] | None = None
 ) -> tuple[dict[tuple[str, Network], Fault], list[str]]:
-    """Check links, sysctls and, unless their `blockers` are known, firewalls. Return a verdict per subnet, and warnings
-    with fixes."""
-    verdicts, warnings = dict.fromkeys(list_subnets(plan), Fault.ACCEPTED), []
+    """Check links, sysctls and other programs' firewalls. Return a verdict per subnet, and warnings with fixes.
+
+    The firewalls are only read if the caller doesn't pass their `blockers`.
+    """
+    verdicts = dict.fromkeys(list_subnets(plan), Fault.ACCEPTED)
+    warnings = []
     if blockers is None:
         try:
-            blockers = [*find_blockers([*list_flows(plan, exits)])]
+            flows = list(list_flows(plan, exits))
+            blockers = list(find_blockers(flows))
         except ListingError as error:
-            blockers, warnings = [], [str(error)]
+            blockers = []
+            warnings.append(str(error))
+
     for blocker in blockers:
         warnings.append(blocker.warning)
-        blocked = {(flow.interface, flow.destination) for flow in blocker.flows}
-        verdicts |= dict.fromkeys(blocked & verdicts.keys(), Fault.GATEWAY_BLOCKED)
+        for flow in blocker.flows:
+            if (flow.interface, flow.destination) in verdicts:
+                verdicts[flow.interface, flow.destination] = Fault.GATEWAY_BLOCKED
+
     for interface, subnet in verdicts:
-        if fault := _find_link_fault(interface, subnet, exits[subnet]):
+        fault = _find_link_fault(interface, subnet, exits[subnet])
+        if fault:
             verdicts[interface, subnet] = fault
             warnings.append(str(fault(address=subnet)))
     return verdicts, warnings
 
 
 def _find_link_fault(interface: str, subnet: Network, exits: Collection[Exit]) -> Fault | None:
+    """Return what keeps the kernel from forwarding between the mesh's `interface` and the subnet's `exits`, if any."""
     if not exits:  # the addresses of Kubernetes services have no route, because they are translated before routing
         return None if is_kubernetes_node() else Fault.GATEWAY_NO_ROUTE
-    usable = [one.interface for one in exits if one.has_carrier]
-    if not usable:
+
+    usable_links = [link.interface for link in exits if link.has_carrier]
+    if not usable_links:
         return Fault.GATEWAY_NO_CARRIER
+
     # IPv4 has a switch for each interface, and it applies to the packets that arrive there.
-    if subnet.version == 4 and not (is_forwarding(4, interface) and any(is_forwarding(4, name) for name in usable)):
-        return Fault.GATEWAY_SYSCTL_OFF
+    if subnet.version == 4:
+        forwards_both_ways = is_forwarding(4, interface) and any(is_forwarding(4, name) for name in usable_links)
+        if not forwards_both_ways:
+            return Fault.GATEWAY_SYSCTL_OFF
     return None
 
 
 def list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
     """Yield the connections that other firewalls have to let through."""
-    names = {subnet: frozenset(one.interface for one in found) for subnet, found in exits.items() if found}
-    names = {subnet: found for subnet, found in names.items() if found != {GUESTS_INTERFACE}}  # only gets replies
-    for interface, net, subnets, _ in plan.overlays:
-        yield from (Flow(interface, net, subnet, names[subnet]) for subnet in subnets if subnet in names)
-    yield from dict.fromkeys(_list_guest_flows(plan, names))
+    interfaces_by_subnet = {}
+    for subnet, links in exits.items():
+        interfaces = frozenset(link.interface for link in links)
+        if interfaces and interfaces != {GUESTS_INTERFACE}:  # the guests' network only gets replies
+            interfaces_by_subnet[subnet] = interfaces
+
+    for overlay in plan.overlays:
+        for subnet in overlay.subnets:
+            if subnet in interfaces_by_subnet:
+                yield Flow(overlay.interface, overlay.net, subnet, interfaces_by_subnet[subnet])
+    yield from dict.fromkeys(_list_guest_flows(plan, interfaces_by_subnet))
 
 
-def _list_guest_flows(plan: Forwarding, names: Mapping[Network, frozenset[str]]) -> Iterator[Flow]:
-    """The mesh file's guests count as one source, so that a fix also holds for the next guest."""
-    tunnels = frozenset(overlay.interface for overlay in plan.guest_overlays)
-    uplinks = read_uplinks(4) if any(guest.has_exit for guest in plan.guests) else set()
+def _list_guest_flows(plan: Forwarding, interfaces_by_subnet: Mapping[Network, frozenset[str]]) -> Iterator[Flow]:
+    """Yield each guest's connections to the networks in its reach, to the Internet and to the name server.
+
+    The mesh file's guests count as one source, so that a fix also holds for the next guest.
+    """
+    has_exit = any(guest.has_exit for guest in plan.guests)
+    uplinks = read_uplinks(4) if has_exit else set()
+
     for guest in plan.guests:
-        source = plan.guests_net if guest.is_from_file and plan.guests_net else ip_network(guest.address)
+        source = ip_network(guest.address)
+        if guest.is_from_file and plan.guests_net:
+            source = plan.guests_net
+
         for target in guest.reach:
-            is_mesh = any(target.overlaps(overlay.net) for overlay in plan.overlays)
-            behind = [found for subnet, found in names.items() if subnet.overlaps(target)]
-            leaves_by = frozenset[str]().union(*behind, tunnels if is_mesh or not behind else ())
-            yield Flow(GUESTS_INTERFACE, source, target, leaves_by)
+            yield Flow(GUESTS_INTERFACE, source, target, _find_guest_exits(plan, target, interfaces_by_subnet))
         if guest.has_exit and uplinks:
             yield Flow(GUESTS_INTERFACE, source, _INTERNET, frozenset(uplinks))
         if guest.names and plan.guests_address:
-            yield Flow(GUESTS_INTERFACE, source, ip_network(plan.guests_address), frozenset(), "input")
+            yield Flow(GUESTS_INTERFACE, source, ip_network(plan.guests_address), frozenset(), hook="input")
+
+
+def _find_guest_exits(
+    plan: Forwarding, target: Network, interfaces_by_subnet: Mapping[Network, frozenset[str]]
+) -> frozenset[str]:
+    """Return the interfaces through which a guest's packets for `target` leave.
+
+    These are the exits of this node's subnets that overlap it. The tunnels count too if it overlaps an overlay net, or
+    if it overlaps none of those subnets.
+    """
+    interfaces: set[str] = set()
+    for subnet, subnet_interfaces in interfaces_by_subnet.items():
+        if subnet.overlaps(target):
+            interfaces |= subnet_interfaces
+
+    is_in_mesh = any(target.overlaps(overlay.net) for overlay in plan.overlays)
+    if is_in_mesh or not interfaces:
+        interfaces.update(overlay.interface for overlay in plan.guest_overlays)
+    return frozenset(interfaces)

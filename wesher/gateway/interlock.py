@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 from typing import Final
 
@@ -29,8 +29,8 @@ from wesher.common.config.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import FILTERED_MARK
 
 SYSCTLS: Final = {"src_valid_mark": 1, "rp_filter": 2}
-"""What the guests' link needs. Without the first, that lookup ignores the mark, and no packet passes. Without the
-second, a host that has set `accept_local` skips the lookup."""
+"""The sysctls that the guests' link needs. Without the first, the lookup of the route back to the source ignores the
+mark, and no packet passes. Without the second, a host that has set `accept_local` skips that lookup."""
 
 _ROUTING_TABLE: Final = 5787
 
@@ -53,16 +53,21 @@ _RULE: Final = (
 
 
 def engage(guests: Collection[Address]) -> None:
-    """Add whatever is missing of the rule and the routes, which last as long as the guests' link. Raises OSError."""
+    """Add whatever is missing of the rule and the routes, which last as long as the guests' link. Raises OSError if
+    that link is down, or the kernel refuses."""
     link = socket.if_nametoindex(GUESTS_INTERFACE)
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
         for guest in guests:
             routing.change(rtnetlink.NEW_ROUTE, _encode_route(guest, link), CREATE | REPLACE)
+
         rules = routing.dump(rtnetlink.GET_RULE, _ALL_RULES, bytes)
-        first = next((rule for rule in rules if _is_ours(rule) or _can_bypass_ours(rule, guests)), None)
-        if first is None or not _is_ours(first):  # a VPN that has started since has put its rules first
-            routing.change(rtnetlink.NEW_RULE, _RULE, CREATE)
-            for rule in filter(_is_ours, rules):
+        if _is_ours_first(rules, guests):
+            return
+
+        # Our rule is missing, or a VPN that has started since has put its rules first.
+        routing.change(rtnetlink.NEW_RULE, _RULE, CREATE)
+        for rule in rules:
+            if _is_ours(rule):
                 routing.change(rtnetlink.DELETE_RULE, rule, harmless=(errno.ENOENT,))
 
 
@@ -81,7 +86,18 @@ def _is_ours(rule: bytes) -> bool:
     return _IN_OUR_TABLE in rule
 
 
+def _is_ours_first(rules: Iterable[bytes], guests: Collection[Address]) -> bool:
+    """Return whether our rule exists, and comes before every rule that could bypass it."""
+    for rule in rules:
+        if _is_ours(rule):
+            return True
+        if _can_bypass_ours(rule, guests):
+            return False
+    return False
+
+
 def _can_bypass_ours(rule: bytes, guests: Collection[Address]) -> bool:
     """Return whether the rule may find another route to a guest. Nothing can be put before priority 0."""
-    priority = unpack_int(attributes(rule, rtnetlink.ROUTE.size).get(rtnetlink.RTA_PRIORITY, b""))
+    rule_attributes = attributes(rule, rtnetlink.ROUTE.size)
+    priority = unpack_int(rule_attributes.get(rtnetlink.RTA_PRIORITY, b""))
     return priority > 0 and any(guest in rtnetlink.destination(rule) for guest in guests)
