@@ -47,12 +47,15 @@ _CLAIM: Final = re.compile(r"^# Managed by the mesh file of (wesher(?:@[^/\s]+)?
 
 
 class Guest(NamedTuple):
-    """A phone or laptop. `address` is on the guests' link, and `reach` lists the networks it is allowed to reach.
+    """A phone or laptop.
 
-    `names` is the interface of the mesh whose names it may look up, if any. With `has_exit`, it also reaches the
-    Internet, except for `excepted`, where the addresses are that a cloud or a router translates to this host.
-    A guest that `is_from_file` keeps its own address in the mesh, whereas one added by hand uses this node's.
-    From `expires_at` on, the firewall drops all its packets.
+    address        its address on the guests' link
+    reach          the networks that it is allowed to reach
+    names          the interface of the mesh whose names it may look up, if any
+    has_exit       whether it also reaches the Internet
+    excepted       what the exit leaves out: the addresses that a cloud or a router translates to this host
+    is_from_file   a guest of the mesh file keeps its own address in the mesh, while one added by hand uses this node's
+    expires_at     from then on, the firewall drops all its packets
     """
 
     name: str
@@ -88,7 +91,9 @@ def make_file(link: GuestsLink, hook: str = "") -> str:
         f"[Interface]\nPrivateKey = {link.private_key}\nAddress = {link.address}\nListenPort = {link.port}\n"
         f"MTU = {GUEST_MTU_BYTES}\n"
     )
-    return f"{text}PreUp = {hook}\nPostUp = {hook}\n" if hook else text
+    if hook:
+        text += f"PreUp = {hook}\nPostUp = {hook}\n"
+    return text
 
 
 def read_link(text: str) -> GuestsLink:
@@ -97,8 +102,9 @@ def read_link(text: str) -> GuestsLink:
     for section in _SECTION_START.split(text):
         if section.lstrip().lower().startswith("[interface]"):
             settings |= _read_settings(section)
+
     try:
-        address = ip_interface(settings["address"].split(",")[0].strip())
+        address = _parse_first_address(settings["address"])
         return GuestsLink(settings["privatekey"], address, int(settings["listenport"]))
     except KeyError as error:
         raise ValueError(f"{GUESTS_FILE}: [Interface] has no {error}; add it") from None
@@ -107,8 +113,11 @@ def read_link(text: str) -> GuestsLink:
 
 
 def read_claim(text: str) -> Claim | None:
-    found = _CLAIM.search(text)
-    return Claim(found[1], int(found[2])) if found else None
+    """Return which mesh file manages the link, or None if its guests are managed by hand."""
+    match = _CLAIM.search(text)
+    if not match:
+        return None
+    return Claim(unit=match[1], port=int(match[2]))
 
 
 def claim_link(text: str, claim: Claim, net: Network, port: int) -> str:
@@ -126,8 +135,8 @@ def replace_private_key(text: str, private_key: str) -> str:
 
 def read_port(text: str) -> int:
     """Return the link's UDP port, or 0 if the file sets none."""
-    found = re.search(r"^[ \t]*ListenPort[ \t]*=[ \t]*(\d+)", text, re.MULTILINE | re.IGNORECASE)
-    return int(found[1]) if found else 0
+    match = re.search(r"^[ \t]*ListenPort[ \t]*=[ \t]*(\d+)", text, re.MULTILINE | re.IGNORECASE)
+    return int(match[1]) if match else 0
 
 
 def read_guests(text: str) -> list[Guest]:
@@ -140,18 +149,29 @@ def read_guests(text: str) -> list[Guest]:
 
 def add_guest(text: str, guest: Guest) -> str:
     """Return the text of the file with one more guest."""
-    settings = {
-        "# Name": guest.name,
-        "# Reach": _format_networks(guest.reach),
-        "# Names": guest.names,
-        "# Exit": "yes" if guest.has_exit else "",
-        "# Except": _format_networks(guest.excepted),
-        "# Origin": _FROM_FILE if guest.is_from_file else "",
-        "# Expires": "" if guest.expires_at is None else expiry.format_expiry(guest.expires_at),
-        "PublicKey": guest.public_key,
-        "AllowedIPs": ip_network(guest.address),
-    }
-    return f"{text.rstrip()}\n\n[Peer]\n" + "".join(f"{name} = {value}\n" for name, value in settings.items() if value)
+    lines = ["[Peer]"]
+    if guest.name:
+        lines.append(f"# Name = {guest.name}")
+    if guest.reach:
+        lines.append(f"# Reach = {_format_networks(guest.reach)}")
+    if guest.names:
+        lines.append(f"# Names = {guest.names}")
+
+    if guest.has_exit:
+        lines.append("# Exit = yes")
+    if guest.excepted:
+        lines.append(f"# Except = {_format_networks(guest.excepted)}")
+
+    if guest.is_from_file:
+        lines.append(f"# Origin = {_FROM_FILE}")
+    if guest.expires_at is not None:
+        lines.append(f"# Expires = {expiry.format_expiry(guest.expires_at)}")
+
+    if guest.public_key:
+        lines.append(f"PublicKey = {guest.public_key}")
+    lines.append(f"AllowedIPs = {ip_network(guest.address)}")
+    section = "\n".join(lines)
+    return f"{text.rstrip()}\n\n{section}\n"
 
 
 def remove_guest(text: str, name: str) -> str:
@@ -162,15 +182,24 @@ def remove_guest(text: str, name: str) -> str:
 def find_keys(text: str, addresses: Iterable[Address]) -> set[str]:
     """Return the keys of the mesh file's guests at these addresses. One that was added by hand can only have such an
     address by chance, and gains nothing by it."""
-    wanted, sections = {str(ip_network(one)) for one in addresses}, map(_read_settings, _SECTION_START.split(text))
-    found = (one for one in sections if one.get("origin") == _FROM_FILE and one.get("allowedips") in wanted)
-    return {one["publickey"] for one in found if "publickey" in one}
+    allowed_ips = {str(ip_network(address)) for address in addresses}
+    keys = set()
+    for section in _SECTION_START.split(text):
+        settings = _read_settings(section)
+        is_from_file = settings.get("origin") == _FROM_FILE
+        if is_from_file and settings.get("allowedips") in allowed_ips and "publickey" in settings:
+            keys.add(settings["publickey"])
+    return keys
 
 
 def remove_peers(text: str, keys: Collection[str]) -> str:
     """Return the text without the peers that have these keys, even if it is damaged."""
-    sections = _SECTION_START.split(text)
-    return "".join(one for one in sections if not _is_peer(one) or _read_settings(one).get("publickey") not in keys)
+    kept_sections = []
+    for section in _SECTION_START.split(text):
+        is_removed = _is_peer(section) and _read_settings(section).get("publickey") in keys
+        if not is_removed:
+            kept_sections.append(section)
+    return "".join(kept_sections)
 
 
 def remove_all_peers(text: str) -> str:
@@ -184,11 +213,16 @@ def has_peers(text: str) -> bool:
 def choose_address(
     link: GuestsLink, guests: Sequence[Guest], draw: Callable[[Sequence[Address]], Address]
 ) -> Address | None:
-    """Return the free address that `draw` picks, or None. The first one would often be that of the guest removed
-    last, whose rights live on in any saved copy of the firewall's rules."""
-    taken = {link.address.ip, *(guest.address for guest in guests)}
-    free = [*islice((address for address in link.address.network.hosts() if address not in taken), _MAX_CANDIDATES)]
-    return draw(free) if free else None
+    """Return the free address that `draw` picks, or None if none is free.
+
+    The first free one would often be that of the guest removed last, whose rights live on in any saved copy of the
+    firewall's rules.
+    """
+    taken = {guest.address for guest in guests}
+    taken.add(link.address.ip)
+    free = (address for address in link.address.network.hosts() if address not in taken)
+    candidates = list(islice(free, _MAX_CANDIDATES))
+    return draw(candidates) if candidates else None
 
 
 def select_rules(guest: Guest, rules: Iterable[AccessRule]) -> list[AccessRule]:
@@ -201,8 +235,13 @@ def describe_reach(guest: Guest, now: float) -> str:
     if guest.expires_at is not None and expiry.has_expired(guest.expires_at, now):
         return f"nothing since {expiry.format_expiry(guest.expires_at)}"
 
-    extras = {"names": guest.names, "the Internet": guest.has_exit}
-    reach = ", ".join([*map(str, guest.reach), *(text for text, is_allowed in extras.items() if is_allowed)])
+    targets = [str(network) for network in guest.reach]
+    if guest.names:
+        targets.append("names")
+    if guest.has_exit:
+        targets.append("the Internet")
+
+    reach = ", ".join(targets)
     if reach and guest.expires_at is not None:
         reach += f" {expiry.describe_term(guest.expires_at)}"
     return reach
@@ -216,10 +255,19 @@ def _parse_networks(text: str) -> tuple[Network, ...]:
     return tuple(ip_network(network.strip(), strict=False) for network in text.split(",") if network.strip())
 
 
+def _parse_first_address(text: str) -> IPv4Interface | IPv6Interface:
+    """Parse the first item of a comma-separated list of addresses."""
+    first, _, _ = text.partition(",")
+    return ip_interface(first.strip())
+
+
 def _split_sections(text: str) -> Iterator[tuple[str, Guest | None]]:
     """Yield the text of each section, and its guest if it describes one."""
     for section in _SECTION_START.split(text):
-        yield section, _read_guest(_read_settings(section)) if _is_peer(section) else None
+        if _is_peer(section):
+            yield section, _read_guest(_read_settings(section))
+        else:
+            yield section, None
 
 
 def _is_peer(section: str) -> bool:
@@ -232,16 +280,26 @@ def _read_settings(section: str) -> dict[str, str]:
 
 
 def _read_guest(settings: dict[str, str]) -> Guest | None:
-    key, addresses = settings.get("publickey"), settings.get("allowedips")
-    if not key or not addresses:
+    """Return the guest of a [Peer] section, or None if it lacks a key or an address. Raises ValueError if a value is
+    invalid."""
+    key = settings.get("publickey")
+    allowed_ips = settings.get("allowedips")
+    if not key or not allowed_ips:
         return None
+
     name = settings.get("name") or key
     try:
-        address = ip_interface(addresses.split(",")[0].strip()).ip
-        reach, excepted = (_parse_networks(settings.get(setting, "")) for setting in ("reach", "except"))
-        has_exit = settings.get("exit") == "yes" and address.version == 4
-        is_from_file = settings.get("origin") == _FROM_FILE
-        expires_at = expiry.from_text(settings["expires"]) if "expires" in settings else None
-        return Guest(name, key, address, reach, settings.get("names", ""), has_exit, excepted, is_from_file, expires_at)
+        address = _parse_first_address(allowed_ips).ip
+        return Guest(
+            name=name,
+            public_key=key,
+            address=address,
+            reach=_parse_networks(settings.get("reach", "")),
+            names=settings.get("names", ""),
+            has_exit=settings.get("exit") == "yes" and address.version == 4,
+            excepted=_parse_networks(settings.get("except", "")),
+            is_from_file=settings.get("origin") == _FROM_FILE,
+            expires_at=expiry.from_text(settings["expires"]) if "expires" in settings else None,
+        )
     except ValueError as error:
         raise ValueError(f"{GUESTS_FILE}, guest {name}: {error}; correct this line") from None

@@ -2,8 +2,8 @@
 
 The agent may be compromised, so root's command doesn't ask it, but reads the files that root wrote: /etc/default/wesher
 for wesher.service, and /etc/default/wesher-NAME for wesher@NAME.service. The access rules for the guests are
-those of the running helper, which may have got them from a drop-in or the command line. The files' only count until it
-has started.
+those of the running helper, which may have got them from a drop-in or the command line. The rules in the files only
+count until the helper has started.
 """
 
 from __future__ import annotations
@@ -29,43 +29,77 @@ from wesher.gateway.state import read_plan
 def read_forwarding(
     interface: str | None, routes: Sequence[Route] | None, mistakes: list[UserError] | None = None
 ) -> Forwarding:
-    """Return the configured subnets and guests. `routes`, if given, replace the configured ones of `interface`, which
-    defaults to that of wesher.service. Raises UserError; see `read_overlays` for `mistakes`."""
-    overlays = {one.interface: one for one in read_overlays(mistakes)}
-    first = next(iter(overlays.values()))
+    """Return the configured subnets and guests.
+
+    `routes`, if passed, replace the configured ones of `interface`, which defaults to that of wesher.service.
+    Raises UserError if a file is invalid or can't be read; see `read_overlays` for `mistakes`.
+    """
+    configured = list(read_overlays(mistakes))
+    overlays = {overlay.interface: overlay for overlay in configured}
+
     if interface is not None or routes is not None:
-        given = overlays.get(interface or first.interface, Overlay(interface or first.interface, first.net))
-        overlays[given.interface] = given if routes is None else given._replace(subnets=_get_subnets(routes))
+        main_overlay = overlays[configured[0].interface]  # that of wesher.service
+        interface = interface or main_overlay.interface
+        overlays.setdefault(interface, Overlay(interface, main_overlay.net))
+        if routes is not None:
+            overlays[interface] = overlays[interface]._replace(subnets=_get_subnets(routes))
+
     try:
-        text = _read_file(GUESTS_FILE)
-        guests = read_guests(text)
-        address = read_link(text).address.ip if any(guest.names for guest in guests) else None
-        net, mesh = None, ""
-        if claim := read_claim(text):
-            own = _read_overlay(Instance.of_unit(claim.unit), mistakes)
-            overlays.setdefault(own.interface, own._replace(subnets=()))  # its service may be disabled
-            net, mesh = read_link(text).address.network, own.interface
-        else:
-            with suppress(ValueError):
-                net = read_link(text).address.network
-        return adopt_running_rules(Forwarding([*overlays.values()], guests, read_port(text), address, net, mesh))
+        plan = _read_guests_into_plan(list(overlays.values()), mistakes)
+        return adopt_running_rules(plan)
     except ValueError as error:
         raise UserError(str(error)) from None
 
 
+def _read_guests_into_plan(overlays: list[Overlay], mistakes: list[UserError] | None) -> Forwarding:
+    """Return the plan for these meshes and for the guests in the guests' file. Raises ValueError if that is damaged."""
+    text = _read_file(GUESTS_FILE)
+    guests = read_guests(text)
+    address = None
+    if any(guest.names for guest in guests):
+        address = read_link(text).address.ip
+
+    net = None
+    mesh = ""
+    claim = read_claim(text)
+    if claim:
+        claimant = _read_overlay(Instance.of_unit(claim.unit), mistakes)
+        mesh = claimant.interface
+        if not any(overlay.interface == mesh for overlay in overlays):  # its service may be disabled
+            overlays = [*overlays, claimant._replace(subnets=())]
+        net = read_link(text).address.network
+    else:
+        with suppress(ValueError):
+            net = read_link(text).address.network
+
+    return Forwarding(
+        overlays=overlays,
+        guests=guests,
+        guests_port=read_port(text),
+        guests_address=address,
+        guests_net=net,
+        guests_mesh=mesh,
+    )
+
+
 def adopt_running_rules(plan: Forwarding) -> Forwarding:
     """Return the plan with the access rules of each mesh whose helper is running. Only guests need them."""
+    if not plan.guests:
+        return plan
 
-    def adopt(overlay: Overlay) -> Overlay:
+    overlays = []
+    for overlay in plan.overlays:
         helper = find_helper(overlay.interface)
         if helper is None:
-            return overlay
-        return overlay._replace(access_rules=_parse_rules(helper.settings.get("allow", "")))
-
-    return replace(plan, overlays=[*map(adopt, plan.overlays)]) if plan.guests else plan
+            overlays.append(overlay)
+        else:
+            rules = _parse_rules(helper.settings.get("allow", ""))
+            overlays.append(overlay._replace(access_rules=rules))
+    return replace(plan, overlays=overlays)
 
 
 def _parse_rules(text: str) -> tuple[AccessRule, ...]:
+    """Parse the value of --allow. An invalid one fails closed: it allows nobody."""
     try:
         return parse_access_rules(text) if text else ()
     except ValueError:
@@ -80,6 +114,7 @@ def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
     """
     first = _read_overlay(Instance(), mistakes)
     yield first
+
     prefix = f"{Instance().settings_file}-"
     for path in sorted(glob.glob(f"{prefix}*")):
         instance = Instance(path.removeprefix(prefix))
@@ -88,20 +123,29 @@ def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
 
 
 def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overlay:
-    """See `read_overlays` for `mistakes`, which only root may use."""
-    settings, defaults = instance.read_settings(), Settings({})
-    interface = instance.name or defaults.parse("interface")
+    """Return the mesh that the instance's settings describe. See `read_overlays` for `mistakes`, which only root may
+    use."""
+    settings = instance.read_settings()
+    defaults = Settings({})
+    interface = instance.name or defaults.parse("interface")  # in case the setting is invalid
     rules = _parse_rules(settings.get_text("allow"))
     try:
         interface = settings.parse("interface")
-        return Overlay(interface, settings.parse("overlay-net"), _get_subnets(settings.parse("routes") or ()), rules)
+        net = settings.parse("overlay-net")
+        routes = settings.parse("routes") or ()
+        return Overlay(interface, net, _get_subnets(routes), rules)
     except ValueError as error:
         mistake = UserError(f"the settings in {instance.settings_file} are invalid: {error}")
+
     if mistakes is None or os.geteuid() != 0:
         raise mistake
     mistakes.append(mistake)
-    present = (one for one in (read_plan() or Forwarding()).overlays if one.interface == interface)
-    return next(present, Overlay(interface, defaults.parse("overlay-net"), (), rules))
+
+    present_plan = read_plan() or Forwarding()
+    for overlay in present_plan.overlays:
+        if overlay.interface == interface:
+            return overlay
+    return Overlay(interface, defaults.parse("overlay-net"), (), rules)
 
 
 def _is_in_use(instance: Instance) -> bool:
@@ -114,12 +158,16 @@ def _is_in_use(instance: Instance) -> bool:
         return True
     if not has_systemd():
         return False
+
     try:
         unit = show_unit(instance.get_unit(), "UnitFileState", "ActiveState", "Job")
     except UserError:
         return True  # the firewall would not restrict the nodes of a mesh that it doesn't know
     is_waiting = unit["Job"] not in ("", "0")
-    return unit["UnitFileState"] == "enabled" or unit["ActiveState"] not in ("inactive", "failed") or is_waiting
+    if unit["UnitFileState"] == "enabled":
+        return True
+    is_running = unit["ActiveState"] not in ("inactive", "failed")
+    return is_running or is_waiting
 
 
 def _get_subnets(routes: Sequence[Route]) -> list[Network]:
@@ -127,7 +175,7 @@ def _get_subnets(routes: Sequence[Route]) -> list[Network]:
 
 
 def _read_file(path: str) -> str:
-    """Return the text of a file, or "" if it is missing. Raises UserError."""
+    """Return the text of a file, or "" if it is missing. Raises UserError if it can't be read."""
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read()

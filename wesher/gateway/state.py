@@ -48,7 +48,7 @@ def locked() -> Iterator[None]:
 
 
 def read(path: str) -> str | None:
-    """Return the file's text, or None if it is missing. Raises OSError."""
+    """Return the file's text, or None if it is missing. Raises OSError if it is too large or can't be read."""
     try:
         with open(path, "rb", opener=open_regular_file) as file:
             size = os.fstat(file.fileno()).st_size
@@ -85,8 +85,10 @@ def read_plan_stamp() -> tuple[int, int] | None:
 
 
 def read_plan() -> Forwarding | None:
-    """Raises OSError or ValueError."""
-    if (text := read(PLAN_FILE)) is None:
+    """Return the saved plan, or None if there is none. Raises OSError if it can't be read, and ValueError if it is
+    damaged."""
+    text = read(PLAN_FILE)
+    if text is None:
         return None
     try:
         return _decode_plan(text)
@@ -95,19 +97,26 @@ def read_plan() -> Forwarding | None:
 
 
 def _decode_plan(text: str) -> Forwarding:
-    overlays, guests, port, address, net, mesh = json.loads(text)
-    return Forwarding(
-        [_decode_overlay(*fields) for fields in overlays],
-        [_decode_guest(Guest(*fields)) for fields in guests],
-        read_port(port),
-        address and read_address(address),
-        net and read_network(net),
-        mesh and parse_interface(mesh),
-    )
+    """Parse what `write_plan` has written, and check the values that go to nft. Raises ValueError or TypeError if the
+    text is damaged."""
+    raw_overlays, raw_guests, port, address, net, mesh = json.loads(text)
+    overlays = [_decode_overlay(*fields) for fields in raw_overlays]
+    guests = [_decode_guest(Guest(*fields)) for fields in raw_guests]
+
+    port = read_port(port)
+    if address:
+        address = read_address(address)
+    if net:
+        net = read_network(net)
+    if mesh:
+        mesh = parse_interface(mesh)
+    return Forwarding(overlays, guests, guests_port=port, guests_address=address, guests_net=net, guests_mesh=mesh)
 
 
 def _decode_guest(raw: Guest) -> Guest:
-    reach, excepted = (tuple(read_network(str(one)) for one in texts) for texts in (raw.reach, raw.excepted))
+    """Check and convert a guest whose fields still hold what JSON had."""
+    reach = tuple(read_network(str(network)) for network in raw.reach)
+    excepted = tuple(read_network(str(network)) for network in raw.excepted)
     if raw.expires_at is not None:
         check_expiry(raw.expires_at)
     return raw._replace(address=read_address(str(raw.address)), reach=reach, excepted=excepted)
@@ -115,7 +124,12 @@ def _decode_guest(raw: Guest) -> Guest:
 
 def _decode_overlay(interface: str, net: str, subnets: list[str], access_rules: list[Any]) -> Overlay:
     rules = tuple(_decode_rule(*fields) for fields in access_rules)
-    return Overlay(parse_interface(interface), read_network(net), [*map(read_network, subnets)], rules)
+    return Overlay(
+        interface=parse_interface(interface),
+        net=read_network(net),
+        subnets=[read_network(subnet) for subnet in subnets],
+        access_rules=rules,
+    )
 
 
 def _decode_rule(pattern: str, ports: list[list[int]], destination: str | None) -> AccessRule:
