@@ -15,7 +15,7 @@ _MAX_CREDIT_S: Final = 15.0
 
 
 class Budget:
-    """All times are in seconds, on the monotonic clock."""
+    """Says when a task may run again. All times are in seconds, on the monotonic clock."""
 
     def __init__(self) -> None:
         self._available_at = -inf
@@ -25,7 +25,9 @@ class Budget:
 
     def charge(self, cpu_s: float, now: float) -> None:
         """Record that the task has used `cpu_s` of CPU time."""
-        self._available_at = min(max(self._available_at, now - _MAX_CREDIT_S) + cpu_s / CPU_SHARE, now + MAX_WAIT_S)
+        start = max(self._available_at, now - _MAX_CREDIT_S)
+        wait_s = cpu_s / CPU_SHARE
+        self._available_at = min(start + wait_s, now + MAX_WAIT_S)
 
     def postpone(self, until: float) -> None:
         self._available_at = until

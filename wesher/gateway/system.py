@@ -16,7 +16,7 @@ import os
 import re
 from collections.abc import Collection
 from ipaddress import ip_network
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
 from wesher.common.config.guests import GUESTS_INTERFACE
@@ -36,15 +36,22 @@ _RANCHER: Final = "/etc/rancher"
 """Exists on k3s and RKE2 nodes. Other Kubernetes distributions have their users turn forwarding on themselves."""
 
 
+class _LoadedTable(NamedTuple):
+    """The commands that have loaded a table, and how nft listed the result."""
+
+    commands: str
+    listing: str
+
+
 class Tables:
-    """Loads wesher's tables, and can restore them. Methods raise UserError."""
+    """Loads wesher's tables, and can restore them. Methods raise UserError if nft fails."""
 
     def __init__(self) -> None:
-        self._loaded: dict[int, tuple[str, str]] = {}  # by IP version: the commands, and how nft listed the result
+        self._loaded: dict[int, _LoadedTable] = {}  # by IP version
 
     def load(self, version: int, commands: str) -> None:
         """Apply `commands`, unless they are the same as last time."""
-        if version not in self._loaded or commands != self._loaded[version][0]:
+        if version not in self._loaded or commands != self._loaded[version].commands:
             self._apply(version, commands)
 
     def remove(self, version: int) -> None:
@@ -53,14 +60,14 @@ class Tables:
 
     def restore(self) -> None:
         """Load each table again that has been tampered with, and warn about it."""
-        for version, (commands, listing) in self._loaded.items():
-            if not listing or listing != _list_table(version):
+        for version, table in self._loaded.items():
+            if not table.listing or table.listing != _list_table(version):
                 messages.warn(f"another program has changed table {get_family(version)} {TABLE}; restoring it")
-                self._apply(version, commands)
+                self._apply(version, table.commands)
 
     def _apply(self, version: int, commands: str) -> None:
         run_nft("-f", "-", commands=commands)
-        self._loaded[version] = commands, _list_table(version)
+        self._loaded[version] = _LoadedTable(commands, _list_table(version))
 
 
 def _list_table(version: int) -> str:
@@ -72,35 +79,45 @@ def _list_table(version: int) -> str:
 
 
 def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bool:
-    """Bring the sysctls and the rules in line with `forwarding`. Return True if forwarding had to stay on only because
-    another program may have come to rely on it. Raises UserError."""
-    is_needed = False
+    """Bring the sysctls and the rules in line with `forwarding`. Raises UserError if they can't be changed.
+
+    Return True if forwarding had to stay on only because another program may have come to rely on it.
+    """
+    is_still_needed = False
     for version in VERSIONS:
         try:
             closed = _read_closed(version)
             if not forwarding.select(version).is_empty():
                 _enable(version, forwarding, exits, tables, closed or set())
-            elif closed is not None:
-                is_needed |= not _disable(version, forwarding, tables, closed)
+            elif closed is not None:  # an earlier run has left rules
+                is_disabled = _disable(version, forwarding, tables, closed)
+                if not is_disabled:
+                    is_still_needed = True
         except ValueError as error:
             raise UserError(f"the forwarding rules cannot be updated: {error}") from None
+
     _update_interlock([guest.address for guest in forwarding.select(4).guests])
-    return is_needed
+    return is_still_needed
 
 
 def _update_interlock(guests: Collection[Address]) -> None:
-    """Engage the interlock once the guests' link is up, and release it once the link is gone. Raises UserError."""
+    """Engage the interlock (interlock.py) once the guests' link is up, and release it once the link is gone. Raises
+    UserError if the kernel refuses."""
     if GUESTS_INTERFACE not in _list_interfaces(4):
         interlock.release()
-    elif guests:
-        for setting, value in interlock.SYSCTLS.items():
-            if not _read_sysctl(4, GUESTS_INTERFACE, setting):
-                _write_sysctl(4, GUESTS_INTERFACE, setting, value)
-        try:
-            interlock.engage(guests)
-        except OSError as error:
-            if error.errno not in (None, errno.ENODEV, errno.ENETDOWN):  # the link is just coming or going
-                raise UserError(f"the guests' routing rule cannot be added: {error.strerror}") from None
+        return
+    if not guests:
+        return
+
+    for setting, value in interlock.SYSCTLS.items():
+        if not _read_sysctl(4, GUESTS_INTERFACE, setting):
+            _write_sysctl(4, GUESTS_INTERFACE, setting, value)
+    try:
+        interlock.engage(guests)
+    except OSError as error:
+        is_link_changing = error.errno in (None, errno.ENODEV, errno.ENETDOWN)  # it is just coming or going
+        if not is_link_changing:
+            raise UserError(f"the guests' routing rule cannot be added: {error.strerror}") from None
 
 
 def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, closed: set[str]) -> None:
@@ -112,13 +129,26 @@ def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, 
         closed = {name for name in _list_interfaces(version) if not _read_sysctl(version, name, "forwarding")}
     elif closed:
         closed |= read_uplinks(version)
-    interfaces = {subnet: {one.interface for one in found} for subnet, found in exits.items()}
-    own = read_other_addresses([one.interface for one in forwarding.guest_overlays]) if forwarding.guests else ()
-    translated = find_translated(forwarding.select(version).guests)
-    tables.load(version, build_table(version, forwarding, closed, interfaces, own, translated))
+
+    tables.load(version, _build_table_for_host(version, forwarding, exits, closed))
     _write_closed(version, closed)
     if is_off:
         _set_forwarding(version, 1)
+
+
+def _build_table_for_host(version: int, forwarding: Forwarding, exits: Exits, closed: set[str]) -> str:
+    """Return the commands that load the table, with the addresses that this host has now."""
+    exit_interfaces = {}
+    for subnet, links in exits.items():
+        exit_interfaces[subnet] = {link.interface for link in links}
+
+    own_addresses: set[Address] = set()
+    if forwarding.guests:
+        tunnels = [overlay.interface for overlay in forwarding.guest_overlays]
+        own_addresses = read_other_addresses(tunnels)
+
+    translated = find_translated(forwarding.select(version).guests)
+    return build_table(version, forwarding, closed, exit_interfaces, own_addresses, translated)
 
 
 def _disable(version: int, forwarding: Forwarding, tables: Tables, closed: set[str]) -> bool:
@@ -128,11 +158,13 @@ def _disable(version: int, forwarding: Forwarding, tables: Tables, closed: set[s
     the old interfaces closed, and return False. As long as the guests' link exists, a table stays to block them.
     """
     interfaces = _list_interfaces(version)
-    if closed and interfaces - closed - forwarding.list_interfaces():
-        tables.load(version, build_table(version, forwarding, closed, {}))
-        return False
-    if closed:
+    if closed:  # wesher has turned forwarding on
+        new_interfaces = interfaces - closed - forwarding.list_interfaces()
+        if new_interfaces:
+            tables.load(version, build_table(version, forwarding, closed, {}))
+            return False
         _set_forwarding(version, 0)
+
     if GUESTS_INTERFACE in interfaces:  # without rules, guests would reach all of this host
         tables.load(version, build_table(version, forwarding, (), {}))
         _write_closed(version, ())
@@ -150,8 +182,9 @@ def has_tables() -> bool:
 def is_forwarding(version: int, interface: str = "all") -> bool:
     """Return whether this host forwards packets of this IP version. An interface that doesn't exist yet will start with
     the default."""
-    exists = os.path.exists(f"{_CONF.format(version)}/{interface}")
-    return _read_sysctl(version, interface if exists else "default", "forwarding") != 0
+    if not os.path.exists(f"{_CONF.format(version)}/{interface}"):
+        interface = "default"
+    return _read_sysctl(version, interface, "forwarding") != 0
 
 
 def is_kubernetes_node() -> bool:
@@ -159,19 +192,24 @@ def is_kubernetes_node() -> bool:
 
 
 def has_rule_for(network: Network) -> bool:
-    """Return whether the loaded rules let other nodes reach the subnet through this host. Raises UserError."""
+    """Return whether the loaded rules let other nodes reach the subnet through this host. Raises UserError if nft
+    fails."""
     family = get_family(network.version)
-    found = re.findall(
-        rf"ct original {family} daddr (.*?) masquerade", run_nft("--terse", "list", "ruleset"), re.DOTALL
-    )
-    return any(_covers(element, network) for element in re.findall(r"[\w.:/-]+", " ".join(found)))
+    ruleset = run_nft("--terse", "list", "ruleset")
+    masqueraded_sets = re.findall(rf"ct original {family} daddr (.*?) masquerade", ruleset, re.DOTALL)
+    elements = re.findall(r"[\w.:/-]+", " ".join(masqueraded_sets))
+    return any(_covers(element, network) for element in elements)
 
 
 def _covers(element: str, network: Network) -> bool:
     """Return whether a set element covers the whole network. nft merges adjacent ones, as in `10.42.0.0/15` or
     `10.42.0.0-10.44.255.255`."""
     first, _, last = element.partition("-")
-    return int(ip_network(first)[0]) <= int(network[0]) and int(network[-1]) <= int(ip_network(last or first)[-1])
+    lowest = ip_network(first)[0]
+    if int(network[0]) < int(lowest):
+        return False
+    highest = ip_network(last or first)[-1]
+    return int(network[-1]) <= int(highest)
 
 
 def can_expire_guests() -> bool:
@@ -185,13 +223,14 @@ def can_expire_guests() -> bool:
 
 def run_nft(*arguments: str, commands: str = "") -> str:
     """Run nft(8), and return its output. With the arguments `-f -`, it applies `commands` atomically. Raises
-    UserError."""
+    UserError if nft is missing or fails."""
     try:
         done = run_program("nft", *arguments, given=commands)
     except FileNotFoundError:
         raise UserError("nft is not installed, but forwarding needs it; install the nftables package") from None
     if done.returncode != 0:
-        reason = (done.stderr.splitlines() or [f"exit status {done.returncode}"])[0]
+        errors = done.stderr.splitlines()
+        reason = errors[0] if errors else f"exit status {done.returncode}"
         raise UserError(f"nft cannot load the forwarding rules: {reason}")
     return done.stdout
 
@@ -211,7 +250,7 @@ def _list_interfaces(version: int) -> set[str]:
 
 
 def _read_sysctl(version: int, interface: str, setting: str) -> int:
-    """An interface that has disappeared in the meantime reads as 0."""
+    """Return a setting of an interface, or 0 if the interface has disappeared in the meantime."""
     try:
         with open(f"{_CONF.format(version)}/{interface}/{setting}", encoding="ascii") as file:
             return int(file.read())

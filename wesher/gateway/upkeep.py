@@ -22,25 +22,28 @@ from wesher.gateway.system import Tables, apply_forwarding, has_tables
 
 
 class Outcome(NamedTuple):
-    """`is_still_needed`: forwarding stays on without a plan, because another program may have come to rely on it."""
+    """The result of applying a plan. `is_still_needed` says that forwarding stays on although wesher no longer needs
+    it, because another program may have come to rely on it."""
 
     warnings: Sequence[str] = ()
     is_still_needed: bool = False
 
 
 def apply(plan: Forwarding) -> Outcome:
-    """Save and enforce a new plan. Its verdicts expire unless a watcher renews them. Raises UserError."""
+    """Save and enforce a new plan. Its verdicts expire unless a watcher renews them. Raises UserError if the state
+    can't be written, or the kernel's rules and sysctls can't be changed."""
     if plan.is_empty() and not has_tables() and not os.path.exists(state.PLAN_FILE):
         return Outcome()
+
     with state.locked():
         state.write_plan(plan)
         names.write_clients(plan)
         with recording_verdicts(plan) as verdicts:
             exits = read_plan_exits(plan)
             is_still_needed = apply_forwarding(plan, exits, Tables())
-            found, warnings = judge(plan, exits)
-            verdicts.update(found)
-    return Outcome(warnings, is_still_needed)
+            new_verdicts, warnings = judge(plan, exits)
+            verdicts.update(new_verdicts)
+    return Outcome(warnings, is_still_needed=is_still_needed)
 
 
 def warn_and_start_services(outcome: Outcome) -> None:

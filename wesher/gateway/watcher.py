@@ -59,24 +59,41 @@ class _Changed(Flag):
 
 def watch() -> None:
     """Maintain the latest plan until there is none. Each warning is printed when it first applies."""
-    keeper, shown = None, set[str]()
+    keeper = None
+    previous_warnings: set[str] = set()
     for changed in _wait_for_changes():
         try:
             with state.locked():
-                if (stamp := state.read_plan_stamp()) is None:
+                keeper = _follow_plan(keeper)
+                if keeper is None:
                     return
-                if keeper is None or keeper.stamp != stamp:
-                    keeper = _Keeper(state.read_plan() or Forwarding(), stamp)
-                if (plan := adopt_running_rules(keeper.plan)) != keeper.plan:
-                    state.write_plan(plan)
-                    keeper = _Keeper(plan, state.read_plan_stamp())
                 warnings = keeper.maintain(changed)
         except UserError as error:
-            keeper, warnings = None, [str(error)]
+            keeper = None  # so that the next round starts afresh
+            warnings = [str(error)]
+
         for warning in warnings:
-            if warning not in shown:
+            if warning not in previous_warnings:
                 messages.warn(warning)
-        shown = set(warnings)
+        previous_warnings = set(warnings)
+
+
+def _follow_plan(keeper: _Keeper | None) -> _Keeper | None:
+    """Return the keeper of the latest plan, or None if there is no plan. The caller holds the lock.
+
+    The present `keeper` is replaced if `wesher gateway` has written a new plan, or if a helper has other access rules.
+    """
+    stamp = state.read_plan_stamp()
+    if stamp is None:
+        return None
+    if keeper is None or keeper.stamp != stamp:
+        keeper = _Keeper(state.read_plan() or Forwarding(), stamp)
+
+    plan = adopt_running_rules(keeper.plan)
+    if plan != keeper.plan:
+        state.write_plan(plan)
+        keeper = _Keeper(plan, state.read_plan_stamp())
+    return keeper
 
 
 class _Keeper:
@@ -87,63 +104,81 @@ class _Keeper:
         self.plan = plan
         self._versions = [version for version in VERSIONS if not plan.select(version).is_empty()]
         self._tables = Tables()
-        self._pending = _Changed.NETWORK | _Changed.FIREWALL
-        self._network_budget, self._firewall_budget = Budget(), Budget()
+
+        self._pending = _Changed.NETWORK | _Changed.FIREWALL  # the changes that haven't been handled yet
+        self._network_budget = Budget()
+        self._firewall_budget = Budget()
+
         self._exits: Exits = {}
         self._flows: Sequence[Flow] = ()
         self._blockers: Sequence[Blocker] = ()
-        self._doubts: Sequence[str] = ()
+        self._doubts: Sequence[str] = ()  # why the firewall's rules couldn't be read
+
         self._legacy_tables: object = None
         self._polled_at = time.monotonic()
 
     def maintain(self, changed: _Changed) -> Sequence[str]:
-        """React to what has changed, renew the verdicts, and return the warnings. Raises UserError."""
+        """React to what has changed, renew the verdicts, and return the warnings. Raises UserError if the rules, the
+        sysctls or the verdicts can't be written."""
         self._pending |= changed
         with recording_verdicts(self.plan) as verdicts:
             if _Changed.OWN_TABLE in changed:
                 self._tables.restore()
-            if self._is_due(_Changed.NETWORK, self._network_budget) or not all(map(is_forwarding, self._versions)):
+
+            if self._is_due(_Changed.NETWORK, self._network_budget) or self._is_forwarding_off():
                 with self._handle(_Changed.NETWORK, self._network_budget):
                     self._follow_network()
+
             if time.monotonic() >= self._polled_at + _MAX_PAUSE_S:
                 self._poll_legacy_tables()
             if self._is_due(_Changed.FIREWALL, self._firewall_budget):
                 self._follow_firewall()
-            found, warnings = judge(self.plan, self._exits, self._blockers)
-            verdicts.update(found)
+
+            new_verdicts, warnings = judge(self.plan, self._exits, self._blockers)
+            verdicts.update(new_verdicts)
         return [*warnings, *self._doubts]
+
+    def _is_forwarding_off(self) -> bool:
+        return not all(is_forwarding(version) for version in self._versions)
 
     def _is_due(self, change: _Changed, budget: Budget) -> bool:
         return change in self._pending and budget.is_available(time.monotonic())
 
     @contextmanager
     def _handle(self, change: _Changed, budget: Budget) -> Iterator[None]:
+        """Charge the block's CPU time to the `budget`, and mark the `change` as handled, unless the block raises."""
         before_s = _measure_cpu_time()
         yield
         budget.charge(_measure_cpu_time() - before_s, time.monotonic())
         self._pending &= ~change
 
     def _follow_firewall(self) -> None:
-        """If the rules can't be read, keep what is known about them, because a guess could stop a working gateway."""
+        """Look for other programs' rules that drop our packets.
+
+        If the rules can't be read, keep what is known about them, because a guess could stop a working gateway.
+        """
         try:
             with self._handle(_Changed.FIREWALL, self._firewall_budget):
                 self._poll_legacy_tables()  # so that the next poll compares with what is judged now
-                self._blockers, self._doubts = [*find_blockers(self._flows)], ()
+                self._blockers = list(find_blockers(self._flows))
+                self._doubts = ()
         except ListingError as error:
             self._doubts = [str(error)]
             self._firewall_budget.postpone(time.monotonic() + _LISTING_RETRY_S)
 
     def _poll_legacy_tables(self) -> None:
         """Look for changes to iptables-legacy, which sends no notifications."""
-        tables = [*map(read_legacy_tables, self._versions)]
+        tables = [read_legacy_tables(version) for version in self._versions]
         if tables != self._legacy_tables:
             self._pending |= _Changed.FIREWALL
-        self._legacy_tables, self._polled_at = tables, time.monotonic()
+        self._legacy_tables = tables
+        self._polled_at = time.monotonic()
 
     def _follow_network(self) -> None:
+        """Bring our rules in line with the routes, and have the firewall checked again if the flows have changed."""
         self._exits = read_plan_exits(self.plan)
         apply_forwarding(self.plan, self._exits, self._tables)
-        flows = [*list_flows(self.plan, self._exits)]
+        flows = list(list_flows(self.plan, self._exits))
         if flows != self._flows:
             self._flows = flows
             self._pending |= _Changed.FIREWALL
@@ -162,19 +197,25 @@ def _wait_for_changes() -> Iterator[_Changed]:
         netlink.connect(NETLINK_NETFILTER, NFTABLES_GROUP) as firewall,
         netlink.connect(socket.NETLINK_ROUTE, GROUPS | _SYSCTL_GROUPS) as routing,
     ):
-        changed, reviewed_at = _Changed.NOTHING, time.monotonic()
+        changed = _Changed.NOTHING
+        reviewed_at = time.monotonic()
         while True:
             yield changed
             time.sleep(_MIN_PAUSE_S)
             select.select([firewall, routing], [], [], _MAX_PAUSE_S - _MIN_PAUSE_S)
-            changed, now = _classify_firewall_changes(_drain(firewall)), time.monotonic()
-            if _drain(routing) != [] or now >= reviewed_at + _REVIEW_INTERVAL_S:
-                changed, reviewed_at = changed | _Changed.NETWORK, now
+
+            changed = _classify_firewall_changes(_drain(firewall))
+            now = time.monotonic()
+            has_network_changed = _drain(routing) != []  # lost notifications count too
+            if has_network_changed or now >= reviewed_at + _REVIEW_INTERVAL_S:
+                changed |= _Changed.NETWORK
+                reviewed_at = now
 
 
 def _drain(notifications: socket.socket) -> list[bytes] | None:
     """Return the datagrams that are waiting, or None if there were so many that some are lost."""
-    datagrams, is_complete = [], True
+    datagrams = []
+    is_complete = True
     with suppress(BlockingIOError):
         for _ in range(_MAX_DATAGRAMS):
             try:
@@ -187,7 +228,13 @@ def _drain(notifications: socket.socket) -> list[bytes] | None:
 
 
 def _classify_firewall_changes(datagrams: Sequence[bytes] | None) -> _Changed:
-    if datagrams is None or any(f"{TABLE}\0".encode() in datagram for datagram in datagrams):
+    """Return what these notifications from nftables are about. If some were lost (None), it could be anything."""
+    own_table_name = f"{TABLE}\0".encode()
+    if datagrams is None or any(own_table_name in datagram for datagram in datagrams):
         return _Changed.OWN_TABLE | _Changed.FIREWALL
-    kinds = (message.kind for datagram in datagrams for message in netlink.messages(datagram))
-    return _Changed.NOTHING if all(kind in _HARMLESS for kind in kinds) else _Changed.FIREWALL
+
+    for datagram in datagrams:
+        for message in netlink.messages(datagram):
+            if message.kind not in _HARMLESS:
+                return _Changed.FIREWALL
+    return _Changed.NOTHING
