@@ -33,23 +33,23 @@ def add_aliases(nodes: Names) -> Names:
 def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | None:
     """Return the response, or None if the query is for the resolvers.
 
-    They get no name under `mesh`, which would tell strangers about the nodes. Nor are they asked for the address of a
-    name without a domain, or for the name of a private address, which systemd-resolved and dnsmasq would look up in the
-    operator's own hosts lines. They take our queries for this host's, so they might even allow a zone transfer.
+    The resolvers get no name under `mesh`, which would tell strangers about the nodes. Nor are they asked for the
+    address of a name without a domain, or for the name of a private address, which systemd-resolved and dnsmasq would
+    look up in the operator's own hosts lines. Zone transfers are refused, because a resolver might allow one to a query
+    that seems to come from this host.
 
-    They do get a node's full name, such as `mail.example.com`, because the public may know it too.
+    The resolvers do get a node's full name, such as `mail.example.com`, because the public may know it too.
 
     A guest that `has_exit` gets no IPv6 addresses. Its tunnel swallows IPv6 without an error, so a program that tries
     addresses in turn would wait two minutes for each.
     """
     if query.class_ != rdataclass.IN or query.type in _BULK_TYPES:
         return encode_response(query, rcode.REFUSED)
-    if (
-        query.type == rdatatype.PTR
-        and query.name.endswith((".arpa", ".ip6.int"))
-        and not _is_public_pointer(query.name)
-    ):
+
+    is_reverse_lookup = query.type == rdatatype.PTR and query.name.endswith((".arpa", ".ip6.int"))
+    if is_reverse_lookup and not _is_public_pointer(query.name):
         return encode_response(query, flags.AA | rcode.NXDOMAIN)
+
     is_in_our_domain = query.name.endswith(f".{DOMAIN}")
     is_short = "." not in query.name
     if query.name in names and (is_in_our_domain or is_short):
@@ -58,6 +58,7 @@ def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | Non
         return encode_response(query, flags.AA)
     if is_in_our_domain or (is_short and query.type in ADDRESS_TYPES.values()):
         return encode_response(query, flags.AA | rcode.NXDOMAIN)
+
     if has_exit and query.type == rdatatype.AAAA:
         return encode_addresses(query, [])
     return None
@@ -65,9 +66,13 @@ def answer(query: Query, names: Names, *, has_exit: bool = False) -> bytes | Non
 
 def _is_public_pointer(name: str) -> bool:
     """Return whether this is the reverse name of a public address, in its usual spelling. Resolvers accept others."""
-    parts = name.split(".")[-3::-1]
+    labels = name.split(".")[:-2]  # without a suffix such as in-addr.arpa
+    labels.reverse()
     try:
-        address = ip_address(".".join(parts) if name.endswith(".in-addr.arpa") else int("".join(parts), 16))
+        if name.endswith(".in-addr.arpa"):
+            address = ip_address(".".join(labels))
+        else:
+            address = ip_address(int("".join(labels), 16))
     except ValueError:
         return False
     return address.is_global and address.reverse_pointer == name

@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Collection
-from functools import partial
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
 from wesher.common.dns import files
 from wesher.common.dns.messages import Query, Response
 from wesher.common.dns.transport import ask_in_turn
@@ -23,43 +22,74 @@ from wesher.gateway.names.answers import Names, encode_addresses, encode_failure
 
 
 def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collection[Network], nodes: Names) -> bytes:
-    """Return the response to `message` for a guest that may reach `reach`. The resolvers are asked the way the guest
-    has asked, so a truncated answer makes the guest itself switch to TCP. Raises OSError."""
-    if query.name in nodes:
-        return _find_public(query, message, kind, nodes) or encode_addresses(query, [nodes[query.name]])
+    """Return the response to `message` for a guest that may reach the networks in `reach`.
 
-    ask = partial(ask_in_turn, query, message, kind)
+    The resolvers are asked over the same `kind` of socket as the guest has used, so a truncated answer makes the guest
+    itself switch to TCP. Raises OSError if this host's files or addresses can't be read.
+    """
+    if query.name in nodes:
+        public_message = _find_public(query, message, kind, nodes)
+        return public_message or encode_addresses(query, [nodes[query.name]])
+
     resolvers = files.read_resolvers()
-    response = ask(resolvers, lambda one: not one.is_failure)
+    response = ask_in_turn(query, message, kind, resolvers, _is_success)
     if response is None:
         return encode_failure(query)
     if response.has_alias and _leads_to_node(response, nodes):  # the resolver may have followed it into /etc/hosts
-        return _find_public(query, message, kind, nodes) or response.message
+        public_message = _find_public(query, message, kind, nodes)
+        return public_message or response.message
 
-    own = sources.read_own_addresses() if any(not one.is_global for one in response.addresses) else ()
-    unreachable = [address for address in own if not any(address in network for network in reach)]
-    if not any(is_host_only(address, unreachable) for address in response.addresses):
+    unreachable = _list_unreachable_addresses(response, reach)
+    if not _has_host_only_address(response, unreachable):
         return response.message
-    if not response.has_alias and not sources.is_local_name(query.name):
-        usable = [address for address in response.addresses if not is_host_only(address)]
-        return encode_addresses(query, usable)
+    if not response.has_alias and not sources.is_local_name(query.name):  # the resolver may be blocking it on purpose
+        return _encode_usable_addresses(query, response, unreachable=())
 
-    def is_usable(other: Response) -> bool:
-        return not other.is_failure and not any(is_host_only(address, unreachable) for address in other.addresses)
+    # The answer is only true on this host, so ask the servers behind its resolver.
+    def is_usable(candidate: Response) -> bool:
+        return _is_success(candidate) and not _has_host_only_address(candidate, unreachable)
 
-    second = ask([*dict.fromkeys([*files.read_upstreams(), *resolvers])], is_usable)
-    if second is not None and is_usable(second):
-        return second.message
-    return encode_addresses(query, [one for one in response.addresses if not is_host_only(one, unreachable)])
+    servers = list(dict.fromkeys([*files.read_upstreams(), *resolvers]))
+    second_response = ask_in_turn(query, message, kind, servers, is_usable)
+    if second_response is not None and is_usable(second_response):
+        return second_response.message
+    return _encode_usable_addresses(query, response, unreachable)
+
+
+def _is_success(response: Response) -> bool:
+    return not response.is_failure
+
+
+def _list_unreachable_addresses(response: Response, reach: Collection[Network]) -> list[Address]:
+    """Return this host's addresses outside the guest's `reach`. They don't matter, and so aren't read, if the
+    `response` has only public addresses."""
+    if all(address.is_global for address in response.addresses):
+        return []
+
+    unreachable = []
+    for address in sources.read_own_addresses():
+        if not any(address in network for network in reach):
+            unreachable.append(address)
+    return unreachable
+
+
+def _has_host_only_address(response: Response, unreachable: Collection[Address]) -> bool:
+    return any(is_host_only(address, unreachable) for address in response.addresses)
+
+
+def _encode_usable_addresses(query: Query, response: Response, unreachable: Collection[Address]) -> bytes:
+    """Return a response with those addresses of `response` that mean something outside this host."""
+    usable = [address for address in response.addresses if not is_host_only(address, unreachable)]
+    return encode_addresses(query, usable)
 
 
 def _find_public(query: Query, message: bytes, kind: socket.SocketKind, nodes: Names) -> bytes | None:
     """Return the response that the public gets for a name of one of the `nodes`, or None if the name isn't public.
 
-    A name that merely has no address of this type is public. Raises OSError.
+    A name that merely has no address of this type is public. Raises OSError if the resolvers' files can't be read.
     """
     servers = list(dict.fromkeys([*files.read_upstreams(), *files.read_resolvers()]))
-    response = ask_in_turn(query, message, kind, servers, lambda candidate: not candidate.is_failure)
+    response = ask_in_turn(query, message, kind, servers, _is_success)
     if response is None or response.is_failure or response.is_unknown_name:
         return None
     if _leads_to_node(response, nodes) or not all(address.is_global for address in response.addresses):

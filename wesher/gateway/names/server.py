@@ -11,7 +11,7 @@ import socket
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from ipaddress import ip_address
@@ -36,39 +36,61 @@ _IDLE_CHECK_S: Final = 2.0  # how soon an idle server notices that it is no long
 _CLIENT_TIMEOUT_S: Final = 10.0
 _MAX_THREADS_PER_GUEST: Final = 128  # a browser asks for many names at once, but one guest must not starve the rest
 
+_Slots = defaultdict[Address, threading.Semaphore]
+"""How many more threads each guest may have."""
+
 
 def serve() -> None:
-    """Answer until no guest has names any more. Raises UserError."""
-    if (clients := read_clients()) is None:
+    """Answer queries until no guest may use the name server any more. Raises UserError if the port can't be opened, or
+    the address of the guests' link changes."""
+    clients = read_clients()
+    if clients is None:
         return
     address = clients.server
-    slots: defaultdict[Address, threading.Semaphore] = defaultdict(lambda: threading.Semaphore(_MAX_THREADS_PER_GUEST))
+    slots: _Slots = defaultdict(lambda: threading.Semaphore(_MAX_THREADS_PER_GUEST))
+
     with _listen(address, socket.SOCK_DGRAM) as udp, _listen(address, socket.SOCK_STREAM) as tcp:
         drop_all_privileges()
         while True:
             readable, _, _ = select.select([udp, tcp], [], [], _IDLE_CHECK_S)
-            if (clients := read_clients()) is None:
+            clients = read_clients()
+            if clients is None:
                 return
             if clients.server != address:
                 raise UserError("the guest interface has a new address; run: sudo wesher gateway")
+
             askers = {**clients.guests, address: Client()}  # this host may ask whether the server is up
             if udp in readable:
                 with suppress(OSError):
-                    message, sender = udp.recvfrom(MAX_MESSAGE_BYTES)
-                    if (guest := ip_address(sender[0])) in askers:
-                        _start_thread(partial(_serve_datagram, udp, sender, message, askers[guest]), slots[guest])
+                    _accept_datagram(udp, askers, slots)
             if tcp in readable:
                 with suppress(OSError):
-                    connection, sender = tcp.accept()
-                    guest = ip_address(sender[0])
-                    if guest not in askers or not _start_thread(
-                        partial(_serve_connection, connection, askers[guest]), slots[guest]
-                    ):
-                        connection.close()
+                    _accept_connection(tcp, askers, slots)
+
+
+def _accept_datagram(udp: socket.socket, askers: Mapping[Address, Client], slots: _Slots) -> None:
+    """Receive a query, and answer it in a thread if it is from one of the `askers`."""
+    message, sender = udp.recvfrom(MAX_MESSAGE_BYTES)
+    guest = ip_address(sender[0])
+    if guest in askers:
+        _start_thread(partial(_serve_datagram, udp, sender, message, askers[guest]), slots[guest])
+
+
+def _accept_connection(tcp: socket.socket, askers: Mapping[Address, Client], slots: _Slots) -> None:
+    """Accept a connection, and serve it in a thread if it is from one of the `askers`. Otherwise, close it."""
+    connection, sender = tcp.accept()
+    guest = ip_address(sender[0])
+    if guest not in askers:
+        connection.close()
+        return
+
+    has_started = _start_thread(partial(_serve_connection, connection, askers[guest]), slots[guest])
+    if not has_started:
+        connection.close()
 
 
 def _listen(address: Address, kind: socket.SocketKind) -> socket.socket:
-    """Open a socket that works whenever the link has the address, also after the link was recreated."""
+    """Open a socket that works whenever the link has the address, even after the link was recreated."""
     listener = socket.socket(FAMILY[address.version], kind | socket.SOCK_NONBLOCK)
     try:
         listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
@@ -107,7 +129,8 @@ def _start_thread(work: Callable[[], None], slots: threading.Semaphore) -> bool:
 
 
 def _serve_datagram(udp: socket.socket, sender: tuple[str, int], message: bytes, client: Client) -> None:
-    if response := _respond(message, client, socket.SOCK_DGRAM):
+    response = _respond(message, client, socket.SOCK_DGRAM)
+    if response:
         udp.sendto(response, sender)
 
 
@@ -119,13 +142,18 @@ def _serve_connection(connection: socket.socket, client: Client) -> None:
 
 
 def _respond(message: bytes, client: Client, kind: socket.SocketKind) -> bytes | None:
-    """Return the response, or None for a malformed query. Raises OSError."""
-    if (query := parse_query(message)) is None:
+    """Return the response, or None for a malformed query. Raises OSError if this host's files can't be read."""
+    query = parse_query(message)
+    if query is None:
         return None
     names = _read_names_once_a_second(client.interface, int(time.monotonic()))
-    return answer(query, names, has_exit=client.has_exit) or resolve(query, message, kind, client.reach, names)
+    response = answer(query, names, has_exit=client.has_exit)
+    if response:
+        return response
+    return resolve(query, message, kind, client.reach, names)
 
 
 @lru_cache(maxsize=32)
 def _read_names_once_a_second(interface: str, _second: int) -> Names:
+    """Return the names of the mesh on `interface`. `_second` is only there to make the cached result expire."""
     return read_names(interface) if interface else {}

@@ -52,8 +52,10 @@ class Clients(NamedTuple):
 
 
 def write_clients(plan: Forwarding) -> None:
-    """Write the server's file, or remove it if no guest has names. The caller holds the lock. Raises UserError."""
-    if lines := [_format_client(guest) for guest in plan.guests if guest.names]:
+    """Write the server's file, or remove it if no guest may use the server. The caller holds the lock. Raises UserError
+    if the file can't be changed."""
+    lines = [_format_client(guest) for guest in plan.guests if guest.names]
+    if lines:
         state.write(_CLIENTS_FILE, "\n".join([str(plan.guests_address), *lines, ""]))
     else:
         state.remove(_CLIENTS_FILE)
@@ -68,7 +70,9 @@ def _format_client(guest: Guest) -> str:
 
 
 def read_clients() -> Clients | None:
-    return None if (text := state.read(_CLIENTS_FILE)) is None else _parse_clients(text)
+    """Return the content of the server's file, or None if no guest may use the server."""
+    text = state.read(_CLIENTS_FILE)
+    return None if text is None else _parse_clients(text)
 
 
 @lru_cache(maxsize=1)  # the server reads the file for each query, and it may list hundreds of guests

@@ -27,25 +27,36 @@ def read_names(interface: str) -> Names:
 
 
 def _read_own_name(interface: str) -> Names:
-    """Return this node, which has a line in its own hosts file only with a suffix. Raises OSError."""
-    if (helper := find_helper(interface)) is None:
+    """Return this node's own name and overlay address, which are only in its hosts file if it has a hosts-suffix.
+    Raises OSError if the interface can't be read."""
+    helper = find_helper(interface)
+    if helper is None:
         return {}
-    name, suffix = helper.settings.get("node-name", ""), helper.settings.get("hosts-suffix", "")
-    full_name = f"{name}.{suffix}" if suffix and "." not in name else name
+
+    name = helper.settings.get("node-name", "")
+    suffix = helper.settings.get("hosts-suffix", "")
+    if suffix and "." not in name:
+        name = f"{name}.{suffix}"
+
     link = socket.if_nametoindex(interface)
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        own = [one.local for one in read_addresses(routing) if one.index == link and not one.local.is_link_local]
-    return {full_name.lower(): own[0]} if own else {}
+        addresses = read_addresses(routing)
+    for address in addresses:
+        if address.index == link and not address.local.is_link_local:
+            return {name.lower(): address.local}
+    return {}
 
 
 def read_own_addresses() -> set[Address]:
-    """Raises OSError."""
+    """Return this host's addresses on all its interfaces. Raises OSError if the kernel doesn't list them."""
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        return {one.local for one in read_addresses(routing)}
+        return {address.local for address in read_addresses(routing)}
 
 
 def is_local_name(name: str) -> bool:
     """Return whether a resolver on this host could know `name` from the host name or /etc/hosts, perhaps by adding its
-    own domain. Raises OSError."""
-    known = [socket.gethostname(), *re.sub("#.*", "", read_text("/etc/hosts")).split()]
-    return not {name, name.partition(".")[0]}.isdisjoint(map(str.lower, known))
+    own domain. Raises OSError if that file can't be read."""
+    host_name = socket.gethostname()
+    hosts_text = re.sub("#.*", "", read_text("/etc/hosts"))
+    first_label, _, _ = name.partition(".")
+    return any(word.lower() in (name, first_label) for word in (host_name, *hosts_text.split()))
