@@ -14,7 +14,7 @@ import fcntl
 import os
 import socket
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from ipaddress import ip_address, ip_interface, ip_network
@@ -76,7 +76,7 @@ class GuestTunnel(NamedTuple):
 @contextmanager
 def lock_file() -> Iterator[str]:
     """Lock the guests' file against other commands, and yield its text, which is empty if there are no guests.
-    Raises CommandError."""
+    Raises CommandError if this isn't root, or the lock file can't be opened."""
     if os.geteuid() != 0:
         raise CommandError("only root can manage guests; use sudo")
     try:
@@ -92,7 +92,7 @@ def lock_file() -> Iterator[str]:
 
 def replace_file_and_apply(before: str, after: str) -> None:
     """Write the file's new text, and update the link, the service and the firewall to match. If that fails, roll
-    everything back. Raises UserError."""
+    everything back, and raise UserError."""
     save_file(after)
     try:
         _update_firewall()
@@ -105,47 +105,72 @@ def replace_file_and_apply(before: str, after: str) -> None:
 
 
 def enforce(before: str, after: str) -> Sequence[str]:
-    """Like `replace_file_and_apply`, for a mesh file: nothing is rolled back, and the warnings are returned.
+    """Replace the file's text `before` with `after`, update the link and the firewall to match, and return warnings.
 
-    Only the peers that differ are touched, because `wg syncconf` makes wireguard-go reopen its socket and lose packets.
-    Raises UserError.
+    This is for a mesh file: unlike in `replace_file_and_apply`, nothing is rolled back. Only the peers that differ are
+    touched, because `wg syncconf` makes wireguard-go reopen its socket and lose packets. Raises UserError if a step
+    fails, or the name server doesn't come up.
     """
-    link, wanted = read_link(after), _list_peers(after)
-    disconnect({key for key, addresses in read_routed_peers().items() if wanted.get(key) != addresses})
+    link = read_link(after)
+    wanted_peers = _list_peers(after)
+    stale_keys = {key for key, addresses in read_routed_peers().items() if wanted_peers.get(key) != addresses}
+    disconnect(stale_keys)
+
+    # The link is restarted if its key, address or port changes.
     if is_up() and (not before or read_link(before) != link):
         save_file(before or after)  # wg-quick can't stop a link without a file
         _stop_link()
+
     save_file(after)
-    outcome = upkeep.apply(read_forwarding(None, None, []))
+    outcome = upkeep.apply(read_forwarding(None, None, mistakes=[]))
     if not is_up():
         _update_link()
-        outcome = upkeep.apply(read_forwarding(None, None, []))
-    upkeep.warn_and_start_services(upkeep.Outcome())
-    if missing := wanted.items() - _read_live_peers().items():
-        _run(
-            "wg", "set", GUESTS_INTERFACE, *(word for key, ips in missing for word in ("peer", key, "allowed-ips", ips))
-        )
-    if any(guest.names for guest in read_guests(after)) and not _await_names(link.address.ip):
+        outcome = upkeep.apply(read_forwarding(None, None, mistakes=[]))  # the interlock needs the link
+    upkeep.warn_and_start_services(upkeep.Outcome())  # without the warnings, which go to the caller
+
+    _add_missing_peers(wanted_peers)
+    needs_name_server = any(guest.names for guest in read_guests(after))
+    if needs_name_server and not _await_names(link.address.ip):
         raise CommandError(f"the guests' name server is not responding; see: {_describe_names_log()}")
     return outcome.warnings
 
 
+def _add_missing_peers(wanted_peers: Mapping[str, str]) -> None:
+    """Give the running link those of the peers, which are allowed IPs by public key, that it doesn't have yet."""
+    arguments = []
+    for key, addresses in wanted_peers.items() - _read_live_peers().items():
+        arguments += ["peer", key, "allowed-ips", addresses]
+    if arguments:
+        _run("wg", "set", GUESTS_INTERFACE, *arguments)
+
+
 def is_in_force(text: str) -> bool:
-    """Return whether the link and the firewall have exactly the file's guests. Raises CommandError or ValueError."""
+    """Return whether the link and the firewall have exactly the file's guests. Raises CommandError if wg fails, and
+    ValueError if the `text` or the saved plan is damaged."""
     plan = state.read_plan()
-    return read_routed_peers() == _list_peers(text) and (plan.guests if plan else []) == read_guests(text)
+    if read_routed_peers() != _list_peers(text):
+        return False
+    guests_in_firewall = plan.guests if plan else []
+    return guests_in_firewall == read_guests(text)
 
 
 def disconnect(keys: Collection[str]) -> None:
     """Remove these peers from the running link, which ends their sessions. Raises CommandError if any is left."""
-    if found := _read_live_peers().keys() & keys:
-        _run("wg", "set", GUESTS_INTERFACE, *(word for key in found for word in ("peer", key, "remove")))
-        if _read_live_peers().keys() & keys:
-            raise CommandError(f"a removed guest is still connected; run: sudo wg-quick down {GUESTS_INTERFACE}")
+    connected_keys = _read_live_peers().keys() & keys
+    if not connected_keys:
+        return
+
+    arguments = []
+    for key in connected_keys:
+        arguments += ["peer", key, "remove"]
+    _run("wg", "set", GUESTS_INTERFACE, *arguments)
+    if _read_live_peers().keys() & keys:
+        raise CommandError(f"a removed guest is still connected; run: sudo wg-quick down {GUESTS_INTERFACE}")
 
 
 def follow_removal() -> None:
-    """Update the firewall after guests have left the file. Only a mesh file keeps a link without any."""
+    """Update the firewall after guests have left the file. If none is left, tear the link down, unless a mesh file has
+    claimed it."""
     text = read_text(GUESTS_FILE)
     if has_peers(text) or read_claim(text):
         _update_firewall()
@@ -154,48 +179,61 @@ def follow_removal() -> None:
 
 
 def _list_peers(text: str) -> dict[str, str]:
+    """Return the allowed IPs of the guests in the file's `text`, by public key."""
     return {guest.public_key: str(ip_network(guest.address)) for guest in read_guests(text)}
 
 
 def _read_live_peers() -> dict[str, str]:
-    """Return the allowed IPs by public key."""
-    lines = _run("wg", "show", GUESTS_INTERFACE, "allowed-ips").splitlines() if is_up() else []
-    return dict(line.partition("\t")[::2] for line in lines)
+    """Return the allowed IPs of the running link's peers, by public key."""
+    if not is_up():
+        return {}
+    peers = {}
+    for line in _run("wg", "show", GUESTS_INTERFACE, "allowed-ips").splitlines():
+        key, _, addresses = line.partition("\t")
+        peers[key] = addresses
+    return peers
 
 
 def read_routed_peers() -> dict[str, str]:
-    """Return the allowed IPs of the live peers that have any, by public key. A probe has none. Raises CommandError."""
+    """Return the allowed IPs of the live peers that have any, by public key. A probe (rpc/probes.py) has none. Raises
+    CommandError if wg fails."""
     return {key: addresses for key, addresses in _read_live_peers().items() if addresses != _NO_ALLOWED_IPS}
 
 
 def list_unrouted_peers() -> set[str]:
-    """Return the keys of the live peers without allowed IPs. Raises CommandError."""
+    """Return the keys of the live peers without allowed IPs. Raises CommandError if wg fails."""
     return {key for key, addresses in _read_live_peers().items() if addresses == _NO_ALLOWED_IPS}
 
 
 def add_probe(key: str, preshared_key: str, lifetime_s: int) -> None:
-    """Add a peer without allowed IPs to the running link, and start a timer that removes it. Raises CommandError or
-    OSError."""
+    """Add a peer without allowed IPs to the running link, and start a timer that removes it. Raises CommandError if wg
+    fails, and OSError if the timer can't be started."""
     removal = ("wg", "set", GUESTS_INTERFACE, "peer", key, "remove")
     start_detached("sh", "-c", f'sleep {lifetime_s}; exec "$@"', "sh", *removal)
     _run("wg", "set", GUESTS_INTERFACE, "peer", key, "preshared-key", "/dev/stdin", given=preshared_key)
 
 
 def dismiss_guests_of(interface: str) -> bool:
-    """Make the link dormant if the file of this mesh has claimed it, and return whether it has. Raises UserError."""
+    """Make the link dormant if the file of this mesh has claimed it, and return whether it has. Raises UserError if
+    this isn't root, or `make_dormant` fails."""
     with lock_file() as text:
         claim = read_claim(text)
-        if claim is None or Instance.of_unit(claim.unit).read_settings().get_text("interface") != interface:
+        if claim is None:
+            return False
+        claimant_settings = Instance.of_unit(claim.unit).read_settings()
+        if claimant_settings.get_text("interface") != interface:
             return False
         make_dormant(text)
     return True
 
 
 def make_dormant(text: str) -> None:
-    """Stop the link, and keep only its key and settings from the file's `text`. Raises UserError."""
+    """Stop the link, and keep only its key and settings from the file's `text`. Raises UserError if the link, the file
+    or the firewall can't be changed."""
     _stop_link()
     save_file(remove_all_peers(text))
-    upkeep.apply(read_forwarding(None, None, []))  # its warning that the guests' network has no route is no news
+    # The outcome is ignored, because its warning that the guests' network has no route is expected.
+    upkeep.apply(read_forwarding(None, None, mistakes=[]))
 
 
 def is_dormant(text: str) -> bool:
@@ -204,8 +242,9 @@ def is_dormant(text: str) -> bool:
 
 
 def require_unclaimed(text: str) -> None:
-    """Raise CommandError if a mesh file is using the link."""
-    if (claim := read_claim(text)) and not is_dormant(text):
+    """Check that no mesh file is using the link, and raise CommandError if one is. A dormant link counts as unused."""
+    claim = read_claim(text)
+    if claim and not is_dormant(text):
         raise CommandError(
             f"this host's guests belong to the mesh file of {claim.unit}.service; add this one there, with "
             "`wesher-owner guest add`, or choose another node"
@@ -213,6 +252,7 @@ def require_unclaimed(text: str) -> None:
 
 
 def _await_names(address: Address) -> bool:
+    """Wait for the name server at this address, and return whether it has answered in time."""
     deadline = time.monotonic() + _NAMES_START_S
     while time.monotonic() < deadline:
         if names.is_answering(address, _NAMES_TIMEOUT_S):
@@ -222,7 +262,9 @@ def _await_names(address: Address) -> bool:
 
 
 def _describe_names_log() -> str:
-    return f"sudo journalctl -u {names.SERVICE}" if has_systemd() else f"sudo ss -lntup sport = {NAMES_PORT}"
+    if has_systemd():
+        return f"sudo journalctl -u {names.SERVICE}"
+    return f"sudo ss -lntup sport = {NAMES_PORT}"
 
 
 def await_name_server(address: Address, before: str, after: str) -> None:
@@ -239,7 +281,8 @@ def await_name_server(address: Address, before: str, after: str) -> None:
 
 
 def tear_down() -> None:
-    """Stop the link, disable its service, remove its file, and update the firewall. Raises UserError."""
+    """Stop the link, disable its service, remove its file, and update the firewall. Raises UserError if one of these
+    steps fails."""
     _stop_link()
     save_file("")
     _update_firewall()
@@ -253,7 +296,7 @@ def _stop_link() -> None:
 
 
 def save_file(text: str) -> None:
-    """Write the file durably, or delete it if the text is empty. Raises CommandError."""
+    """Write the file durably, or delete it if the text is empty. Raises CommandError if that fails."""
     try:
         os.makedirs(os.path.dirname(GUESTS_FILE), mode=0o700, exist_ok=True)
         if text:
@@ -269,13 +312,15 @@ def save_file(text: str) -> None:
 
 def _update_firewall() -> None:
     """Apply the configured forwarding, print any warnings, and start the services, as `wesher gateway` does."""
-    upkeep.warn_and_start_services(upkeep.apply(read_forwarding(None, None)))
+    outcome = upkeep.apply(read_forwarding(None, None))
+    upkeep.warn_and_start_services(outcome)
 
 
 def _update_link() -> None:
     """Enable and start the link or, if it is up, sync its peers with the file without interrupting other guests."""
     if is_up():
-        _run("wg", "syncconf", GUESTS_INTERFACE, "/dev/stdin", given=_run("wg-quick", "strip", GUESTS_INTERFACE))
+        configuration = _run("wg-quick", "strip", GUESTS_INTERFACE)
+        _run("wg", "syncconf", GUESTS_INTERFACE, "/dev/stdin", given=configuration)
     elif has_systemd():
         try:
             _enable_service()
@@ -290,8 +335,8 @@ def _update_link() -> None:
 
 
 def renew_service() -> None:
-    """Bring the service's drop-in up to date after an installation, and restart the link only if root is serving it.
-    Raises UserError."""
+    """Bring the service's drop-in up to date after an installation. The link is only restarted if its wireguard-go runs
+    as root. Raises UserError if the drop-in can't be written, or systemctl fails."""
     if os.path.exists(_DROP_IN):
         _write_drop_in("wesher")  # the installer itself runs from a directory that won't last
         _run("systemctl", "daemon-reload")
@@ -312,11 +357,16 @@ def _enable_service() -> None:
 
 
 def _write_drop_in(wesher: str) -> None:
-    lines = ["[Service]", *(f"ExecStart{when}={wesher} gateway" for when in ("Pre", "Post"))]
-    lines.append(f"Environment={_USERSPACE_VARIABLE}={wesher}")
+    """Have wg-quick's service run `wesher gateway` before and after it starts. `wesher` is the command to run."""
+    text = (
+        "[Service]\n"
+        f"ExecStartPre={wesher} gateway\n"
+        f"ExecStartPost={wesher} gateway\n"
+        f"Environment={_USERSPACE_VARIABLE}={wesher}\n"
+    )
     try:
         os.makedirs(_DROP_IN_DIR, exist_ok=True)
-        with prepare_file(_DROP_IN, "\n".join([*lines, ""])) as commit:
+        with prepare_file(_DROP_IN, text) as commit:
             commit()
     except OSError as error:
         raise UserError(f"{_DROP_IN} cannot be written: {error.strerror}; fix that and try again") from None
@@ -353,6 +403,7 @@ def measure_age_s() -> int | None:
 
 
 def describe_link_down() -> str:
+    """Return the message that the guests' link is down, with the fix."""
     if has_systemd() and not os.path.exists(_DROP_IN) and read_claim(read_text(GUESTS_FILE)):
         return "the guests have no access, because their interface is not set up; run: wesher-owner apply"
     start = f"systemctl start {SERVICE}" if has_systemd() else describe_manual_start()
@@ -362,44 +413,69 @@ def describe_link_down() -> str:
 def find_problems(text: str) -> Iterator[str]:
     """Yield what keeps the guests in the file's `text` from working, each with its fix."""
     try:
-        if not is_up():
-            if not is_dormant(text):
-                yield describe_link_down()
-            return
-        if read_claim(text) and not is_in_force(text):
-            yield "a change to this node's guests is incomplete; on the owner's computer, run: wesher-owner apply"
-        if _is_served_by_root():
-            start = f"systemctl restart {SERVICE}" if has_systemd() else describe_manual_start()
-            yield f"the guests' wireguard-go runs as root; run: sudo wg-quick down {GUESTS_INTERFACE} && sudo {start}"
-        if any(guest.names for guest in read_guests(text)) and not names.is_answering(
-            read_link(text).address.ip, _NAMES_TIMEOUT_S
-        ):
-            yield "the guests' name server is not responding; run: sudo wesher gateway"
-        if (applied := state.read_plan()) is not None and adopt_running_rules(applied) != applied:
-            yield "this node's current access rules don't apply to its guests yet; run: sudo wesher gateway"
-        plan = read_forwarding(None, None)
-        exits = read_plan_exits(plan)
-        yield from judge(replace(plan, overlays=[one._replace(subnets=()) for one in plan.overlays]), exits)[1]
+        if is_up():
+            yield from _find_link_problems(text)
+            yield from _find_forwarding_problems()
+        elif not is_dormant(text):
+            yield describe_link_down()
     except (UserError, ValueError) as error:
         yield str(error)
 
 
+def _find_link_problems(text: str) -> Iterator[str]:
+    """Yield what is wrong with the running link and its name server."""
+    if read_claim(text) and not is_in_force(text):
+        yield "a change to this node's guests is incomplete; on the owner's computer, run: wesher-owner apply"
+
+    if _is_served_by_root():
+        start = f"systemctl restart {SERVICE}" if has_systemd() else describe_manual_start()
+        yield f"the guests' wireguard-go runs as root; run: sudo wg-quick down {GUESTS_INTERFACE} && sudo {start}"
+
+    needs_name_server = any(guest.names for guest in read_guests(text))
+    if needs_name_server and not names.is_answering(read_link(text).address.ip, _NAMES_TIMEOUT_S):
+        yield "the guests' name server is not responding; run: sudo wesher gateway"
+
+
+def _find_forwarding_problems() -> Iterator[str]:
+    """Yield a problem if the guests' access rules are out of date, and for each firewall that drops their packets."""
+    applied_plan = state.read_plan()
+    if applied_plan is not None and adopt_running_rules(applied_plan) != applied_plan:
+        yield "this node's current access rules don't apply to its guests yet; run: sudo wesher gateway"
+
+    plan = read_forwarding(None, None)
+    exits = read_plan_exits(plan)
+    # Without the subnets, only the guests' own traffic is judged.
+    overlays = [overlay._replace(subnets=()) for overlay in plan.overlays]
+    _, warnings = judge(replace(plan, overlays=overlays), exits)
+    yield from warnings
+
+
 def read_tunnels() -> dict[str, GuestTunnel]:
-    """Return the tunnel of each guest by its public key. Raises CommandError."""
+    """Return the tunnel of each guest by its public key. Raises CommandError if wg fails."""
     if not is_up():
         return {}
-    rows = [line.split("\t") for line in _run("wg", "show", GUESTS_INTERFACE, "dump").splitlines()[1:]]
+    lines = _run("wg", "show", GUESTS_INTERFACE, "dump").splitlines()
     now = int(time.time())
-    return {
-        key: GuestTunnel(None if endpoint == "(none)" else endpoint, max(0, now - int(seen)) if int(seen) else None)
-        for key, _, endpoint, _, seen, *_ in rows
-    }
+
+    tunnels = {}
+    for line in lines[1:]:  # the first describes the link itself
+        key, _, endpoint, _, handshake_at, *_ = line.split("\t")
+        last_handshake_s = None
+        if int(handshake_at) != 0:
+            last_handshake_s = max(0, now - int(handshake_at))
+        tunnels[key] = GuestTunnel(None if endpoint == "(none)" else endpoint, last_handshake_s)
+    return tunnels
 
 
 def read_received_bytes() -> dict[str, int]:
-    """Return how much each guest has sent, keepalives included, by its public key. Raises CommandError."""
-    lines = _run("wg", "show", GUESTS_INTERFACE, "transfer").splitlines() if is_up() else []
-    return {key: int(received) for key, received, _ in map(str.split, lines)}
+    """Return how much each guest has sent, keepalives included, by its public key. Raises CommandError if wg fails."""
+    if not is_up():
+        return {}
+    received_bytes = {}
+    for line in _run("wg", "show", GUESTS_INTERFACE, "transfer").splitlines():
+        key, received, _ = line.split()
+        received_bytes[key] = int(received)
+    return received_bytes
 
 
 def find_public_host(daemon: Daemon) -> str:
@@ -408,27 +484,34 @@ def find_public_host(daemon: Daemon) -> str:
     node = daemon.get(NodeStatus).node
     address = node.gossip_addr.ip
     if node.hidden or is_private(address):
-        raise CommandError(
-            f"phones cannot reach {(node.hidden and node.local_addr) or address}; run this on a public node, or pass "
-            "--endpoint"
-        )
+        unreachable = node.local_addr if node.hidden and node.local_addr else address
+        raise CommandError(f"phones cannot reach {unreachable}; run this on a public node, or pass --endpoint")
     return f"[{address}]" if address.version == 6 else str(address)
 
 
 def list_outer_addresses(daemon: Daemon, host: str, former: Collection[Network] = ()) -> tuple[Network, ...]:
-    """Return the public IPv4 addresses of this node and of the endpoint `host`. They may be those of a router, which
-    shows its settings to whoever asks from the inside. A lying agent could only leave its own address out.
-    The `former` ones stay if the agent or the resolver doesn't answer."""
-    found, kept = set[Address](), set[Network]()
+    """Return the public IPv4 addresses of this node and of the endpoint `host`, which the guests' exit must leave out.
+
+    They may be those of a router, which shows its settings to whoever asks from the inside. A lying agent could only
+    leave its own address out. The `former` ones stay if the agent or the resolver doesn't answer.
+    """
+    addresses: set[Address] = set()
+    networks: set[Network] = set()
     try:
-        found.add(daemon.get(NodeStatus).node.gossip_addr.ip)
+        addresses.add(daemon.get(NodeStatus).node.gossip_addr.ip)
     except UserError:
-        kept.update(former)
+        networks.update(former)
+
     try:
-        found |= {ip_address(info[4][0]) for info in socket.getaddrinfo(host, None, socket.AF_INET)}
+        for *_, socket_address in socket.getaddrinfo(host, None, socket.AF_INET):
+            addresses.add(ip_address(socket_address[0]))
     except (OSError, UnicodeError):
-        kept.update(former)
-    return tuple(sorted(kept | {ip_network(one) for one in found if one.version == 4 and not is_private(one)}, key=str))
+        networks.update(former)
+
+    for address in addresses:
+        if address.version == 4 and not is_private(address):
+            networks.add(ip_network(address))
+    return tuple(sorted(networks, key=str))
 
 
 def list_mesh_networks(daemon: Daemon) -> tuple[Network, ...]:
@@ -436,48 +519,62 @@ def list_mesh_networks(daemon: Daemon) -> tuple[Network, ...]:
     settings = daemon.settings
     overlay_net = settings.get("overlay-net", daemon.get(InvitationData).overlay_net)
     accepted = settings.get_text("accept-routes")
-    found = [network for one in read_overlays() if one.interface == daemon.interface for network in one.subnets]
-    found += [one.network for one in parse_accepted_routes(accepted)] if accepted else []
-    return (overlay_net, *(network for network in dict.fromkeys(found) if network.network_address not in overlay_net))
+
+    subnets: list[Network] = []
+    for overlay in read_overlays():
+        if overlay.interface == daemon.interface:
+            subnets += overlay.subnets
+    if accepted:
+        subnets += [route.network for route in parse_accepted_routes(accepted)]
+
+    outside_subnets = [subnet for subnet in dict.fromkeys(subnets) if subnet.network_address not in overlay_net]
+    return (overlay_net, *outside_subnets)
 
 
 def choose_net(wanted: Network | None, version: int, networks: Sequence[Network]) -> Network:
-    """Return a network for the guests that overlaps no local route and none of `networks`. Raises CommandError."""
+    """Return a network for the guests that overlaps no local route and none of `networks`: the `wanted` one, or
+    without that, the first free default. Raises CommandError if it is taken, or all defaults are."""
     taken = [*networks, *list_routed_networks(version)]
-    possible = map(ip_network, _DEFAULT_NETS[version]) if wanted is None else (wanted,)
-    for net in possible:
+    defaults = [ip_network(text) for text in _DEFAULT_NETS[version]]
+    candidates = defaults if wanted is None else [wanted]
+
+    for net in candidates:
         if not any(net.overlaps(other) for other in taken):
             return net
-    raise CommandError(
-        f"this host or the mesh already uses {wanted or _DEFAULT_NETS[version][0]}; choose another network with --net"
-    )
+    raise CommandError(f"this host or the mesh already uses {candidates[0]}; choose another network with --net")
 
 
 def list_routed_networks(version: int) -> list[Network]:
-    """Return the networks and addresses in this host's routes, other than the guests'. Raises CommandError."""
-    routes, found = map(str.split, _run("ip", f"-{version}", "route", "show", "table", "all").splitlines()), []
-    for word in (word for route in routes if GUESTS_INTERFACE not in route for word in route):
-        with suppress(ValueError):
-            found.append(ip_network(word))
-    return [network for network in found if not is_catch_all(network)]
+    """Return the networks and addresses in this host's routes, other than the guests'. Raises CommandError if ip(8)
+    fails."""
+    networks = []
+    for route in _run("ip", f"-{version}", "route", "show", "table", "all").splitlines():
+        words = route.split()
+        if GUESTS_INTERFACE in words:
+            continue
+        for word in words:
+            with suppress(ValueError):
+                networks.append(ip_network(word))
+    return [network for network in networks if not is_catch_all(network)]
 
 
 def make_initial_text(net: Network, port: int) -> str:
     """Return the text of a file without guests, in which this node has a new key and the first address of `net`."""
-    own = ip_interface(f"{net[1]}/{net.prefixlen}")
+    address = ip_interface(f"{net[1]}/{net.prefixlen}")
     hook = "" if has_systemd() else f"{find_own_command()} gateway"
-    return make_file(GuestsLink(generate_private_key(), own, port), hook)
+    return make_file(GuestsLink(generate_private_key(), address, port), hook)
 
 
 def check_networks(link: GuestsLink, net: Network | None, reach: Sequence[Network]) -> None:
     """Raise CommandError if --net or --reach doesn't fit the existing link."""
-    own = link.address.network
-    if net not in (None, own):
-        raise CommandError(f"the guests already have addresses from {own}; leave out --net")
+    link_net = link.address.network
+    if net is not None and net != link_net:
+        raise CommandError(f"the guests already have addresses from {link_net}; leave out --net")
     for network in reach:
-        if network.version != own.version:
+        if network.version != link_net.version:
             raise CommandError(
-                f"guests with an address from {own} cannot reach {network}; pass IPv{own.version} networks to --reach"
+                f"guests with an address from {link_net} cannot reach {network}; "
+                f"pass IPv{link_net.version} networks to --reach"
             )
 
 
@@ -490,8 +587,9 @@ def derive_public_key(private_key: str) -> str:
 
 
 def require_programs() -> None:
-    """Raise one CommandError for all that is missing."""
-    if missing := [program for program in _PACKAGES if not find_program(program)]:
+    """Check that the programs that guests need are installed. Raises one CommandError for all that are missing."""
+    missing = [program for program in _PACKAGES if not find_program(program)]
+    if missing:
         raise _make_missing_error(*missing)
 
 
@@ -505,21 +603,28 @@ def describe_missing_programs() -> str:
 
 
 def _make_missing_error(*programs: str) -> CommandError:
+    """Return an error that names the first of the missing `programs`, and says how to install them all."""
     packages = " ".join(dict.fromkeys(_PACKAGES.get(program, program) for program in programs))
-    fix = next((f"run: sudo {one}" for one in _INSTALLERS if find_program(one.split()[0])), "install")
+
+    fix = "install"
+    for installer in _INSTALLERS:
+        if find_program(installer.split()[0]):
+            fix = f"run: sudo {installer}"
+            break
     if "dnf" in fix:
         packages = packages.replace("iproute2", "iproute")
     return CommandError(f"{programs[0]} is not installed, but guests need it; {fix} {packages}")
 
 
 def _run(*command: str, given: str = "") -> str:
-    """Run a program and return its output. Raises CommandError."""
+    """Run a program with `given` as its input, and return its output. Raises CommandError if it is missing or fails."""
     try:
         done = run_program(*command, given=given, variables={_USERSPACE_VARIABLE: find_own_command()})
     except FileNotFoundError:
         raise _make_missing_error(command[0]) from None
     if done.returncode != 0:
-        reasons = [line for line in done.stderr.splitlines() if line and not line.startswith("[")]  # wg-quick's steps
+        # wg-quick prints each of its steps in a line that starts with a bracket.
+        reasons = [line for line in done.stderr.splitlines() if line and not line.startswith("[")]
         reason = reasons[0] if reasons else f"exit status {done.returncode}"
         raise CommandError(f"the guest interface cannot be changed; {command[0]} {command[1]} reports: {reason}")
     return done.stdout.strip()

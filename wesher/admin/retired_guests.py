@@ -28,7 +28,8 @@ _HEADING: Final = "# The guests that this mesh has had, and the keys and address
 
 
 class GuestRecord(NamedTuple):
-    """If entries may be missing, `problem` says why, and what to do."""
+    """The revoked keys and addresses, and all known guests. If entries may be missing, `problem` says why, and what to
+    do."""
 
     retired: Retired = Retired()
     known: tuple[KnownGuest, ...] = ()
@@ -43,7 +44,9 @@ def read_guest_record(instance: Instance) -> GuestRecord:
     except OSError as error:
         return GuestRecord(problem=f"{path} cannot be read: {error.strerror}; fix that")
 
-    keys, addresses, known = [], [], []
+    keys = []
+    addresses = []
+    known = []
     is_intact = _HEADING in lines
     for line in lines:
         try:
@@ -52,12 +55,16 @@ def read_guest_record(instance: Instance) -> GuestRecord:
             elif line.endswith("="):
                 keys.append(parse_public_key(line))
             elif line != _HEADING:
-                addresses.append(ip_address(line.partition("%")[0]))
+                address, _, _zone = line.partition("%")
+                addresses.append(ip_address(address))
         except ValueError:
             is_intact = False
 
-    problem = "" if is_intact else f"the record of guests in {path} is damaged; replace it with another node's copy"
-    return GuestRecord(Retired(keys=tuple(keys), addresses=tuple(addresses)), tuple(known), problem)
+    problem = ""
+    if not is_intact:
+        problem = f"the record of guests in {path} is damaged; replace it with another node's copy"
+    retired = Retired(keys=tuple(keys), addresses=tuple(addresses))
+    return GuestRecord(retired, tuple(known), problem)
 
 
 def _parse_guest(line: str) -> KnownGuest:
@@ -66,15 +73,20 @@ def _parse_guest(line: str) -> KnownGuest:
 
 
 def add_retired(instance: Instance, more: Retired) -> None:
-    """Record keys and addresses as revoked. The caller holds the guests' lock. Raises CommandError."""
-    _extend(instance, [*map(encode_key, more.keys), *map(str, more.addresses)])
+    """Record keys and addresses as revoked. The caller holds the guests' lock. Raises CommandError if the record can't
+    be written."""
+    lines = [encode_key(key) for key in more.keys]
+    lines += [str(address) for address in more.addresses]
+    _extend(instance, lines)
 
 
 def add_known(instance: Instance, guests: Iterable[KnownGuest]) -> None:
-    """Record guests of the mesh file. The caller holds the guests' lock. Raises CommandError or ValueError."""
-    lines = [
-        f"guest {check_guest_name(guest.name.raw)} {guest.address} {encode_key(guest.public_key)}" for guest in guests
-    ]
+    """Record guests of the mesh file. The caller holds the guests' lock. Raises CommandError if the record can't be
+    written, and ValueError if a name is invalid."""
+    lines = []
+    for guest in guests:
+        name = check_guest_name(guest.name.raw)
+        lines.append(f"guest {name} {guest.address} {encode_key(guest.public_key)}")
     _extend(instance, lines)
 
 
@@ -83,12 +95,17 @@ def _extend(instance: Instance, more: Iterable[str]) -> None:
     path = instance.retired_guests_file
     try:
         lines = _read_lines(path)
-        if new := set(more).difference(lines):
+        new_lines = sorted(set(more).difference(lines))
+        if new_lines:
             os.makedirs(os.path.dirname(path), mode=0o755, exist_ok=True)
-            write_file(path, "\n".join([*lines, *sorted(new), ""]).encode("utf-8", "surrogateescape"))
+            text = "\n".join(lines + new_lines) + "\n"
+            write_file(path, text.encode("utf-8", "surrogateescape"))
     except OSError as error:
         raise CommandError(f"{path} cannot be written: {error.strerror}; fix that and try again") from None
 
 
 def _read_lines(path: str) -> list[str]:
-    return [*filter(None, read_text(path).splitlines())] if os.path.lexists(path) else [_HEADING]
+    """Return the lines that aren't empty. A missing file reads as an intact record without entries."""
+    if not os.path.lexists(path):
+        return [_HEADING]
+    return [line for line in read_text(path).splitlines() if line]
