@@ -32,6 +32,7 @@ from wesher.common.wording.text import Name
 
 
 def examine_tunnel(unit: str, request: ExamineTunnel) -> Steps:
+    """Examine the tunnel to another node and, if the request has a port, the connection to that port."""
     daemon = _get_daemon(unit)
     status = daemon.get(NodeStatus)
     if request.port:
@@ -43,6 +44,8 @@ def examine_tunnel(unit: str, request: ExamineTunnel) -> Steps:
 
 
 def examine_route(unit: str, request: ExamineRoute) -> Steps:
+    """Examine the route to an address in a subnet and, if the request has a port, the connection to that port. The
+    answer also names the subnet's gateway, if there is one."""
     daemon = _get_daemon(unit)
     status = daemon.get(NodeStatus)
     examiner = TunnelExaminer(daemon, status)
@@ -56,8 +59,10 @@ def examine_route(unit: str, request: ExamineRoute) -> Steps:
 
     if any(request.address in route.subnet for route in status.routes):
         return _report(steps, status.node.name)
-    gateways = (accepted.gateway for accepted in status.subnets if request.address in accepted.subnet)
-    return _report(steps, next(gateways, None))
+    for accepted in status.subnets:
+        if request.address in accepted.subnet:
+            return _report(steps, accepted.gateway)
+    return _report(steps)
 
 
 def examine_device(unit: str, request: ExamineDevice) -> Steps:
@@ -66,7 +71,8 @@ def examine_device(unit: str, request: ExamineDevice) -> Steps:
 
 
 def examine_firewall(unit: str, request: ExamineFirewall) -> Steps:
-    """Read the firewall as root, and so without a word to the agent."""
+    """Examine what this host's firewall does with a connection. Reading it takes root, so this doesn't ask the agent,
+    which would drop root."""
     daemon = _get_daemon(unit)
     connection = passage.Connection(
         interface=GUESTS_INTERFACE if request.is_own_guest else daemon.interface,
@@ -89,9 +95,12 @@ def _get_daemon(unit: str) -> Daemon:
 
 
 def _report(steps: Mapping[str, Step], gateway: Name | None = None) -> Steps:
+    """Return the steps as an answer, in which only those whose fault is the cause have a fix."""
     cause = find_cause(steps)
     reported = []
     for name, step in steps.items():
-        fix = cause.remedy if cause is not None and step.fault is cause else ""
+        fix = ""
+        if cause is not None and step.fault is cause:
+            fix = cause.remedy
         reported.append(ReportedStep(name=name, state=step.state, text=step.text, fix=fix))
     return Steps(steps=tuple(reported), gateway=gateway)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import ip_network
 from typing import Final
@@ -36,45 +37,72 @@ _LOCAL_NETMASKS: Final = {4: (16, 24), 6: (64,)}
 
 
 def read_own_settings(unit: str) -> Settings:
+    """Return the settings of the node that runs as this systemd unit, or of the container that we are in."""
     if is_in_container():
         return read_container_settings()
-    service, interface = find_service(unit), Instance.of_unit(unit).name
-    if interface and (helper := find_helper(interface)) and not helper.settings.get("service"):
+
+    service = find_service(unit)
+    interface = Instance.of_unit(unit).name  # empty for wesher.service
+    if not interface:
+        return read_settings(service, SettingsFile.of_service(unit))
+
+    helper = find_helper(interface)
+    if helper and not helper.settings.get("service"):
         service = None  # it was started by hand, and so doesn't have the instance's directories
     settings = read_settings(service, SettingsFile.of_service(unit))
-    return Settings({"WESHER_INTERFACE": interface, **settings.variables}) if interface else settings
+    return Settings({"WESHER_INTERFACE": interface, **settings.variables})
 
 
 def gather_facts(unit: str, request: GetFacts) -> Facts:
-    """Root's files come first, because the first word to the agent drops root. Raises UserError or ValueError."""
-    clock_skew_s = 0 if request.sent_at is None else abs(int(clock.wall()) - request.sent_at)
-    settings, is_container = read_own_settings(unit), is_in_container()
-    name, has_joined, daemon = find_own_name(settings), is_container or is_member(settings), get_daemon(settings)
-    marked = [] if is_container else list_marked(SettingsFile.of_service(unit).read())
-    served = GuestFacts() if is_container else gather_guest_facts(unit)
-    missing_guest_programs = "" if is_container else describe_missing_programs()
-    running = ingress = None
+    """Return this node's settings, its guests, its firewall and, if it is running, its view of the mesh.
+
+    Root's files are read first, because the first request to the agent drops root. Raises UserError or ValueError if
+    the settings, or the answers of the helper or the agent, can't be read.
+    """
+    clock_skew_s = 0
+    if request.sent_at is not None:
+        clock_skew_s = abs(int(clock.wall()) - request.sent_at)
+
+    settings = read_own_settings(unit)
+    is_container = is_in_container()
+    name = find_own_name(settings)
+    has_joined = is_container or is_member(settings)
+    daemon = get_daemon(settings)
+
+    if is_container:
+        variables_from_file = []
+        guest_facts = GuestFacts()
+        missing_guest_programs = ""
+    else:
+        variables_from_file = list_marked(SettingsFile.of_service(unit).read())
+        guest_facts = gather_guest_facts(unit)
+        missing_guest_programs = describe_missing_programs()
+
+    ingress = None
     with suppress(ValueError):  # a node with invalid settings must remain repairable
         ingress = read_configured_ingress(settings, request.net)
+
+    running = None
     if request.with_agent:
         with suppress(DaemonNotRunning):
             running = _describe_running(daemon, name, request)
+
     return Facts(
         version=VERSION,
         name=Name(name),
         is_container=is_container,
         is_member=has_joined,
         settings=tuple((variable, value) for variable, value in settings.variables.items() if variable in BY_VARIABLE),
-        from_file=tuple(marked),
-        networks=tuple(net for source in find_default_route_sources() for net in _guess_local_networks(source)),
-        guests=served.guests,
-        guest_interface=served.interface,
-        retired=served.retired,
-        known_guests=served.known,
-        guests_problem=served.problem,
-        guest_link_age_s=served.link_age_s,
+        from_file=tuple(variables_from_file),
+        networks=_guess_attached_networks(),
+        guests=guest_facts.guests,
+        guest_interface=guest_facts.interface,
+        retired=guest_facts.retired,
+        known_guests=guest_facts.known,
+        guests_problem=guest_facts.problem,
+        guest_link_age_s=guest_facts.link_age_s,
         missing_guest_programs=missing_guest_programs,
-        can_expire_guests=served.can_expire,
+        can_expire_guests=guest_facts.can_expire,
         clock_skew_s=clock_skew_s,
         ingress=ingress,
         running=running,
@@ -82,15 +110,20 @@ def gather_facts(unit: str, request: GetFacts) -> Facts:
 
 
 def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:
-    status, helper = daemon.get(NodeStatus), daemon.settings
+    """Return what the helper and the agent of this node, which is called `name`, know. Raises CommandError if the
+    helper isn't running, and DaemonNotRunning if the agent isn't."""
+    status = daemon.get(NodeStatus)
+    helper = daemon.settings
     if helper.find("interface") is None:
         raise CommandError("cannot read the mesh's owner from the helper; check that it is running")
-    owners = parse_owners(text) if (text := helper.get_text("owner")) else ()
+
+    owners_text = helper.get_text("owner")
+    owners = parse_owners(owners_text) if owners_text else ()
     net = parse_overlay_net(helper.get_text("overlay-net"))
+
     members = daemon.get(MemberList).members if request.with_members else ()
-    peers = {one.name: one for one in status.peers}
-    public_key, gossip_key = (helper.find(one) for one in ("public-key", "gossip-key"))
-    waiting = (Applicant(name=one.name, public_key=one.public_key, gossip_key=one.gossip_key) for one in status.waiting)
+    other_members = [member for member in members if member.name.raw != name]
+
     return Running(
         net=net,
         owners=owners,
@@ -98,36 +131,72 @@ def _describe_running(daemon: Daemon, name: str, request: GetFacts) -> Running:
         allow=helper.find("allow") or "",
         guests=helper.find("guests") or "",
         accept_routes=helper.find("accept-routes") or "",
-        public_key=parse_public_key(public_key) if public_key else None,
-        gossip_key=parse_public_key(gossip_key) if gossip_key else None,
+        public_key=_parse_optional_key(helper.find("public-key")),
+        gossip_key=_parse_optional_key(helper.find("gossip-key")),
         address=status.node.overlay_addr,
         is_hidden=status.node.hidden,
         is_approved=bool(status.node.approved),
-        members=tuple(
-            _describe_member(one, peers.get(one.name), owners, net) for one in members if one.name.raw != name
-        ),
-        routes=tuple(Route(subnet=one.subnet, is_healthy=one.failing_for_s is None) for one in status.routes),
-        applicants=tuple(waiting),
+        members=_describe_members(other_members, status, owners, net),
+        routes=_describe_routes(status),
+        applicants=_describe_applicants(status),
         statements=daemon.get(StatementSet).statements if owners and request.with_statements else (),
     )
 
 
+def _describe_routes(status: NodeStatus) -> tuple[Route, ...]:
+    return tuple(Route(subnet=route.subnet, is_healthy=route.failing_for_s is None) for route in status.routes)
+
+
+def _describe_applicants(status: NodeStatus) -> tuple[Applicant, ...]:
+    return tuple(
+        Applicant(name=node.name, public_key=node.public_key, gossip_key=node.gossip_key) for node in status.waiting
+    )
+
+
+def _describe_members(
+    members: Iterable[ListedMember], status: NodeStatus, owners: tuple[bytes, ...], net: Network
+) -> tuple[Member, ...]:
+    peers = {peer.name: peer for peer in status.peers}
+    return tuple(_describe_member(member, peers.get(member.name), owners, net) for member in members)
+
+
 def _describe_member(member: ListedMember, peer: ListedPeer | None, owners: tuple[bytes, ...], net: Network) -> Member:
+    """Return what the agent knows about another node, with the path to it if it is also a `peer`."""
     return Member(
         name=member.name,
         state=member.state,
         address=member.overlay_addr,
-        public_key=parse_public_key(member.public_key) if member.public_key else None,
+        public_key=_parse_optional_key(member.public_key),
         version=member.version,
         token=member.token,
         token_key=read_token_key(member) or None,
-        signer=next((owner for owner in owners if is_signed_by(owner, net, member)), None),
+        signer=_find_signer(member, owners, net),
         subnets=member.subnets,
         is_hidden=member.is_hidden if member.gossip_addr else None,
         path=peer.path if peer else None,
         path_reason=peer.path_reason if peer else None,
         relay=peer.relay if peer else None,
     )
+
+
+def _find_signer(member: ListedMember, owners: tuple[bytes, ...], net: Network) -> bytes | None:
+    """Return the first of the `owners` who has admitted the member, directly or with a token."""
+    for owner in owners:
+        if is_signed_by(owner, net, member):
+            return owner
+    return None
+
+
+def _parse_optional_key(text: str | None) -> bytes | None:
+    return parse_public_key(text) if text else None
+
+
+def _guess_attached_networks() -> tuple[Network, ...]:
+    """Return the networks that this host is probably attached to, judging by the addresses of its default routes."""
+    networks: list[Network] = []
+    for source in find_default_route_sources():
+        networks += _guess_local_networks(source)
+    return tuple(networks)
 
 
 def _guess_local_networks(address: Address) -> set[Network]:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
 from wesher.admin import guest_link
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
@@ -63,6 +63,8 @@ from wesher.launcher.wireguard.link import check_port
 
 
 class GuestFacts(NamedTuple):
+    """The part of `Facts` that is about guests. `problem` says why it may be incomplete."""
+
     guests: tuple[protocol.Guest, ...] = ()
     interface: GuestInterface | None = None
     retired: Retired = Retired()
@@ -73,45 +75,57 @@ class GuestFacts(NamedTuple):
 
 
 def gather_guest_facts(unit: str) -> GuestFacts:
-    """Return whatever can be read, because revoking a node takes every other node's facts."""
+    """Return this node's record of guests, and the guests that it serves for this mesh.
+
+    After an error, whatever has been read so far is returned, because revoking a node takes every other node's facts.
+    """
     instance = Instance.of_unit(unit)
-    retired, known, problem = read_guest_record(instance)
-    facts = GuestFacts(retired=retired, known=known, problem=problem)
+    record = read_guest_record(instance)
+    facts = GuestFacts(retired=record.retired, known=record.known, problem=record.problem)
     try:
-        if (text := read_text(GUESTS_FILE)) and not _is_foreign(text, instance):
-            facts = facts._replace(can_expire=can_expire_guests())
-            facts = facts._replace(guests=tuple(_describe_guests(text)), link_age_s=guest_link.measure_age_s())
-            return facts._replace(interface=_describe_interface(text))
+        text = read_text(GUESTS_FILE)
+        if not text or _is_foreign(text, instance):
+            return facts
+        facts = facts._replace(can_expire=can_expire_guests())
+        facts = facts._replace(guests=tuple(_describe_guests(text)), link_age_s=guest_link.measure_age_s())
+        return facts._replace(interface=_describe_interface(text))
     except (UserError, ValueError, OSError) as error:
-        return facts._replace(problem=problem or str(error))
-    return facts
+        return facts._replace(problem=record.problem or str(error))
 
 
 def _is_foreign(text: str, instance: Instance) -> bool:
-    return (claim := read_claim(text)) is not None and claim.unit != instance.get_unit()
+    """Return whether another of this host's meshes has claimed the link, whose file has this `text`."""
+    claim = read_claim(text)
+    return claim is not None and claim.unit != instance.get_unit()
 
 
 def _describe_guests(text: str) -> Iterator[protocol.Guest]:
+    """Yield the guests in the file's `text`, each with the age of its last handshake if WireGuard reports one."""
     tunnels = {}
     with suppress(CommandError):
         tunnels = guest_link.read_tunnels()
-    for one in read_guests(text):
+
+    for guest in read_guests(text):
+        name = guest.name.encode("ascii", "replace")[:MAX_NAME_BYTES].decode()  # it may have been edited by hand
+        tunnel = tunnels.get(guest.public_key)
         yield protocol.Guest(
-            name=Name(one.name.encode("ascii", "replace")[:MAX_NAME_BYTES].decode()),  # it may be edited by hand
-            reach=one.reach,
-            address=one.address,
-            public_key=parse_public_key(one.public_key),
-            has_names=bool(one.names),
-            has_exit=one.has_exit,
-            is_from_file=one.is_from_file,
-            expires_at=one.expires_at,
-            is_expired=has_expired(one.expires_at, clock.wall()),
-            last_handshake_s=tunnels[one.public_key].last_handshake_s if one.public_key in tunnels else None,
+            name=Name(name),
+            reach=guest.reach,
+            address=guest.address,
+            public_key=parse_public_key(guest.public_key),
+            has_names=bool(guest.names),
+            has_exit=guest.has_exit,
+            is_from_file=guest.is_from_file,
+            expires_at=guest.expires_at,
+            is_expired=has_expired(guest.expires_at, clock.wall()),
+            last_handshake_s=tunnel.last_handshake_s if tunnel else None,
         )
 
 
 def _describe_interface(text: str) -> GuestInterface:
-    link, claim = read_link(text), read_claim(text)
+    """Return the link's settings and state. A claimed link only counts as up if it matches the file's `text`."""
+    link = read_link(text)
+    claim = read_claim(text)
     return GuestInterface(
         net=link.address.network,
         port=claim.port if claim else link.port,
@@ -119,12 +133,22 @@ def _describe_interface(text: str) -> GuestInterface:
         is_up=guest_link.is_up() and (claim is None or guest_link.is_in_force(text)),
         is_from_file=claim is not None,
         is_dormant=guest_link.is_dormant(text),
-        outer_addresses=tuple(dict.fromkeys(net[0] for one in read_guests(text) for net in one.excepted)),
+        outer_addresses=_list_excepted_addresses(read_guests(text)),
     )
 
 
+def _list_excepted_addresses(guests: Sequence[Guest]) -> tuple[Address, ...]:
+    """Return this host's public addresses, which the guests' exit leaves out, without duplicates."""
+    addresses = []
+    for guest in guests:
+        for network in guest.excepted:
+            addresses.append(network[0])
+    return tuple(dict.fromkeys(addresses))
+
+
 def remember_guests(unit: str, request: RememberGuests) -> Done:
-    """Add guests to this node's record. Raises UserError or ValueError."""
+    """Add guests to this node's record. Raises UserError if it can't be written, and ValueError if a name is
+    invalid."""
     _require_host()
     with guest_link.lock_file():
         add_known(Instance.of_unit(unit), request.guests)
@@ -132,14 +156,15 @@ def remember_guests(unit: str, request: RememberGuests) -> Done:
 
 
 def cut_off_guests(unit: str, request: CutOffGuests) -> Done:
-    """End these guests' tunnels, and take them out of the link's file. Raises UserError."""
+    """End these guests' tunnels, and take them out of the link's file. Raises UserError if either fails."""
     _require_host()
     with guest_link.lock_file() as text:
         return Done(warnings=_remove_guests(Instance.of_unit(unit), text, Retired(keys=request.keys)))
 
 
 def retire_guests(unit: str, request: RetireGuests) -> Done:
-    """Record a revocation, and cut off any guest that it hits, even if the disk is full. Raises UserError."""
+    """Record a revocation, and cut off any guest that it hits, even if the disk is full. Raises UserError if either
+    fails."""
     _require_host()
     instance = Instance.of_unit(unit)
     with guest_link.lock_file() as text:
@@ -151,26 +176,30 @@ def retire_guests(unit: str, request: RetireGuests) -> Done:
         warnings = _remove_guests(instance, text, request)
 
     problem = read_guest_record(instance).problem
-    return Done(warnings=(*warnings, problem) if problem else warnings)
+    if problem:
+        warnings += (problem,)
+    return Done(warnings=warnings)
 
 
 def _remove_guests(instance: Instance, text: str, unwanted: Retired) -> tuple[str, ...]:
     """Remove the guests with these keys or addresses from the link, whose file has this `text`, and return any
-    warnings. They are disconnected even if the file can't be written. Raises UserError."""
+    warnings. If the file can't be written, they are still disconnected, and UserError is raised."""
     if _is_foreign(text, instance):
         return ()
-    keys = {*map(encode_key, unwanted.keys), *find_keys(text, unwanted.addresses)}
-    rest = remove_peers(text, keys)
+    keys = {encode_key(key) for key in unwanted.keys}
+    keys |= find_keys(text, unwanted.addresses)
+    new_text = remove_peers(text, keys)
+
     try:
-        if rest != text:
-            guest_link.save_file(rest)
+        if new_text != text:
+            guest_link.save_file(new_text)
     except UserError as error:
         raise _make_unsaved_error(error) from None
     finally:
         guest_link.disconnect(keys)
 
     try:
-        if rest != text:
+        if new_text != text:
             guest_link.follow_removal()
     except UserError as error:
         return (str(error),)
@@ -182,39 +211,61 @@ def _make_unsaved_error(cause: UserError) -> CommandError:
 
 
 def serve_guests(unit: str, settings: Settings, request: ServeGuests) -> Done:
-    """Raises UserError or ValueError."""
+    """Make the link serve exactly the guests of the request, or take it down if the request has no network.
+
+    Raises UserError or ValueError if the request is invalid, or this host can't carry it out.
+    """
     _require_host()
-    instance, daemon = Instance.of_unit(unit), get_daemon(settings)
-    with guest_link.lock_file() as before:
-        text = "" if _is_foreign(before, instance) else before
+    instance = Instance.of_unit(unit)
+    daemon = get_daemon(settings)
+    with guest_link.lock_file() as text:
+        is_foreign = _is_foreign(text, instance)
+        before = "" if is_foreign else text  # nothing of another mesh's file is carried over
         if request.net is None:
-            if read_claim(text):
-                _check_adoption(read_guests(text), ())
-                guest_link.make_dormant(text)
+            _stop_serving(before)
             return Done()
-        if text != before:
-            guest_link.require_unclaimed(before)
+
+        if is_foreign:
+            guest_link.require_unclaimed(text)
         _check_request(request, instance)
         guest_link.require_programs()
         _check_expiry_support(request)
-        present = read_guests(text)
-        wanted = [*_convert_guests(request, daemon, present)]
+
+        present = read_guests(before)
+        wanted = list(_convert_guests(request, daemon, present))
         _check_adoption(present, wanted)
+
         claim = Claim(instance.get_unit(), request.port)
-        after = _plan_interface(text, request.net, claim, settings.parse("overlay-net"))
+        after = _plan_interface(before, request.net, claim, settings.parse("overlay-net"))
         if request.sealed_key:
             after = replace_private_key(after, _open_sealed_key(request.sealed_key, settings, instance))
-        link_key = guest_link.derive_public_key(read_link(after).private_key)
-        for guest in wanted:
-            if guest.public_key == link_key:
-                raise CommandError(f"{guest.name} has the public key of this node; use the device's own")
-            after = add_guest(after, guest)
-        warnings = guest_link.enforce(text, after)
-    return Done(warnings=(*warnings, *_list_warnings(request, read_link(after).port, daemon.interface)))
+        after = _add_guests(after, wanted)
+        warnings = guest_link.enforce(before, after)
+
+    host_warnings = _list_warnings(request, read_link(after).port, daemon.interface)
+    return Done(warnings=(*warnings, *host_warnings))
+
+
+def _stop_serving(text: str) -> None:
+    """Make the link dormant if a mesh file has claimed it. Raises CommandError if it has a guest added by hand."""
+    if read_claim(text):
+        _check_adoption(read_guests(text), wanted=())
+        guest_link.make_dormant(text)
+
+
+def _add_guests(text: str, guests: Sequence[Guest]) -> str:
+    """Return the file's `text` with these guests. Raises CommandError if one of them has the link's own key."""
+    link_key = guest_link.derive_public_key(read_link(text).private_key)
+    for guest in guests:
+        if guest.public_key == link_key:
+            raise CommandError(f"{guest.name} has the public key of this node; use the device's own")
+        text = add_guest(text, guest)
+    return text
 
 
 def read_guest_key(unit: str, _request: GetGuestKey) -> GuestKey:
-    """Return the private key of the link, which this mesh must have claimed. Raises UserError or ValueError."""
+    """Return the private key of the link. Raises UserError unless this mesh has claimed the link, and ValueError if its
+    file is damaged."""
     _require_host()
     with guest_link.lock_file() as text:
         if not _is_claimed(text, Instance.of_unit(unit)):
@@ -223,7 +274,8 @@ def read_guest_key(unit: str, _request: GetGuestKey) -> GuestKey:
 
 
 def erase_guest_key(unit: str, request: EraseGuestKey) -> Done:
-    """Delete the link's file if it has this key, which another node has taken over. Raises UserError or ValueError."""
+    """Delete the link's file if it has this key, which another node has taken over. Raises UserError if the link still
+    serves guests, and ValueError if its file is damaged."""
     _require_host()
     with guest_link.lock_file() as text:
         if not _is_claimed(text, Instance.of_unit(unit)):
@@ -237,11 +289,13 @@ def erase_guest_key(unit: str, request: EraseGuestKey) -> Done:
 
 
 def _is_claimed(text: str, instance: Instance) -> bool:
+    """Return whether the mesh of this `instance` has claimed the link, whose file has this `text`."""
     return read_claim(text) is not None and not _is_foreign(text, instance)
 
 
 def _open_sealed_key(box: bytes, settings: Settings, instance: Instance) -> str:
-    """Return the key as the link's file has it. Raises CommandError if it has been retired, or ValueError."""
+    """Decrypt the link's new private key, and return it as the link's file has it. Raises CommandError if this node
+    has no key or the new one has been retired, and ValueError if the `box` can't be opened."""
     node_key = read_private_key(settings.get_text("key-dir"), settings.get_text("interface"))
     if node_key is None:
         raise CommandError("it has no node key; see: sudo wesher status")
@@ -258,24 +312,39 @@ def _require_host() -> None:
 
 
 def _check_request(request: ServeGuests, instance: Instance) -> None:
-    """wg-quick runs commands from the file as root, so rely on none of the sender's checks."""
-    net, guests = parse_guest_net(str(request.net)), request.guests
-    parse_guest_endpoint(str(Contact(request.host, parse_port(str(request.port)))))
-    retired, _, problem = read_guest_record(instance)
-    if problem:
-        raise CommandError(problem)
-    if len(guests) > MAX_GUESTS:
+    """Check everything in the request that goes into the link's file. Raises CommandError or ValueError if it is wrong.
+
+    wg-quick runs commands from that file as root, so this relies on none of the sender's checks.
+    """
+    net = parse_guest_net(str(request.net))
+    port = parse_port(str(request.port))
+    parse_guest_endpoint(str(Contact(request.host, port)))
+
+    record = read_guest_record(instance)
+    if record.problem:
+        raise CommandError(record.problem)
+    if len(request.guests) > MAX_GUESTS:
         raise CommandError(f"a node can serve at most {MAX_GUESTS} guests")
-    gone, taken = {*retired.keys, *retired.addresses}, set[object]((net[0], net[1], net[-1]))
-    for one in guests:
-        own = {check_guest_name(one.name.raw), one.public_key, one.address}
-        if own & gone:
-            raise CommandError(f"{one.name} has the key or address of a removed guest; update your mesh file")
-        if own & taken or not any(one.public_key or b"") or one.address is None or one.address not in net:
-            raise CommandError(f"{one.name} needs a name, a key and an address in {net} of its own")
-        if any(network.version != net.version for network in one.reach):
-            raise CommandError(f"{one.name} can only reach IPv4 networks")
-        taken |= own
+    _check_guests(request.guests, net, record.retired)
+
+
+def _check_guests(guests: Sequence[protocol.Guest], net: Network, retired: Retired) -> None:
+    """Check that each guest has a valid name, key and address in `net`, none of which is retired or used twice."""
+    revoked = {*retired.keys, *retired.addresses}
+    taken: set[object] = {net[0], net[1], net[-1]}  # the network's address, this node's, and the broadcast address
+    for guest in guests:
+        identifiers = {check_guest_name(guest.name.raw), guest.public_key, guest.address}
+        if identifiers & revoked:
+            raise CommandError(f"{guest.name} has the key or address of a removed guest; update your mesh file")
+
+        has_key = guest.public_key is not None and any(guest.public_key)  # all zeros isn't a key
+        has_address = guest.address is not None and guest.address in net
+        if identifiers & taken or not has_key or not has_address:
+            raise CommandError(f"{guest.name} needs a name, a key and an address in {net} of its own")
+
+        if any(network.version != net.version for network in guest.reach):
+            raise CommandError(f"{guest.name} can only reach IPv4 networks")
+        taken |= identifiers
 
 
 def _check_expiry_support(request: ServeGuests) -> None:
@@ -285,53 +354,90 @@ def _check_expiry_support(request: ServeGuests) -> None:
 
 
 def _convert_guests(request: ServeGuests, daemon: Daemon, present: Sequence[Guest]) -> Iterator[Guest]:
-    outer: tuple[Network, ...] = ()
-    if any(one.has_exit for one in request.guests):
-        former = {network for one in present for network in one.excepted}
-        outer = guest_link.list_outer_addresses(daemon, request.host, former)
-    for one in request.guests:
-        if one.public_key and one.address:
-            names, excepted = daemon.interface if one.has_names or one.has_exit else "", outer if one.has_exit else ()
-            key = encode_key(one.public_key)
-            guest = Guest(one.name.raw, key, one.address, one.reach, names, one.has_exit, excepted, is_from_file=True)
-            yield guest._replace(expires_at=one.expires_at)
+    """Yield the request's guests as the link's file has them. `present` are the guests that it has now."""
+    outer_addresses: tuple[Network, ...] = ()
+    if any(guest.has_exit for guest in request.guests):
+        former_addresses: set[Network] = set()
+        for present_guest in present:
+            former_addresses.update(present_guest.excepted)
+        outer_addresses = guest_link.list_outer_addresses(daemon, request.host, former_addresses)
+
+    for guest in request.guests:
+        if not guest.public_key or not guest.address:
+            continue
+        uses_name_server = guest.has_names or guest.has_exit
+        yield Guest(
+            name=guest.name.raw,
+            public_key=encode_key(guest.public_key),
+            address=guest.address,
+            reach=guest.reach,
+            names=daemon.interface if uses_name_server else "",
+            has_exit=guest.has_exit,
+            excepted=outer_addresses if guest.has_exit else (),
+            is_from_file=True,
+            expires_at=guest.expires_at,
+        )
 
 
 def _check_adoption(present: Sequence[Guest], wanted: Sequence[Guest]) -> None:
-    known = {(one.public_key, one.address) for one in wanted}
-    for one in present:
-        if not one.is_from_file and (one.public_key, one.address) not in known:
+    """Raise CommandError if a guest that was added by hand would be lost, because it isn't among the `wanted` ones."""
+    adopted = {(guest.public_key, guest.address) for guest in wanted}
+    for guest in present:
+        if not guest.is_from_file and (guest.public_key, guest.address) not in adopted:
+            name = Name(guest.name)
             raise CommandError(
-                f"its guest {Name(one.name)} was added by hand; add the section that `wesher-owner plan` prints, or "
-                f"run there: sudo wesher guest remove {Name(one.name).argument}"
+                f"its guest {name} was added by hand; add the section that `wesher-owner plan` prints, or "
+                f"run there: sudo wesher guest remove {name.argument}"
             )
 
 
 def _plan_interface(text: str, net: Network, claim: Claim, overlay_net: Network) -> str:
-    """Return the new file without its guests. The key stays, since it is on every device. An adopted interface keeps
-    its port until the endpoint's changes, because a router may be forwarding the one to the other."""
-    link = read_link(text) if text else None
-    port = link.port if link and read_claim(text) in (None, claim) else claim.port
-    is_new = link is None or guest_link.is_dormant(text)
-    if is_new or (link and net != link.address.network):
-        taken = [*guest_link.list_routed_networks(net.version), overlay_net]
-        if other := next(filter(net.overlaps, taken), None):
+    """Return the link's new file, without its guests. Raises CommandError if its network or its port is taken.
+
+    The key in the present `text` stays, since it is on every device. An existing link also keeps its port until the
+    endpoint's port changes, because a router may be forwarding the one to the other.
+    """
+    if not text:
+        _require_free_net(net, overlay_net)
+        _require_free_port(claim.port)
+        return claim_link(guest_link.make_initial_text(net, claim.port), claim, net, claim.port)
+
+    link = read_link(text)
+    present_claim = read_claim(text)
+    keeps_port = present_claim is None or present_claim == claim
+    port = link.port if keeps_port else claim.port
+
+    is_dormant = guest_link.is_dormant(text)
+    if is_dormant or net != link.address.network:
+        _require_free_net(net, overlay_net)
+    if is_dormant or port != link.port:
+        _require_free_port(port)
+    return claim_link(text, claim, net, port)
+
+
+def _require_free_net(net: Network, overlay_net: Network) -> None:
+    for other in (*guest_link.list_routed_networks(net.version), overlay_net):
+        if net.overlaps(other):
             raise CommandError(f"{net} overlaps {other}, which this host already uses; choose another guest-net")
-    if is_new or (link and port != link.port):
-        try:
-            check_port(port)
-        except OSError as error:
-            raise CommandError(
-                f"UDP port {port} cannot be used for guests: {error.strerror}; choose another in guest-endpoint"
-            ) from None
-    return claim_link(text or guest_link.make_initial_text(net, port), claim, net, port)
+
+
+def _require_free_port(port: int) -> None:
+    try:
+        check_port(port)
+    except OSError as error:
+        raise CommandError(
+            f"UDP port {port} cannot be used for guests: {error.strerror}; choose another in guest-endpoint"
+        ) from None
 
 
 def _list_warnings(request: ServeGuests, port: int, interface: str) -> Iterator[str]:
+    """Yield what may still keep the guests from working on this host. `port` is the one on which the link listens."""
     yield from find_closed_guest_port(port)
     if port != request.port:
         yield f"the guests' interface keeps UDP port {port}, so a router has to forward port {request.port} to it"
-    if any(one.has_names for one in request.guests) and find_helper(interface) and not list_hosts_files(interface):
+
+    wants_names = any(guest.has_names for guest in request.guests)
+    if wants_names and find_helper(interface) and not list_hosts_files(interface):
         yield "guests get the nodes' names from the hosts file, but this node writes none; turn off no-etc-hosts"
     if not has_systemd():
         yield f"this host has no systemd, so run this after each boot: {guest_link.describe_manual_start()}"

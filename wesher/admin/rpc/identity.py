@@ -11,16 +11,16 @@ from __future__ import annotations
 import base64
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.addressing import derive
 from privhelper.owner import certificate_statement, is_signed, revocation_statement
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.control.command_answers import MemberList
+from wesher.admin.control.command_answers import ListedMember, MemberList
 from wesher.admin.rpc.facts import read_own_settings
 from wesher.admin.settings.clients import list_clients, list_contacted, list_tracked_clients
 from wesher.admin.settings.file import SettingsFile
@@ -56,6 +56,7 @@ from wesher.common.rpc.protocol import (
 )
 from wesher.common.service.instance import Settings
 from wesher.common.wire.envelope import GossipKey
+from wesher.common.wording.text import Name
 from wesher.launcher.approved_name import read_public_key
 from wesher.launcher.keys import NodeKeys, encode_node_key, make_node_key
 
@@ -66,30 +67,66 @@ _HANDOVER_S: Final = 1.0  # for the command's answer to get through the tunnel
 _POLL_INTERVAL_S: Final = 0.2
 
 
+class _Change(NamedTuple):
+    """Both identities of a trial. In a mesh with an owner, they have revocations, and the new one has an `approval`."""
+
+    old: Identity
+    new: Identity
+    approval: Approval | None = None
+
+
 def check_rename(unit: str, request: CheckRename) -> Losses:
     """Say what another node would lose here under a new name. Raises CommandError if the helper is down."""
     clients = [*list_clients(), *list_tracked_clients()]  # while we are root
     daemon = get_daemon(read_own_settings(unit))
-    own, members, settings = daemon.get(NodeStatus).node, daemon.get(MemberList).members, daemon.settings
+    this_node = daemon.get(NodeStatus).node
+    members = daemon.get(MemberList).members
+    settings = daemon.settings
     if settings.find("interface") is None:
         raise CommandError("cannot read the access rules from the helper; check that it is running")
-    node = next((one for one in members if one.name == request.old and one.state != "revoked"), None)
-    if node is None or node.name == own.name:
+
+    renamed = _find_member(members, request.old)
+    if renamed is None or renamed.name == this_node.name:
         return Losses()
-    renaming, losses = Renaming(node, request.new.raw), list[Loss]()
-    if allow := settings.find("allow"):
-        clients = [client for client in clients if client.port != own.gossip_addr.port]  # no rule applies to that
+    renaming = Renaming(renamed, request.new.raw)
+
+    losses: list[Loss] = []
+    allow = settings.find("allow")
+    if allow:
+        # No access rule applies to the cluster port.
+        clients = [client for client in clients if client.port != this_node.gossip_addr.port]
         losses += renaming.list_lost_access(parse_access_rules(allow), clients)
-    if accepted := settings.find("accept-routes"):
-        losses += renaming.list_lost_routes(parse_accepted_routes(accepted), members, list_contacted(own.overlay_addr))
-    return Losses(texts=tuple(one.text for one in losses), cuts_connection=any(one.cuts_connection for one in losses))
+
+    accept_routes = settings.find("accept-routes")
+    if accept_routes:
+        routes = parse_accepted_routes(accept_routes)
+        losses += renaming.list_lost_routes(routes, members, list_contacted(this_node.overlay_addr))
+
+    return Losses(
+        texts=tuple(loss.text for loss in losses),
+        cuts_connection=any(loss.cuts_connection for loss in losses),
+    )
+
+
+def _find_member(members: Iterable[ListedMember], name: Name) -> ListedMember | None:
+    """Return the member of this name that hasn't been revoked, if any."""
+    for member in members:
+        if member.name == name and member.state != "revoked":
+            return member
+    return None
 
 
 def prepare(unit: str, request: PrepareIdentity) -> NewKeys:
-    """The private key waits in /run until the owner has signed, which they may never do."""
+    """Make a new node key, and return its public keys for the owner to sign, with a proof that this node holds it.
+
+    The private key waits in /run until the owner has signed, which they may never do. Raises UserError or ValueError if
+    the node can't take the new name or address.
+    """
     file = SettingsFile.of_service(unit)
     _check(_read_settings(unit, file), request)
-    write_file(_locate_pending_key(file), private_key := make_node_key(), durable=False)
+
+    private_key = make_node_key()
+    write_file(_locate_pending_key(file), private_key, durable=False)
     public_key, gossip_key = _derive_public_keys(private_key)
     proof = prove_possession(private_key, request.challenge)
     return NewKeys(public_key=public_key, gossip_key=gossip_key, proof=proof)
@@ -99,23 +136,36 @@ def begin(unit: str, request: ChangeIdentity) -> Trying:
     """Start the trial of a new name or address in the background. Raises CommandError if it can't begin."""
     file = SettingsFile.of_service(unit)
     with file.locked(on_wait=lambda: None):
-        undo_abandoned_trial(unit, file, lambda _: None)
+        undo_abandoned_trial(unit, file, report=lambda _: None)
         settings = _read_settings(unit, file)
-        daemon, (changes, options) = get_daemon(settings), _check(settings, request)
-        old_name, old_key = daemon.settings.find("node-name"), daemon.settings.find("public-key") or ""
+        daemon = get_daemon(settings)
+        changes, options = _check(settings, request)
+
+        old_name = daemon.settings.find("node-name")
+        old_key = daemon.settings.find("public-key") or ""
         if old_name is None:
             raise CommandError("cannot read this node's name from the helper; check that it is running")
-        old, new, approval = Identity(old_name), Identity(request.name.raw), None
         if options.owner:
-            old, new, approval = _accept_signatures(file, options, Identity(old_name, old_key), request)
+            change = _accept_signatures(file, options, Identity(old_name, old_key), request)
+        else:
+            change = _Change(old=Identity(old_name), new=Identity(request.name.raw))
+
         clients = [client for client in list_clients() if str(client.port) != settings.get_text("cluster-port")]
-        before = Baseline.take(daemon, clients)
-        trial = IdentityTrial(unit, file, daemon, before, prepare_record(file, settings, old, new), approval)
-        _detach(file, partial(trial.run, apply_changes(file.read(), changes), confirm=partial(_await_owner, file)))
-    return Trying(address=options.address or derive(options.overlay_net, new.name.encode("ascii"), 0))
+        baseline = Baseline.take(daemon, clients)
+        record = prepare_record(file, settings, change.old, change.new)
+        trial = IdentityTrial(unit, file, daemon, baseline, record, change.approval)
+
+        new_text = apply_changes(file.read(), changes)
+        await_owner = partial(_await_owner, file)
+        _detach(file, partial(trial.run, new_text, confirm=await_owner))
+
+    address = options.address or derive(options.overlay_net, change.new.name.encode("ascii"), 0)
+    return Trying(address=address)
 
 
 def _read_settings(unit: str, file: SettingsFile) -> Settings:
+    """Return the service's settings. Raises CommandError if there is no such service, or if its name or address is set
+    somewhere that overrides the `file`."""
     service = find_service(unit)
     if service is None:
         raise CommandError("systemd doesn't run wesher here; see docs/reference/keys.md#host-names-and-copied-disks")
@@ -124,56 +174,83 @@ def _read_settings(unit: str, file: SettingsFile) -> Settings:
 
 
 def _check(settings: Settings, request: protocol.NewIdentity) -> tuple[dict[str, str], StartOptions]:
-    """Return the changes to the settings, and their result. Raises ValueError or UserError."""
-    changes = parse_changes([f"node-name={request.name.raw}", *[f"address={request.address}"] * bool(request.address)])
+    """Check the new name and address, and return the changes to the settings, and the options that result from them.
+    Raises ValueError or UserError if either is invalid or taken."""
+    assignments = [f"node-name={request.name.raw}"]
+    if request.address:
+        assignments.append(f"address={request.address}")
+    changes = parse_changes(assignments)
+
     options = check_changes(settings.variables, changes)
     check_is_free(get_daemon(settings), request.name.raw, options.address)
     return changes, options
 
 
 def _derive_public_keys(private_key: bytes) -> tuple[bytes, bytes]:
-    public_key, gossip_key = (GossipKey(one) for one in (private_key, NodeKeys(private_key).private_gossip_key))
-    return public_key.public_key, gossip_key.public_key  # both are X25519
+    """Return the public node key and the public gossip key. Both are X25519, so GossipKey can derive either."""
+    private_gossip_key = NodeKeys(private_key).private_gossip_key
+    return GossipKey(private_key).public_key, GossipKey(private_gossip_key).public_key
 
 
-def _accept_signatures(
-    file: SettingsFile, options: StartOptions, old: Identity, request: ChangeIdentity
-) -> tuple[Identity, Identity, Approval]:
-    """Return both identities with their revocations, and the new one's approval. Raises CommandError or OSError."""
+def _accept_signatures(file: SettingsFile, options: StartOptions, old: Identity, request: ChangeIdentity) -> _Change:
+    """Check the owner's signatures for the key that `prepare` has made, and take that key out of /run.
+
+    Raises CommandError unless they revoke the `old` key, approve the new one and revoke that, in this order. Raises
+    OSError if no key is waiting.
+    """
     path = Path(_locate_pending_key(file))
     private_key = path.read_bytes()
     public_key, gossip_key = _derive_public_keys(private_key)
-    expected = request.address and [
-        revocation_statement(parse_public_key(old.public_key)),
-        certificate_statement(request.name.raw, public_key, gossip_key, request.address),
-        revocation_statement(public_key),
-    ]
-    owners, net = options.owner, options.overlay_net
-    valid = (one for one in request.statements if is_signed(owners, net, one.statement, one.signature))
-    if [one.statement for one in valid] != expected:
+
+    expected = None  # without an address, nothing fits
+    if request.address:
+        expected = [
+            revocation_statement(parse_public_key(old.public_key)),
+            certificate_statement(request.name.raw, public_key, gossip_key, request.address),
+            revocation_statement(public_key),
+        ]
+    verified = []
+    for signed in request.statements:
+        if is_signed(options.owner, options.overlay_net, signed.statement, signed.signature):
+            verified.append(signed.statement)
+    if verified != expected:
         raise CommandError("the signatures do not fit this node, which another command may have changed; try again")
+
     path.unlink()
-    parts = (public_key, *map(bytes, request.statements))
-    new_key, old_revocation, certificate, new_revocation = (base64.b64encode(one).decode("ascii") for one in parts)
-    new = Identity(request.name.raw, new_key, new_revocation)
-    return old._replace(revocation=old_revocation), new, Approval(encode_node_key(private_key), certificate)
+    old_revocation, certificate, new_revocation = (_encode_base64(bytes(signed)) for signed in request.statements)
+    return _Change(
+        old=old._replace(revocation=old_revocation),
+        new=Identity(request.name.raw, _encode_base64(public_key), new_revocation),
+        approval=Approval(encode_node_key(private_key), certificate),
+    )
+
+
+def _encode_base64(data: bytes) -> str:
+    return base64.b64encode(data).decode("ascii")
 
 
 def _detach(file: SettingsFile, run: Callable[[], None]) -> None:
-    """Call `run` in a child that outlives the login, and shares the caller's lock."""
+    """Call `run` in a child that outlives the login, and shares the caller's lock.
+
+    The child waits until this process has exited. Unless `run` succeeds, it leaves the reason in a file for `report`.
+    """
+    # This text stays if the child is killed.
     write_file(_locate_failure(file), b"the change was interrupted, and the previous settings are back", durable=False)
     ignore_signals()
     parent = os.getpid()
-    if os.fork():
+    if os.fork() != 0:
         return
+
     try:
         os.setsid()
         nowhere = os.open(os.devnull, os.O_RDWR)
         for fd in range(3):
             os.dup2(nowhere, fd)
+
         while os.getppid() == parent:
             time.sleep(_POLL_INTERVAL_S)
         time.sleep(_HANDOVER_S)
+
         run()
         os.unlink(_locate_failure(file))
     except (UserError, OSError) as error:
@@ -183,11 +260,16 @@ def _detach(file: SettingsFile, run: Callable[[], None]) -> None:
 
 
 def _await_owner(file: SettingsFile) -> str:
-    """Return "" once a poll has deleted the question."""
-    question, deadline = _locate_question(file), time.monotonic() + CONFIRM_TIMEOUT_S
+    """Wait for the owner to log in again, and return "" if they have, or else what has failed.
+
+    The question is an empty file, which the owner's poll deletes (see `report`).
+    """
+    question = _locate_question(file)
+    deadline = time.monotonic() + CONFIRM_TIMEOUT_S
     write_file(question, b"", durable=False)
     while os.path.exists(question) and time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
+
     try:
         os.unlink(question)
     except FileNotFoundError:
@@ -196,25 +278,39 @@ def _await_owner(file: SettingsFile) -> str:
 
 
 def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:
+    """Answer the owner's poll with this node's identity, or with Trying as long as a change is under way.
+
+    A poll that `confirms` also tells the trial that the owner can log in.
+    """
     file = SettingsFile.of_service(unit)
     if request.confirms:
         with suppress(FileNotFoundError):
             os.unlink(_locate_question(file))
-    if not file.is_on_trial:  # a start wouldn't undo an abandoned trial while we had the lock
-        with suppress(BlockingIOError), file.locked(None):
-            if not file.is_on_trial:
-                return _describe_settled(unit, file)
+
+    # Don't take the lock during a trial: while we held it, a start of the service wouldn't undo an abandoned one.
+    if file.is_on_trial:
+        return Trying()
+    with suppress(BlockingIOError), file.locked(on_wait=None):
+        if not file.is_on_trial:
+            return _describe_settled(unit, file)
     return Trying()
 
 
 def _describe_settled(unit: str, file: SettingsFile) -> protocol.Identity:
-    """The caller must hold the lock. Whoever gets this answer may count on a revocation being under way."""
-    settings, public_key = _read_settings(unit, file), None
+    """Return the identity that this node has outside a trial. The caller must hold the lock.
+
+    With an owner, the identity that has lost is retired first, because whoever gets this answer may count on its
+    revocation being under way.
+    """
+    settings = _read_settings(unit, file)
     node = get_daemon(settings).get(NodeStatus).node
+
+    public_key = None
     if settings.get_text("owner"):
         retire_loser(file)
-        # This is not the agent's word, because wesher-owner revokes the other key.
+        # The agent isn't trusted with this, because wesher-owner revokes the other key.
         public_key = read_public_key(settings.get_text("key-dir"), settings.get_text("interface"))
+
     failure = read_text(_locate_failure(file))
     return protocol.Identity(name=node.name, address=node.overlay_addr, public_key=public_key, failure=failure)
 

@@ -24,7 +24,8 @@ _DEADLINES_FILE: Final = "/run/wesher.guests.probes"
 
 
 def admit_probe(unit: str, request: AdmitProbe) -> ProbeAdmission:
-    """Add the probe to the guests' link, if this mesh has one that is up. Raises UserError, ValueError or OSError."""
+    """Add the probe to the guests' link, if this mesh has one that is up. Raises UserError if the key is a guest's or
+    wg fails, ValueError if the link's file is damaged, and OSError if the deadline can't be saved."""
     key = encode_key(request.public_key)
     with guest_link.lock_file() as text:
         claim = read_claim(text)
@@ -34,7 +35,8 @@ def admit_probe(unit: str, request: AdmitProbe) -> ProbeAdmission:
             raise CommandError("a guest's key cannot be used to test the endpoint")
 
         deadlines = _read_deadlines()
-        guest_link.disconnect(_list_probes(text) - deadlines.keys())
+        stale_probes = _list_probes(text) - deadlines.keys()
+        guest_link.disconnect(stale_probes)
 
         deadlines[key] = int(clock.uptime()) + PROBE_LIFETIME_S
         _write_deadlines(deadlines)
@@ -44,7 +46,8 @@ def admit_probe(unit: str, request: AdmitProbe) -> ProbeAdmission:
 
 
 def dismiss_probe(_unit: str, request: DismissProbe) -> Done:
-    """Remove this probe from the guests' link, and never a guest. Raises UserError or ValueError."""
+    """Remove this probe from the guests' link, and never a guest. Raises UserError if wg fails, and ValueError if the
+    link's file is damaged."""
     with guest_link.lock_file() as text:
         guest_link.disconnect(_list_probes(text) & {encode_key(request.public_key)})
     return Done()
@@ -55,6 +58,7 @@ def _list_guest_keys(text: str) -> set[str]:
 
 
 def _list_probes(text: str) -> set[str]:
+    """Return the keys of the probes on the running link, whose file has this `text`."""
     return guest_link.list_unrouted_peers() - _list_guest_keys(text)
 
 

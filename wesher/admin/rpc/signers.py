@@ -13,16 +13,18 @@ from wesher.common.admission.encoding import parse_public_key
 
 def is_signed_by(owner: bytes, net: Network, member: ListedMember) -> bool:
     """Return whether the member advertises a certificate from `owner`, or from one of their tokens."""
-    name, address, proof = member.name.raw, member.overlay_addr, member.certificate
-    if not proof or not member.public_key or address is None:
+    address = member.overlay_addr
+    if not member.certificate or not member.public_key or address is None:
         return False
     try:
-        return is_certified((owner,), net, Peer(parse_public_key(member.public_key), address, address, name, proof))
+        peer = Peer(parse_public_key(member.public_key), address, address, member.name.raw, member.certificate)
+        return is_certified((owner,), net, peer)
     except (ValueError, struct.error):
         return False
 
 
 def read_token_key(member: ListedMember) -> bytes:
     """Return the key of the token that a member says has admitted it, or nothing."""
-    proof = Proof.unpack((member.certificate or b"")[: PROOF.size])
+    certificate = member.certificate or b""
+    proof = Proof.unpack(certificate[: PROOF.size])
     return proof.token_key if proof.prefix_length else b""
