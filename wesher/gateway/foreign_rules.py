@@ -305,6 +305,7 @@ def _match_connection(key: str, values: Collection[str], packet: Packet) -> _Mat
         is_reply = packet.state == "established"
         return _Match.YES if wants_reply == is_reply else _Match.NO
 
+    # Of `ct status`, we only know whether the packet has been redirected.
     if list(values) == ["dnat"] and not packet.is_redirected:
         return _Match.NO
     return _Match.MAYBE

@@ -121,7 +121,11 @@ def _update_interlock(guests: Collection[Address]) -> None:
 
 
 def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, closed: set[str]) -> None:
-    """Load the rules, record the closed interfaces, and only then turn forwarding on, so nothing passes unfiltered."""
+    """Load the rules, record the closed interfaces, and only then turn forwarding on, so nothing passes unfiltered.
+
+    The rules keep other hosts from using this one as a router through a *closed* interface (see the module's
+    docstring). `closed` are the ones that an earlier run has recorded.
+    """
     is_off = not is_forwarding(version)
     if os.path.exists(_RANCHER):
         closed = set()

@@ -312,9 +312,9 @@ def _require_host() -> None:
 
 
 def _check_request(request: ServeGuests, instance: Instance) -> None:
-    """Check everything in the request that goes into the link's file. Raises CommandError or ValueError if it is wrong.
+    """Check the request's network, endpoint and guests. Raises CommandError or ValueError if one of them is wrong.
 
-    wg-quick runs commands from that file as root, so this relies on none of the sender's checks.
+    wg-quick runs commands from the link's file as root, so this relies on none of the sender's checks.
     """
     net = parse_guest_net(str(request.net))
     port = parse_port(str(request.port))

@@ -195,8 +195,10 @@ def _derive_public_keys(private_key: bytes) -> tuple[bytes, bytes]:
 def _accept_signatures(file: SettingsFile, options: StartOptions, old: Identity, request: ChangeIdentity) -> _Change:
     """Check the owner's signatures for the key that `prepare` has made, and take that key out of /run.
 
-    Raises CommandError unless they revoke the `old` key, approve the new one and revoke that, in this order. Raises
-    OSError if no key is waiting.
+    The owner must have signed, in this order, a revocation of the `old` key, a certificate for the new key, and a
+    revocation of the new key. Only the revocation of the key that the node doesn't keep is published later.
+
+    Raises CommandError if the signatures are for anything else, and OSError if no key is waiting.
     """
     path = Path(_locate_pending_key(file))
     private_key = path.read_bytes()
@@ -299,8 +301,8 @@ def report(unit: str, request: GetIdentity) -> protocol.Identity | Trying:
 def _describe_settled(unit: str, file: SettingsFile) -> protocol.Identity:
     """Return the identity that this node has outside a trial. The caller must hold the lock.
 
-    With an owner, the identity that has lost is retired first, because whoever gets this answer may count on its
-    revocation being under way.
+    In a mesh with an owner, this first has the agent revoke the key that the last trial has discarded, be it the old
+    or the new one. Whoever gets this answer may count on that revocation being under way.
     """
     settings = _read_settings(unit, file)
     node = get_daemon(settings).get(NodeStatus).node
