@@ -22,39 +22,65 @@ from wesher.gateway.rules import NAMES_PORT
 
 
 def list_guest_nets(settings: Settings) -> list[Network]:
-    """Return the subnets, accepted or advertised, that hold the guests of the setting."""
-    subnets = [one.network for name in ("routes", "accept-routes") for one in settings.parse_if_valid(name) or ()]
+    """Return the subnets, advertised or accepted, that contain an address from the setting `guests`."""
+    advertised = settings.parse_if_valid("routes") or ()
+    accepted = settings.parse_if_valid("accept-routes") or ()
+    subnets = [route.network for route in (*advertised, *accepted)]
     return select_guest_nets(subnets, settings.parse_if_valid("guests") or ())
+
+
+def _collect_guest_addresses(settings: Settings) -> set[Address]:
+    return {guest.address for guest in settings.parse_if_valid("guests") or ()}
 
 
 def leave_out_former_guests(
     clients: Iterable[Client], old: Settings, new: Settings, overlay_addr: Address | None
 ) -> list[Client]:
-    """Cutting off a guest is the point of dropping it, and its sockets may linger through later changes, even until
-    its network is accepted again. But a host that a new network would hide hasn't connected to `overlay_addr`."""
-    before, after = ({one.address for one in settings.parse_if_valid("guests") or ()} for settings in (old, new))
-    old_nets, new_nets, kept = list_guest_nets(old), list_guest_nets(new), before & after
+    """Return the `clients` without those in a guest network, except for the guests that both settings admit.
 
-    def is_guest(client: Client) -> bool:
-        return covers(old_nets, client.address) or (client.local == overlay_addr and covers(new_nets, client.address))
+    Cutting off a guest is the point of dropping it. Its sockets may linger through later changes, even until its
+    network is accepted again, so the `new` guest networks count too. In those, only connections to `overlay_addr` are
+    left out: any other may come from an ordinary host, which the new network would hide.
+    """
+    remaining_guests = _collect_guest_addresses(old) & _collect_guest_addresses(new)
+    old_nets = list_guest_nets(old)
+    new_nets = list_guest_nets(new)
 
-    return [one for one in clients if one.address in kept or not is_guest(one)]
+    def is_former_guest(client: Client) -> bool:
+        if client.address in remaining_guests:
+            return False
+        if covers(old_nets, client.address):
+            return True
+        return client.local == overlay_addr and covers(new_nets, client.address)
+
+    return [client for client in clients if not is_former_guest(client)]
 
 
 def find_unmatched_rules(rules: Iterable[AccessRule], members: Sequence[ListedMember]) -> list[AccessRule]:
-    return [rule for rule in rules if rule != NOBODY and not any(is_named(rule, member) for member in members)]
+    """Return the rules that name none of the `members`, except for the one that is meant to name nobody."""
+    unmatched = []
+    for rule in rules:
+        if rule != NOBODY and not any(is_named(rule, member) for member in members):
+            unmatched.append(rule)
+    return unmatched
 
 
 def describe_closed_ports(
     old: Sequence[AccessRule], new: Sequence[AccessRule], listening: Mapping[str, Collection[int]]
 ) -> list[str]:
-    """Describe the `listening` ports of each protocol that some node could reach until now, and then none can."""
+    """Return the `listening` ports, as in `22/tcp`, that some node can reach under the `old` rules, and none under the
+    `new` ones. `listening` has the ports by protocol."""
+    closed = []
+    for protocol, ports in listening.items():
+        for port in ports:
+            if _is_port_open(old, port) and not _is_port_open(new, port):
+                closed.append((port, protocol))
+    return [f"{port}/{protocol}" for port, protocol in sorted(closed)]
 
-    def is_open(rules: Sequence[AccessRule], port: int) -> bool:
-        return not rules or any(is_open_to(rule, None, port) for rule in rules)
 
-    ports = sorted((port, protocol) for protocol, numbers in listening.items() for port in numbers)
-    return [f"{port}/{protocol}" for port, protocol in ports if is_open(old, port) and not is_open(new, port)]
+def _is_port_open(rules: Sequence[AccessRule], port: int) -> bool:
+    """Return whether any node may reach this port of the node itself. Without rules, all of them may."""
+    return not rules or any(is_open_to(rule, None, port) for rule in rules)
 
 
 def describe_forbidden(
@@ -63,43 +89,58 @@ def describe_forbidden(
     clients: Iterable[Client],
     guests: Sequence[GuestAddress] = (),
 ) -> list[str]:
-    """Describe each of the `clients` that `rules` would cut off. The rules must apply to all of them."""
+    """Describe each of the `clients` that `rules` would cut off. Pass only clients to which access rules apply."""
     by_address = {member.overlay_addr: member for member in members if member.state not in ("left", "revoked")}
-    for_nodes, found = leave_out_guests(rules, guests), []
+    node_rules = leave_out_guests(rules, guests)
+
+    forbidden = []
     for client in clients:
         member = by_address.get(client.address)
-        if guest := next((one for one in guests if one.address == client.address), None):
-            if not any(
-                list_admitted([rule], [guest]) and is_open_to(rule, client.local, client.port) for rule in rules
-            ):
-                found.append(f"the guest {guest.name} to port {client.port}")
-        elif member is None:  # a host in a subnet or on the LAN, which no rule can name
-            found.append(f"{client.address} to port {client.port}")
-        elif not any(is_named(rule, member) and is_open_to(rule, client.local, client.port) for rule in for_nodes):
-            found.append(f"{member.name} to port {client.port}")
-    return [*dict.fromkeys(found)]
+        guest = next((guest for guest in guests if guest.address == client.address), None)
+        if guest is not None:
+            source = f"the guest {guest.name}"
+            matching_rules = [rule for rule in rules if list_admitted([rule], [guest])]
+        elif member is not None:
+            source = str(member.name)
+            matching_rules = [rule for rule in node_rules if is_named(rule, member)]
+        else:  # a host in a subnet or on the LAN, which no rule can name
+            source = str(client.address)
+            matching_rules = []
+
+        if not is_allowed(client, matching_rules):
+            forbidden.append(f"{source} to port {client.port}")
+    return list(dict.fromkeys(forbidden))
 
 
 def describe_forbidden_guests(
     rules: Sequence[AccessRule], guests: Iterable[Guest], clients: Iterable[Client], overlay_addr: Address
 ) -> list[str]:
-    """Describe the guests' connections among `clients` that `rules` would cut off."""
+    """Describe the connections among `clients` that come from this node's own `guests`, and that `rules` would cut
+    off."""
     by_address = {guest.address: guest for guest in guests}
-    found = []
+    forbidden = []
     for client in clients:
         guest = by_address.get(client.address)
-        if guest is None or any(is_open_to(rule, client.local, client.port) for rule in select_rules(guest, rules)):
+        if guest is None or is_allowed(client, select_rules(guest, rules)):
             continue
         if _is_subject_to_rules(client, guest, overlay_addr):
-            found.append(f"the guest {guest.name} to port {client.port}")
-    return [*dict.fromkeys(found)]
+            forbidden.append(f"the guest {guest.name} to port {client.port}")
+    return list(dict.fromkeys(forbidden))
 
 
 def _is_subject_to_rules(client: Client, guest: Guest, overlay_addr: Address) -> bool:
-    """A guest's connections to the name server, through the exit or into a tunnel are not (gateway/rules.py)."""
+    """Return whether this node's access rules apply to a connection of its guest. They don't if it goes to the name
+    server, through the exit or into a tunnel (gateway/rules.py)."""
     if is_of_this_host(client.local):
         return client.port != NAMES_PORT
-    return any(client.local in one for one in guest.reach) and find_source_address(client.local) != overlay_addr
+    if not any(client.local in subnet for subnet in guest.reach):
+        return False
+    return find_source_address(client.local) != overlay_addr
+
+
+def is_allowed(client: Client, rules: Iterable[AccessRule]) -> bool:
+    """Return whether one of `rules`, whomever it names, opens the address and port that `client` is connected to."""
+    return any(is_open_to(rule, client.local, client.port) for rule in rules)
 
 
 def is_named(rule: AccessRule, member: ListedMember) -> bool:

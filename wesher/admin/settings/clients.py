@@ -20,12 +20,23 @@ from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.launcher.wireguard.link import find_route_interface
 from wesher.launcher.wireguard.trusted_links import is_trusted
 
+# The states of a socket, as /proc/net prints them.
 _ESTABLISHED: Final = "01"
 _LISTEN: Final = "0A"
 _UNCONNECTED: Final = "07"
+
 _FIRST_CLIENT_PORT: Final = 32768
 
+# From <linux/netfilter/nfnetlink_conntrack.h> and <linux/netfilter/nf_conntrack_tcp.h>.
 _GET_CONNECTIONS: Final = 0x101
+_CTA_TUPLE_ORIG: Final = 1
+_CTA_TUPLE_REPLY: Final = 2
+_CTA_PROTOINFO: Final = 4
+_CTA_PROTOINFO_TCP: Final = 1
+_CTA_PROTOINFO_TCP_STATE: Final = 1
+_CTA_TUPLE_IP: Final = 1
+_CTA_TUPLE_PROTO: Final = 2
+_CTA_PROTO_DST_PORT: Final = 3
 _TRACKED_AS_ESTABLISHED: Final = b"\3"
 
 
@@ -41,23 +52,34 @@ class Client(NamedTuple):
 
 
 def list_clients() -> list[Client]:
-    return parse_clients(read_text("/proc/net/tcp") + read_text("/proc/net/tcp6"))
+    return parse_clients(_read_socket_table("tcp"))
+
+
+def _read_socket_table(protocol: str) -> str:
+    """Return the kernel's list of `tcp` or `udp` sockets, for both IP versions."""
+    return read_text(f"/proc/net/{protocol}") + read_text(f"/proc/net/{protocol}6")
 
 
 def list_contacted(local: Address) -> set[Address]:
     """Return the other ends of the TCP connections of this host's address `local`, whichever end has opened them."""
-    sockets = _parse_sockets(read_text("/proc/net/tcp") + read_text("/proc/net/tcp6"))
-    return {one.address for state, one in sockets if state == _ESTABLISHED and one.local == local}
+    sockets = _parse_sockets(_read_socket_table("tcp"))
+    return {client.address for state, client in sockets if state == _ESTABLISHED and client.local == local}
 
 
 def list_listening_ports(address: Address) -> dict[str, set[int]]:
-    """Return the ports that take packets for `address`, for tcp and udp. A UDP client looks like a server, so its range
-    of ports is left out."""
-    ports = {}
-    for protocol, waiting, limit in (("tcp", _LISTEN, 1 << 16), ("udp", _UNCONNECTED, _FIRST_CLIENT_PORT)):
-        sockets = _parse_sockets(read_text(f"/proc/net/{protocol}") + read_text(f"/proc/net/{protocol}6"))
-        bound = (one for state, one in sockets if state == waiting and one.port < limit)
-        ports[protocol] = {one.port for one in bound if one.local == address or one.local.is_unspecified}
+    """Return the ports that take packets for `address`, for tcp and udp. A UDP client looks like a server, so the range
+    of ports that clients use is left out."""
+    tcp_ports = _list_bound_ports("tcp", _LISTEN, address)
+    udp_ports = _list_bound_ports("udp", _UNCONNECTED, address)
+    return {"tcp": tcp_ports, "udp": {port for port in udp_ports if port < _FIRST_CLIENT_PORT}}
+
+
+def _list_bound_ports(protocol: str, wanted_state: str, address: Address) -> set[int]:
+    """Return the ports of the sockets in `wanted_state` that are bound to `address`, or to every address."""
+    ports = set()
+    for state, socket in _parse_sockets(_read_socket_table(protocol)):
+        if state == wanted_state and (socket.local == address or socket.local.is_unspecified):
+            ports.add(socket.port)
     return ports
 
 
@@ -73,40 +95,55 @@ def list_tracked_clients() -> list[Client]:
 
 
 def _parse_tracked_client(message: bytes) -> Client | None:
-    """The numbers are those of <linux/netfilter/nfnetlink_conntrack.h>."""
+    """Return the client in a connection tracking entry, or None unless that is an established TCP connection which
+    this host forwards."""
     fields = attributes(message, 4)
-    tcp_state = attributes(attributes(fields.get(4, b"")).get(1, b"")).get(1)
-    if tcp_state != _TRACKED_AS_ESTABLISHED:
+    protocol_info = attributes(fields.get(_CTA_PROTOINFO, b""))
+    tcp_info = attributes(protocol_info.get(_CTA_PROTOINFO_TCP, b""))
+    if tcp_info.get(_CTA_PROTOINFO_TCP_STATE) != _TRACKED_AS_ESTABLISHED:
         return None
-    original, reply = _parse_tuple(fields[1]), _parse_tuple(fields[2])
+
+    original = _parse_tuple(fields[_CTA_TUPLE_ORIG])
+    reply = _parse_tuple(fields[_CTA_TUPLE_REPLY])
     return None if is_of_this_host(reply.address) else original
 
 
 def _parse_tuple(value: bytes) -> Client:
+    """Return the source, the destination and its port for one direction of a tracked connection."""
     parts = attributes(value)
-    source, destination = (ip_address(packed) for _, packed in sorted(attributes(parts[1]).items()))
-    return Client(source, destination, int.from_bytes(attributes(parts[2])[3], "big"))
+    addresses = attributes(parts[_CTA_TUPLE_IP])  # in both IP versions, the source has the lower attribute number
+    source, destination = (ip_address(addresses[number]) for number in sorted(addresses))
+    port = attributes(parts[_CTA_TUPLE_PROTO])[_CTA_PROTO_DST_PORT]
+    return Client(source, destination, int.from_bytes(port, "big"))
 
 
 def parse_clients(table: str) -> list[Client]:
     """Return the clients in the text of /proc/net/tcp and tcp6, except those on this host."""
-    sockets = [*_parse_sockets(table)]
-    served = {client.port for state, client in sockets if state == _LISTEN}
-    inbound = (client for state, client in sockets if state == _ESTABLISHED and client.port in served)
-    return [*dict.fromkeys(one for one in inbound if one.address != one.local and not one.address.is_loopback)]
+    sockets = list(_parse_sockets(table))
+    served_ports = {client.port for state, client in sockets if state == _LISTEN}
+    inbound = [client for state, client in sockets if state == _ESTABLISHED and client.port in served_ports]
+    remote = [client for client in inbound if client.address != client.local and not client.address.is_loopback]
+    return list(dict.fromkeys(remote))
 
 
 def _parse_sockets(table: str) -> Iterator[tuple[str, Client]]:
-    for number, local, remote, state, *_ in map(str.split, table.splitlines()):
-        if number != "sl":  # the heading
-            (own, port), (other, _) = local.split(":"), remote.split(":")
-            yield state, Client(_parse_address(other), _parse_address(own), int(port, 16))
+    """Yield the state and the two ends of each socket in a table from /proc/net."""
+    for line in table.splitlines():
+        number, local, remote, state, *_ = line.split()
+        if number == "sl":  # the heading
+            continue
+        local_address, local_port = local.split(":")
+        remote_address, _remote_port = remote.split(":")
+        yield state, Client(_parse_address(remote_address), _parse_address(local_address), int(local_port, 16))
 
 
 def _parse_address(text: str) -> Address:
-    """The kernel prints an address as 32-bit words in the host's byte order."""
-    address = ip_address(b"".join(struct.pack("=I", int(text[i : i + 8], 16)) for i in range(0, len(text), 8)))
-    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+    """Parse an address from /proc/net, where the kernel prints it as 32-bit words in the host's byte order."""
+    words = [int(text[start : start + 8], 16) for start in range(0, len(text), 8)]
+    address = ip_address(b"".join(struct.pack("=I", word) for word in words))
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return address.ipv4_mapped
+    return address
 
 
 def is_outsider(client: Client) -> bool:

@@ -1,7 +1,8 @@
 """Changes that are known to cost tunnels, although a trial on this node may well pass.
 
-With another port, tunnels can go on over TCP, or live off the endpoints that WireGuard has learned. Without a relay, it
-is the tunnels between other nodes that fail, and the direct ones among them only at their next interruption.
+A trial can miss a wrong port, because tunnels can go on over TCP, or keep using the endpoints that WireGuard has
+learned. It also misses the loss of a relay, because the tunnels that then fail are those between other nodes, and the
+direct ones among them only fail at their next interruption.
 """
 
 from __future__ import annotations
@@ -18,12 +19,16 @@ from wesher.common.wording.text import Name, abbreviate_list
 
 
 def find_port_conflict(daemon: Daemon, status: NodeStatus, new: StartOptions) -> str:
-    """Return why this node must keep its ports, or "". If it is the odd one out, it may follow the others."""
-    node, peers = status.node, choose_witnesses(status, MAX_WITNESSES)
-    if new.cluster_port != node.gossip_addr.port:
-        same = [peer.name for peer in peers if peer.gossip_addr and peer.gossip_addr.port == node.gossip_addr.port]
-        if same:
-            return _describe_conflict("cluster-port", node.gossip_addr.port, same)
+    """Return why this node must keep its ports, or "". It may change a port that the other nodes don't share."""
+    node = status.node
+    peers = choose_witnesses(status, MAX_WITNESSES)
+
+    cluster_port = node.gossip_addr.port
+    if new.cluster_port != cluster_port:
+        on_same_port = [peer.name for peer in peers if peer.gossip_addr and peer.gossip_addr.port == cluster_port]
+        if on_same_port:
+            return _describe_conflict("cluster-port", cluster_port, on_same_port)
+
     if new.wireguard_port != node.wireguard_port:  # gossip doesn't carry this one, so only a tunnel can tell
         over_udp = [peer for peer in peers if peer.path_reason in ("reachable", "punched")]
         if answering := list_answering(over_udp, daemon):
@@ -39,15 +44,30 @@ def _describe_conflict(setting: str, port: int, names: Collection[Name]) -> str:
 
 
 def find_relay_conflict(status: NodeStatus, known: Iterable[SavedNode], may_relay: Callable[[str], bool]) -> str:
-    """Return why this node must remain a relay, or "". `known` tells which of the others are relays. Only those count
-    that `may_relay` by the mesh file too, because the rest may be changing at this very moment."""
-    relays = {node.name for node in known if (meta := decode_or_none(node.meta)) and meta.is_relay}
-    others = [peer.name.raw for peer in status.peers if peer.state == "alive" and peer.name.raw in relays]
-    hidden = [peer for peer in status.peers if peer.is_hidden]
-    is_needed = len(hidden) > 1 or any(peer.is_carried for peer in hidden)
-    if status.node.hidden or not is_needed or any(map(may_relay, others)):
+    """Return why this node must remain a relay, or "".
+
+    The saved nodes in `known` show which of the peers are relays. One of them can only take over if `may_relay` says
+    that the mesh file lets it, because otherwise it may be giving up relaying at this very moment.
+    """
+    other_relays = _list_live_relays(status, known)
+    hidden_peers = [peer for peer in status.peers if peer.is_hidden]
+    is_relay_needed = len(hidden_peers) > 1 or any(peer.is_carried for peer in hidden_peers)
+
+    if status.node.hidden or not is_relay_needed:
         return ""
+    if any(may_relay(name) for name in other_relays):
+        return ""
+    names = abbreviate_list([peer.name for peer in hidden_peers])
     return (
-        f"this would leave no relay for {abbreviate_list([peer.name for peer in hidden])}, behind NAT; "
+        f"this would leave no relay for {names}, behind NAT; "
         "first make sure that another public node runs without no-relay, bind-addr and bind-iface"
     )
+
+
+def _list_live_relays(status: NodeStatus, known: Iterable[SavedNode]) -> list[str]:
+    relay_names = set()
+    for node in known:
+        meta = decode_or_none(node.meta)
+        if meta is not None and meta.is_relay:
+            relay_names.add(node.name)
+    return [peer.name.raw for peer in status.peers if peer.state == "alive" and peer.name.raw in relay_names]

@@ -15,7 +15,7 @@ from privhelper.addressing import Address
 from privhelper.options import AcceptedSubnet, AccessRule
 from privhelper.rules import matches_name
 from wesher.admin.control.command_answers import ListedMember
-from wesher.admin.settings.access import is_named
+from wesher.admin.settings.access import is_allowed, is_named
 from wesher.admin.settings.clients import Client
 from wesher.common.access.policy import allows_all
 from wesher.common.config.options import describe_value, is_open_to
@@ -28,34 +28,44 @@ class Loss(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Renaming:
+    """Another `node` that is about to take `new_name`."""
+
     node: ListedMember
     new_name: str
 
     def list_lost_access(self, rules: Sequence[AccessRule], clients: Collection[Client]) -> Iterator[Loss]:
-        """A rule that stops matching is no loss if those for the new name allow as much."""
-        kept = [rule for rule in rules if matches_name(rule.names, self.new_name)]
-        used = [client for client in clients if client.address == self.node.overlay_addr]
+        """Yield each of this node's `rules` that would stop matching the renamed node, and the connections among
+        `clients` that depend on it. Such a rule is no loss if those for the new name allow as much."""
+        rules_for_new_name = [rule for rule in rules if matches_name(rule.names, self.new_name)]
+        connections = [client for client in clients if client.address == self.node.overlay_addr]
+        endangered = [client for client in connections if not is_allowed(client, rules_for_new_name)]
+
         for rule in rules:
             if not is_named(rule, self.node) or allows_all(rules, self.new_name, rule):
                 continue
-            old, new = describe_value((rule,)), describe_value((rule._replace(pattern=self.new_name),))
-            yield Loss(f"the rule {old} would no longer match; {self.new_name} needs allow+={new}")
-            cut = (one for one in used if is_open_to(rule, one.local, one.port))
-            for port in sorted({one.port for one in cut if not any(is_open_to(other, *one[1:]) for other in kept)}):
+            old_text = describe_value((rule,))
+            new_text = describe_value((rule._replace(pattern=self.new_name),))
+            yield Loss(f"the rule {old_text} would no longer match; {self.new_name} needs allow+={new_text}")
+
+            cut_ports = {client.port for client in endangered if is_open_to(rule, client.local, client.port)}
+            for port in sorted(cut_ports):
                 yield Loss(f"that would cut off an open connection to port {port}", cuts_connection=True)
 
     def list_lost_routes(
         self, accepted: Sequence[AcceptedSubnet], members: Sequence[ListedMember], contacted: Collection[Address]
     ) -> Iterator[Loss]:
-        """`contacted` are the addresses to which this node has connections through its tunnels."""
+        """Yield each `accepted` subnet that would lose the renamed node as a gateway, and whether that cuts off a
+        connection. `contacted` are the addresses to which this node has connections through its tunnels."""
         for route in accepted:
-            gateways = [
-                one
-                for one in members
-                if route.network in one.subnets and one.state == "alive" and matches_name(route.gateways, one.name.raw)
-            ]
+            gateways = [member for member in members if _is_live_gateway(member, route)]
             if self.node not in gateways or matches_name(route.gateways, self.new_name):
                 continue
             yield Loss(f"accept-routes={describe_value((route,))} would no longer match; add {self.new_name} to it")
-            if gateways == [self.node] and any(address in route.network for address in contacted):
+
+            is_only_gateway = gateways == [self.node]
+            if is_only_gateway and any(address in route.network for address in contacted):
                 yield Loss(f"that would cut off an open connection to {route.network}", cuts_connection=True)
+
+
+def _is_live_gateway(member: ListedMember, route: AcceptedSubnet) -> bool:
+    return route.network in member.subnets and member.state == "alive" and matches_name(route.gateways, member.name.raw)
