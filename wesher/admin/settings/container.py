@@ -27,16 +27,19 @@ _PUBLISHED: Final = (
 
 
 def read_container_settings() -> Settings:
+    """Return the settings in this container's environment, overridden by those that the helper has published."""
     variables = dict(os.environ)
     if helper := find_helper(Settings(os.environ).get_text("interface")):
-        variables |= {OPTIONS_BY_NAME[name].env_var: helper.settings.get(name, "") for name in _PUBLISHED}
+        for name in _PUBLISHED:
+            variables[OPTIONS_BY_NAME[name].env_var] = helper.settings.get(name, "")
     return Settings(variables)
 
 
 def require_settings(settings: Settings, changes: Mapping[str, str]) -> None:
-    """Raise NotPossibleInContainer, with the variables to set, unless the `changes` have been made already."""
+    """Check that the `changes` have been made already. If not, raise NotPossibleInContainer with the variables to
+    set."""
     if missing := list_differences(settings.variables, changes):
-        words = " ".join(f"{one.option.env_var}={shlex.quote(one.new)}" for one in missing)
+        words = " ".join(f"{change.option.env_var}={shlex.quote(change.new)}" for change in missing)
         raise NotPossibleInContainer(
             f"a container takes its settings from its environment; recreate both of wesher's with {words}"
         )

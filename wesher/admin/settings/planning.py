@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address
 from privhelper.options import AccessRule
 from wesher.admin.control.answers import NodeStatus
-from wesher.admin.control.command_answers import MemberList
+from wesher.admin.control.command_answers import ListedMember, MemberList
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.conntrack import find_small_table
 from wesher.admin.settings.access import (
@@ -51,7 +51,7 @@ from wesher.common.service.instance import Settings, read_variables
 from wesher.common.service.systemd import Service, can_run_services, is_installed, read_service
 from wesher.common.state.file import EMPTY_STATE, StateFile
 from wesher.common.state.saved_state import SavedState, StateError
-from wesher.gateway.guests import read_guests, read_port, select_rules
+from wesher.gateway.guests import Guest, read_guests, read_port, select_rules
 from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.wireguard.blocking import has_record
 from wesher.launcher.wireguard.trusted_links import find_untrusted_bridges
@@ -60,7 +60,7 @@ _DHCP_CLIENT_PORTS: Final = (68, 546)
 
 
 class CutsConnections(NeedsForce):
-    pass
+    """The new access rules forbid a connection that is open."""
 
 
 class UnknownConnections(NeedsForce):
@@ -81,11 +81,12 @@ class SettingsPlan(NamedTuple):
     @property
     def changed(self) -> list[str]:
         """The variables that get another value."""
-        return [one.option.env_var for one in self.changes if one.old != one.new]
+        return [change.option.env_var for change in self.changes if change.old != change.new]
 
     @property
     def new_settings(self) -> Settings:
-        return Settings({**self.settings.variables, **{one.option.env_var: one.new for one in self.changes}})
+        new_values = {change.option.env_var: change.new for change in self.changes}
+        return Settings({**self.settings.variables, **new_values})
 
     @property
     def turns_filtering_off(self) -> bool:
@@ -96,7 +97,7 @@ class SettingsPlan(NamedTuple):
 
     @property
     def digest(self) -> str:
-        """The same only for the same change to the same settings."""
+        """A hash that is the same only for the same change to the same settings."""
         present = sorted(self.settings.variables.items())
         return sha256(repr((present, self.text)).encode("utf-8", "surrogateescape")).hexdigest()
 
@@ -104,25 +105,50 @@ class SettingsPlan(NamedTuple):
 def plan_changes(
     unit: str, file: SettingsFile, changes: Mapping[str, str], from_mesh_file: Mapping[str, str] | None = None
 ) -> SettingsPlan:
-    """Check `changes` and work out the new settings, without writing them. `from_mesh_file` is all that such a file has
-    for this node, so what it no longer has returns to its default. Raises ValueError or CommandError."""
-    service, previous = find_service(unit), file.read()
+    """Check `changes` and work out the new settings, without writing them.
+
+    `from_mesh_file` is all that a mesh file has for this node. The settings file marks the variables that came from
+    there, so one that the mesh file no longer has returns to its default. Raises ValueError for invalid settings, and
+    CommandError if the service wouldn't take them from `file`.
+    """
+    service = find_service(unit)
+    old_text = file.read()
     settings = read_settings(service, file)
-    marked = now_marked = list_marked(previous)
+
+    old_marked = list_marked(old_text)
+    new_marked = old_marked
     if from_mesh_file is not None:
-        changes = {**add_resets(from_mesh_file, marked), **changes}
-        now_marked = [variable for variable, value in from_mesh_file.items() if value]
+        changes = {**add_resets(from_mesh_file, old_marked), **changes}
+        new_marked = [variable for variable, value in from_mesh_file.items() if value]
+
     if service is not None:
         refuse_overridden(service, file, changes)
     options = check_changes(settings.variables, changes)
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
         check_room_for_token([route.network for route in options.routes])
-    found = list_changes(settings.variables, changes)
+
+    with_new_origin = set(old_marked).symmetric_difference(new_marked)
+    return SettingsPlan(
+        service=service,
+        settings=settings,
+        options=options,
+        changes=_list_planned_changes(settings, changes, with_new_origin),
+        text=mark(apply_changes(old_text, changes), new_marked),
+    )
+
+
+def _list_planned_changes(
+    settings: Settings, values: Mapping[str, str], with_new_origin: Collection[str]
+) -> list[Change]:
+    """Return a Change for each setting that `values` alter, and then one for each that keeps its value, but starts or
+    stops coming from the mesh file. `with_new_origin` are the variables that do so."""
+    changes = list_changes(settings.variables, values)
     for option in SETTABLE.values():
-        has_new_origin = (option.env_var in now_marked) != (option.env_var in marked)
-        if has_new_origin and all(one.option is not option for one in found):
-            found.append(Change(option, changes[option.env_var], changes[option.env_var]))
-    return SettingsPlan(service, settings, options, found, mark(apply_changes(previous, changes), now_marked))
+        is_listed = any(change.option is option for change in changes)
+        if option.env_var in with_new_origin and not is_listed:
+            value = values[option.env_var]
+            changes.append(Change(option, old=value, new=value))
+    return changes
 
 
 def review(
@@ -155,35 +181,45 @@ def get_daemon(settings: Settings) -> Daemon:
 
 
 def find_own_name(settings: Settings) -> str:
-    """The agent has no say in this."""
-    name = get_daemon(settings).settings.find("node-name") or settings.variables.get(NODE_NAME_OPTION.env_var)
-    name = name or read_recorded_name(settings.get_text("key-dir"), settings.get_text("interface"))
-    return name or os.uname().nodename
+    """Return this node's name, from the first source that has one. The agent isn't asked, because it could lie."""
+    if running_name := get_daemon(settings).settings.find("node-name"):
+        return running_name
+    if configured_name := settings.variables.get(NODE_NAME_OPTION.env_var):
+        return configured_name
+    if recorded_name := read_recorded_name(settings.get_text("key-dir"), settings.get_text("interface")):
+        return recorded_name
+    return os.uname().nodename
 
 
 def is_member(settings: Settings) -> bool:
     """Return whether this host belongs to a mesh. The agent could delete its state file, but only `wesher leave`
     deletes the helper's record."""
-    if get_daemon(settings).settings.find("interface") is not None or _read_state(settings).cluster_key is not None:
+    if get_daemon(settings).settings.find("interface") is not None:
+        return True
+    if _read_state(settings).cluster_key is not None:
         return True
     return has_record(settings.get_text("key-dir"), settings.get_text("interface"))
 
 
 def _protect_dependents(plan: SettingsPlan, may_relay: Callable[[str], bool]) -> None:
+    """Refuse, with CommandError, to change a port that other nodes share, or to take their last relay away."""
     daemon = get_daemon(plan.settings)
     try:
-        status, old = daemon.get(NodeStatus), check_settings(plan.settings.variables)
+        status = daemon.get(NodeStatus)
+        old_options = check_settings(plan.settings.variables)
     except (UserError, ValueError):  # a broken node must remain repairable
         return
+
     if conflict := find_port_conflict(daemon, status, plan.options):
         raise CommandError(conflict)
-    stops_relaying = old.can_relay and not plan.options.can_relay
-    if stops_relaying and (conflict := find_relay_conflict(status, _read_state(plan.settings).nodes, may_relay)):
-        raise NeedsForce(conflict, ", or add --force")
+    if old_options.can_relay and not plan.options.can_relay:
+        conflict = find_relay_conflict(status, _read_state(plan.settings).nodes, may_relay)
+        if conflict:
+            raise NeedsForce(conflict, ", or add --force")
 
 
 def _is_admitted_by_token(settings: Settings, options: StartOptions) -> bool:
-    """Ask the state file, because the service may not be running."""
+    """Return whether a token has signed this node. The state file tells, even if the service isn't running."""
     return has_token_certificate(_read_state(settings).statements, options.overlay_net)
 
 
@@ -195,83 +231,154 @@ def _read_state(settings: Settings) -> SavedState:
 
 
 def _review_access_rules(plan: SettingsPlan, cut_off: Collection[str], *, force: bool) -> Iterator[str]:
-    rules, admitted, old = plan.options.allow, plan.options.guests, plan.settings
-    admitted_names: dict[Address, str] = {one.address: one.name for one in admitted}
-    served = read_guests(read_text(GUESTS_FILE))
-    guests = [one for one in served if not one.is_from_file or one.address in admitted_names]
-    for guest in (one for one in guests if not one.is_from_file):
-        if not select_rules(guest, rules):
-            yield f"no rule names the guest {guest.name}, so it reaches no port on this node or in its subnets"
-    daemon = get_daemon(old)
+    """Yield warnings about what the new rules would do on the running node.
+
+    Unless forced, raise CutsConnections if they forbid an open connection whose source isn't in `cut_off`, and
+    UnknownConnections if the agent doesn't answer.
+    """
+    served_guests = read_guests(read_text(GUESTS_FILE))
+    yield from _warn_of_unnamed_guests(plan.options.allow, served_guests)
+
+    daemon = get_daemon(plan.settings)
     try:
-        overlay_addr, members = daemon.get(NodeStatus).node.overlay_addr, daemon.get(MemberList).members
+        overlay_addr = daemon.get(NodeStatus).node.overlay_addr
+        members = daemon.get(MemberList).members
     except UserError as error:
         if force:
             return
         raise UnknownConnections(
             f"cannot tell which connections these rules would cut off: {error}", "; to set them anyway, add --force"
         ) from None
-    for rule in find_unmatched_rules(rules, members):
-        if not list_admitted([rule], admitted) and not any(select_rules(guest, [rule]) for guest in served):
-            yield f"the rule {describe_value((rule,))} matches no node yet; `sudo wesher members` lists their names"
-    yield from _list_closed_ports(rules, old, overlay_addr)
-    clients = [client for client in (*list_clients(), *list_tracked_clients()) if client.address != overlay_addr]
-    clients = leave_out_former_guests(clients, old, plan.new_settings, overlay_addr)
-    through_tunnels = [
-        client
-        for client in clients
-        if str(client.port) != old.get_text("cluster-port") and find_source_address(client.address) == overlay_addr
-    ]
-    # Only the first rules change anything for these. Later, such a socket is a leftover, as of a former guest.
-    unfiltered = () if daemon.settings.find("allow") else clients
-    around_tunnels = [client for client in unfiltered if client.local == overlay_addr and is_outsider(client)]
-    names = {one.overlay_addr: one.name.raw for one in members} | {one.address: one.name for one in guests}
-    names.update(admitted_names.items())
+    yield from _warn_of_unmatched_rules(plan.options, members, served_guests)
+    yield from _warn_of_closed_ports(plan.options.allow, plan.settings, overlay_addr)
 
-    def describe(ignored: Collection[str]) -> str:
-        def select(found: Sequence[Client]) -> list[Client]:
-            # The address always counts, because the agent could give it a new name every time.
-            unnamed = [client for client in found if names.get(client.address) not in ignored]
-            return [client for client in unnamed if str(client.address) not in ignored]
-
-        of_nodes = describe_forbidden(rules, members, select([*through_tunnels, *around_tunnels]), admitted)
-        return ", ".join([*of_nodes, *describe_forbidden_guests(rules, guests, select(clients), overlay_addr)])
-
-    if not force and (protected := describe(cut_off)):
-        raise CutsConnections(
-            f"these rules would cut off open connections: {protected}; allow them", ", or add --force"
-        )
-    if forbidden := describe(()):
+    connections = _OpenConnections(plan, daemon, overlay_addr, members, served_guests)
+    if not force:
+        protected = connections.describe_conflicts(ignored=cut_off)
+        if protected:
+            raise CutsConnections(
+                f"these rules would cut off open connections: {protected}; allow them", ", or add --force"
+            )
+    if forbidden := connections.describe_conflicts(ignored=()):
         yield f"the rules forbid these open connections, but some may survive until they are closed: {forbidden}"
 
 
-def _list_closed_ports(rules: Sequence[AccessRule], old: Settings, overlay_addr: Address) -> Iterator[str]:
-    own = {old.parse("cluster-port"), old.parse("wireguard-port"), read_port(read_text(GUESTS_FILE))}
-    listening = {protocol: ports - own for protocol, ports in list_listening_ports(overlay_addr).items()}
-    listening["udp"] -= {*_DHCP_CLIENT_PORTS}
+class _OpenConnections:
+    """The connections to and through this host, as they are when this is created, and the names of their sources."""
+
+    def __init__(
+        self,
+        plan: SettingsPlan,
+        daemon: Daemon,
+        overlay_addr: Address,
+        members: Sequence[ListedMember],
+        served_guests: Sequence[Guest],
+    ) -> None:
+        self._options = plan.options
+        self._overlay_addr = overlay_addr
+        self._members = members
+
+        clients = list_clients() + list_tracked_clients()
+        clients = [client for client in clients if client.address != overlay_addr]
+        self._clients = leave_out_former_guests(clients, plan.settings, plan.new_settings, overlay_addr)
+        self._mesh_clients = _select_mesh_clients(self._clients, plan.settings, daemon, overlay_addr)
+
+        # A guest from the mesh file only counts if the new settings still admit it.
+        admitted: dict[Address, str] = {guest.address: guest.name for guest in plan.options.guests}
+        self._guests = [guest for guest in served_guests if not guest.is_from_file or guest.address in admitted]
+
+        self._names = {member.overlay_addr: member.name.raw for member in members}
+        self._names.update((guest.address, guest.name) for guest in self._guests)
+        self._names.update(admitted.items())
+
+    def describe_conflicts(self, ignored: Collection[str]) -> str:
+        """List the connections that the new rules forbid, except those whose source is `ignored`, by name or address.
+        Return "" if there are none."""
+        rules = self._options.allow
+        mesh_clients = [client for client in self._mesh_clients if not self._is_from(client, ignored)]
+        clients = [client for client in self._clients if not self._is_from(client, ignored)]
+
+        from_mesh = describe_forbidden(rules, self._members, mesh_clients, self._options.guests)
+        from_own_guests = describe_forbidden_guests(rules, self._guests, clients, self._overlay_addr)
+        return ", ".join(from_mesh + from_own_guests)
+
+    def _is_from(self, client: Client, sources: Collection[str]) -> bool:
+        # The address always counts, because the agent could give it a new name every time.
+        return self._names.get(client.address) in sources or str(client.address) in sources
+
+
+def _select_mesh_clients(
+    clients: Sequence[Client], old: Settings, daemon: Daemon, overlay_addr: Address
+) -> list[Client]:
+    """Return the `clients` that come through a tunnel, other than for gossip. If the node has no rules yet, add those
+    that reach its overlay address from outside the mesh."""
+    not_gossip = [client for client in clients if str(client.port) != old.get_text("cluster-port")]
+    through_tunnels = [client for client in not_gossip if find_source_address(client.address) == overlay_addr]
+
+    # Only the first rules change anything for outsiders. Later, such a socket is a leftover, as of a former guest.
+    if daemon.settings.find("allow"):
+        return through_tunnels
+    around_tunnels = [client for client in clients if client.local == overlay_addr and is_outsider(client)]
+    return through_tunnels + around_tunnels
+
+
+def _warn_of_unnamed_guests(rules: Sequence[AccessRule], served_guests: Sequence[Guest]) -> Iterator[str]:
+    """Yield a warning for each guest that no rule names, unless it comes from the mesh file."""
+    for guest in served_guests:
+        if not guest.is_from_file and not select_rules(guest, rules):
+            yield f"no rule names the guest {guest.name}, so it reaches no port on this node or in its subnets"
+
+
+def _warn_of_unmatched_rules(
+    options: StartOptions, members: Sequence[ListedMember], served_guests: Sequence[Guest]
+) -> Iterator[str]:
+    """Yield a warning for each new rule that names neither a node nor a guest."""
+    for rule in find_unmatched_rules(options.allow, members):
+        if list_admitted([rule], options.guests):
+            continue
+        if not any(select_rules(guest, [rule]) for guest in served_guests):
+            yield f"the rule {describe_value((rule,))} matches no node yet; `sudo wesher members` lists their names"
+
+
+def _warn_of_closed_ports(rules: Sequence[AccessRule], old: Settings, overlay_addr: Address) -> Iterator[str]:
+    """Yield a warning if the new `rules` close listening ports, other than those of wesher and of a DHCP client."""
+    wesher_ports = {old.parse("cluster-port"), old.parse("wireguard-port"), read_port(read_text(GUESTS_FILE))}
+    listening = {protocol: ports - wesher_ports for protocol, ports in list_listening_ports(overlay_addr).items()}
+    listening["udp"] -= set(_DHCP_CLIENT_PORTS)
     if closed := describe_closed_ports(old.parse("allow") or (), rules, listening):
         yield f"these rules close listening ports to every other node: {', '.join(closed)}"
 
 
 def find_service(unit: str) -> Service | None:
-    """Return None if wesher has to be started by hand on this host."""
-    return read_service(unit) if can_run_services() and is_installed(unit) else None
+    """Return systemd's service `unit`, or None if wesher has to be started by hand on this host."""
+    if can_run_services() and is_installed(unit):
+        return read_service(unit)
+    return None
 
 
 def read_settings(service: Service | None, file: SettingsFile) -> Settings:
-    return Settings(read_variables(file.read())) if service is None else service.options
+    """Return the settings that systemd passes to the `service`, or if there is none, those in the `file`."""
+    if service is None:
+        return Settings(read_variables(file.read()))
+    return service.options
 
 
 def refuse_overridden(service: Service, file: SettingsFile, changes: Mapping[str, str]) -> None:
-    """Raise CommandError unless `file` alone decides the changed settings."""
-    elsewhere = [*service.arguments]
-    for unit in filter(None, (service.settings, service.helper)):
+    """Check that `file` alone decides the changed settings. Raises CommandError if the agent's or the helper's unit
+    doesn't read it, or gets one of them from elsewhere."""
+    units = [unit for unit in (service.settings, service.helper) if unit]
+    set_elsewhere = set(service.arguments)
+    for unit in units:
         paths = [os.path.realpath(path) for path, _ in unit["EnvironmentFiles"]]
         if file.path not in paths:
             raise CommandError(f"{unit['Id']} does not read {file.path}; see: systemctl cat {unit['Id']}")
-        elsewhere += [assignment.partition("=")[0] for assignment in unit["Environment"]]
-        elsewhere += [variable for path in paths if path != file.path for variable in read_variables(read_text(path))]
+
+        set_elsewhere.update(assignment.partition("=")[0] for assignment in unit["Environment"])
+        for path in paths:
+            if path != file.path:
+                set_elsewhere.update(read_variables(read_text(path)))
+
     for name, option in SETTABLE.items():
-        if option.env_var in changes and option.env_var in elsewhere:
-            units = " ".join(unit["Id"] for unit in (service.settings, service.helper) if unit)
-            raise CommandError(f"{name} is set in a unit or a drop-in; remove it there first: systemctl cat {units}")
+        if option.env_var in changes and option.env_var in set_elsewhere:
+            ids = " ".join(unit["Id"] for unit in units)
+            raise CommandError(f"{name} is set in a unit or a drop-in; remove it there first: systemctl cat {ids}")
