@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from privhelper.addressing import Address
@@ -32,8 +32,11 @@ from wesher.gateway.exits import find_local_overlaps
 
 
 class Outcome(NamedTuple):
-    """If it `affects_forwarding`, run `wesher gateway`. The restart has set that up, but only the command shows the
-    result, and guests would keep the previous access rules until the watcher notices."""
+    """What to tell the user after a change.
+
+    If it `affects_forwarding`, the caller should run `wesher gateway`. The restart has set forwarding up already, but
+    only that command shows the result, and guests would keep the previous access rules until the watcher notices.
+    """
 
     text: str
     warnings: Sequence[str] = ()
@@ -43,22 +46,32 @@ class Outcome(NamedTuple):
 def apply_plan(
     unit: str, file: SettingsFile, plan: SettingsPlan, note: Callable[[str], None], *, force: bool
 ) -> Outcome:
-    """`note` gets what the user should know before a restart. Raises CommandError or OSError."""
-    changed = plan.changed
-    warnings = [*_list_local_subnets(plan.options)] if "WESHER_ACCEPT_ROUTES" in changed else []
-    if not changed or not plan.is_running:
+    """Save the plan's settings, and restart the service if it is running and a value has changed.
+
+    Unless forced, the restart is a trial, which is rolled back if it does harm. `note` gets what the user should know
+    before the restart. Raises CommandError if the change is refused or fails, and OSError if a file can't be written.
+    """
+    if not plan.changed:
         file.write(plan.text)
-        if not changed:
-            return Outcome(f"saved in {file.path}")
+        return Outcome(f"saved in {file.path}")
+
+    warnings = []
+    if "WESHER_ACCEPT_ROUTES" in plan.changed:
+        warnings = _describe_local_overlaps(plan.options)
+
+    if not plan.is_running:
+        file.write(plan.text)
         if plan.service is None:
             fix = "systemd doesn't run wesher here, so restart it yourself with these variables"
             return Outcome(f"saved in {file.path}; {fix}", warnings)
         return Outcome(f"saved; {unit}.service is not running, and will use the settings when it starts", warnings)
-    began, is_tested = time.time(), False
+
+    began = time.time()
     if force:
-        _force(unit, file, plan.text, list_other_units(plan))
+        _restart_without_trial(unit, file, plan.text, list_other_units(plan))
+        is_tested = False
     else:
-        is_tested = _try(unit, file, plan, list_other_units(plan), note)
+        is_tested = _restart_on_trial(unit, file, plan, list_other_units(plan), note)
     return describe_restart(unit, plan, began, warnings, is_tested=is_tested)
 
 
@@ -71,47 +84,64 @@ def describe_restart(
     unit: str, plan: SettingsPlan, began: float, warnings: Sequence[str], *, is_tested: bool
 ) -> Outcome:
     """Return the outcome of a restart that `began` at this Unix time."""
-    # A service carries on without its metrics, for example.
-    logged = ((name, line) for name in list_units(unit) for line in read_messages(name, "warning", began))
-    return Outcome(
-        f"restarted {unit}.service" + (", and other nodes still answer" if is_tested else ""),
-        [*(f"{name} has logged a warning: {line}" for name, line in logged), *warnings],
-        "WESHER_ROUTES" in plan.changed or (ALLOW in plan.changed and os.path.exists(GUESTS_FILE)),
-    )
+    text = f"restarted {unit}.service"
+    if is_tested:
+        text += ", and other nodes still answer"
+
+    # A start can succeed only in part: a service carries on without its metrics, for example.
+    logged_warnings = []
+    for name in list_units(unit):
+        for line in read_messages(name, "warning", began):
+            logged_warnings.append(f"{name} has logged a warning: {line}")
+
+    affects_forwarding = "WESHER_ROUTES" in plan.changed or (ALLOW in plan.changed and os.path.exists(GUESTS_FILE))
+    return Outcome(text, [*logged_warnings, *warnings], affects_forwarding=affects_forwarding)
 
 
-def _list_local_subnets(options: StartOptions) -> Iterator[str]:
-    """A gateway is expected to be attached to its own subnets."""
-    accepted = [one.network for one in options.accept_routes]
-    foreign = [subnet for subnet in accepted if not any(subnet.overlaps(own.network) for own in options.routes)]
-    return map(str, find_local_overlaps(foreign))
+def _describe_local_overlaps(options: StartOptions) -> list[str]:
+    """Return warnings about the accepted subnets that overlap a network of this host. Those that the node advertises
+    itself are left out, because a gateway is expected to be attached to them."""
+    foreign_subnets = []
+    for accepted in options.accept_routes:
+        if not any(accepted.network.overlaps(route.network) for route in options.routes):
+            foreign_subnets.append(accepted.network)
+    return [str(overlap) for overlap in find_local_overlaps(foreign_subnets)]
 
 
-def _force(unit: str, file: SettingsFile, text: str, other_units: Sequence[str]) -> None:
+def _restart_without_trial(unit: str, file: SettingsFile, text: str, other_units: Sequence[str]) -> None:
     ignore_signals()
     file.write(text)
     if fault := restart(unit, other_units):
         raise CommandError(f"the settings are saved, but {fault}")
 
 
-def _try(
+def _restart_on_trial(
     unit: str, file: SettingsFile, plan: SettingsPlan, other_units: Sequence[str], note: Callable[[str], None]
 ) -> bool:
-    """Return whether there were other nodes to test the new settings with."""
-    text, old, new = plan.text, plan.settings, plan.options
+    """Try the plan's settings, and return whether there were other nodes to test them with. Raises CommandError if
+    they are refused or rolled back."""
+    old = plan.settings
+    new = plan.options
     daemon = get_daemon(old)
     update_setup(interface=daemon.interface, service=unit)
+
     clients = [client for client in list_clients() if str(client.port) != old.get_text("cluster-port")]
-    if guest_nets := [*list_guest_nets(old), *list_guest_nets(plan.new_settings)]:
+    guest_nets = list_guest_nets(old) + list_guest_nets(plan.new_settings)
+    if guest_nets:
         clients = leave_out_former_guests(clients, old, plan.new_settings, _find_overlay_addr(daemon))
-    changed_mtu = 0 if str(new.mtu) == old.get_text("mtu") else new.mtu
-    if (identity_trial := _plan_identity_change(unit, file, daemon, clients, old, new)) is not None:
+    mtu_to_test = 0 if str(new.mtu) == old.get_text("mtu") else new.mtu
+
+    identity_trial = _plan_identity_change(unit, file, daemon, clients, old, new)
+    if identity_trial is not None:
         if identity_trial.before.inside:
             note("this node's overlay address may change; if your login through the mesh then hangs, open a new one")
-        identity_trial.run(text, other_units, changed_mtu)
+        identity_trial.run(plan.text, other_units, mtu_to_test)
         return identity_trial.before.observation.has_tunnel
+
     before = observe_baseline(daemon, clients, guest_nets)
-    Trial(unit, file, daemon, clients, before, find_witnesses(daemon), guest_nets).run(text, other_units, changed_mtu)
+    witnesses = find_witnesses(daemon)
+    trial = Trial(unit, file, daemon, clients, before, witnesses, guest_nets)
+    trial.run(plan.text, other_units, mtu_to_test)
     return before.has_tunnel
 
 
@@ -125,10 +155,13 @@ def _find_overlay_addr(daemon: Daemon) -> Address | None:
 def _plan_identity_change(
     unit: str, file: SettingsFile, daemon: Daemon, clients: Sequence[Client], old: Settings, new: StartOptions
 ) -> IdentityTrial | None:
-    """Return None if an ordinary trial will do. Raises CommandError for a name or address that the node can't have."""
+    """Return the trial that gives the node its new name or address, or None if an ordinary trial will do. Raises
+    CommandError for a name or address that the node can't have."""
     is_address_new = str(new.address or "") != old.get_text("address")
-    if (new.node_name or "") == old.variables.get(NODE_NAME_OPTION.env_var, "") and not is_address_new:
+    is_name_setting_new = (new.node_name or "") != old.variables.get(NODE_NAME_OPTION.env_var, "")
+    if not is_name_setting_new and not is_address_new:
         return None
+
     try:
         status = daemon.get(NodeStatus)
     except UserError:  # a node that is down has nothing to lose
@@ -136,11 +169,15 @@ def _plan_identity_change(
     if new.owner:
         refuse_unsigned_change(daemon, status, new)
         return None
-    former, name = daemon.settings.recall("node-name") or status.node.name.raw, new.node_name or os.uname().nodename
-    if name == former and not is_address_new:
+
+    former_name = daemon.settings.recall("node-name") or status.node.name.raw
+    new_name = new.node_name or os.uname().nodename
+    if new_name == former_name and not is_address_new:
         return None
-    check_is_free(daemon, name, new.address)
+    check_is_free(daemon, new_name, new.address)
+
     before = Baseline.take(daemon, clients)
-    if NAMESAKE_FAULTS & before.observation.problems.keys():  # the former name stays in use
-        former = name
-    return IdentityTrial(unit, file, daemon, before, prepare_record(file, old, Identity(former), Identity(name)))
+    if not NAMESAKE_FAULTS.isdisjoint(before.observation.problems):
+        former_name = new_name  # the former name stays in use by another node, so it must not be retired
+    record = prepare_record(file, old, Identity(former_name), Identity(new_name))
+    return IdentityTrial(unit, file, daemon, before, record)

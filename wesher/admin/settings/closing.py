@@ -2,8 +2,8 @@
 
 An ordinary change is rolled back unless the agent and the other nodes answer afterwards. Here that would let a hung or
 hostile agent, or a laptop that falls asleep, keep a stolen device in. It would also prove nothing, because no access
-rule applies to the packets that a trial sends. What protects the administrator is the review of the open connections,
-and that wesher-owner checks the paths of its own logins.
+rule applies to the packets that a trial sends. Two other things protect the administrator: the open connections are
+reviewed in advance, and wesher-owner checks the paths of its own logins.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator
 
+from privhelper.addressing import Network
 from wesher.admin.settings.applying import Outcome, describe_restart, list_other_units
 from wesher.admin.settings.clients import list_clients
 from wesher.admin.settings.file import SettingsFile
@@ -33,8 +34,14 @@ def is_closing(plan: SettingsPlan) -> bool:
         return False
 
     # Only a trial can tell whether a login to this host's address in a subnet depends on the route.
-    dropped = [route.network for route in plan.settings.parse("routes") or () if route not in plan.options.routes]
-    return not any(client.local in subnet for subnet in dropped for client in list_clients())
+    old_routes = plan.settings.parse("routes") or ()
+    dropped_subnets = [route.network for route in old_routes if route not in plan.options.routes]
+    return not any(_has_client_in(subnet) for subnet in dropped_subnets)
+
+
+def _has_client_in(subnet: Network) -> bool:
+    """Return whether anybody is connected to an address that this host has in `subnet`."""
+    return any(client.local in subnet for client in list_clients())
 
 
 def review_closing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str]:
@@ -47,7 +54,8 @@ def review_closing(plan: SettingsPlan, cut_off: Collection[str]) -> Iterator[str
 
 
 def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
-    """Restart with the new settings, and keep them unless the helper can't use them. Raises CommandError or OSError."""
+    """Restart with the new settings, and keep them unless the helper can't use them. In that case, go back and raise
+    CommandError. Raises OSError if a file can't be written."""
     began = time.time()
     start_guard(unit)
     ignore_signals()
@@ -56,9 +64,9 @@ def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
 
     if fault and not _has_helper_started(plan):
         file.restore()
-        remaining = restart(unit)
+        remaining_fault = restart(unit)
         file.end_trial()
-        outcome = f", but {remaining}" if remaining else ""
+        outcome = f", but {remaining_fault}" if remaining_fault else ""
         raise CommandError(f"with these settings, {fault}. The previous ones are back{outcome}")
 
     file.end_trial()
@@ -69,9 +77,13 @@ def apply_closing(unit: str, file: SettingsFile, plan: SettingsPlan) -> Outcome:
 def _has_helper_started(plan: SettingsPlan) -> bool:
     """Return whether a helper has published the new rules and guests, which it does once they are in the kernel."""
     helper = get_daemon(plan.settings).settings
-    # An agent can end its helper. But a node's first rules may be too much for its kernel, so then it must be running.
-    read = helper.recall if plan.settings.get_explicit("allow") else helper.find
-    if read("interface") is None:
+    # An agent can make its helper exit, so `recall` also accepts what a stopped helper has published. But a node's
+    # first rules may be too much for its kernel, so then the helper must still be running.
+    had_rules = bool(plan.settings.get_explicit("allow"))
+    read_published = helper.recall if had_rules else helper.find
+
+    if read_published("interface") is None:
         return False
-    has_rules = (read("allow") or "") == describe_value(plan.options.allow)
-    return has_rules and (read("guests") or "") == describe_value(plan.options.guests)
+    if (read_published("allow") or "") != describe_value(plan.options.allow):
+        return False
+    return (read_published("guests") or "") == describe_value(plan.options.guests)

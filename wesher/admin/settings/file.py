@@ -21,7 +21,7 @@ from wesher.common.service.instance import Instance
 
 @dataclass(frozen=True, slots=True)
 class SettingsFile:
-    """The methods raise OSError. Hold the lock to call those that change anything."""
+    """A settings file and its lock. The methods raise OSError. Hold the lock to call those that change anything."""
 
     path: str
     lock_path: str

@@ -70,14 +70,18 @@ class Baseline:
 
     @classmethod
     def take(cls, daemon: Daemon, clients: Sequence[Client]) -> Baseline:
-        """Raises UserError if the agent doesn't answer."""
+        """Test what works now. Raises UserError if the agent doesn't answer."""
         own_address = daemon.get(NodeStatus).node.overlay_addr
         inside = [client for client in clients if client.local == own_address]
         outside = [client for client in clients if client not in inside]
-        observation, status = observe_baseline(daemon, outside), daemon.get(NodeStatus)
-        carriers = [peer for client in inside for peer in list_carriers(status, client.address)]
-        witnesses = list_answering([*choose_witnesses(status, MAX_WITNESSES), *carriers], daemon)
-        return cls(status.node, inside, outside, observation, witnesses)
+        observation = observe_baseline(daemon, outside)
+
+        status = daemon.get(NodeStatus)
+        candidates = choose_witnesses(status, MAX_WITNESSES)
+        for client in inside:
+            candidates += list_carriers(status, client.address)
+        witnesses = list_answering(candidates, daemon)
+        return cls(node=status.node, inside=inside, outside=outside, observation=observation, witnesses=witnesses)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +94,10 @@ class Approval:
 
 @dataclass(frozen=True, slots=True)
 class IdentityTrial:
-    """The caller must hold the lock of `file`. `approval` is None in a mesh without an owner."""
+    """One change of name or address, in the steps at the top of this module.
+
+    The caller must hold the lock of `file`. `approval` is None in a mesh without an owner.
+    """
 
     unit: str
     file: SettingsFile
@@ -100,27 +107,43 @@ class IdentityTrial:
     approval: Approval | None = None
 
     def run(self, text: str, other_units: Sequence[str] = (), mtu: int = 0, confirm: Callable[[], str] = str) -> None:
-        """Like `Trial.run`. `confirm` is the last test, and returns what has failed, or "". Raises CommandError after
-        undoing the change."""
+        """Make `text` the settings and take the new identity, or undo both and raise CommandError.
+
+        `other_units` and `mtu` are as in `Trial.run`. `confirm` is the last test, and returns what has failed, or "".
+        """
         start_guard(self.unit)
         ignore_signals()
         self._begin(text)
-        fault = self._rejoin(other_units) or self._await_recovery(mtu) or confirm()
+
+        fault = self._rejoin(other_units)
         if not fault:
-            self.file.end_trial()
-            self._retire_loser()
-            return
-        self.record.restore_old_key()
-        self.file.restore()
-        remaining = self._rejoin()
+            fault = self._await_recovery(mtu)
+        if not fault:
+            fault = confirm()
+
+        if fault:
+            remaining_fault = self._roll_back()
+            outcome = f"but {remaining_fault}" if remaining_fault else "and work"
+            raise CommandError(f"with these settings, {fault}. The previous ones are back, {outcome}")
         self.file.end_trial()
         self._retire_loser()
-        remaining = remaining or self._await_recovery()
-        outcome = f"but {remaining}" if remaining else "and work"
-        raise CommandError(f"with these settings, {fault}. The previous ones are back, {outcome}")
+
+    def _roll_back(self) -> str:
+        """Return to the old key and settings, and retire the new identity. Return what still doesn't work, or ""."""
+        self.record.restore_old_key()
+        self.file.restore()
+        fault = self._rejoin()
+        self.file.end_trial()
+        self._retire_loser()
+        if fault:
+            return fault
+        return self._await_recovery()
 
     def _begin(self, text: str) -> None:
-        """The key changes after the settings, because only their change makes a start replace a running helper."""
+        """Record the change, and put the new settings and any new key in place.
+
+        The key changes after the settings, because only their change makes a start replace a running helper.
+        """
         self.record.save(self.file)
         if self.approval is not None:  # the state file passes it on to the next agent
             self.daemon.post(AcceptedStatements, {"statements": [self.approval.certificate]})
@@ -129,14 +152,18 @@ class IdentityTrial:
             self.record.install_key(self.approval.key)
 
     def _rejoin(self, other_units: Sequence[str] = ()) -> str:
-        """Restart with a leave. Stopping the units instead would also stop whatever requires them, for good."""
+        """Have the agent leave the mesh, and restart the service. Return why that has failed, or "".
+
+        Stopping the units would be a way to leave too, but it would also stop whatever requires them, for good.
+        """
         with suppress(UserError):  # the agent isn't running
             systemctl("kill", "--kill-who=main", "--signal=USR1", self.unit)
         return restart(self.unit, other_units)
 
     def _await_recovery(self, mtu: int = 0) -> str:
-        """Return "" once two tests in a row have found nothing, or else the last finding when time is up."""
-        deadline, has_passed = time.monotonic() + NAMESAKE_WAIT_S, False
+        """Return "" once two tests in a row have found no fault, or else the last fault when time is up."""
+        deadline = time.monotonic() + NAMESAKE_WAIT_S
+        has_passed = False
         while True:
             fault = self._find_fault(mtu)
             if not fault and has_passed:
@@ -147,95 +174,139 @@ class IdentityTrial:
             time.sleep(SETTLE_S if has_passed else _RETRY_INTERVAL_S)
 
     def _find_fault(self, mtu: int) -> str:
+        """Test the node once, and return what has stopped working since the baseline, or ""."""
         before = self.before
         try:
             status = self.daemon.get(NodeStatus)
             if before.node.approved and not status.node.approved:
                 return "this node is not approved"
-            if deaf := self._list_unserved(status.node.overlay_addr):
-                return f"nothing listens on port {deaf[0].port} of {status.node.overlay_addr}"
+            if unserved := self._list_unserved(status.node.overlay_addr):
+                return f"nothing listens on port {unserved[0].port} of {status.node.overlay_addr}"
             if silent := self._list_silent_witnesses(status):
                 return f"the tunnel to {abbreviate_list(silent)} does not work"
         except UserError:
             return "the agent does not answer"
-        return find_regression(before.observation, observe(self.daemon, before.outside, before.observation, mtu))
+
+        after = observe(self.daemon, before.outside, before.observation, mtu)
+        return find_regression(before.observation, after)
 
     def _list_unserved(self, address: Address) -> list[Client]:
-        """A server that is bound to the old address, as sshd is with ListenAddress, doesn't follow."""
+        """Return the clients of the old overlay address that couldn't connect again at `address`. A server that is
+        bound to the old one, as sshd is with ListenAddress, doesn't follow."""
         if address == self.before.node.overlay_addr:
             return []
         return [client for client in self.before.inside if client.port not in list_listening_ports(address)["tcp"]]
 
     def _list_silent_witnesses(self, status: NodeStatus) -> list[Name]:
         peers = (peer for peer in status.peers if peer.name in self.before.witnesses and peer.state == "alive")
-        return sorted({*self.before.witnesses} - list_answering(peers, self.daemon))
+        return sorted(set(self.before.witnesses) - list_answering(peers, self.daemon))
 
     def _retire_loser(self) -> None:
-        """If the agent can't do that yet, the guard keeps trying."""
+        """Retire the identity that the node no longer has. If the agent can't do that yet, the guard keeps trying."""
         self.record.discard_old_key()
         with suppress(UserError):
             retire_loser(self.file)
 
 
 def prepare_record(file: SettingsFile, settings: Settings, old: Identity, new: Identity) -> IdentityRecord:
-    """Return the record for a new change, after finishing the last one. Raises like `retire_loser`."""
-    if (last := IdentityRecord.load(file)) and last.old.public_key:  # a mere name isn't worth refusing a change
+    """Return the record for a new change. If the last change has yet to revoke a key, finish it first, which raises
+    like `retire_loser`."""
+    last_record = IdentityRecord.load(file)
+    if last_record is not None and last_record.old.public_key:  # a mere name isn't worth refusing a change
         retire_loser(file)
-    return IdentityRecord(old, new, *map(settings.get_text, ("runtime-dir", "key-dir", "interface")))
+    return IdentityRecord(
+        old=old,
+        new=new,
+        runtime_dir=settings.get_text("runtime-dir"),
+        key_dir=settings.get_text("key-dir"),
+        interface=settings.get_text("interface"),
+    )
 
 
 def check_is_free(daemon: Daemon, name: str, address: Address | None) -> None:
-    """Raise CommandError if another node has the name or the address. Even one that is away would want it back."""
+    """Check that no other node has the name or the address, and raise CommandError if one does. Even a node that is
+    offline counts, because it would want them back."""
     own_name = daemon.get(NodeStatus).node.name
-    for other in daemon.get(MemberList).members:
-        if other.name == own_name or other.state == "revoked":
+    for member in daemon.get(MemberList).members:
+        if member.name == own_name or member.state == "revoked":
             continue
-        if other.name.raw.lower() == name.lower():
-            taken = f"there already is a node called {other.name}"
-        elif address is not None and other.overlay_addr == address and other.token is None:  # a token's node moves
-            taken = f"{address} belongs to {other.name}"
+
+        has_address = address is not None and member.overlay_addr == address
+        if member.name.raw.lower() == name.lower():
+            conflict = f"there already is a node called {member.name}"
+        elif has_address and member.token is None:  # a node that a token has admitted moves out of the way
+            conflict = f"{address} belongs to {member.name}"
         else:
             continue
-        command = "revoke" if other.approved else "forget"
-        fix = "" if other.state in ("alive", "suspect") else f", or if that node is gone for good, {command} it first"
-        raise CommandError(f"{taken}; choose another{fix}")
+
+        message = f"{conflict}; choose another"
+        if member.state not in ("alive", "suspect"):
+            command = "revoke" if member.approved else "forget"
+            message += f", or if that node is gone for good, {command} it first"
+        raise CommandError(message)
 
 
 def retire_loser(file: SettingsFile) -> None:
-    """Finish the recorded change, if there is one. The caller must hold the lock, and no trial may be open. Raises
-    OSError, or UserError if the agent can't do its part yet."""
+    """Finish the recorded change, if there is one, by retiring the identity that the node doesn't have now.
+
+    The caller must hold the lock, and no trial may be open. Raises OSError, or UserError if the agent can't do its part
+    yet.
+    """
     record = IdentityRecord.load(file)
     if record is None:
         return
-    daemon, both = Daemon(record.runtime_dir, record.interface), (record.old, record.new)
+
+    daemon = Daemon(record.runtime_dir, record.interface)
     if record.old.public_key:
-        kept = base64.b64encode(read_public_key(record.key_dir, record.interface) or b"").decode("ascii")
-        daemon.post(AcceptedStatements, {"statements": [one.revocation for one in both if one.public_key != kept]})
+        _revoke_other_keys(daemon, record)
     else:
-        _forget_other_names(daemon, {one.name for one in both})
+        _forget_other_names(daemon, {record.old.name, record.new.name})
     record.remove(file)
 
 
+def _revoke_other_keys(daemon: Daemon, record: IdentityRecord) -> None:
+    """Give the agent the revocation of each recorded key that isn't the node's key now."""
+    raw_key = read_public_key(record.key_dir, record.interface) or b""
+    present_key = base64.b64encode(raw_key).decode("ascii")
+    revocations = [identity.revocation for identity in (record.old, record.new) if identity.public_key != present_key]
+    daemon.post(AcceptedStatements, {"statements": revocations})
+
+
 def _forget_other_names(daemon: Daemon, names: Collection[str]) -> None:
-    """The agent keeps such a message in memory only, so it needs somebody to pass it to."""
+    """Have the mesh forget those of the `names` that the node doesn't go by now.
+
+    Raises CommandError if the node has peers but reaches none. The agent keeps such a message in memory only, so it
+    needs somebody to pass it to.
+    """
     status = daemon.get(NodeStatus)
     if status.peers and status.mesh.size == 1:
         raise CommandError("no other node answers")
-    for name in {*names} - {status.node.name.raw}:
+    for name in set(names) - {status.node.name.raw}:
         daemon.post(Forgotten, {"name": name, "is_former_name": True})
 
 
 def retire_loser_when_possible(file: SettingsFile) -> None:
-    """Keep trying `retire_loser`, without keeping the lock from other commands. Raises UserError when time is up, and
-    leaves a revocation to the next start. A name may be another node's by then."""
+    """Keep trying `retire_loser`, and release the lock between attempts so that other commands can run.
+
+    Raises UserError when time is up. A key is then left for the next start to revoke. A mere name is given up on,
+    because it may be another node's by then.
+    """
     deadline = time.monotonic() + RETIRE_TIMEOUT_S
     while True:
         with file.locked(on_wait=lambda: None):
+            if file.is_on_trial:  # that trial has a guard of its own
+                return
             try:
-                return None if file.is_on_trial else retire_loser(file)  # that trial has a guard of its own
+                retire_loser(file)
+                return
             except UserError:
                 if time.monotonic() > deadline:
-                    if (record := IdentityRecord.load(file)) and not record.old.public_key:
-                        record.remove(file)
+                    _remove_record_without_keys(file)
                     raise
         time.sleep(2 * _RETRY_INTERVAL_S)
+
+
+def _remove_record_without_keys(file: SettingsFile) -> None:
+    record = IdentityRecord.load(file)
+    if record is not None and not record.old.public_key:
+        record.remove(file)

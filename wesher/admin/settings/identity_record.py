@@ -19,7 +19,8 @@ from wesher.launcher.node_name import act_as_owner, record_name
 
 
 class Identity(NamedTuple):
-    """Only with an owner does it have a key, and the signed statement that revokes it. Both are in base64."""
+    """Who a node is. Only in a mesh with an owner does that include its key, and the signed statement that revokes
+    the key. Both are in base64."""
 
     name: str
     public_key: str = ""
@@ -27,7 +28,10 @@ class Identity(NamedTuple):
 
 
 class IdentityRecord(NamedTuple):
-    """The methods raise OSError. Hold the lock of the settings file to call those that change anything."""
+    """The two identities of a change, and where to find the node's agent and key.
+
+    The methods raise OSError. Hold the lock of the settings file to call those that change anything.
+    """
 
     old: Identity
     new: Identity
@@ -39,10 +43,10 @@ class IdentityRecord(NamedTuple):
     def load(cls, file: SettingsFile) -> Self | None:
         try:
             with open(_locate(file), "rb") as stream:
-                old, new, *rest = json.load(stream)
+                old, new, *other_fields = json.load(stream)
         except FileNotFoundError:
             return None
-        return cls(Identity(*old), Identity(*new), *rest)
+        return cls(Identity(*old), Identity(*new), *other_fields)
 
     def save(self, file: SettingsFile) -> None:
         write_file(_locate(file), json.dumps(self).encode("ascii"))
@@ -75,7 +79,8 @@ class IdentityRecord(NamedTuple):
             record_name(self.key_dir, self.interface, self.old.name, is_approved=True)
 
     def discard_old_key(self) -> None:
-        """Call this once the trial is over, or the rollback of a later one could bring a revoked key back."""
+        """Delete the key that `install_key` has kept. Call this once the trial is over, or the rollback of a later
+        one could bring a revoked key back."""
         with suppress(FileNotFoundError), act_as_owner(self.key_dir):
             os.unlink(self._old_key_file)
             sync_directory(self.key_dir)

@@ -24,11 +24,15 @@ _AGENT_MESSAGES: Final = (
 )
 """How the messages begin that a wrong setting usually causes."""
 
+_ERRNO_TEXTS: Final = sorted(map(os.strerror, errorcode), key=len, reverse=True)
+"""The longest come first, so that a pattern doesn't stop at a shorter text that begins alike."""
+
 _FORMS: Final = {
     "address": r"(?:overlay)?[0-9a-f.:[\]]{2,50}",
     "port": r"[0-9]{1,5}",
-    "error": "|".join(re.escape(text) for text in sorted(map(os.strerror, errorcode), key=len, reverse=True)),
+    "error": "|".join(re.escape(text) for text in _ERRNO_TEXTS),
 }
+"""A regular expression for each placeholder in `_AGENT_MESSAGES`."""
 
 
 def read_messages(unit: str, kind: str, since: float) -> list[str]:
@@ -43,14 +47,26 @@ def select_messages(log: str, unit: str, kind: str) -> list[str]:
     worded for a start by hand. A message that can't be repeated is replaced with advice to see the journal."""
     messages = re.findall(rf"^wesher: {kind}: (.*?)(?:; |$)", log, re.MULTILINE)
     if _TRUSTED_UNIT.fullmatch(unit):
-        return [*dict.fromkeys(map(replace_unprintable, messages))]
+        safe_messages = [replace_unprintable(message) for message in messages]
+    else:
+        safe_messages = _censor_agent_messages(messages, unit)
+    return list(dict.fromkeys(safe_messages))
+
+
+def _censor_agent_messages(messages: list[str], unit: str) -> list[str]:
+    """Cut each message down to what matches one of `_AGENT_MESSAGES`, or replace it with advice to see the journal."""
     known = re.compile("|".join(map(_make_pattern, _AGENT_MESSAGES)))
-    return [*dict.fromkeys(found[0] if (found := known.match(text)) else refer_to_journal(unit) for text in messages)]
+    censored = []
+    for message in messages:
+        match = known.match(message)
+        censored.append(match[0] if match else refer_to_journal(unit))
+    return censored
 
 
 def refer_to_journal(unit: str) -> str:
     return f"see `sudo journalctl -u {unit}`"
 
 
-def _make_pattern(message: str) -> str:
-    return re.sub(r"\\\{(\w+)\\\}", lambda field: f"(?:{_FORMS[field[1]]})", re.escape(message))
+def _make_pattern(template: str) -> str:
+    """Turn one of `_AGENT_MESSAGES` into a regular expression, with `_FORMS` in place of its placeholders."""
+    return re.sub(r"\\\{(\w+)\\\}", lambda field: f"(?:{_FORMS[field[1]]})", re.escape(template))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Final
@@ -39,23 +39,41 @@ def list_units(unit: str) -> list[str]:
 
 
 def restart(unit: str, others: Sequence[str] = ()) -> str:
-    """Restart `unit` and its helper, and wait until both are ready. Return "", or why they or `others`, which their
-    start pulls in, have failed. Raises UserError."""
-    units, since = list_units(unit), time.time()
-    previous = {name: _show(name)["InvocationID"] for name in (*units, *others)}
+    """Restart `unit` and its helper, and wait until both are ready. Return "", or why one of them has failed.
+
+    `others` are units that their start pulls in, and whose failure counts too. Raises UserError if systemctl fails.
+    """
+    units = list_units(unit)
+    since = time.time()
+    old_invocations = {name: _show(name)["InvocationID"] for name in (*units, *others)}
     systemctl("restart", "--no-block", *units)
-    deadline, kill_at = time.monotonic() + START_TIMEOUT_S, time.monotonic() + STOP_TIMEOUT_S
+
+    deadline = time.monotonic() + START_TIMEOUT_S
+    kill_at = time.monotonic() + STOP_TIMEOUT_S
     while time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
         if time.monotonic() > kill_at and kill_if_stopping(unit):
-            deadline, kill_at = time.monotonic() + START_TIMEOUT_S, inf
-        # Until a unit has a new invocation, its state is that of the previous settings.
-        started = {name: now for name in previous if (now := _show(name))["InvocationID"] not in ("", previous[name])}
-        if failed := [name for name, now in started.items() if now["Result"] not in _GOOD_RESULTS]:
-            return f"{failed[0]} fails: {_read_error(failed[0], since)}"
-        if all(name in started and started[name]["ActiveState"] == "active" for name in units):
+            deadline = time.monotonic() + START_TIMEOUT_S  # the start only begins now
+            kill_at = inf
+
+        restarted = _show_restarted(old_invocations)
+        for name, properties in restarted.items():
+            if properties["Result"] not in _GOOD_RESULTS:
+                return f"{name} fails: {_read_error(name, since)}"
+        if all(name in restarted and restarted[name]["ActiveState"] == "active" for name in units):
             return ""
     return f"{unit}.service did not start within {START_TIMEOUT_S:.0f} s: {_read_error(unit, since)}"
+
+
+def _show_restarted(old_invocations: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """Return the properties of each of these units that has a new invocation ID. Until it has one, a unit's state is
+    that of the previous settings."""
+    restarted = {}
+    for name, old_invocation in old_invocations.items():
+        properties = _show(name)
+        if properties["InvocationID"] not in ("", old_invocation):
+            restarted[name] = properties
+    return restarted
 
 
 def kill_if_stopping(unit: str) -> bool:
@@ -71,7 +89,9 @@ def _show(unit: str) -> dict[str, str]:
 
 
 def _read_error(unit: str, since: float) -> str:
-    return next(iter(read_messages(unit, "error", since)), refer_to_journal(unit))
+    """Return the first error that `unit` has printed since a Unix time, or else advice to see the journal."""
+    errors = read_messages(unit, "error", since)
+    return errors[0] if errors else refer_to_journal(unit)
 
 
 def start_guard(unit: str) -> None:
@@ -84,8 +104,10 @@ def start_guard(unit: str) -> None:
 
 
 def undo_abandoned_trial(unit: str, file: SettingsFile, report: Callable[[str], None]) -> None:
-    """If a trial was left open, go back to the previous settings. The caller must hold the lock. This waits for the
-    restart, or the next `wesher set` would take the broken node as its baseline."""
+    """If a trial was left open, go back to the previous settings. The caller must hold the lock.
+
+    This waits for the restart, or the next `wesher set` would take the broken node as its baseline.
+    """
     record = IdentityRecord.load(file)
     if file.is_on_trial:
         _restore(file, report)
@@ -106,24 +128,34 @@ def settle_trial(unit: str, report: Callable[[str], None]) -> None:
 
 
 def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> None:
-    """Undo it from within the start of `unit`, which needs no restart: systemd rereads the file for each step."""
+    """Undo an abandoned trial from within the start of `unit`, and have a guard finish any change of identity.
+
+    The unit needs no restart, because systemd rereads the settings file for each step of the start.
+    """
     with suppress(BlockingIOError, CommandError):  # the trial is still running, or this is the administrator's own unit
         file = SettingsFile.of_service(unit)
         if file.is_on_trial:
-            with file.locked(None):
-                if file.is_on_trial:
+            with file.locked(on_wait=None):
+                if file.is_on_trial:  # it may have ended before we had the lock
                     _restore(file, report)
-                    # These two have already run, with the wrong settings.
-                    systemctl("start", "--no-block", GATEWAY_UNIT)
-                    egress = Instance.of_unit(unit).get_unit("egress")
-                    run_program("systemctl", IGNORE_DEPENDENCIES, "try-restart", egress)
+                    _rerun_earlier_units(unit)
                     file.end_trial()
+
         if not file.is_on_trial and IdentityRecord.load(file) is not None:
             start_guard(unit.removesuffix(".service"))  # retiring an identity takes a running agent
 
 
+def _rerun_earlier_units(unit: str) -> None:
+    """Run the gateway's and the egress unit again, because they have already run with the wrong settings."""
+    systemctl("start", "--no-block", GATEWAY_UNIT)
+    egress = Instance.of_unit(unit).get_unit("egress")
+    run_program("systemctl", IGNORE_DEPENDENCIES, "try-restart", egress)
+
+
 def _restore(file: SettingsFile, report: Callable[[str], None]) -> None:
-    if (record := IdentityRecord.load(file)) is not None:
+    """Put the previous settings back, and the previous node key if the trial has replaced it."""
+    record = IdentityRecord.load(file)
+    if record is not None:
         record.restore_old_key()
     file.restore()
     report(f"restored {file.path}, because `wesher set` was interrupted before it had checked its change")

@@ -47,19 +47,23 @@ _RETRY_INTERVAL_S: Final = 0.5
 
 
 def observe_baseline(daemon: Daemon, clients: Sequence[Client], guest_nets: Sequence[Network] = ()) -> Observation:
-    """Return what works with the present settings."""
+    """Return what works with the present settings, after giving a node that has just started time to come up."""
     deadline = time.monotonic() + BASELINE_WAIT_S
     while True:
-        now = observe(daemon, clients, None, 0, guest_nets)
-        if (now.gossip_addr is not None and not now.stranded) or time.monotonic() > deadline:
-            return now
+        observation = observe(daemon, clients, None, 0, guest_nets)
+        is_up = observation.gossip_addr is not None and not observation.stranded
+        if is_up or time.monotonic() > deadline:
+            return observation
         time.sleep(_RETRY_INTERVAL_S)
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """`before` is what worked for `clients` with the previous settings, and `witnesses` answered through their tunnels.
-    The caller must hold the lock of `file`."""
+    """One attempt to restart `unit` with new settings. The caller must hold the lock of `file`.
+
+    `before` is what worked for `clients` with the previous settings, and `witnesses` are the nodes that answered
+    through their tunnels.
+    """
 
     unit: str
     file: SettingsFile
@@ -75,30 +79,46 @@ class Trial:
         start_guard(self.unit)
         ignore_signals()
         self.file.begin_trial(text)
-        fault = restart(self.unit, other_units) or self._await_recovery(mtu)
+        fault = self._restart_and_test(other_units, mtu)
         if not fault:
             self.file.end_trial()
             return
+
         self.file.restore()
-        remaining = restart(self.unit) or self._await_recovery()
+        remaining_fault = self._restart_and_test()
         self.file.end_trial()
-        outcome = f"but {remaining}" if remaining else "and work"
+
+        outcome = f"but {remaining_fault}" if remaining_fault else "and work"
         reason = f"with these settings, {fault}. The previous ones are back, {outcome}"
         raise NeedsForce(reason, ". To keep the new ones, add --force")
 
-    def _await_recovery(self, mtu: int = 0) -> str:
-        """Return "" once two observations in a row show no regression, or else the last one when time is up."""
-        began, wait_s, has_passed = time.monotonic(), WAIT_S, False
+    def _restart_and_test(self, other_units: Sequence[str] = (), mtu: int = 0) -> str:
+        """Restart with the settings that are in the file now, and return what doesn't work, or ""."""
+        if fault := restart(self.unit, other_units):
+            return fault
+        return self._await_recovery(mtu)
+
+    def _await_recovery(self, mtu: int) -> str:
+        """Return "" once two observations in a row show no regression, or else the last fault when time is up. Some
+        faults take longer to clear, and extend the wait."""
+        began = time.monotonic()
+        wait_s = WAIT_S
+        has_passed = False
         while True:
-            now = observe(self.daemon, self.clients, self.before, mtu, self.guest_nets)
-            fault = find_regression(self.before, now)
-            if not fault and (fault := find_lost_tunnels(self.daemon, self.witnesses)):
-                wait_s = max(wait_s, REROUTING_WAIT_S)
+            observation = observe(self.daemon, self.clients, self.before, mtu, self.guest_nets)
+            fault = find_regression(self.before, observation)
+            if not fault:
+                fault = find_lost_tunnels(self.daemon, self.witnesses)
+                if fault:
+                    wait_s = max(wait_s, REROUTING_WAIT_S)
             if not fault and has_passed:
                 return ""
-            if (new := list_new_faults(self.before, now)) and NAMESAKE_FAULTS.issuperset(new):
+
+            new_faults = list_new_faults(self.before, observation)
+            if new_faults and NAMESAKE_FAULTS.issuperset(new_faults):
                 wait_s = NAMESAKE_WAIT_S
             if fault and time.monotonic() > began + wait_s:
                 return fault
+
             has_passed = not fault
             time.sleep(SETTLE_S if has_passed else _RETRY_INTERVAL_S)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
 from math import inf
 from typing import Final
 
@@ -43,7 +42,7 @@ _MAX_SAMPLED_PEERS: Final = 5  # those that `observe` tests in addition to the o
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observation:
-    """The defaults describe a node whose agent doesn't answer.
+    """What works on the node at one moment. The defaults describe a node whose agent doesn't answer.
 
     routes        for each client that has one, the source address of the route to it
     stranded      the clients that are routed through the mesh, but have no working tunnel
@@ -68,23 +67,28 @@ def find_regression(before: Observation, after: Observation) -> str:
     """Return what has stopped working, or "" if nothing has."""
     if after.gossip_addr is None:
         return "the agent does not answer"
-    new_faults = list_new_faults(before, after) if before.has_tunnel else []
-    if new_faults:
-        return f"there is a new problem: {after.problems[new_faults[0]]}"
-    if before.has_tunnel and not after.has_gossip:
-        has_moved = after.gossip_addr != before.gossip_addr
-        return f"no other node reaches this one at {after.gossip_addr}" if has_moved else "no other node answers"
+
+    if before.has_tunnel:
+        new_faults = list_new_faults(before, after)
+        if new_faults:
+            return f"there is a new problem: {after.problems[new_faults[0]]}"
+        if not after.has_gossip:
+            has_moved = after.gossip_addr != before.gossip_addr
+            return f"no other node reaches this one at {after.gossip_addr}" if has_moved else "no other node answers"
 
     # A laptop that has fallen asleep leaves its connections behind, either stranded or without any route.
     connected = [client for client in before.routes if client not in before.stranded]
-    lost = [client for client in connected if _is_cut_off(client, before, after)]
-    if not lost:
-        return ""
-    carrier = before.carriers.get(lost[0])
-    return f"{lost[0]} is cut off" if carrier is None else f"{lost[0]}, through the tunnel to {carrier}, is cut off"
+    for client in connected:
+        if _is_cut_off(client, before, after):
+            carrier = before.carriers.get(client)
+            if carrier is None:
+                return f"{client} is cut off"
+            return f"{client}, through the tunnel to {carrier}, is cut off"
+    return ""
 
 
 def _is_cut_off(client: Client, before: Observation, after: Observation) -> bool:
+    """Return whether a client has lost its route or its tunnel, or the subnet to which it was connected."""
     if after.routes.get(client) != before.routes[client] or client in after.stranded:
         return True
     return client in before.advertised and client not in after.advertised
@@ -101,44 +105,101 @@ def observe(
     mtu: int = 0,
     guest_nets: Sequence[Network] = (),
 ) -> Observation:
-    """Test the node, which takes some seconds if a tunnel is silent. With `mtu`, a tunnel only counts as working if it
-    carries packets of that size. If the node has moved since `before`, it only counts if its peer has followed.
-    Problems of the `guest_nets` are left out, because guests must come and go even while their node is away."""
-    routes = {client: source for client in clients if (source := find_route(client)) is not None}
+    """Test the node, which takes some seconds if a tunnel is silent.
+
+    With `mtu`, a tunnel only counts as working if it carries packets of that size. If the node has moved since
+    `before`, a tunnel only counts if its peer has followed. Problems of the `guest_nets` are left out, because guests
+    must come and go even while their node is away.
+    """
+    routes = _find_routes(clients)
     try:
         status = daemon.get(NodeStatus)
-        inside = [client for client, source in routes.items() if source == status.node.overlay_addr]
-        carriers = {client: list_carriers(status, client.address) for client in inside}
-        tested = {peer.name: peer for peer in chain(choose_witnesses(status, _MAX_SAMPLED_PEERS), *carriers.values())}
-        proofs = prove_tunnels(tested.values(), daemon)
-        working = {name: tested[name] for name, proof in proofs.items() if proof.works and _carries(tested[name], mtu)}
-        if before is not None and before.gossip_addr != status.node.gossip_addr:
-            working = {name: peer for name, peer in working.items() if _calls_back(daemon, peer)}
+        carriers = _find_carriers(status, routes)
+        has_moved = before is not None and before.gossip_addr != status.node.gossip_addr
+        working = _find_working_tunnels(daemon, _choose_peers_to_test(status, carriers), mtu, has_moved=has_moved)
     except UserError:
         return Observation(routes=routes)
+
+    stranded = [client for client, peers in carriers.items() if _is_stranded(peers, working)]
+    advertised = [client for client in carriers if _is_advertised(status, client.local)]
+    carrier_names = {client: peers[0].name for client, peers in carriers.items() if peers}
     return Observation(
         routes=routes,
-        stranded=[client for client in inside if not any(peer.name in working for peer in carriers[client])],
-        advertised=[client for client in inside if any(client.local in one.subnet for one in status.routes)],
-        carriers={client: peers[0].name for client, peers in carriers.items() if peers},
+        stranded=stranded,
+        advertised=advertised,
+        carriers=carrier_names,
         has_tunnel=bool(working),
         has_gossip=any(peer.state == "alive" and peer.rtt_ms is not None for peer in working.values()),
-        problems=_list_problems(status, {*map(str, guest_nets)}),
+        problems=_list_problems(status, ignored_subnets={str(net) for net in guest_nets}),
         gossip_addr=status.node.gossip_addr,
     )
 
 
+def _find_routes(clients: Iterable[Client]) -> dict[Client, Address]:
+    """Return the source address of the route to each client that has one."""
+    routes = {}
+    for client in clients:
+        source = find_route(client)
+        if source is not None:
+            routes[client] = source
+    return routes
+
+
+def _find_carriers(status: NodeStatus, routes: Mapping[Client, Address]) -> dict[Client, list[ListedPeer]]:
+    """Map each client that is routed through the mesh to the peers whose tunnels may carry its packets."""
+    mesh_clients = [client for client, source in routes.items() if source == status.node.overlay_addr]
+    return {client: list_carriers(status, client.address) for client in mesh_clients}
+
+
+def _choose_peers_to_test(status: NodeStatus, carriers: Mapping[Client, list[ListedPeer]]) -> list[ListedPeer]:
+    """Return a few peers that are likely to answer, and all those that may carry a client's packets."""
+    peers = choose_witnesses(status, _MAX_SAMPLED_PEERS)
+    for client_carriers in carriers.values():
+        peers += client_carriers
+    return peers
+
+
+def _find_working_tunnels(
+    daemon: Daemon, peers: Iterable[ListedPeer], mtu: int, *, has_moved: bool
+) -> dict[Name, ListedPeer]:
+    """Test the tunnels to `peers`, and return those that work by the standard of `observe`. Raises UserError if the
+    agent doesn't answer."""
+    by_name = {peer.name: peer for peer in peers}
+    working = {}
+    for name, proof in prove_tunnels(by_name.values(), daemon).items():
+        if proof.works and _carries(by_name[name], mtu):
+            working[name] = by_name[name]
+
+    if has_moved:
+        return {name: peer for name, peer in working.items() if _calls_back(daemon, peer)}
+    return working
+
+
+def _is_stranded(carriers: Iterable[ListedPeer], working: Collection[Name]) -> bool:
+    return not any(peer.name in working for peer in carriers)
+
+
+def _is_advertised(status: NodeStatus, address: Address) -> bool:
+    return any(address in route.subnet for route in status.routes)
+
+
 def _list_problems(status: NodeStatus, ignored_subnets: Collection[str]) -> dict[Fault, str]:
-    """Include the nodes that get no tunnel, and the subnets without a gateway, which the
-    agent only reports after a while."""
-    problems = {
-        one.fault: one.cause for one in status.problems if str(one.values.get("address")) not in ignored_subnets
-    }
-    for one in status.refused:
-        if one.peer_reason:
-            problems.setdefault(one.peer_reason.fault, f"no tunnel to {one.name}: {one.peer_reason}")
-    for accepted in (one for one in status.subnets if str(one.subnet) not in ignored_subnets):
-        if accepted.gateway is None and not any(accepted.subnet.overlaps(own.subnet) for own in status.routes):
+    """Return the cause of each of the node's problems, by its fault. Include the nodes that get no tunnel and the
+    subnets without a gateway, which the agent itself only reports after a while."""
+    problems = {}
+    for problem in status.problems:
+        if str(problem.values.get("address")) not in ignored_subnets:
+            problems[problem.fault] = problem.cause
+
+    for node in status.refused:
+        if node.peer_reason:
+            problems.setdefault(node.peer_reason.fault, f"no tunnel to {node.name}: {node.peer_reason}")
+
+    for accepted in status.subnets:
+        if str(accepted.subnet) in ignored_subnets or accepted.gateway is not None:
+            continue
+        is_advertised_here = any(accepted.subnet.overlaps(route.subnet) for route in status.routes)
+        if not is_advertised_here:
             absence = accepted.explain_absence()
             problems.setdefault(absence.fault, absence.cause)
     return problems
@@ -156,7 +217,9 @@ def choose_witnesses(status: NodeStatus, count: int) -> list[ListedPeer]:
     """Return the peers that are most likely to answer. In a large mesh, gossip has only pinged a few since a start."""
 
     def rank(peer: ListedPeer) -> tuple[bool, float]:
-        return peer.rtt_ms is None, inf if peer.last_handshake_s is None else peer.last_handshake_s
+        lacks_ping = peer.rtt_ms is None
+        handshake_age_s = inf if peer.last_handshake_s is None else peer.last_handshake_s
+        return lacks_ping, handshake_age_s
 
     return sorted(list_expected_tunnels(status).values(), key=rank)[:count]
 
@@ -178,9 +241,11 @@ def find_lost_tunnels(daemon: Daemon, witnesses: Collection[Name]) -> str:
     try:
         peers = [peer for peer in daemon.get(NodeStatus).peers if peer.name in witnesses]
         gone = {peer.name for peer in peers if peer.state in ("left", "revoked")}
-        lost = {*witnesses} - gone - list_answering((peer for peer in peers if peer.name not in gone), daemon)
+        answering = list_answering([peer for peer in peers if peer.name not in gone], daemon)
     except UserError:
         return "the agent does not answer"
+
+    lost = set(witnesses) - gone - answering
     return f"the tunnel to {abbreviate_list(sorted(lost))} does not work" if lost else ""
 
 
@@ -194,5 +259,7 @@ def _carries(peer: ListedPeer, mtu: int) -> bool:
 def _calls_back(daemon: Daemon, peer: ListedPeer) -> bool:
     """Return whether `peer` can connect to this node. Its answers to our pings don't show that, because they go to
     wherever the pings came from. A Go node can't be asked, and gets the benefit of the doubt."""
-    far = daemon.post(TunnelEnds, {"name": peer.name.raw}).ends[1].tunnel
-    return (peer.version or "").startswith("go ") if far is None else far.is_tcp_open is True
+    far_end = daemon.post(TunnelEnds, {"name": peer.name.raw}).ends[1]
+    if far_end.tunnel is None:
+        return (peer.version or "").startswith("go ")
+    return far_end.tunnel.is_tcp_open is True
