@@ -24,13 +24,11 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import reduce
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from ipaddress import ip_address
-from itertools import islice
 from math import inf
-from typing import Final, TypeVar
+from typing import Final, Generic, TypeVar
 
 from privhelper.addressing import Address
 from privhelper.owner import revocation_statement
@@ -72,7 +70,7 @@ _MAX_MEMBERS: Final = 100  # in the result
 
 _MAX_ASKED: Final = 3  # members to probe at their advertised address
 
-_T = TypeVar("_T", bound=Ack | PushPull | DoorAnswer)
+_T_co = TypeVar("_T_co", bound=Ack | PushPull | DoorAnswer, covariant=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,7 +104,9 @@ def hash_claim(name: str, metadata: bytes | None) -> bytes | None:
     """Return a digest of a node's name and of when it claimed its overlay address, or None if it has no claim. That
     time is in its state file, so it survives restarts and moves, but not a rebuild or a change of mesh."""
     meta = decode_or_none(metadata)
-    return None if meta is None or meta.claim is None else sha256(f"{name!a} {meta.claim.claim_time}".encode()).digest()
+    if meta is None or meta.claim is None:
+        return None
+    return sha256(f"{name!a} {meta.claim.claim_time}".encode()).digest()
 
 
 def view_mesh(
@@ -129,6 +129,21 @@ def view_mesh(
     )
 
 
+@dataclass(frozen=True, slots=True)
+class _Answer(Generic[_T_co]):
+    """The `message` with which a contact has answered at `endpoint`."""
+
+    endpoint: Endpoint
+    message: _T_co
+
+
+@dataclass(frozen=True, slots=True)
+class _Failure:
+    """Why a contact hasn't answered. `number` is as in `MeshView.failures`."""
+
+    number: int
+
+
 @dataclass(eq=False)
 class _Survey:
     """Sends a view query to all `contacts` at once."""
@@ -140,30 +155,44 @@ class _Survey:
     needs_every_member: bool  # any one of them may be alone in knowing that our token is revoked
     _dial_until: dict[Contact, float] = field(default_factory=dict)
 
-    def run(self) -> list[tuple[Endpoint, PushPull | DoorAnswer] | int]:
-        """Return the results of `_ask` in the order of the contacts, without those that became needless."""
+    def run(self) -> list[_Answer[PushPull | DoorAnswer] | _Failure]:
+        """Return the results in the order of the contacts, without those that became needless."""
         with ThreadPoolExecutor(len(self.contacts)) as pool:
-            return [result for result in pool.map(self._query, self.contacts) if result != errno.ECANCELED]
+            results = pool.map(self._query, self.contacts)
+            return [result for result in results if result != _Failure(errno.ECANCELED)]
 
-    def _query(self, contact: Contact) -> tuple[Endpoint, PushPull | DoorAnswer] | int:
+    def _query(self, contact: Contact) -> _Answer[PushPull | DoorAnswer] | _Failure:
         def is_wanted() -> bool:
             return time.monotonic() < self._dial_until.get(contact, inf)
 
-        result: tuple[Endpoint, PushPull | DoorAnswer] | int
+        result: _Answer[PushPull | DoorAnswer] | _Failure
         result = _ask(contact, make_view_query(None), (PushPull, DoorAnswer), self.keyring, is_wanted)
-        if not isinstance(result, int) and (name := self._identify(*result)):
-            is_outside = not (self.needs_every_member or is_private(result[0].ip))
-            for other in self.contacts:
-                is_same_member = other.host == contact.host or self.member_names.get(other.host) == name
-                if is_same_member or (is_outside and is_private_address(other.host)):
-                    self._dial_until.setdefault(other, time.monotonic() + _GRACE_S)
+        if isinstance(result, _Answer):
+            self._stop_needless_dialling(contact, result)
         return result
 
-    def _identify(self, at: Endpoint, answer: PushPull | DoorAnswer) -> str:
-        """Return the name of the node that has answered, or "" if it is our own."""
-        if isinstance(answer, DoorAnswer):
-            return next((door.name.raw for door in _list_doors([(at.ip, answer)], self.own_public_key)), "")
-        return next((one.name for one in answer.nodes[:1] if read_public_key(one.meta) != self.own_public_key), "")
+    def _stop_needless_dialling(self, contact: Contact, answer: _Answer[PushPull | DoorAnswer]) -> None:
+        """Leave only `_GRACE_S` to the contacts that this answer makes needless: the same member's other addresses,
+        and possibly all private addresses, once a public one has answered."""
+        name = self._identify(answer)
+        if not name:
+            return
+
+        can_skip_private = not self.needs_every_member and not is_private(answer.endpoint.ip)
+        for other in self.contacts:
+            is_same_member = other.host == contact.host or self.member_names.get(other.host) == name
+            if is_same_member or (can_skip_private and is_private_address(other.host)):
+                self._dial_until.setdefault(other, time.monotonic() + _GRACE_S)
+
+    def _identify(self, answer: _Answer[PushPull | DoorAnswer]) -> str | None:
+        """Return the name of the node that has answered, or None if it is our own or doesn't say."""
+        message = answer.message
+        if isinstance(message, DoorAnswer):
+            return _identify_door(answer.endpoint.ip, message, self.own_public_key)
+        if not message.nodes:
+            return None
+        sender = message.nodes[0]  # a member always lists itself first
+        return None if read_public_key(sender.meta) == self.own_public_key else sender.name
 
 
 def is_private_address(host: str) -> bool:
@@ -181,135 +210,226 @@ def _query_mesh(
     token_key: bytes,
     member_names: Mapping[str, str] | None = None,
 ) -> MeshView:
-    """In the unprivileged child, fetch the members and keys from `contacts`, then probe for a live node with our name
-    and for members that we can't reach."""
-    keyring, now = Keyring([key]), seconds_since_2020()
-    results = _Survey(contacts, keyring, own_public_key, member_names or {}, needs_every_member=bool(token_key)).run()
-    failures = tuple(answer for answer in results if isinstance(answer, int))
-    answers = [answer for answer in results if not isinstance(answer, int)]
-    answered = tuple(at for at, _ in answers)
-    views = [(at, answer) for at, answer in answers if isinstance(answer, PushPull)]
-    if not views:
-        shown = [(at.ip, one) for at, one in answers if isinstance(one, DoorAnswer)]
-        doors, revocation = _list_doors(shown, own_public_key), revocation_statement(token_key)
-        signatures = (one.signature for _, answer in shown for one in answer.statements if one.statement == revocation)
-        return MeshView(
-            failures=failures,
-            answered=answered,
-            cluster_key=key if answers else None,
-            contacts=doors,
-            revocations=tuple(islice(signatures, _MAX_MEMBERS)),
+    """Ask the `contacts`, and make a view of their answers. This is `view_mesh`'s work in the unprivileged child."""
+    keyring = Keyring([key])
+    now = seconds_since_2020()
+    survey = _Survey(contacts, keyring, own_public_key, member_names or {}, needs_every_member=bool(token_key))
+    results = survey.run()
+
+    answers = [result for result in results if isinstance(result, _Answer)]
+    view = MeshView(
+        failures=tuple(result.number for result in results if isinstance(result, _Failure)),
+        answered=tuple(answer.endpoint for answer in answers),
+    )
+    if not answers:
+        return view
+
+    member_lists = _select_answers(answers, PushPull)
+    if not member_lists:  # in a mesh with an owner, a stranger only gets the door's answer
+        doors = _select_answers(answers, DoorAnswer)
+        return replace(
+            view,
+            cluster_key=key,
+            contacts=_list_doors(doors, own_public_key),
+            revocations=_list_revocations(doors, token_key),
         )
-    first, view = views[0]
-    records = (one for one in decode_user_state(view.user_state) if isinstance(one, KeyRecord))
-    keys = reduce(lambda keys, record: merge_record(keys, record, now), records, ClusterKeys.from_key(key))
-    live = {entry.name: entry for entry in view.nodes if entry.state in (NodeState.ALIVE, NodeState.SUSPECT)}
-    own = {name for name, entry in live.items() if read_public_key(entry.meta) == own_public_key}
-    advertised = {name: make_endpoint(entry.addr, 0).ip for name, entry in live.items()}
-    names = {ip: name for name, ip in advertised.items()}
-    reached: dict[str, Address] = {}
-    for (ip, _), answer in views:
-        # A server that doesn't know its public address yet advertises another, but it always lists itself first.
-        reached.setdefault(names.get(ip) or answer.nodes[0].name, ip)
 
-    def answers_ping(name: str) -> bool:
+    primary = _read_keys(member_lists[0].message, key, now).primary
+    members = _Members(member_lists, keyring, own_public_key)
+    return replace(
+        view,
+        cluster_key=primary.key,
+        epoch=primary.epoch,
+        grace=primary.grace,
+        contacts=members.list_contacts(),
+        claims=members.list_claims(),
+        unreached=members.find_unreached(),
+        namesake=members.find_namesake(own_name),
+    )
+
+
+def _select_answers(answers: Sequence[_Answer[PushPull | DoorAnswer]], kind: type[_T_co]) -> list[_Answer[_T_co]]:
+    """Return the answers whose message is a `kind`."""
+    return [_Answer(answer.endpoint, answer.message) for answer in answers if isinstance(answer.message, kind)]
+
+
+def _read_keys(member_list: PushPull, key: bytes, now: int) -> ClusterKeys:
+    """Return our cluster `key`, merged with the keys that came with a member list."""
+    keys = ClusterKeys.from_key(key)
+    for message in decode_user_state(member_list.user_state):
+        if isinstance(message, KeyRecord):
+            keys = merge_record(keys, message, now)
+    return keys
+
+
+class _Members:
+    """The live members in the first of the `member_lists`, and what we can learn by probing them."""
+
+    def __init__(self, member_lists: Sequence[_Answer[PushPull]], keyring: Keyring, own_public_key: bytes) -> None:
+        self._keyring = keyring
+        self._first_contact = member_lists[0].endpoint
+
+        entries = member_lists[0].message.nodes
+        self._live = {entry.name: entry for entry in entries if entry.state in (NodeState.ALIVE, NodeState.SUSPECT)}
+        self._own_names = {name for name, entry in self._live.items() if read_public_key(entry.meta) == own_public_key}
+        self._other_names = [name for name in self._live if name not in self._own_names]
+
+        self._advertised = {name: make_endpoint(entry.addr, 0).ip for name, entry in self._live.items()}
+        self._reached = self._name_contacts(member_lists)
+
+    def _name_contacts(self, member_lists: Sequence[_Answer[PushPull]]) -> dict[str, Address]:
+        """Return the first address at which each contact has answered, by the contact's name."""
+        names = {ip: name for name, ip in self._advertised.items()}
+        reached: dict[str, Address] = {}
+        for answer in member_lists:
+            ip = answer.endpoint.ip
+            # A server that doesn't know its public address yet advertises another, but it always lists itself first.
+            name = names.get(ip) or answer.message.nodes[0].name
+            reached.setdefault(name, ip)
+        return reached
+
+    def list_contacts(self) -> tuple[ContactAnswer, ...]:
+        """Return the other members that have answered."""
+        return tuple(
+            ContactAnswer(name=Name(name), addr=ip) for name, ip in self._reached.items() if name not in self._own_names
+        )
+
+    def list_claims(self) -> tuple[bytes, ...]:
+        claims = [hash_claim(name, self._live[name].meta) for name in self._other_names[:_MAX_MEMBERS]]
+        return tuple(claim for claim in claims if claim is not None)
+
+    def find_unreached(self) -> ContactAnswer | None:
+        """Return one of the members if the mesh is in another private network, where we reach a contact, but no member
+        at its advertised address."""
+        public_names = [name for name in self._other_names if not self._is_hidden(name)]
+        if not is_private(self._first_contact.ip):
+            return None
+        if len(public_names) <= 1:  # a lone member may advertise the wrong address, which it corrects once others join
+            return None
+        if any(self._reached.get(name) == self._advertised[name] for name in public_names):
+            return None
+        if any(self._answers_ping(name) for name in public_names[:_MAX_ASKED]):
+            return None
+        return ContactAnswer(name=Name(public_names[0]), addr=self._advertised[public_names[0]])
+
+    def find_namesake(self, own_name: str) -> ContactAnswer | None:
+        """Return another member with our name, ignoring case. It only counts if it answers, because the mesh may still
+        list our name from an earlier run."""
+        for name in self._other_names:
+            if name.casefold() == own_name.casefold() and self._answers_by_any_path(name):
+                return ContactAnswer(name=Name(name), addr=self._reached.get(name, self._advertised[name]))
+        return None
+
+    def _is_hidden(self, name: str) -> bool:
+        return is_hidden(self._advertised[name], self._live[name].meta)
+
+    def _answers_ping(self, name: str) -> bool:
         """Return whether a member answers at its advertised address."""
-        contact, ping = Contact(str(advertised[name]), live[name].port), Ping(secrets.randbits(32), name)
-        return not isinstance(_ask(contact, ping, (Ack,), keyring), int)
+        contact = Contact(str(self._advertised[name]), self._live[name].port)
+        ping = Ping(secrets.randbits(32), name)
+        return isinstance(_ask(contact, ping, (Ack,), self._keyring), _Answer)
 
-    def probe_member(name: str) -> bool:
-        """Return whether a member answers by any path. The mesh may still list our name from an earlier run."""
-        if name in reached:
+    def _answers_by_any_path(self, name: str) -> bool:
+        if name in self._reached:
             return True
-        if not is_hidden(advertised[name], live[name].meta):
-            return answers_ping(name)
+        if not self._is_hidden(name):
+            return self._answers_ping(name)
+
         # Only members can reach a hidden node, so a contact tries on our behalf.
-        contact = Contact(str(first.ip), first.port)
-        answer = _ask(contact, make_view_query(TunnelRequest(name)), (PushPull,), keyring)
-        report = None if isinstance(answer, int) else read_reports(answer[1])[1]
+        contact = Contact(str(self._first_contact.ip), self._first_contact.port)
+        result = _ask(contact, make_view_query(TunnelRequest(name)), (PushPull,), self._keyring)
+        if isinstance(result, _Failure):
+            return False
+        _handshakes, report = read_reports(result.message)
         return report is not None and report.is_tcp_open is True
 
-    others = [name for name in live if name not in own]
-    public = [name for name in others if not is_hidden(advertised[name], live[name].meta)]
-    # A lone member may advertise the wrong address, which it corrects once others join.
-    is_doubtful = (
-        is_private(first.ip) and len(public) > 1 and all(reached.get(one) != advertised[one] for one in public)
-    )
-    is_elsewhere = is_doubtful and not any(map(answers_ping, public[:_MAX_ASKED]))
-    namesakes = (name for name in others if name.casefold() == own_name.casefold() and probe_member(name))
-    return MeshView(
-        failures=failures,
-        answered=answered,
-        cluster_key=keys.primary.key,
-        epoch=keys.primary.epoch,
-        grace=keys.primary.grace,
-        contacts=tuple(ContactAnswer(name=Name(name), addr=ip) for name, ip in reached.items() if name not in own),
-        claims=tuple(filter(None, (hash_claim(name, live[name].meta) for name in others[:_MAX_MEMBERS]))),
-        namesake=next(
-            (ContactAnswer(name=Name(name), addr=reached.get(name, advertised[name])) for name in namesakes), None
-        ),
-        unreached=ContactAnswer(name=Name(public[0]), addr=advertised[public[0]]) if is_elsewhere else None,
-    )
+
+def _identify_door(ip: Address, message: DoorAnswer, own_public_key: bytes) -> str | None:
+    """Return the name in a door's answer, or None if it comes from our own node. A node that isn't approved yet shows
+    no name, so its address stands in."""
+    certificate = read_chain(message.chain)
+    if certificate is None:
+        return str(ip)
+    return None if certificate.public_key == own_public_key else certificate.name
 
 
-def _list_doors(answers: Sequence[tuple[Address, DoorAnswer]], own_public_key: bytes) -> tuple[ContactAnswer, ...]:
-    """Return the other nodes that have answered, each at its first address. One that isn't approved yet shows no name,
-    so its address stands in."""
-    found: dict[str, Address] = {}
-    for ip, answer in answers:
-        certificate = read_chain(answer.chain)
-        if certificate is None or certificate.public_key != own_public_key:
-            found.setdefault(str(ip) if certificate is None else certificate.name, ip)
-    return tuple(ContactAnswer(name=Name(name), addr=ip) for name, ip in found.items())
+def _list_doors(doors: Sequence[_Answer[DoorAnswer]], own_public_key: bytes) -> tuple[ContactAnswer, ...]:
+    """Return the other nodes that have answered, each at its first address."""
+    addresses: dict[str, Address] = {}
+    for door in doors:
+        name = _identify_door(door.endpoint.ip, door.message, own_public_key)
+        if name is not None:
+            addresses.setdefault(name, door.endpoint.ip)
+    return tuple(ContactAnswer(name=Name(name), addr=ip) for name, ip in addresses.items())
+
+
+def _list_revocations(doors: Sequence[_Answer[DoorAnswer]], token_key: bytes) -> tuple[bytes, ...]:
+    """Return the unchecked signatures with which the `doors` say that `token_key` is revoked."""
+    revocation = revocation_statement(token_key)
+    signatures = []
+    for door in doors:
+        signatures += [signed.signature for signed in door.message.statements if signed.statement == revocation]
+    return tuple(signatures[:_MAX_MEMBERS])
 
 
 def _ask(
     contact: Contact,
     request: Ping | PushPull,
-    kinds: tuple[type[_T], ...],
+    kinds: tuple[type[_T_co], ...],
     keyring: Keyring,
     is_wanted: Callable[[], bool] = lambda: True,
-) -> tuple[Endpoint, _T] | int:
-    """Send `request` over TCP, and return the contact's endpoint and answer, or a number as in `MeshView.failures`."""
+) -> _Answer[_T_co] | _Failure:
+    """Send `request` over TCP, and return the contact's answer, which must be one of `kinds`, or why there is none."""
     try:
         stream = _connect(contact, is_wanted)
     except socket.gaierror:
-        return UNRESOLVED
+        return _Failure(UNRESOLVED)
     except OSError as error:
-        return error.errno or errno.ETIMEDOUT
+        return _Failure(error.errno or errno.ETIMEDOUT)
+
     try:
         with stream:
-            ip = ip_address(stream.getpeername()[0].partition("%")[0])
-            answer = exchange(stream, request, keyring, time.monotonic() + _TIMEOUT_S)
+            peer_host = stream.getpeername()[0]
+            ip = ip_address(peer_host.partition("%")[0])
+            message = exchange(stream, request, keyring, time.monotonic() + _TIMEOUT_S)
     except OtherClusterKey:
-        return OTHER_KEY
+        return _Failure(OTHER_KEY)
     except OSError:
-        return NOT_WESHER
-    if not isinstance(answer, kinds) or answer == request:  # an echo service returns the request itself
-        return errno.EBUSY if isinstance(answer, ErrorReply) else NOT_WESHER  # see wesher/agent/swim/rate_limit.py
-    return make_endpoint(ip.packed, contact.port), answer
+        return _Failure(NOT_WESHER)
+
+    if isinstance(message, ErrorReply):  # see wesher/agent/swim/rate_limit.py
+        return _Failure(errno.EBUSY)
+    if not isinstance(message, kinds) or message == request:  # an echo service returns the request itself
+        return _Failure(NOT_WESHER)
+    return _Answer(make_endpoint(ip.packed, contact.port), message)
 
 
 def _connect(contact: Contact, is_wanted: Callable[[], bool]) -> socket.socket:
     """Like `socket.create_connection`, but fail with ECANCELED once the connection is no longer wanted."""
-    *others, last = socket.getaddrinfo(*contact, type=socket.SOCK_STREAM)
-    for family, *_, address in others:
+    candidates = socket.getaddrinfo(contact.host, contact.port, type=socket.SOCK_STREAM)
+    for family, *_, address in candidates[:-1]:
         with suppress(OSError):
             return _dial(family, address, is_wanted)
-    return _dial(last[0], last[-1], is_wanted)
+
+    family, *_, address = candidates[-1]  # only this one's error reaches the caller
+    return _dial(family, address, is_wanted)
 
 
 def _dial(family: int, address: tuple[object, ...], is_wanted: Callable[[], bool]) -> socket.socket:
+    """Connect to one address. Raises OSError if that fails, times out, or is no longer wanted."""
     stream = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-    deadline, number = time.monotonic() + _TIMEOUT_S, stream.connect_ex(address)
-    while number == errno.EINPROGRESS:
-        if select.select([], [stream], [], _DIAL_POLL_INTERVAL_S)[1]:
-            number = stream.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    deadline = time.monotonic() + _TIMEOUT_S
+    error_number = stream.connect_ex(address)
+    while error_number == errno.EINPROGRESS:
+        _, writable, _ = select.select([], [stream], [], _DIAL_POLL_INTERVAL_S)
+        if writable:
+            error_number = stream.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         elif not is_wanted():
-            number = errno.ECANCELED
+            error_number = errno.ECANCELED
         elif time.monotonic() >= deadline:
-            number = errno.ETIMEDOUT
-    if number:
+            error_number = errno.ETIMEDOUT
+
+    if error_number:
         stream.close()
-        raise OSError(number, "cannot connect")
+        raise OSError(error_number, "cannot connect")
     return stream
