@@ -8,7 +8,7 @@ makes the line the administrator's. Our lines go first, because the last assignm
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from ipaddress import ip_network
 from typing import Final
 
@@ -21,6 +21,8 @@ from wesher.common.service.instance import SETTINGS_FILE, read_variables
 _OPTIONS: Final = {option.env_var: option for option in (*DAEMON_OPTIONS, NODE_NAME_OPTION)}
 
 _PAIR: Final = re.compile(rf"^{JOIN_MARK}((\w+)=.*)\n\1(?:\n|\Z)", re.MULTILINE)
+"""An assignment below the comment that repeats it. Group 1 is the assignment, and group 2 its variable."""
+
 _HEAD: Final = rf"\A(?:(?!{JOIN_MARK})#.*\n)*"
 """The leading comments stay on top, because a purge recognises the packaged file by its first line."""
 
@@ -64,50 +66,88 @@ def merge_settings(path: str, text: str, values: Mapping[str, str], others: Mapp
     Raises CommandError if a value conflicts with one of the administrator's, or is an overlay net or hosts suffix that
     is too risky to accept from a token.
     """
-    own = read_variables(strip_join_settings(text))
-    for source, settings in ((path, own), ("the service", others)):
-        for name, value in values.items():
-            if value and settings.get(name) and not _parse_to_same_value(name, settings[name], value):
-                raise CommandError(
-                    f"{source} has {name}={settings[name]}, but the mesh needs {value}; nothing was changed. If you "
-                    "trust the mesh, remove that setting and try again"
-                )
-    wanted = {name: value for name, value in values.items() if value and not own.get(name) and not others.get(name)}
-    net = wanted.get("WESHER_OVERLAY_NET")
+    in_file = read_variables(strip_join_settings(text))
+    _refuse_conflicts(path, in_file, values)
+    _refuse_conflicts("the service", others, values)
+
+    new_values = {}
+    for name, value in values.items():
+        is_set_by_administrator = in_file.get(name) or others.get(name)
+        if value and not is_set_by_administrator:
+            new_values[name] = value
+    _refuse_risky_values(path, new_values)
+
+    return _insert_pairs(_remove_pairs(text, values.keys()), new_values)
+
+
+def _refuse_conflicts(source: str, settings: Mapping[str, str], values: Mapping[str, str]) -> None:
+    """Raise CommandError if the administrator's `settings` in `source` contradict one of the mesh's `values`."""
+    for name, value in values.items():
+        if value and settings.get(name) and not _parse_to_same_value(name, settings[name], value):
+            raise CommandError(
+                f"{source} has {name}={settings[name]}, but the mesh needs {value}; nothing was changed. If you "
+                "trust the mesh, remove that setting and try again"
+            )
+
+
+def _refuse_risky_values(path: str, values: Mapping[str, str]) -> None:
+    """Raise CommandError for an overlay net or a hosts suffix with which the mesh could stand in for real servers."""
+    net = values.get("WESHER_OVERLAY_NET")
     if net and not _is_private_net(net):
         raise CommandError(
             f"the token has the public overlay net {net}, which would divert traffic for servers in that range to the "
             f"mesh; nothing was changed. To accept it, {_suggest_setting(path, 'overlay-net', net)} and try again"
         )
-    suffix = wanted.get("WESHER_HOSTS_SUFFIX")
+
+    suffix = values.get("WESHER_HOSTS_SUFFIX")
     if suffix and suffix.lower().rpartition(".")[2] not in _UNUSED_DOMAINS:
         raise CommandError(
             f"the token has the hosts suffix {suffix}, which would let nodes impersonate servers in that domain; "
             f"nothing was changed. To accept it, {_suggest_setting(path, 'hosts-suffix', suffix)} and try again"
         )
-    text = _PAIR.sub(lambda pair: "" if pair[2] in values else pair[0], text)
-    lines = [f"{name}={value}\n" for name, value in wanted.items() if value != _OPTIONS[name].default]
+
+
+def _remove_pairs(text: str, variables: Collection[str]) -> str:
+    """Return `text` without the lines that an earlier `join` wrote for these `variables`."""
+
+    def drop_if_listed(pair: re.Match[str]) -> str:
+        return "" if pair[2] in variables else pair[0]
+
+    return _PAIR.sub(drop_if_listed, text)
+
+
+def _insert_pairs(text: str, values: Mapping[str, str]) -> str:
+    """Return `text` with a comment and an assignment for each of the `values` that isn't the default."""
+    lines = [f"{name}={value}\n" for name, value in values.items() if value != _OPTIONS[name].default]
     if not lines:
         return text
-    # An empty assignment sets nothing, but it would count if it came after the new lines.
-    before = rf"{_HEAD}|^[ \t]*(?:{'|'.join(wanted)})[ \t]*=.*(?:\n|\Z)"
-    end = [found.end() for found in re.finditer(before, text, re.MULTILINE)][-1]
-    head = text[:end] + ("" if text[:end].endswith("\n") or not end else "\n")
-    return head + "".join(f"{JOIN_MARK}{line}{line}" for line in lines) + text[end:]
+    pairs = "".join(f"{JOIN_MARK}{line}{line}" for line in lines)
+
+    # They go below the leading comments, and below any empty assignment of these variables. Such a line sets nothing,
+    # but it would count if it came after ours.
+    variables = "|".join(values)
+    assignment = rf"^[ \t]*(?:{variables})[ \t]*=.*(?:\n|\Z)"
+    position = max(match.end() for match in re.finditer(f"{_HEAD}|{assignment}", text, re.MULTILINE))
+
+    head = text[:position]
+    if head and not head.endswith("\n"):
+        head += "\n"
+    return head + pairs + text[position:]
 
 
 def check_owner(place: str, text: str, invited: str) -> None:
     """Raise CommandError if `text`, the WESHER_OWNER in `place`, differs from the token's. Even an owner from an
     earlier `join` is kept, because anyone with the cluster key can forge a token with another one."""
     if text and not _parse_to_same_value("WESHER_OWNER", text, invited):
+        which = "a different" if invited else "no"
         raise CommandError(
-            f"the token has {'a different' if invited else 'no'} owner, but {place} has WESHER_OWNER={text}; nothing "
+            f"the token has {which} owner, but {place} has WESHER_OWNER={text}; nothing "
             "was changed. Get a new token or, if this one is up to date, remove that setting"
         )
 
 
 def _suggest_setting(path: str, name: str, value: str) -> str:
-    """`path` may also be a container's file, which `wesher set` doesn't know."""
+    """Return how to set an option in the file `path`. That may be a container's, which `wesher set` doesn't know."""
     if path.startswith(SETTINGS_FILE):
         return f"run `sudo wesher set {name}={value}`"
     return f"add {OPTIONS_BY_NAME[name].env_var}={value} to {path}"
@@ -117,7 +157,7 @@ def _parse_to_same_value(name: str, text: str, value: str) -> bool:
     parse = _OPTIONS[name].parse
     try:
         if name == "WESHER_OWNER":  # each node may list them in its own order
-            return {*parse(text)} == {*parse(value)}
+            return set(parse(text)) == set(parse(value))
         return bool(parse(text) == parse(value))
     except ValueError:
         return False
