@@ -44,10 +44,12 @@ class NodeChoice(NamedTuple):
 
 
 def read_settled_status(service: InstalledService) -> NodeStatus | None:
-    """Return the daemon's status, after giving it time to finish a search for its original."""
+    """Return the daemon's status, after giving it time to learn whether this host is a copy of another node."""
     deadline = time.monotonic() + SEARCH_TIMEOUT_S
-    while Fault.SEEKING_ORIGINAL in list_faults(status := service.read_status()) and time.monotonic() < deadline:
+    status = service.read_status()
+    while Fault.SEEKING_ORIGINAL in list_faults(status) and time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
+        status = service.read_status()
     return status
 
 
@@ -66,14 +68,18 @@ def check_invited_name(service: InstalledService, invited: str) -> None:
     configured = "" if is_manual else service.find_setting("WESHER_NODE_NAME", text)
     settings = Settings({**service.unit.options.variables, "WESHER_NODE_NAME": configured})
     present = find_own_name(settings)
-    if is_manual and present != invited:
+    if present == invited:
+        return
+
+    if is_manual:
         raise CommandError(
             f"the token is for a node called {invited}, but without systemd, this one goes by {Name(present)}, so "
             "nothing was changed; change the host name, or ask for a token without a name"
         )
 
     has_file_settings = bool(list_marked(text))
-    if present == invited or not (configured or has_file_settings or is_member(settings)):
+    is_set_up = bool(configured) or has_file_settings or is_member(settings)
+    if not is_set_up:
         return
 
     command = make_set_command(service)
@@ -101,34 +107,58 @@ def choose_node(
     *,
     has_joined: bool,
 ) -> NodeChoice:
-    """Return the node that this host becomes. `settings` is the text of the service's file, and `has_joined` says
-    whether the saved state belongs to the mesh in question. Raises CommandError or ValueError."""
-    options, faults = service.unit.options, list_faults(status)
-    key_dir = options.get_text("key-dir")
-    prefix = invitation.grant.prefix if invitation and invitation.grant else ""
-    invited = invitation.node_name if invitation else ""
-    configured = invited or service.find_setting("WESHER_NODE_NAME", settings)
-    name = configured or os.uname().nodename
+    """Return the node that this host becomes.
+
+    `settings` is the text of the service's file, and `has_joined` says whether the saved state belongs to the mesh in
+    question. Raises CommandError if this host is a copy of a node with the same name, and ValueError for an invalid
+    setting.
+    """
+    invited_name = invitation.node_name if invitation else ""
+    configured_name = invited_name or service.find_setting("WESHER_NODE_NAME", settings)
+    name = configured_name or os.uname().nodename
+
     if not has_joined:
-        return NodeChoice(name, read_recorded_name(key_dir, service.interface) not in ("", name))
-    is_other_name = status is not None and status.node.name.raw != name
-    if Fault.IS_COPY in faults and not is_other_name:
+        recorded_name = read_recorded_name(service.unit.options.get_text("key-dir"), service.interface)
+        return NodeChoice(name, needs_new_key=recorded_name not in ("", name))
+    if status is not None and _is_key_unusable(status, name):
+        return NodeChoice(name, needs_new_key=True)
+    if configured_name:
+        return NodeChoice(name)
+
+    owners = service.find_setting("WESHER_OWNER", settings)
+    if not owners:
+        return NodeChoice(name)
+    kept_name = _find_kept_name(service, settings, owners) or name
+    if invitation and invitation.grant and not kept_name.startswith(invitation.grant.prefix):
+        return NodeChoice(name, needs_new_key=True)  # the token doesn't admit the name that goes with the key
+    return NodeChoice(kept_name)
+
+
+def _is_key_unusable(status: NodeStatus, name: str) -> bool:
+    """Return whether the daemon's faults show that it needs a new key to take part as `name`. Raises CommandError if
+    this host is a copy of a node, and `name` is that node's."""
+    faults = list_faults(status)
+    is_renamed = status.node.name.raw != name
+    if Fault.IS_COPY in faults and not is_renamed:
         raise CommandError(
             f"nothing was changed, because this host is a copy of {Name(name)} and has the same name; choose another "
             "NAME, run `sudo wesher set node-name=NAME`, and try again"
         )
-    if faults & FOREIGN_KEY_FAULTS or (faults & _NAME_FAULTS and is_other_name):
-        return NodeChoice(name, needs_new_key=True)
-    owners = service.find_setting("WESHER_OWNER", settings)
-    if configured or not owners:
-        return NodeChoice(name)
+    if faults & FOREIGN_KEY_FAULTS:
+        return True
+    return is_renamed and bool(faults & _NAME_FAULTS)
+
+
+def _find_kept_name(service: InstalledService, settings: str, owners: str) -> str:
+    """Return the name that the node keeps although its host may have been renamed, or "" for the host name. `owners`
+    is the value of WESHER_OWNER."""
+    options = service.unit.options
     net = parse_overlay_net(service.find_setting("WESHER_OVERLAY_NET", settings) or options.get_text("overlay-net"))
-    kept = find_kept_name(key_dir, service.interface, options.state_file, parse_owners(owners), net) or name
-    return NodeChoice(kept) if kept.startswith(prefix) else NodeChoice(name, needs_new_key=True)
+    return find_kept_name(options.get_text("key-dir"), service.interface, options.state_file, parse_owners(owners), net)
 
 
 def delete_node_key(service: InstalledService) -> None:
-    """The next start creates another. Raises CommandError."""
+    """Delete the node key, so that the next start creates another. Raises CommandError if it can't be deleted."""
     path = locate_node_key(service.unit.options.get_text("key-dir"), service.interface)
     try:
         with suppress(FileNotFoundError):

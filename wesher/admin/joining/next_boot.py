@@ -18,7 +18,8 @@ from wesher.launcher.wireguard.blocking import erase_record
 
 @dataclass(frozen=True, slots=True)
 class NextBoot:
-    """`service` is the installed service that runs the daemon of `interface`, if there is one."""
+    """What the next boot would do for the mesh on `interface`. `service` is the installed service that runs its
+    daemon, if there is one."""
 
     interface: str
     key_dir: str
@@ -27,11 +28,14 @@ class NextBoot:
     @classmethod
     def read(cls, daemon: Daemon) -> NextBoot:
         """Find the daemon's service and --key-dir. Call this before leaving, while the helper is still running."""
-        service, helper = _find_service(daemon), find_helper(daemon.interface)
+        service = _find_service(daemon)
+        helper = find_helper(daemon.interface)
         if helper is not None and "key-dir" in helper.settings:
             key_dir = helper.settings["key-dir"]
+        elif service is not None:
+            key_dir = service.unit.options.get_text("key-dir")
         else:
-            key_dir = (Settings(os.environ) if service is None else service.unit.options).get_text("key-dir")
+            key_dir = Settings(os.environ).get_text("key-dir")
         return cls(daemon.interface, key_dir, service)
 
     def disable_service(self) -> bool:
@@ -47,18 +51,24 @@ class NextBoot:
         """Return lines that tell the user what to expect of the next boot, after `disable_service`."""
         if self.service is None:
             return []
-        name, settings, lines = self.service.name, self.service.unit.settings, []
-        if _was_enabled_when_read(self.service) and os.geteuid() == 0:
-            lines.append(f"{name}.service is disabled; to rejoin, run: sudo systemctl enable --now {name}")
-        elif _was_enabled_when_read(self.service):
-            lines.append(f"{name}.service rejoins at the next boot, unless you run: sudo systemctl disable {name}")
-        others = sorted({*settings["WantedBy"], *settings["RequiredBy"]} - {"multi-user.target"})
-        if others:
-            lines.append(f"these units still start it, until you remove their dependency: {', '.join(others)}")
+        name = self.service.name
+        settings = self.service.unit.settings
+
+        lines = []
+        if _was_enabled_when_read(self.service):
+            if os.geteuid() == 0:
+                lines.append(f"{name}.service is disabled; to rejoin, run: sudo systemctl enable --now {name}")
+            else:
+                lines.append(f"{name}.service rejoins at the next boot, unless you run: sudo systemctl disable {name}")
+
+        dependents = sorted({*settings["WantedBy"], *settings["RequiredBy"]} - {"multi-user.target"})
+        if dependents:
+            lines.append(f"these units still start it, until you remove their dependency: {', '.join(dependents)}")
         return lines
 
     def forget_addresses(self) -> None:
-        """Delete the record of blocked addresses, unless a helper is still using it. Raises CommandError."""
+        """Delete the record of blocked addresses, unless a helper is still using it. Raises CommandError if that
+        fails for root."""
         if find_helper(self.interface) is not None:
             return
         try:
@@ -76,10 +86,10 @@ def _was_enabled_when_read(service: InstalledService) -> bool:
 
 def _find_service(daemon: Daemon) -> InstalledService | None:
     """Return the installed service that uses this daemon's control socket, or None."""
-    instance = replace(daemon, runtime_dir=f"{daemon.runtime_dir}-{daemon.interface}")
+    instance_daemon = replace(daemon, runtime_dir=f"{daemon.runtime_dir}-{daemon.interface}")
     for name in (Instance().get_unit(), Instance(daemon.interface).get_unit()):
         with suppress(CommandError):
             service = InstalledService.read(name)
-            if service.unit.helper and service.daemon in (daemon, instance):
+            if service.unit.helper and service.daemon in (daemon, instance_daemon):
                 return service
     return None

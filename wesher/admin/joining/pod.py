@@ -21,6 +21,7 @@ from wesher.admin.diagnosis.proof import prove_tunnels
 from wesher.admin.joining.self_signing import SelfSigning, check_expiry, settle_owners
 from wesher.admin.joining.service import InstalledService
 from wesher.admin.joining.settings import list_mesh_settings, merge_settings
+from wesher.common.admission.grants import Grant
 from wesher.common.admission.token import Invitation
 from wesher.common.config.changes import SETTABLE, check_value
 from wesher.common.config.options import Contact, list_shared_contacts
@@ -44,27 +45,14 @@ _OWN_CHOICES: Final = ("WESHER_JOIN", "WESHER_HOSTS_SUFFIX")
 
 
 def write_pod_files(directory: str, invitation: Invitation, environment: Mapping[str, str], host_name: str) -> None:
-    """Write `settings`, for a shell to read, and `cluster-key`. Raises CommandError or ValueError."""
+    """Write `settings`, for a shell to read, and `cluster-key`. Raises CommandError if the token doesn't fit the pod or
+    a file can't be written, and ValueError for an invalid setting."""
     invitation = _settle_owners(invitation, environment)
-    if invitation.owners and "WESHER_ALLOW" not in environment:
-        raise CommandError(
-            f"this pod has no access rules; set WESHER_ALLOW in {_CONFIG_MAP}, to nothing if it may accept every node"
-        )
-    check_value(SETTABLE["allow"], ",".join(rule.strip() for rule in environment.get("WESHER_ALLOW", "").split(",")))
-    if (grant := invitation.grant) is not None:
-        check_expiry(grant)
-        name = environment.get("WESHER_NODE_NAME") or host_name
-        if not name.startswith(grant.prefix):
-            raise CommandError(
-                f"the token only admits nodes named {grant.prefix}*, but this pod is {Name(name)}; rename its "
-                "workload, or create a token for its name"
-            )
-    # The helper reads these too, and would let the agent connect to a contact's port on loopback.
-    contacts = list_shared_contacts(Contact(one.address, one.port) for one in invitation.contacts)
-    values = list_mesh_settings(invitation) | {"WESHER_JOIN": ",".join(map(str, contacts))}
-    values |= {name: "" for name in _OWN_CHOICES if environment.get(name)}
-    own = "".join(f"{name}={environment[name]}\n" for name in values if environment.get(name))
-    settings = merge_settings(_CONFIG_MAP, own, values, {}).removesuffix(own)
+    _check_rules(invitation, environment)
+    if invitation.grant is not None:
+        _check_grant(invitation.grant, environment.get("WESHER_NODE_NAME") or host_name)
+    settings = _format_settings(invitation, environment)
+
     try:
         write_file(f"{directory}/cluster-key", base64.b64encode(invitation.cluster_key), mode=0o440)
         write_file(f"{directory}/settings", settings.encode(), mode=0o444)
@@ -72,35 +60,93 @@ def write_pod_files(directory: str, invitation: Invitation, environment: Mapping
         raise CommandError(f"cannot write to {directory}: {error.strerror}; mount a volume there") from None
 
 
+def _check_rules(invitation: Invitation, environment: Mapping[str, str]) -> None:
+    """Raise CommandError if the mesh has owners but WESHER_ALLOW is missing, and ValueError if it is invalid."""
+    if invitation.owners and "WESHER_ALLOW" not in environment:
+        raise CommandError(
+            f"this pod has no access rules; set WESHER_ALLOW in {_CONFIG_MAP}, to nothing if it may accept every node"
+        )
+    rules = [rule.strip() for rule in environment.get("WESHER_ALLOW", "").split(",")]
+    check_value(SETTABLE["allow"], ",".join(rules))
+
+
+def _check_grant(grant: Grant, name: str) -> None:
+    """Raise CommandError if the token has expired, or doesn't admit a node called `name`."""
+    check_expiry(grant)
+    if not name.startswith(grant.prefix):
+        raise CommandError(
+            f"the token only admits nodes named {grant.prefix}*, but this pod is {Name(name)}; rename its "
+            "workload, or create a token for its name"
+        )
+
+
+def _format_settings(invitation: Invitation, environment: Mapping[str, str]) -> str:
+    """Return the lines for those of the token's settings that the ConfigMap leaves open. Raises CommandError like
+    `merge_settings`."""
+    # The helper reads these too, and would let the agent connect to a contact's port on loopback.
+    contacts = list_shared_contacts(Contact(contact.address, contact.port) for contact in invitation.contacts)
+    values = list_mesh_settings(invitation)
+    values["WESHER_JOIN"] = ",".join(map(str, contacts))
+    for name in _OWN_CHOICES:
+        if environment.get(name):
+            values[name] = ""
+
+    # Merging with the ConfigMap's lines finds conflicts. It puts the new lines first, and only those are needed.
+    config_map_lines = "".join(f"{name}={environment[name]}\n" for name in values if environment.get(name))
+    return merge_settings(_CONFIG_MAP, config_map_lines, values, {}).removesuffix(config_map_lines)
+
+
 def admit_pod(invitation: Invitation, environment: Mapping[str, str]) -> NodeStatus:
-    """Sign the node if the token can, and return its status once the other nodes' names resolve. Raises UserError or
-    ValueError."""
-    pod = InstalledService("wesher", Service((), environment, {}, None), "", Credentials(os.getuid(), os.getgid()))
+    """Sign the node if the token can, and return its status once the other nodes' names resolve. Raises UserError if
+    the node hasn't started, been signed and got a tunnel within WAIT_S, and ValueError for an invalid setting."""
+    unit = Service(words=(), variables=environment, settings={}, helper=None)
+    pod = InstalledService(name="wesher", unit=unit, settings_file="", user=Credentials(os.getuid(), os.getgid()))
     signing = SelfSigning.of(pod, _settle_owners(invitation, environment))
-    deadline, has_tunnel = time.monotonic() + WAIT_S, False
-    while time.monotonic() < deadline:
-        status = pod.read_status()
-        if signing is not None and signing.sign(status):
-            signing = None
-        elif signing is None and status is not None:
-            proofs = prove_tunnels([peer for peer in status.peers if peer.state == "alive"], pod.daemon).values()
-            if not has_tunnel and any(proof.works for proof in proofs):
-                # One node that is down must not keep the pod from starting.
-                deadline, has_tunnel = time.monotonic() + MAX_DEFERRAL_S, True
-            if has_tunnel and all(proof.works for proof in proofs):
-                break
-        time.sleep(_POLL_INTERVAL_S)
+
+    deadline = time.monotonic() + WAIT_S
+    is_admitted = signing is None or _sign_before(deadline, signing)
+    has_tunnel = is_admitted and _await_tunnels(pod, deadline)
 
     status = pod.read_status()  # which only comes once the names of the working tunnels are written
     if status is None:
         raise CommandError("the node has not started; see the logs of the containers wesher-helper and wesher-agent")
-    if signing is not None:
+    if not is_admitted:
         raise CommandError("the node runs with the settings of another token; delete the pod")
     if not has_tunnel:
         for line in TunnelExaminer(pod.daemon).explain_status():
             warn(line)
         raise CommandError("no node has responded through its tunnel yet, so the application has to wait")
     return status
+
+
+def _sign_before(deadline: float, signing: SelfSigning) -> bool:
+    """Keep trying to sign the node, and return whether that has succeeded in time."""
+    is_signed = False
+    while not is_signed and time.monotonic() < deadline:
+        is_signed = signing.sign(signing.service.read_status())
+        time.sleep(_POLL_INTERVAL_S)
+    return is_signed
+
+
+def _await_tunnels(pod: InstalledService, deadline: float) -> bool:
+    """Wait until the tunnels to all live peers work, and return whether any has worked.
+
+    The first one has until the `deadline`. The others then get only MAX_DEFERRAL_S, because one node that is down must
+    not keep the pod from starting.
+    """
+    has_tunnel = False
+    while time.monotonic() < deadline:
+        status = pod.read_status()
+        if status is not None:
+            live_peers = [peer for peer in status.peers if peer.state == "alive"]
+            proofs = prove_tunnels(live_peers, pod.daemon).values()
+            if not has_tunnel and any(proof.works for proof in proofs):
+                has_tunnel = True
+                deadline = time.monotonic() + MAX_DEFERRAL_S
+            if has_tunnel and all(proof.works for proof in proofs):
+                break
+        time.sleep(_POLL_INTERVAL_S)
+    return has_tunnel
 
 
 def _settle_owners(invitation: Invitation, environment: Mapping[str, str]) -> Invitation:

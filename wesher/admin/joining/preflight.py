@@ -40,32 +40,41 @@ from wesher.launcher.keys import read_key_file
 class MeshContacts:
     """The contacts from a token or the command line, and the mesh's cluster port."""
 
-    given: Sequence[Contact]
+    contacts: Sequence[Contact]
     cluster_port: int
     member_names: Mapping[str, str] = field(default_factory=dict)  # by host
 
     @classmethod
     def from_token(cls, invitation: Invitation) -> Self:
-        """A DNS name or a contact with a port may come from the inviter's --join, and then be any member's."""
-        contacts = invitation.contacts
-        names = {one.address: one.name for one in contacts if not (one.port or is_dns_name(one.address))}
-        return cls([Contact(one.address, one.port) for one in contacts], invitation.cluster_port, names)
+        """Return the token's contacts, with the member to expect at each plain address. A DNS name or a contact with a
+        port may come from the inviter's --join, and then be any member's."""
+        contacts = []
+        member_names = {}
+        for contact in invitation.contacts:
+            contacts.append(Contact(contact.address, contact.port))
+            if not contact.port and not is_dns_name(contact.address):
+                member_names[contact.address] = contact.name
+        return cls(contacts, invitation.cluster_port, member_names)
 
     @property
     def with_other_port(self) -> list[Contact]:
-        return [contact for contact in self.given if contact.port not in (0, self.cluster_port)]
+        return [contact for contact in self.contacts if contact.port not in (0, self.cluster_port)]
 
     @property
     def attempts(self) -> list[Contact]:
         """Every host at the port that it names, and at the cluster port, as the agent will try them."""
-        ports = ((host, one) for host, port in self.given for one in (port or self.cluster_port, self.cluster_port))
-        return [Contact(*pair) for pair in dict.fromkeys(ports)]
+        attempts = []
+        for host, port in self.contacts:
+            if port:
+                attempts.append(Contact(host, port))
+            attempts.append(Contact(host, self.cluster_port))
+        return list(dict.fromkeys(attempts))
 
     def list_for_check(self, view: MeshView) -> str:
         """Return the --join for `wesher check`: the members that have answered, and all contacts with another port, so
         that a port which doesn't answer gets a warning."""
-        covered = {at.ip for at in view.answered if at.port != self.cluster_port}
-        members = [member.addr for member in view.contacts if member.addr not in covered]
+        ips_with_other_port = {endpoint.ip for endpoint in view.answered if endpoint.port != self.cluster_port}
+        members = [member.addr for member in view.contacts if member.addr not in ips_with_other_port]
         return ",".join(map(str, [*self.with_other_port, *members]))
 
     def describe(self, contact: Contact) -> str:
@@ -91,6 +100,7 @@ def is_partitioned(service: InstalledService, status: NodeStatus, contacts: Mesh
     live = {peer.name for peer in status.peers if peer.state in ("alive", "suspect")}
     if not live:
         return False
+
     with suppress(OSError, ValueError):
         view = view_mesh(
             service.user,
@@ -122,10 +132,12 @@ def probe_mesh(
         )
     except (OSError, ValueError) as error:
         raise CommandError(f"cannot query the mesh: {error}; nothing was changed, so try again") from None
+
     if view.cluster_key is None:
         _refuse_to_join(_diagnose_silence(contacts, view.failures, signing))
     if signing is not None:
         signing.check_revocations(view.revocations)
+
     if view.namesake is not None:
         fault = Fault.NAMESAKE_BY_OPTION if service.get_option("WESHER_NODE_NAME") else Fault.NAMESAKE
         _refuse_to_join(fault(ip=view.namesake.addr, name=view.namesake.name))
@@ -137,24 +149,37 @@ def probe_mesh(
 
 
 def _diagnose_silence(contacts: MeshContacts, errors: Sequence[int], signing: SelfSigning | None) -> Diagnosis:
-    """Return the most specific reason why no contact answered. `errors` are the failures of a MeshView."""
-    hosts, port = [contact.host for contact in contacts.attempts], contacts.cluster_port
-    shown = [contacts.describe(contact) for contact in contacts.attempts]
+    """Return the most specific reason why no contact answered. `errors` has the failure of each of the attempts, as in
+    `MeshView.failures`."""
+    attempts = contacts.attempts
     if OTHER_KEY in errors:
-        return Fault.OLD_TOKEN(host=hosts[errors.index(OTHER_KEY)])
+        return Fault.OLD_TOKEN(host=attempts[errors.index(OTHER_KEY)].host)
     if NOT_WESHER in errors:
-        return Fault.NOT_WESHER(endpoint=shown[errors.index(NOT_WESHER)])
-    reasons = {number: os.strerror(number) for number in errors} | {UNRESOLVED: "unknown name"}
-    failures = abbreviate_list([f"{host}: {reasons[number]}" for host, number in zip(shown, errors, strict=True)])
-    versions = {_describe_ip_version(host) for host in hosts}
-    if set(errors) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL} and len(versions) == 1:
+        return Fault.NOT_WESHER(endpoint=contacts.describe(attempts[errors.index(NOT_WESHER)]))
+
+    failures = abbreviate_list(_describe_failures(contacts, errors))
+    versions = {_describe_ip_version(attempt.host) for attempt in attempts}
+    has_no_route = set(errors) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL}
+    if has_no_route and len(versions) == 1:
         return Fault.NO_ROUTE_TO_CONTACTS(version=versions.pop(), failures=failures)
+
+    port = contacts.cluster_port
     if contacts.with_other_port:
         return Fault.NO_PORT_ANSWERS(failures=failures, other_port=contacts.with_other_port[0].port, port=port)
     if signing is not None:
         return Fault.NO_TOKEN_CONTACT_ANSWERS(failures=failures, port=port, prefix=signing.grant.prefix)
-    fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if all(map(is_private_address, hosts)) else Fault.NO_CONTACT_ANSWERS
-    return fault(failures=failures, port=port)
+    if all(is_private_address(attempt.host) for attempt in attempts):
+        return Fault.NO_PRIVATE_CONTACT_ANSWERS(failures=failures, port=port)
+    return Fault.NO_CONTACT_ANSWERS(failures=failures, port=port)
+
+
+def _describe_failures(contacts: MeshContacts, errors: Sequence[int]) -> list[str]:
+    """Return a text such as `192.0.2.7: Connection refused` for each of the attempts."""
+    failures = []
+    for attempt, number in zip(contacts.attempts, errors, strict=True):
+        reason = "unknown name" if number == UNRESOLVED else os.strerror(number)
+        failures.append(f"{contacts.describe(attempt)}: {reason}")
+    return failures
 
 
 def _describe_ip_version(host: str) -> str:
@@ -175,7 +200,8 @@ def check_previous_mesh(service: InstalledService, saved: SavedState, view: Mesh
     has_had_company = saved.nodes or saved.ended_incarnations or saved.statements
     if saved.cluster_key is None or not has_had_company:
         return
-    if view.epoch > 0 and any(hash_claim(node.name, node.meta) in view.claims for node in saved.nodes):
+    has_rotated_key = view.epoch > 0
+    if has_rotated_key and any(hash_claim(node.name, node.meta) in view.claims for node in saved.nodes):
         return
     _refuse_to_join(Fault.IN_OTHER_MESH(interface=service.interface, path=service.state_file.path))
 
@@ -183,8 +209,14 @@ def check_previous_mesh(service: InstalledService, saved: SavedState, view: Mesh
 def check_configured_key(service: InstalledService, key: bytes) -> None:
     """Raise CommandError if the service is configured with a different cluster key, with which it would found a mesh of
     its own."""
-    text, path = (service.get_option(f"WESHER_CLUSTER_KEY{end}") for end in ("", "_FILE"))
-    is_other = text != base64.b64encode(key).decode("ascii") if text else bool(path) and read_key_file(path) != key
-    if is_other:
-        source = "WESHER_CLUSTER_KEY" if text else path
+    if text := service.get_option("WESHER_CLUSTER_KEY"):
+        source = "WESHER_CLUSTER_KEY"
+        is_same_key = text == base64.b64encode(key).decode("ascii")
+    elif path := service.get_option("WESHER_CLUSTER_KEY_FILE"):
+        source = path
+        is_same_key = read_key_file(path) == key
+    else:
+        return
+
+    if not is_same_key:
         raise CommandError(f"{source} holds a different cluster key, which the service would use; remove it")

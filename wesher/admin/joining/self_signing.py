@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from ipaddress import ip_network
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from privhelper.addressing import MAX_ATTEMPT, Network, derive
 from privhelper.owner import certificate_statement, is_signed
@@ -29,7 +29,11 @@ from wesher.common.config.options import parse_owners, parse_routes
 from wesher.common.host.clock import format_date, seconds_since_2020
 from wesher.common.metadata.node import check_room_for_token
 from wesher.common.output.messages import CommandError
+from wesher.common.wire.extensions import SignedStatement
 from wesher.common.wording.text import Name
+
+if TYPE_CHECKING:
+    from wesher.common.service.running_helper import ConfiguredSettings
 
 _CERTIFICATES_PER_REQUEST: Final = 8  # the agent reads 4 KiB
 
@@ -43,11 +47,13 @@ def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitati
     The node that printed the token could have added itself to the list, so of a signed token's owners, only the signer
     counts.
     """
-    grant, net = invitation.grant, ip_network(invitation.overlay_net)
+    grant = invitation.grant
+    net = ip_network(invitation.overlay_net)
     if grant is None:
-        if pinned and {*pinned} != {*invitation.owners}:
+        if pinned and set(pinned) != set(invitation.owners):
             raise CommandError("the token's owners do not match --owner; nothing was changed")
         return invitation
+
     owners = pinned or invitation.owners
     signers = tuple(owner for owner in owners if is_signed((owner,), net, grant.signed.statement, grant.signature))
     if not signers and pinned:
@@ -57,7 +63,10 @@ def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitati
         )
     if not signers:
         raise CommandError("the token is not signed by its owner; get a new one")
-    return replace(invitation, owners=pinned or signers[:1])
+
+    if pinned:
+        return replace(invitation, owners=pinned)
+    return replace(invitation, owners=signers[:1])
 
 
 def check_expiry(grant: Grant) -> None:
@@ -80,7 +89,7 @@ class SelfSigning:
 
     @classmethod
     def of(cls, service: InstalledService, invitation: Invitation) -> SelfSigning | None:
-        """Return None for a plain token."""
+        """Return the signing for `invitation`, or None for a plain token, which can't sign."""
         if invitation.grant is None:
             return None
         return cls(service, invitation.grant, invitation.owners, ip_network(invitation.overlay_net))
@@ -106,7 +115,8 @@ class SelfSigning:
             check_room_for_token([route.network for route in parse_routes(routes)])
 
     def check_revocations(self, signatures: Iterable[bytes]) -> None:
-        """Raise CommandError if one of `signatures`, which anybody may have made up, revokes the token."""
+        """Check the token against the `signatures` of its revocation, which anybody may have made up. Raises
+        CommandError if one of them is an owner's."""
         if any(is_signed(self.owners, self.net, self.grant.revocation, signature) for signature in signatures):
             raise CommandError(
                 "an owner has revoked this token, so nothing was changed; have them run: "
@@ -118,26 +128,52 @@ class SelfSigning:
         return self.service.daemon.settings.find("address-range") != str(self.grant.addresses)
 
     def sign(self, status: NodeStatus | None) -> bool:
-        """Give the daemon its certificates, starting with the one for its current address. Return False if there is no
-        `status`, or the helper doesn't run with a name, an owner and a range that fit the token. Raises UserError."""
-        daemon, grant, net = self.service.daemon, self.grant, self.net
-        settings = daemon.settings
-        name, owners = settings.find("node-name") or "", settings.find("owner")
-        is_same_mesh = owners and self._is_granted_by(parse_owners(owners)) and settings.find("overlay-net") == str(net)
-        if status is None or not is_same_mesh or not name.startswith(grant.prefix) or self.is_other_range():
+        """Give the daemon its certificates, and return True.
+
+        Return False if there is no `status`, or the helper doesn't run with a name, an owner and a range that fit the
+        token. Raises UserError if the token is revoked, or the agent doesn't accept the certificates.
+        """
+        daemon = self.service.daemon
+        grant = self.grant
+        helper_settings = daemon.settings
+        name = helper_settings.find("node-name") or ""
+        if not self._is_same_mesh(helper_settings) or status is None:
             return False
-        known, revocation = daemon.get(StatementSet).statements, grant.revocation
-        self.check_revocations(one.signature for one in known if one.statement == revocation)
-        public_key, gossip_key = (parse_public_key(settings.find(key) or "") for key in ("public-key", "gossip-key"))
-        addresses = [derive(grant.addresses, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1)]
-        addresses.sort(key=lambda address: address != status.node.overlay_addr)
-        certificates = [grant.sign(net, certificate_statement(name, public_key, gossip_key, one)) for one in addresses]
+        if not name.startswith(grant.prefix) or self.is_other_range():
+            return False
+
+        statements = daemon.get(StatementSet).statements
+        revocation = grant.revocation
+        self.check_revocations(signed.signature for signed in statements if signed.statement == revocation)
+
+        certificates = self._make_certificates(name, helper_settings, status)
         for start in range(0, len(certificates), _CERTIFICATES_PER_REQUEST):
-            send_statements(daemon, [grant.signed, *certificates[start : start + _CERTIFICATES_PER_REQUEST]])
+            batch = certificates[start : start + _CERTIFICATES_PER_REQUEST]
+            send_statements(daemon, [grant.signed, *batch])
         return True
 
+    def _is_same_mesh(self, helper_settings: ConfiguredSettings) -> bool:
+        """Return whether the helper runs with the token's overlay net, and with an owner who has signed the token."""
+        owners = helper_settings.find("owner")
+        if not owners or not self._is_granted_by(parse_owners(owners)):
+            return False
+        return helper_settings.find("overlay-net") == str(self.net)
+
+    def _make_certificates(
+        self, name: str, helper_settings: ConfiguredSettings, status: NodeStatus
+    ) -> list[SignedStatement]:
+        """Sign the helper's keys for each address that follows from `name`, starting with the node's current one."""
+        public_key = parse_public_key(helper_settings.find("public-key") or "")
+        gossip_key = parse_public_key(helper_settings.find("gossip-key") or "")
+        addresses = [derive(self.grant.addresses, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1)]
+        addresses.sort(key=lambda address: address != status.node.overlay_addr)
+
+        statements = [certificate_statement(name, public_key, gossip_key, address) for address in addresses]
+        return [self.grant.sign(self.net, statement) for statement in statements]
+
     def sign_once_running(self) -> None:
-        """Wait for the daemon, whose first start creates the keys to sign. Raises UserError."""
+        """Sign the node as soon as its daemon runs, because the first start creates the keys to sign. Raises UserError
+        like `sign`, and if the daemon doesn't start in time."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while not self.sign(self.service.read_status()):
             if time.monotonic() > deadline:

@@ -49,8 +49,10 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class InstalledService:
-    """`unit` holds only the administrator's settings, not those that an earlier `wesher join` wrote to
-    `settings_file`."""
+    """A systemd service of wesher's, with its settings file and its agent's user.
+
+    `unit` holds only the administrator's settings, not those that an earlier `wesher join` wrote to `settings_file`.
+    """
 
     name: str
     unit: Service
@@ -67,7 +69,8 @@ class InstalledService:
             user = resolve_agent_user(str(unit.settings["User"]) or DEFAULT_USERS)
         except (NoUnit, BadUsers) as error:
             raise CommandError(str(error)) from None
-        return cls(name, unit, os.path.realpath(unit.settings["EnvironmentFiles"][-1][0]), user)
+        last_file, _is_optional = unit.settings["EnvironmentFiles"][-1]
+        return cls(name, unit, os.path.realpath(last_file), user)
 
     def get_option(self, variable: str) -> str:
         """Return what the administrator has set an option to, on the command line or as `variable`, or else ""."""
@@ -112,14 +115,13 @@ class InstalledService:
         if not self.get_option("WESHER_CLUSTER_KEY"):
             command.append("--cluster-key-file=/dev/stdin")
         done = run_program(*command, given=base64.b64encode(key).decode("ascii"), variables=self.unit.variables)
+
         try:
-            findings = [Finding(one["level"], one["what"], one["text"]) for one in json.loads(done.stdout)["findings"]]
+            entries = json.loads(done.stdout)["findings"]
+            findings = [Finding(entry["level"], entry["what"], entry["text"]) for entry in entries]
         except (ValueError, KeyError):
             raise CommandError(f"`wesher check` failed: {done.stderr.strip()}; nothing was changed") from None
-        # A warning about the cluster key compares it with the state file, but `wesher join` decides which key counts.
-        # It also has more to say about the firewall.
-        skipped = "cluster key", "firewall"
-        return [one for one in findings if one.level == "error" or (one.level == "warning" and one.what not in skipped)]
+        return [finding for finding in findings if _matters_for_join(finding)]
 
     def _list_check_options(self) -> list[str]:
         return ["--unit", self.name]
@@ -160,9 +162,9 @@ class InstalledService:
 
     def _stop(self) -> bool:
         """Stop the service, and return whether it was running. The nodes' addresses stay blocked."""
-        now = read_service(self.name).settings
+        before = read_service(self.name).settings
         systemctl("stop", self.name)
-        return now["ActiveState"] not in ("inactive", "failed")
+        return before["ActiveState"] not in ("inactive", "failed")
 
     def _write_state(self, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
         """Put `members` and any `keys` in the state file, creating its directory if need be. The service must be
@@ -172,9 +174,12 @@ class InstalledService:
         if not os.path.isdir(directory):
             os.makedirs(directory, 0o700)
             os.chown(directory, self.user.uid, self.user.gid)
+
         with act_as(self.user):
             state = replace(file.load() or EMPTY_STATE, nodes=members)
-            file.save(state if keys is None else replace(state, cluster_key=keys.primary.key, keys=keys))
+            if keys is not None:
+                state = replace(state, cluster_key=keys.primary.key, keys=keys)
+            file.save(state)
 
 
 class ManualService(InstalledService):
@@ -185,14 +190,15 @@ class ManualService(InstalledService):
 
     @classmethod
     def read(cls, name: str) -> ManualService:
-        """Read the settings file. Raises CommandError."""
-        variables = read_variables(strip_join_settings(read_text(SETTINGS_FILE)))
-        ours = {variable: value for variable, value in variables.items() if variable.startswith("WESHER_")}
+        """Read the settings file. Raises CommandError if it names an unsuitable user for the agent."""
+        all_variables = read_variables(strip_join_settings(read_text(SETTINGS_FILE)))
+        variables = {variable: value for variable, value in all_variables.items() if variable.startswith("WESHER_")}
         try:
-            user = resolve_agent_user(ours.get("WESHER_USER") or DEFAULT_USERS)
+            user = resolve_agent_user(variables.get("WESHER_USER") or DEFAULT_USERS)
         except BadUsers as error:
             raise CommandError(str(error)) from None
-        return cls(name, Service((), ours, {}, None), os.path.realpath(SETTINGS_FILE), user)
+        unit = Service(words=(), variables=variables, settings={}, helper=None)
+        return cls(name, unit, os.path.realpath(SETTINGS_FILE), user)
 
     def start(self, settings: str, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
         """Only write the files. Raises UserError."""
@@ -218,7 +224,17 @@ def find_service(name: str) -> InstalledService:
         is_manual = name == "wesher" and not (can_run_services() and is_installed(name))
     except NoUnit as error:
         raise CommandError(str(error)) from None
-    return (ManualService if is_manual else InstalledService).read(name)
+    if is_manual:
+        return ManualService.read(name)
+    return InstalledService.read(name)
+
+
+def _matters_for_join(finding: Finding) -> bool:
+    if finding.level == "warning":
+        # A warning about the cluster key compares it with the state file, but `wesher join` decides which key counts.
+        # `wesher join` also has more to say about the firewall.
+        return finding.what not in ("cluster key", "firewall")
+    return finding.level == "error"
 
 
 def _get_option_name(variable: str) -> str:
