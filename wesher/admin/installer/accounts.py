@@ -20,20 +20,30 @@ has busybox's adduser."""
 
 
 def create_users(release: str) -> None:
-    """Create those of the release's users that are missing. Raises UserError."""
-    users = re.findall(r'(?m)^u (\S+) - "(.*)"', read_text(f"{release}/system/usr/lib/sysusers.d/wesher.conf"))
+    """Create those of the release's users that are missing. Raises UserError if no program can create one of them."""
+    sysusers = read_text(f"{release}/system/usr/lib/sysusers.d/wesher.conf")
+    users = re.findall(r'(?m)^u (\S+) - "(.*)"', sysusers)
     for name, comment in users:
-        error = ""
-        for program in filter(find_program, _COMMANDS):
-            if not _exists(name):
-                commands = [shlex.split(line.format(name=name, comment=comment)) for line in _COMMANDS[program]]
-                complaints = " ".join(run_program(*command).stderr.strip() for command in commands)
-                error = error or complaints.strip()
+        complaint = _try_to_create(name, comment)
         if not _exists(name):
+            reason = complaint or "useradd is missing"
+            all_names = " and ".join(dict(users).keys())
             raise UserError(
-                f"cannot create the user {name} ({error or 'useradd is missing'}); add the local system users "
-                f"{' and '.join(dict(users))}, and try again"
+                f"cannot create the user {name} ({reason}); add the local system users {all_names}, and try again"
             )
+
+
+def _try_to_create(name: str, comment: str) -> str:
+    """Try each program that this host has, until the user exists. Return the first complaint of any of them, or ""."""
+    first_complaint = ""
+    for program, templates in _COMMANDS.items():
+        if not find_program(program) or _exists(name):
+            continue
+        commands = [shlex.split(template.format(name=name, comment=comment)) for template in templates]
+        complaints = [run_program(*command).stderr.strip() for command in commands]
+        if not first_complaint:
+            first_complaint = " ".join(complaints).strip()
+    return first_complaint
 
 
 def _exists(name: str) -> bool:

@@ -28,29 +28,29 @@ _WIREGUARD_GO: Final = "wesher-wireguard-go"
 
 
 def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[str], None]) -> None:
-    """Install `release`, the directory that this process runs from. Raises UserError.
+    """Install `release`, the directory that this process runs from.
 
-    If a service doesn't start with it, the previous version is restored. A package manager has already deleted that
-    version, and an error would only leave the package half-configured, so there it is a warning.
+    Raises UserError if something is in the way, or if a service doesn't start with it, in which case the previous
+    version is restored. A package manager has already deleted that version, and an error would only leave the package
+    half-configured, so there a failed start is a warning.
     """
     with layout.lock(), umask(0o022):
         go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
         _check_location(release, is_packaged=is_packaged)
-        outdated = services.find_outdated(release) if can_run_services() else {}
-        if mistake := services.find_mistake_in_settings(outdated):
-            if not is_packaged:
-                raise UserError(f"{mistake}, and try again; nothing was changed")
-            warn(f"{mistake}. Until then, the previous version keeps running")
-            outdated = {}
+        outdated = _choose_services_to_restart(release, is_packaged=is_packaged)
+
         try:
             _put_in_place(release, take_over=take_over)
         except OSError as error:
-            raise UserError(f"cannot write {error.filename or 'to /etc or /usr'}: {error.strerror}") from None
+            target = error.filename or "to /etc or /usr"
+            raise UserError(f"cannot write {target}: {error.strerror}") from None
+
         if can_run_services():
             _restart_services(outdated, release, say, can_roll_back=not is_packaged)
             _renew_one_shot_services()
             if take_over or not go_files:
                 _provide_wireguard(start=not go_files)
+
         if not is_packaged:
             layout.remove_old_releases()
         if take_over:
@@ -66,26 +66,31 @@ def install_on_trial(release: str) -> None:
     outdated = services.find_outdated(release)
     if mistake := services.find_mistake_in_settings(outdated):
         raise UserError(mistake)
+
     _put_in_place(release, is_trial=True)
     _load_system_files()
-    if failed := services.restart([*outdated]):
+    if failed := services.restart(list(outdated)):
         raise UserError(f"{failed[0]} failed to start; see: sudo journalctl -u {failed[0]}")
     _renew_one_shot_services()
 
 
 def list_next_steps() -> list[str]:
     """Return the commands that put this node into a mesh, or nothing if it is running or enabled."""
-    start = "sudo systemctl enable --now wesher"
     if is_unbooted_image():
         return [
             "systemd isn't running. If this is an image, boot it and then run:  sudo wesher join",
             f"To run wesher without systemd:  {make_start_command(SETTINGS_FILE)}",
         ]
-    if not can_run_services():
+
+    if can_run_services():
+        if services.is_in_use():
+            return []
+        start = "sudo systemctl enable --now wesher"
+    else:
         start = f"{make_start_command(SETTINGS_FILE)}  # the services need systemd {MIN_SYSTEMD_VERSION} or newer"
-    elif services.is_in_use():
-        return []
-    if any(Path("/var/lib/wesher").glob("*.json")):
+
+    has_state_file = any(Path("/var/lib/wesher").glob("*.json"))
+    if has_state_file:
         return [f"To rejoin the mesh, if wesher isn't running:  {start}"]
     return [
         "To join a mesh:      sudo wesher join",
@@ -98,11 +103,12 @@ def _check_location(release: str, *, is_packaged: bool) -> None:
     """Raise UserError if the services couldn't run `release`. For a package, that is only a warning (see `install`)."""
     if not can_run_services() and not is_unbooted_image():
         return
-    obstacle = location.find_obstacle(release)
-    if obstacle and not is_packaged:
-        raise UserError(f"{obstacle}, and try again; nothing was changed")
-    if obstacle := obstacle or location.find_obstacle_after_boot(release):
+    if obstacle := location.find_obstacle(release):
+        if not is_packaged:
+            raise UserError(f"{obstacle}, and try again; nothing was changed")
         warn(obstacle)
+    elif later_obstacle := location.find_obstacle_after_boot(release):
+        warn(later_obstacle)
 
 
 def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> list[str]:
@@ -111,6 +117,7 @@ def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> li
     package = layout.get_package_format()
     if package and not is_packaged:
         raise UserError(f"wesher is installed as a .{package} package; upgrade that, or run: sudo wesher uninstall")
+
     go_files = run_take_over(release, "--list")
     if take_over:
         run_take_over(release, "--check")
@@ -119,21 +126,40 @@ def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> li
             f"another wesher is installed ({' '.join(go_files)}); if it is the Go program, add --take-over to replace "
             "it and stay in its mesh"
         )
+
     for path, target in layout.COMMANDS.items():
-        if (
-            os.path.lexists(path)
-            and path not in go_files
-            and not (os.path.islink(path) and os.readlink(path) == target)
-        ):
+        if not os.path.lexists(path) or path in go_files:
+            continue
+        is_our_link = os.path.islink(path) and os.readlink(path) == target
+        if not is_our_link:
             raise UserError(f"{path} belongs to another installation; remove that first")
     return go_files
 
 
+def _choose_services_to_restart(release: str, *, is_packaged: bool) -> dict[str, str]:
+    """Return the outdated services, as `services.find_outdated` does. Raises UserError if a mistake in the settings
+    would keep one from starting again. For a package, that is only a warning, and none is restarted."""
+    if not can_run_services():
+        return {}
+    outdated = services.find_outdated(release)
+    mistake = services.find_mistake_in_settings(outdated)
+    if not mistake:
+        return outdated
+    if not is_packaged:
+        raise UserError(f"{mistake}, and try again; nothing was changed")
+    warn(f"{mistake}. Until then, the previous version keeps running")
+    return {}
+
+
 def _put_in_place(release: str, *, take_over: bool = False, is_trial: bool = False) -> None:
-    settings = read_text(SETTINGS_FILE if os.path.exists(SETTINGS_FILE) else f"{release}/default")
+    """Create the users and the settings file, and switch the system's files over to `release`. Raises OSError, or
+    UserError if a user can't be created or take-over.sh fails."""
+    settings_source = SETTINGS_FILE if os.path.exists(SETTINGS_FILE) else f"{release}/default"
+    settings = read_text(settings_source)
     lacks_landlock = landlock.get_abi_version() == 0 and "WESHER_SANDBOX" not in read_variables(settings)
     if lacks_landlock:
         settings += "\n# Added by the installer, because this kernel has no Landlock.\nWESHER_SANDBOX=available\n"
+
     os.makedirs(os.path.dirname(SETTINGS_FILE), exist_ok=True)
     selinux.restore_labels(ROOT)
     with (
@@ -145,6 +171,7 @@ def _put_in_place(release: str, *, take_over: bool = False, is_trial: bool = Fal
             run_take_over(release, "--aside")
         write_settings()
         switch()
+
     selinux.add_drop_ins(release)
     selinux.restore_labels(SETTINGS_FILE, *layout.list_system_files())
     if lacks_landlock:
@@ -159,28 +186,34 @@ def _load_system_files() -> None:
 def _restart_services(
     outdated: dict[str, str], release: str, say: Callable[[str], None], *, can_roll_back: bool
 ) -> None:
-    """The previous version is the one that was running. After an interrupted upgrade, `current` no longer shows it."""
+    """Restart the `outdated` services with `release`. If one fails, go back to the version that it was running and
+    raise UserError, or only warn if there is no going back."""
     units = list(outdated)
     _load_system_files()
     if units:
         say("Restarting wesher. This node's own tunnels stay up; any traffic that it relays for others pauses briefly.")
-    failed = services.restart(units)
-    if not failed:
+    failed_units = services.restart(units)
+    if not failed_units:
         return
-    problem = f"{failed[0]} failed to start with wesher {os.path.basename(release)}"
-    previous = outdated[failed[0]]
+
+    unit = failed_units[0]
+    problem = f"{unit} failed to start with wesher {os.path.basename(release)}"
+    previous = outdated[unit]  # after an interrupted upgrade, the link `current` no longer shows it
     if not can_roll_back or not os.path.isdir(previous):
-        warn(f"{problem}; see: sudo journalctl -u {failed[0]}")
+        warn(f"{problem}; see: sudo journalctl -u {unit}")
         return
+
     with layout.prepare_switch(previous) as switch:
         switch()
     systemctl("daemon-reload")
-    outcome = "was restored, but failed to start too" if services.restart(units) else "is running again"
-    raise UserError(f"{problem}. {os.path.basename(previous)} {outcome}; see: sudo journalctl -u {failed[0]}")
+    still_failed = services.restart(units)
+    outcome = "was restored, but failed to start too" if still_failed else "is running again"
+    raise UserError(f"{problem}. {os.path.basename(previous)} {outcome}; see: sudo journalctl -u {unit}")
 
 
 def _renew_one_shot_services() -> None:
-    """These run no Python that would show them to be outdated, but what they have set up lasts."""
+    """Renew the services that set something up and then exit. They run no Python that would show them to be
+    outdated, but what they have set up lasts."""
     run_program("systemctl", "try-restart", "wesher-443.service")
     if os.path.exists(GUESTS_FILE):
         from wesher.admin.guest_link import renew_service  # noqa: PLC0415 - most hosts have no guests
@@ -197,5 +230,8 @@ def _provide_wireguard(*, start: bool) -> None:
         return
     if are_modules_removed():
         warn(str(Fault.MODULES_REMOVED()))
-    elif run_program("systemctl", "enable", *["--now"] * start, _WIREGUARD_GO).returncode != 0:
+        return
+
+    options = ["--now"] if start else []
+    if run_program("systemctl", "enable", *options, _WIREGUARD_GO).returncode != 0:
         warn(f"this kernel has no WireGuard, and wireguard-go failed to start; see: sudo journalctl -u {_WIREGUARD_GO}")

@@ -10,7 +10,7 @@ import fcntl
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -59,36 +59,60 @@ def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable
     if get_package_format() and not is_trial:
         yield lambda: None  # the package manager has done it all
         return
+
+    copies = _list_copies(release)
+    links = {**COMMANDS, CURRENT: os.path.basename(release)}
+    files = {*copies, *links}
+    directories = _list_parents(files) - files
+
+    recorded = set(read_text(_RECORD).splitlines())
+    obsolete = recorded - files - directories
+    new_directories = sorted(path for path in directories if not os.path.exists(path))
+    new_record = "".join(f"{path}\n" for path in sorted({*recorded, *files, *new_directories}))
+
+    with ExitStack() as stack:
+        stack.callback(_remove, new_directories)  # only those that are still empty
+        for directory in new_directories:
+            os.mkdir(directory)
+
+        renames = [stack.enter_context(prepare_file(_RECORD, new_record))]
+        for path, source in copies.items():
+            renames.append(stack.enter_context(prepare_file(path, read_text(source))))
+        for path, target in links.items():
+            renames.append(stack.enter_context(_prepare_link(path, target)))
+
+        yield lambda: _switch(renames, [*copies, *links], obsolete)
+
+
+def _switch(renames: Iterable[Callable[[], None]], files: Iterable[str], obsolete: Iterable[str]) -> None:
+    """Put the prepared `files` in place with their `renames`, make that durable, and delete the `obsolete` paths."""
+    for rename in renames:
+        rename()
+    for directory in {os.path.dirname(path) for path in files}:
+        sync_directory(directory)
+    _remove(obsolete)
+
+
+def _list_copies(release: str) -> dict[str, str]:
+    """Map each system file that the installer copies to its source in `release`."""
     system = Path(release, "system")
     copies = {f"/{path.relative_to(system)}": str(path) for path in system.rglob("*") if path.is_file()}
     if get_package_format():  # a trial needs no documents, and the package manager may be set to leave them out
-        copies = {path: source for path, source in copies.items() if not path.startswith("/usr/share/")}
-    links = {**COMMANDS, CURRENT: os.path.basename(release)}
-    wanted = {*copies, *links}
-    wanted |= {str(parent) for path in wanted for parent in Path(path).parents}
-    recorded = set(read_text(_RECORD).splitlines())
-    missing = sorted(path for path in wanted - copies.keys() - links.keys() if not os.path.exists(path))
-    record = "".join(f"{path}\n" for path in sorted({*recorded, *copies, *links, *missing}))
-    with ExitStack() as stack:
-        stack.callback(_remove, missing)  # only those that are still empty
-        for directory in missing:
-            os.mkdir(directory)
-        steps = [stack.enter_context(prepare_file(_RECORD, record))]
-        steps += [stack.enter_context(prepare_file(path, read_text(source))) for path, source in copies.items()]
-        steps += [stack.enter_context(_prepare_link(path, target)) for path, target in links.items()]
+        return {path: source for path, source in copies.items() if not path.startswith("/usr/share/")}
+    return copies
 
-        def switch() -> None:
-            for step in steps:
-                step()
-            for directory in {os.path.dirname(path) for path in (*copies, *links)}:
-                sync_directory(directory)
-            _remove(recorded - wanted)
 
-        yield switch
+def _list_parents(paths: Collection[str]) -> set[str]:
+    """Return every directory above any of the `paths`."""
+    parents: set[str] = set()
+    for path in paths:
+        parents.update(str(parent) for parent in Path(path).parents)
+    return parents
 
 
 @contextmanager
 def _prepare_link(path: str, target: str) -> Iterator[Callable[[], None]]:
+    """Create a symbolic link under a temporary name, and yield a function that renames it to `path`."""
     temporary = f"{path}.new"
     _remove([temporary])
     os.symlink(target, temporary)
@@ -111,12 +135,17 @@ def list_system_files() -> list[str]:
 
 def remove_old_releases() -> None:
     """Delete every version but the installed one, unless a process still runs from it."""
-    mapped = ""
+    python_mappings = ""
     for maps in Path("/proc").glob("[0-9]*/maps"):
         with suppress(OSError):
-            mapped += "".join(line for line in read_text(str(maps)).splitlines() if "/bin/python" in line)
+            lines = read_text(str(maps)).splitlines()
+            python_mappings += "".join(line for line in lines if "/bin/python" in line)
+
     for release in _list_releases():
-        if not os.path.samefile(release, CURRENT) and f"{os.path.realpath(release)}/" not in mapped:
+        if os.path.samefile(release, CURRENT):
+            continue
+        is_running = f"{os.path.realpath(release)}/" in python_mappings
+        if not is_running:
             delete_release(release)
 
 

@@ -30,15 +30,29 @@ def find_obstacle(release: str) -> str:
 
 def find_obstacle_after_boot(release: str) -> str:
     """Return why /etc/fstab will keep the services from running `release`, with the fix, or ""."""
-    entries = (line.partition("#")[0].split() for line in read_text("/etc/fstab").splitlines())
-    mounts = {Path(fields[1]): fields[3].split(",") for fields in entries if len(fields) > 3}
-    parents = Path(release).resolve().parents
-    mount = next((directory for directory in parents if directory in mounts), None)
-    if mount is None or "noauto" in mounts[mount]:
+    mount_options = _read_fstab()
+    mounts_above = [directory for directory in Path(release).resolve().parents if directory in mount_options]
+    if not mounts_above:
         return ""
-    if "noexec" in mounts[mount]:
+
+    mount = mounts_above[0]  # the nearest
+    if "noauto" in mount_options[mount]:
+        return ""
+    if "noexec" in mount_options[mount]:
         return f"wesher will not start after a reboot, because /etc/fstab mounts {mount} noexec; remove that option"
+
     mounted = [line.split()[1] for line in read_text("/proc/self/mounts").splitlines()]
     if has_systemd() and str(mount) not in mounted:  # in an image, nothing is mounted yet
         return f"the next boot will mount {mount} over wesher's files; uninstall wesher, mount it, and install again"
     return ""
+
+
+def _read_fstab() -> dict[Path, list[str]]:
+    """Return the options of each mount point in /etc/fstab."""
+    mount_options = {}
+    for line in read_text("/etc/fstab").splitlines():
+        fields = line.partition("#")[0].split()
+        if len(fields) > 3:
+            _device, mount_point, _type, options = fields[:4]
+            mount_options[Path(mount_point)] = options.split(",")
+    return mount_options

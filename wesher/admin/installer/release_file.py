@@ -50,6 +50,7 @@ def unpack(file: str, name: str) -> str:
     os.makedirs(tree)
     variables = {"file": file, "root": root, "tree": tree, "python": sys.executable}
     done = run_program("sh", "-ec", _UNPACK[get_format()], variables=variables)
+
     if "No space left" in done.stderr or "quota" in done.stderr:
         raise UserError("the disk is full; free up 220 MB in /opt and try again")
     if done.returncode != 0:
@@ -62,7 +63,10 @@ def unpack(file: str, name: str) -> str:
 def is_registered(name: str) -> bool:
     """Return whether the package manager, if there is one, has completely installed the release `name`."""
     package = layout.get_package_format()
-    return not package or run_program(*_QUERY[package], "wesher").stdout.replace("~", "") == f"installed {name}"
+    if not package:
+        return True
+    status = run_program(*_QUERY[package], "wesher").stdout
+    return status.replace("~", "") == f"installed {name}"
 
 
 def register(file: str) -> None:

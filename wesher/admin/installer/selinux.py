@@ -12,7 +12,10 @@ from wesher.common.host.programs import run_program
 from wesher.common.host.selinux import is_active
 from wesher.common.output.messages import warn
 
-_DROP_INS: Final = tuple(f"/usr/lib/systemd/system/wesher-privhelper{at}.service.d/selinux.conf" for at in ("", "@"))
+_DROP_INS: Final = (
+    "/usr/lib/systemd/system/wesher-privhelper.service.d/selinux.conf",
+    "/usr/lib/systemd/system/wesher-privhelper@.service.d/selinux.conf",
+)
 
 
 def _is_configured() -> bool:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from wesher.admin.installer.layout import CURRENT
 from wesher.admin.settings.service import STOP_TIMEOUT_S, kill_if_stopping
@@ -37,9 +37,16 @@ _OTHERS: Final = (
 )
 
 
+class _Python(NamedTuple):
+    """The directory of the `release` that a service runs, and the path of its `program`, or "" if that is hidden."""
+
+    release: str
+    program: str
+
+
 def find_running() -> dict[str, str]:
     """Map each service that is running a release's Python to the directory of that release."""
-    return {unit: release for unit, (release, _) in _find_pythons().items()}
+    return {unit: python.release for unit, python in _find_pythons().items()}
 
 
 def find_outdated(release: str) -> dict[str, str]:
@@ -49,31 +56,35 @@ def find_outdated(release: str) -> dict[str, str]:
     and wireguard-go, whose restart would interrupt every tunnel.
     """
     current = os.path.realpath(f"{release}/bin/python")
-    return {unit: directory for unit, (directory, path) in _find_pythons().items() if path != current}
+    return {unit: python.release for unit, python in _find_pythons().items() if python.program != current}
 
 
-def _find_pythons() -> dict[str, tuple[str, str]]:
-    """Map services to their release and their program. A hostile agent can hide its program by exiting only its main
-    thread, and then counts as an outdated process of the current release."""
-    python = re.compile(rf"({re.escape(os.path.realpath(ROOT))}/[^/]+)/bin/python( \(deleted\))?")
+def _find_pythons() -> dict[str, _Python]:
+    """Map each service that is running a release's Python to that Python."""
+    root = re.escape(os.path.realpath(ROOT))
+    python_path = re.compile(rf"({root}/[^/]+)/bin/python( \(deleted\))?")
+
     pythons = {}
     for unit in _list_active("wesher*.service"):
         pid = _show(unit, "MainPID")
-        path = _find_running_program(pid)
-        if found := python.fullmatch(path):
-            pythons[unit] = found[1], path
-        elif not path and pid != "0" and _AGENT.fullmatch(unit):
-            pythons[unit] = os.path.realpath(CURRENT), path
+        program = _find_running_program(pid)
+        if match := python_path.fullmatch(program):
+            pythons[unit] = _Python(release=match[1], program=program)
+        elif not program and pid != "0" and _AGENT.fullmatch(unit):
+            # A hostile agent can hide its program by exiting only its main thread. It then counts as an outdated
+            # process of the current release.
+            pythons[unit] = _Python(release=os.path.realpath(CURRENT), program="")
     return pythons
 
 
 def _find_running_program(pid: str) -> str:
-    """A hostile process can rewrite its command line, so that is only used if root lacks CAP_SYS_PTRACE."""
+    """Return the path of a process's program, or "". A hostile process can rewrite its command line, so that is only
+    used if /proc/PID/exe can't be read, as when root lacks CAP_SYS_PTRACE."""
     try:
         return os.readlink(f"/proc/{pid}/exe")
     except OSError:
         path = read_text(f"/proc/{pid}/cmdline").partition("\0")[0]
-        return path and os.path.realpath(path)
+        return os.path.realpath(path) if path else ""
 
 
 def find_mistake_in_settings(units: Iterable[str]) -> str:
@@ -90,25 +101,36 @@ def find_mistake_in_settings(units: Iterable[str]) -> str:
 
 def list_agents() -> list[str]:
     """Return the agents' units that are running, or that systemd is trying to start."""
-    return [*filter(_AGENT.fullmatch, _list_active("wesher*.service"))]
+    return [unit for unit in _list_active("wesher*.service") if _AGENT.fullmatch(unit)]
 
 
 def identify_starts(units: Iterable[str]) -> dict[str, str]:
     """Return a text for each unit that changes whenever it restarts, and is empty while it isn't active."""
-    shown = {unit: show_unit(unit, "ActiveState", "InvocationID") for unit in units}
-    return {unit: now["InvocationID"] if now["ActiveState"] == "active" else "" for unit, now in shown.items()}
+    starts = {}
+    for unit in units:
+        properties = show_unit(unit, "ActiveState", "InvocationID")
+        starts[unit] = properties["InvocationID"] if properties["ActiveState"] == "active" else ""
+    return starts
 
 
 def is_in_use() -> bool:
     """Return whether an agent is running, or will be after the next boot."""
-    links = (link.name for link in Path("/etc/systemd/system").glob("*.wants/wesher*.service"))
-    return any(_AGENT.fullmatch(unit) for unit in (*links, *_list_active("wesher*")))
+    enabled = [link.name for link in _find_boot_links("wesher*.service")]
+    active = _list_active("wesher*")
+    return any(_AGENT.fullmatch(unit) for unit in enabled + active)
+
+
+def _find_boot_links(pattern: str) -> Iterator[Path]:
+    """Return the links by which the units that match `pattern` are enabled."""
+    return Path("/etc/systemd/system").glob(f"*.wants/{pattern}")
 
 
 def restart(units: list[str]) -> list[str]:
     """Restart the units together, so that each helper hands its tunnels to the next. Return those that failed."""
+    if not units:
+        return []
     with suppress(TimeoutError):
-        if not units or _run_jobs("restart", units).returncode == 0:
+        if _run_jobs("restart", units).returncode == 0:
             return []
     return [unit for unit in units if _show(unit, "ActiveState") != "active"]
 
@@ -117,9 +139,12 @@ def _run_jobs(verb: Literal["restart", "stop"], units: list[str]) -> ProgramResu
     """Run systemctl, and kill any agent that holds it up. Raises TimeoutError."""
     with suppress(TimeoutError):
         return run_program("systemctl", verb, *units, timeout_s=STOP_TIMEOUT_S)
+
     for agent in list_agents():
         kill_if_stopping(agent)
-    return run_program("systemctl", "start" if verb == "restart" else verb, *units)  # joins the jobs that are left
+    # This joins the jobs that are left. Another `restart` would begin them again.
+    joining_verb = "start" if verb == "restart" else verb
+    return run_program("systemctl", joining_verb, *units)
 
 
 def stop_everything() -> None:
@@ -127,28 +152,51 @@ def stop_everything() -> None:
     UserError if a service won't stop."""
     if has_systemd():
         _leave_every_mesh()  # after a mere stop, the other nodes would hold this node's name
-        # take-over.sh may just have given the name wesher.service back to a Go wesher.
-        is_ours = "--helper-socket" in read_text(_show("wesher.service", "FragmentPath") or os.devnull)
-        others = (*_OTHERS, "wesher.service") if is_ours else _OTHERS
-        for patterns in (_HELPERS, others):  # helpers first, because their agents then leave the mesh
-            if (units := _list_active(*patterns)) and (done := _run_jobs("stop", units)).returncode != 0:
-                raise UserError(f"cannot stop wesher's services: {done.stderr.strip()}")
-        for pattern in (*_HELPERS, *others):
-            run_program("systemctl", "reset-failed", pattern)
-            for link in Path("/etc/systemd/system").glob(f"*.wants/{pattern}"):
-                run_program("systemctl", "disable", link.name)
+        _stop_and_disable_units()
     elif is_unbooted_image():
-        for pattern in (*_HELPERS, *_OTHERS, "wesher.service"):
-            for link in Path("/etc/systemd/system").glob(f"*.wants/{pattern}"):
-                link.unlink()
+        _delete_boot_links()
+
     if os.path.exists("/sys/class/net/wesher-guests") and find_program("wg-quick"):
         run_program("wg-quick", "down", "wesher-guests")
     if os.path.isdir("/run/wesher.gateway"):
         _run_wesher("gateway", "--remove")
+
     _leave_every_mesh()  # no helper can start and block the addresses again now
     for directory in Path("/var/lib").glob("wesher-priv*"):
         with suppress(OSError):  # it may hold a node key
             directory.rmdir()
+
+
+def _stop_and_disable_units() -> None:
+    """Stop wesher's units, clear their failures, and disable them. Raises UserError if one won't stop."""
+    # take-over.sh may just have given the name wesher.service back to a Go wesher.
+    unit_file = _show("wesher.service", "FragmentPath") or os.devnull
+    is_ours = "--helper-socket" in read_text(unit_file)
+    other_patterns = (*_OTHERS, "wesher.service") if is_ours else _OTHERS
+
+    _stop_active(*_HELPERS)  # helpers first, because their agents then leave the mesh
+    _stop_active(*other_patterns)
+
+    for pattern in (*_HELPERS, *other_patterns):
+        run_program("systemctl", "reset-failed", pattern)
+        for link in _find_boot_links(pattern):
+            run_program("systemctl", "disable", link.name)
+
+
+def _stop_active(*patterns: str) -> None:
+    units = _list_active(*patterns)
+    if not units:
+        return
+    done = _run_jobs("stop", units)
+    if done.returncode != 0:
+        raise UserError(f"cannot stop wesher's services: {done.stderr.strip()}")
+
+
+def _delete_boot_links() -> None:
+    """Disable wesher's units without a running systemd."""
+    for pattern in (*_HELPERS, *_OTHERS, "wesher.service"):
+        for link in _find_boot_links(pattern):
+            link.unlink()
 
 
 def _leave_every_mesh() -> None:

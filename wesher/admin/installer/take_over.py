@@ -18,9 +18,15 @@ def run_take_over(release: str, *options: str) -> list[str]:
         return []
     done = run_program("bash", f"{release}/take-over.sh", *options)
     remarks = done.stderr.splitlines()
-    error = remarks.pop() if done.returncode != 0 and remarks else "take-over.sh failed"
+    if done.returncode == 0:
+        _print_remarks(remarks)
+        return done.stdout.splitlines()
+
+    error = remarks.pop() if remarks else "take-over.sh failed"
+    _print_remarks(remarks)
+    raise UserError(error.removeprefix("wesher: error: "))
+
+
+def _print_remarks(remarks: list[str]) -> None:
     with suppress(OSError):  # the login may have ended with the tunnels
         sys.stderr.writelines(f"{line}\n" for line in remarks)
-    if done.returncode != 0:
-        raise UserError(error.removeprefix("wesher: error: "))
-    return done.stdout.splitlines()

@@ -22,9 +22,12 @@ _REMOVE_PACKAGE: Final = {"deb": ("dpkg", "--remove"), "rpm": ("rpm", "--erase")
 
 def uninstall(release: str, *, purge: bool) -> None:
     """Remove wesher, and with `purge` also its state, keys, settings and users. Raises UserError."""
-    purge_script = read_text(f"{release}/purge.sh")
-    if package := layout.get_package_format():
-        command = ("dpkg", "--purge") if purge and package == "deb" else _REMOVE_PACKAGE[package]
+    purge_script = read_text(f"{release}/purge.sh")  # now, because the release is about to be deleted
+    package = layout.get_package_format()
+    if package:
+        command = _REMOVE_PACKAGE[package]
+        if purge and package == "deb":
+            command = ("dpkg", "--purge")
         sys.stderr.write(run_package_manager(*command, "wesher"))
     else:
         with layout.lock():
@@ -32,6 +35,7 @@ def uninstall(release: str, *, purge: bool) -> None:
             layout.remove_files(kept=run_take_over(release, "--list"))
         if has_systemd():
             systemctl("daemon-reload")
+
     if purge:
         _run("sh", "-ec", purge_script)
 
@@ -41,6 +45,7 @@ def shut_down(release: str) -> None:
     run_take_over(release, "--back")
     services.stop_everything()
     selinux.remove_drop_ins()
+
     for directory in ("/run/wesher", "/run/wesher-priv", "/run/wesher.gateway", "/run/wesher.upgrade"):
         shutil.rmtree(directory, ignore_errors=True)
     for note in Path("/run").glob("wesher-block*.failed"):
