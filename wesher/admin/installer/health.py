@@ -32,10 +32,8 @@ def list_daemons() -> Iterator[tuple[Daemon, str]]:
     for unit in services.list_agents():
         with suppress(NoUnit):
             options = read_service(unit).options
-            yield (
-                Daemon(options.get_text("runtime-dir"), options.get_text("interface")),
-                options.get_text("cluster-port"),
-            )
+            daemon = Daemon(options.get_text("runtime-dir"), options.get_text("interface"))
+            yield daemon, options.get_text("cluster-port")
 
 
 def take_baselines() -> list[Baseline]:
@@ -48,13 +46,24 @@ def take_baselines() -> list[Baseline]:
 
 def await_health(baselines: Sequence[Baseline], steady_s: float = 0) -> str:
     """Return "" once every mesh has worked as before for `steady_s`, or else what is still wrong when time is up."""
-    began = last_fault_at = time.monotonic()
+    began = time.monotonic()
+    last_fault_at = began
     while True:
-        faults = (find_regression(one.before, observe(one.daemon, one.clients, one.before)) for one in baselines)
-        fault, now = next(filter(None, faults), ""), time.monotonic()
-        if not fault and now >= last_fault_at + steady_s:
+        fault = _find_first_regression(baselines)
+        now = time.monotonic()
+        if fault:
+            if now > began + WAIT_S:
+                return fault
+            last_fault_at = now
+        elif now >= last_fault_at + steady_s:
             return ""
-        if fault and now > began + WAIT_S:
-            return fault
-        last_fault_at = now if fault else last_fault_at
         time.sleep(_RETRY_INTERVAL_S)
+
+
+def _find_first_regression(baselines: Sequence[Baseline]) -> str:
+    """Test the meshes in turn until something has stopped working in one, and return that, or ""."""
+    for baseline in baselines:
+        after = observe(baseline.daemon, baseline.clients, baseline.before)
+        if regression := find_regression(baseline.before, after):
+            return regression
+    return ""

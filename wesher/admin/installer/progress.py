@@ -27,6 +27,8 @@ class Stage(StrEnum):
 
 
 class Answer(StrEnum):
+    """What the owner has decided about the release on trial."""
+
     NONE = ""
     KEEP = auto()
     UNDO = auto()
@@ -38,6 +40,7 @@ class Progress(NamedTuple):
 
 
 def begin() -> None:
+    """Record that a release has been received, and delete the answer to any earlier upgrade."""
     os.makedirs(_DIRECTORY, mode=0o700, exist_ok=True)
     with suppress(FileNotFoundError):
         os.unlink(_ANSWER)

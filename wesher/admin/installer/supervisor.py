@@ -10,7 +10,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Final
@@ -62,7 +62,8 @@ RestartSec=2
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """`previous` and `release` are directories, and `units` are the services that were running before."""
+    """An upgrade from the directory `previous` to the directory `release`. `units` are the services that were running
+    before."""
 
     previous: str
     release: str
@@ -75,14 +76,18 @@ def locate_file() -> str:
 
 
 def open_trial(trial: Trial, own_release: str) -> None:
-    """Leave the rest to the unit, which `resume` starts. Raises OSError."""
+    """Record the trial, and write and enable the unit that runs it from `own_release`. `resume` then starts that
+    unit. Raises OSError."""
     write_file(_RECORD, json.dumps(asdict(trial)).encode())
     progress.begin()
+
     os.makedirs(os.path.dirname(_BOOT_LINK), exist_ok=True)
     with suppress(FileExistsError):
         os.symlink(_UNIT_FILE, _BOOT_LINK)
     sync_directory(os.path.dirname(_BOOT_LINK))
-    write_file(_UNIT_FILE, _UNIT_TEXT.format(program=f"{own_release}/bin/wesher").encode(), mode=0o644)
+
+    unit_text = _UNIT_TEXT.format(program=f"{own_release}/bin/wesher")
+    write_file(_UNIT_FILE, unit_text.encode(), mode=0o644)
 
 
 def is_trial_open() -> bool:
@@ -101,84 +106,120 @@ def resume() -> None:
 
 
 def supervise() -> None:
-    """Run the unit. After an exception, its next start goes back."""
-    trial, baselines = Trial(**json.loads(read_text(_RECORD))), []
+    """Install and test the recorded release, and then keep it or go back. This is the unit's main function.
+
+    Only the unit's first start finds the stage RECEIVED. Any later one, as after an exception, goes back.
+    """
+    trial = Trial(**json.loads(read_text(_RECORD)))
     with layout.lock(), umask(0o022):
-        stage, fault = progress.read()
-        progress.report(Stage.BUSY, fault)
+        stage, earlier_fault = progress.read()
+        progress.report(Stage.BUSY, earlier_fault)
+
         if stage is Stage.RECEIVED:
             baselines = take_baselines()
-            fault = _install(trial) or _test(trial, baselines)
+            fault = _install(trial)
+            if not fault:
+                fault = _test(trial, baselines)
         else:
-            fault = fault or "the upgrade was interrupted"
+            baselines = []
+            fault = earlier_fault or "the upgrade was interrupted"
+
         if fault:
             progress.report(Stage.BUSY, fault)
             _restore(trial, baselines, fault)
             return
         _close_trial()
+
     program = f"{trial.release}/bin/wesher"  # the previous release is about to be deleted
     os.execv(program, [program, "upgrade", "finish"])  # noqa: S606 - the release that the owner has confirmed
 
 
 def _install(trial: Trial) -> str:
-    """Return why the release's own installer has failed, or ""."""
+    """Run the release's own installer, and return why it has failed, or ""."""
     try:
         done = run_program(f"{trial.release}/bin/wesher", "upgrade", "install", timeout_s=_INSTALL_TIMEOUT_S)
     except OSError as error:
         return f"its installer failed: {error.strerror}"
-    last_line = done.stderr.strip().rpartition("\n")[2].removeprefix("wesher: error: ")
-    return "" if done.returncode == 0 else last_line or "its installer failed"
+    if done.returncode == 0:
+        return ""
+    last_line = done.stderr.strip().rpartition("\n")[2]
+    return last_line.removeprefix("wesher: error: ") or "its installer failed"
 
 
 def _test(trial: Trial, baselines: Sequence[Baseline]) -> str:
-    """Return why the installed release must not stay, or ""."""
-    started = services.identify_starts(trial.units)
+    """Test the installed release before and after the owner's answer, and return why it must not stay, or ""."""
+    first_starts = services.identify_starts(trial.units)
+    if fault := _find_fault(trial, baselines, first_starts, steady_s=STEADY_S):
+        return fault
+    if refusal := _await_answer():
+        return refusal
+    return _find_fault(trial, baselines, first_starts, steady_s=0)
 
-    def find_fault(steady_s: float) -> str:
-        fault, now = await_health(baselines, steady_s), services.identify_starts(trial.units)
-        crashed = [unit for unit in trial.units if not now[unit] or now[unit] != started[unit]]
-        if crashed:
-            return f"{crashed[0]} does not keep running; see: sudo journalctl -u {crashed[0]}"
-        if services.find_outdated(trial.release):
-            return "the previous version is still running"
-        return fault and f"{fault} ({_WITHOUT_TRIAL})"
 
-    return find_fault(STEADY_S) or _await_answer() or find_fault(0)
+def _find_fault(trial: Trial, baselines: Sequence[Baseline], first_starts: Mapping[str, str], steady_s: float) -> str:
+    """Wait until the node has worked for `steady_s`, and return what is wrong, or "". A service that has stopped or
+    restarted since `first_starts` is reported before anything else."""
+    regression = await_health(baselines, steady_s)
+    starts = services.identify_starts(trial.units)
+    for unit in trial.units:
+        if not starts[unit] or starts[unit] != first_starts[unit]:
+            return f"{unit} does not keep running; see: sudo journalctl -u {unit}"
+
+    if services.find_outdated(trial.release):
+        return "the previous version is still running"
+    if regression:
+        return f"{regression} ({_WITHOUT_TRIAL})"
+    return ""
 
 
 def _await_answer() -> str:
+    """Wait for the owner's answer. Return "" if it is to keep the release, and otherwise why that must go."""
     progress.report(Stage.READY)
     deadline = time.monotonic() + ANSWER_WAIT_S
-    while not (answer := progress.read_answer()) and time.monotonic() < deadline:
+    answer = progress.read_answer()
+    while answer is Answer.NONE and time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
+        answer = progress.read_answer()
     progress.report(Stage.BUSY)
-    return {
-        Answer.KEEP: "",
-        Answer.UNDO: "wesher-owner has cancelled the upgrade",
-        Answer.NONE: f"wesher-owner did not log in again within {ANSWER_WAIT_S:.0f} s",
-    }[answer]
+
+    if answer is Answer.KEEP:
+        return ""
+    if answer is Answer.UNDO:
+        return "wesher-owner has cancelled the upgrade"
+    return f"wesher-owner did not log in again within {ANSWER_WAIT_S:.0f} s"
 
 
 def _restore(trial: Trial, baselines: Sequence[Baseline], fault: str) -> None:
-    """Every step can be repeated."""
-    is_other = trial.release != trial.previous
+    """Go back to the previous release, close the trial, and report `fault` as its outcome. Every step can be repeated,
+    in case this is interrupted."""
+    is_other_release = trial.release != trial.previous
     try:
         _switch_to(trial.previous)
     except OSError:
-        if is_other:  # the disk may have filled up
+        if is_other_release:  # the disk may have filled up
             layout.delete_release(trial.release)
         _switch_to(trial.previous)
+
+    _restart_with_previous(trial)
+    if not baselines:  # only the unit's first start has those from before the upgrade
+        baselines = take_baselines()
+    remaining_fault = await_health(baselines)
+
+    _close_trial()
+    if is_other_release:
+        layout.delete_release(trial.release)
+    _clean_up()
+
+    outcome = f"was restored, but {remaining_fault}" if remaining_fault else "was restored"
+    progress.report(Stage.FAILED, f"{fault}. wesher {os.path.basename(trial.previous)} {outcome}")
+
+
+def _restart_with_previous(trial: Trial) -> None:
+    """Reload the units, and restart the services unless all of them are running the previous release already."""
     systemctl("daemon-reload")
     outdated = services.find_outdated(trial.previous)
     if outdated or not all(services.identify_starts(trial.units).values()):
-        services.restart([*{*trial.units, *outdated}])
-    remaining = await_health(baselines or take_baselines())
-    _close_trial()
-    if is_other:
-        layout.delete_release(trial.release)
-    _clean_up()
-    outcome = f"was restored, but {remaining}" if remaining else "was restored"
-    progress.report(Stage.FAILED, f"{fault}. wesher {os.path.basename(trial.previous)} {outcome}")
+        services.restart(list({*trial.units, *outdated}))
 
 
 def _switch_to(release: str) -> None:
@@ -208,11 +249,14 @@ def finish() -> None:
                 raise UserError(fault)
         with layout.lock():
             layout.remove_old_releases()
-        outcome = Stage.DONE, "" if services.list_agents() else "no wesher service is running, so nothing was tested"
+        stage = Stage.DONE
+        remark = "" if services.list_agents() else "no wesher service is running, so nothing was tested"
     except (UserError, OSError) as error:
-        outcome = Stage.FAILED, f"the new release has passed its test and stays, but then {error}"
+        stage = Stage.FAILED
+        remark = f"the new release has passed its test and stays, but then {error}"
+
     _clean_up()
-    progress.report(*outcome)
+    progress.report(stage, remark)
 
 
 def _clean_up() -> None:

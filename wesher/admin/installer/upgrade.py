@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import BinaryIO, Final
 
@@ -64,25 +64,36 @@ def is_public() -> bool:
 
 
 def start(name: str, source: BinaryIO, own_release: str) -> None:
-    """Read the file of the release `name` from `source`, and start its trial. Raises UserError."""
+    """Read the file of the release `name` from `source`, and start its trial. Raises UserError if another upgrade is in
+    progress, or if the file can't be stored and unpacked."""
     release = f"{ROOT}/{name}"
     with layout.lock(), umask(0o022):
         if supervisor.is_trial_open() or supervisor.is_running():
             raise UserError("another upgrade is in progress; wait for it to finish")
         running = services.find_running()
-        # After an interrupted installation, the release that runs is not the current one.
-        previous = _locate(next(filter(os.path.isdir, running.values()), own_release))
+        previous = _choose_previous(running.values(), own_release)
+
         try:
-            _receive(source, release, is_in_use=release in (previous, _locate(os.readlink(layout.CURRENT))))
-            supervisor.open_trial(supervisor.Trial(previous, release, [*running]), _locate(own_release))
+            current = _locate(os.readlink(layout.CURRENT))
+            _receive(source, release, is_in_use=release in (previous, current))
+            trial = supervisor.Trial(previous=previous, release=release, units=list(running))
+            supervisor.open_trial(trial, _locate(own_release))
         except OSError as error:
-            raise UserError(
-                f"cannot write {error.filename or ROOT}: {error.strerror}; fix that and try again"
-            ) from None
+            path = error.filename or ROOT
+            raise UserError(f"cannot write {path}: {error.strerror}; fix that and try again") from None
         finally:
             if not supervisor.is_trial_open():
                 shutil.rmtree(supervisor.WORK_DIRECTORY, ignore_errors=True)
     supervisor.resume()
+
+
+def _choose_previous(running_releases: Iterable[str], own_release: str) -> str:
+    """Return the release to go back to. One that is running comes first, because after an interrupted installation,
+    that is not the current one."""
+    for release in running_releases:
+        if os.path.isdir(release):
+            return _locate(release)
+    return _locate(own_release)
 
 
 def _locate(release: str) -> str:
@@ -91,11 +102,14 @@ def _locate(release: str) -> str:
 
 
 def _receive(source: BinaryIO, release: str, *, is_in_use: bool) -> None:
+    """Save and unpack the release file, and move its directory to `release`. If that one `is_in_use`, leave it alone,
+    and raise UserError unless it has the same build."""
     shutil.rmtree(supervisor.WORK_DIRECTORY, ignore_errors=True)
     os.mkdir(supervisor.WORK_DIRECTORY, 0o700)
     with open(supervisor.locate_file(), "wb") as file:
         shutil.copyfileobj(source, file)
     tree = release_file.unpack(file.name, os.path.basename(release))
+
     if not is_in_use:
         layout.delete_release(release)
         run_program("sync", "-f", tree)  # a directory with its final name counts as complete
@@ -110,12 +124,11 @@ def await_stage(stages: Collection[Stage]) -> Progress:
     while time.monotonic() < deadline:
         supervisor.resume()
         has_ended = not supervisor.is_trial_open() and not supervisor.is_running()
-        now = progress.read()
-        if has_ended and now.stage not in (Stage.DONE, Stage.FAILED):
-            return Progress(
-                Stage.FAILED, f"the upgrade was interrupted, and {os.readlink(layout.CURRENT)} is installed"
-            )
-        if has_ended or now.stage in stages:
-            return now
+        latest = progress.read()
+        if has_ended and latest.stage not in (Stage.DONE, Stage.FAILED):
+            installed = os.readlink(layout.CURRENT)
+            return Progress(Stage.FAILED, f"the upgrade was interrupted, and {installed} is installed")
+        if has_ended or latest.stage in stages:
+            return latest
         time.sleep(_POLL_INTERVAL_S)
     return Progress(Stage.BUSY)
