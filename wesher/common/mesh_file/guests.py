@@ -57,7 +57,7 @@ class GuestNet(NamedTuple):
 
 
 class GuestEntry(NamedTuple):
-    """`via` is the serving node, as the file spells it."""
+    """A guest's section. `via` is the serving node, as the file spells it."""
 
     via: str
     public_key: bytes
@@ -67,12 +67,17 @@ class GuestEntry(NamedTuple):
     expires_at: int | None = None
 
     def __str__(self) -> str:
-        extra = " with an exit" if self.has_exit else " with names" * self.has_names
+        text = f"{self.address} via {self.via}"
+        if self.has_exit:
+            text += " with an exit"
+        elif self.has_names:
+            text += " with names"
         if self.expires_at is not None:
-            extra += f" until {expiry.format_expiry(self.expires_at)}"
-        return f"{self.address} via {self.via}{extra}, key {encode_key(self.public_key)}"
+            text += f" until {expiry.format_expiry(self.expires_at)}"
+        return f"{text}, key {encode_key(self.public_key)}"
 
     def to_section(self) -> dict[str, object]:
+        """Return the keys and values with which the mesh file describes this guest."""
         section: dict[str, object] = {
             "guest-of": self.via,
             "public-key": encode_key(self.public_key),
@@ -88,30 +93,25 @@ class GuestEntry(NamedTuple):
 
 
 def check_guest_name(name: str) -> str:
-    """Raises ValueError."""
-    if (
-        not GUEST_NAME.fullmatch(name)
-        or name in ("none", "local")
-        or judge_host_name(name) is not HostsVerdict.ACCEPTED
-    ):
+    """Return `name` if a guest may have it, or else raise ValueError."""
+    is_reserved = name in ("none", "local")
+    if is_reserved or not GUEST_NAME.fullmatch(name) or judge_host_name(name) is not HostsVerdict.ACCEPTED:
         raise ValueError(f"{name!r} is not a guest's name; use up to 32 lower-case letters, digits and dashes")
     return name
 
 
 def parse_guest_net(text: str) -> IPv4Network:
-    """Raises ValueError."""
+    """Parse a network for guests. Raises ValueError unless it is a private IPv4 network of a suitable size."""
     net = parse_subnet(text)
-    if (
-        not isinstance(net, IPv4Network)
-        or not any(map(net.subnet_of, _PRIVATE_NETS))
-        or net.prefixlen not in _PREFIX_LENGTHS
-    ):
-        raise ValueError(f"{net} cannot hold guests; use a private IPv4 network from /16 to /30, as in 172.27.80.0/22")
-    return net
+    if isinstance(net, IPv4Network):
+        is_private = any(net.subnet_of(private_net) for private_net in _PRIVATE_NETS)
+        if is_private and net.prefixlen in _PREFIX_LENGTHS:
+            return net
+    raise ValueError(f"{net} cannot hold guests; use a private IPv4 network from /16 to /30, as in 172.27.80.0/22")
 
 
 def parse_guest_endpoint(text: str) -> Contact:
-    """Raises ValueError."""
+    """Parse HOST or HOST:PORT, and fill in the default port. Raises ValueError for anything else."""
     try:
         host, port = parse_shared_contact(text)
     except ValueError:
@@ -122,9 +122,11 @@ def parse_guest_endpoint(text: str) -> Contact:
 
 
 def parse_guest_key(text: str) -> bytes:
-    """Raises ValueError, which doesn't repeat the text, in case that is a mangled private key."""
+    """Parse a WireGuard public key. Raises ValueError if it is malformed or all zeros. The error doesn't repeat the
+    text, in case that is a mangled private key."""
     try:
-        if any(key := parse_public_key(text)):
+        key = parse_public_key(text)
+        if any(key):
             return key
     except ValueError:
         pass
@@ -138,12 +140,16 @@ def is_guest_section(table: object) -> bool:
 def take_guest_nets(
     tables: Mapping[str, Any], hosts: Collection[str], overlay_net: Network | None, locate: Locate
 ) -> dict[str, GuestNet]:
-    """Remove the serving nodes' keys from a parsed file. `hosts` are the nodes that could serve guests, and
-    `overlay_net` is None without an owner. Raises ValueError."""
+    """Remove the SERVING_KEYS from a parsed file, and return the guest network of each node that has them.
+
+    `hosts` are the nodes that could serve guests, and `overlay_net` is None without an owner. Raises ValueError for the
+    first mistake.
+    """
     nets: dict[str, GuestNet] = {}
     for name, table in tables.items():
         if not isinstance(table, dict) or table.keys().isdisjoint(SERVING_KEYS):
             continue
+
         with locate(name, "guest-net"):
             if overlay_net is None or overlay_net.version != 4:
                 raise ValueError(
@@ -152,54 +158,73 @@ def take_guest_nets(
             if name not in hosts:
                 raise ValueError(f"{name} cannot serve guests, which takes one node with a login, outside containers")
             net = parse_guest_net(_take_text(table, "guest-net"))
-            if other := next(filter(net.overlaps, (overlay_net, *(one.net for one in nets.values()))), None):
-                raise ValueError(f"{net} overlaps {other}; guests need a network of their own")
+            _refuse_overlaps(net, overlay_net, nets)
+
         with locate(name, "guest-endpoint"):
             endpoint = parse_guest_endpoint(_take_text(table, "guest-endpoint"))
         with locate(name, "guest-key"):
-            nets[name] = GuestNet(net, endpoint, _take_serving_key(table, nets))
+            key = _take_serving_key(table, nets)
+        nets[name] = GuestNet(net, endpoint, key)
     return nets
 
 
-def _take_serving_key(table: dict[str, Any], others: Mapping[str, GuestNet]) -> bytes | None:
+def _refuse_overlaps(net: IPv4Network, overlay_net: Network, other_nets: Mapping[str, GuestNet]) -> None:
+    taken_nets = [overlay_net] + [served.net for served in other_nets.values()]
+    for taken in taken_nets:
+        if net.overlaps(taken):
+            raise ValueError(f"{net} overlaps {taken}; guests need a network of their own")
+
+
+def _take_serving_key(table: dict[str, Any], other_nets: Mapping[str, GuestNet]) -> bytes | None:
+    """Remove and return a section's guest-key, if it has one. Raises ValueError if it is invalid or already in use."""
     if "guest-key" not in table:
         return None
     key = parse_guest_key(_take_text(table, "guest-key"))
-    for name, served in others.items():
+    for name, served in other_nets.items():
         if served.key == key:
             raise ValueError(f"{name} has the same guest-key; to move the guests, delete its three guest-* lines")
     return key
 
 
 def read_guest_sections(
-    tables: Mapping[str, dict[str, Any]], nets: Mapping[str, GuestNet], others: Collection[str], locate: Locate
+    tables: Mapping[str, dict[str, Any]], nets: Mapping[str, GuestNet], other_titles: Collection[str], locate: Locate
 ) -> dict[str, GuestEntry]:
-    """`others` are the titles of the other sections, in lower case. Raises ValueError."""
-    guests, holders = dict[str, GuestEntry](), dict[object, str]()
-    holders.update((served.key, via) for via, served in nets.items() if served.key)
+    """Return the guest in each of the `tables`, by name. `other_titles` are those of the file's other sections, in
+    lower case. Raises ValueError for the first mistake."""
+    guests: dict[str, GuestEntry] = {}
+    # Who has each public key and each address. The serving nodes' keys are taken too.
+    holders: dict[object, str] = {served.key: via for via, served in nets.items() if served.key}
     for name, table in tables.items():
         with locate(name):
-            if check_guest_name(name) in others or "ssh" in table:
+            check_guest_name(name)
+            if name in other_titles or "ssh" in table:
                 raise ValueError(f"{name} cannot be both a guest and a node")
             if len(guests) == MAX_GUESTS:
                 raise ValueError(f"a mesh can have at most {MAX_GUESTS} guests")
-        guest = guests[name] = _read_guest(name, table, nets, locate)
+
+        guest = _read_guest(name, table, nets, locate)
+        guests[name] = guest
+
         for key, value in (("public-key", guest.public_key), ("address", guest.address)):
             with locate(name, key):
-                if (other := holders.setdefault(value, name)) != name:
-                    raise ValueError(f"{name} and {other} have the same {key}")
+                holder = holders.setdefault(value, name)
+                if holder != name:
+                    raise ValueError(f"{name} and {holder} have the same {key}")
     return guests
 
 
 def _read_guest(name: str, table: dict[str, Any], nets: Mapping[str, GuestNet], locate: Locate) -> GuestEntry:
+    """Return the guest that the section `name` describes. Raises ValueError for the first mistake."""
     for key, value in table.items():
         with locate(name, key):
             if key not in GUEST_KEYS:
                 raise ValueError(f"a guest has only {', '.join(GUEST_KEYS)}; its rights come from the nodes' rules")
             if key in ("names", "exit") and not isinstance(value, bool):
                 raise ValueError(f"{key} must be true or false")
+
     with locate(name, "guest-of"):
-        if (via := _take_text(table, "guest-of")) not in nets:
+        via = _take_text(table, "guest-of")
+        if via not in nets:
             raise ValueError(f"{via!r} is not a node with a guest-net and a guest-endpoint")
     with locate(name, "public-key"):
         public_key = parse_guest_key(_take_text(table, "public-key"))
@@ -207,13 +232,23 @@ def _read_guest(name: str, table: dict[str, Any], nets: Mapping[str, GuestNet], 
         address = _parse_address(_take_text(table, "address"), nets[via].net)
     with locate(name, "expires"):
         expires_at = expiry.from_datetime(table["expires"]) if "expires" in table else None
+
     has_exit = table.get("exit", False)
-    return GuestEntry(via, public_key, address, has_exit or table.get("names", False), has_exit, expires_at)
+    return GuestEntry(
+        via=via,
+        public_key=public_key,
+        address=address,
+        has_names=has_exit or table.get("names", False),
+        has_exit=has_exit,
+        expires_at=expires_at,
+    )
 
 
 def _parse_address(text: str, net: IPv4Network) -> IPv4Address:
+    """Parse a guest's address in `net`, whose first host is the serving node. Raises ValueError for any other."""
     try:
-        if net[1] < (address := IPv4Address(text)) < net[-1]:
+        address = IPv4Address(text)
+        if net[1] < address < net[-1]:
             return address
     except ValueError:
         pass
@@ -221,6 +256,7 @@ def _parse_address(text: str, net: IPv4Network) -> IPv4Address:
 
 
 def _take_text(table: dict[str, Any], key: str) -> str:
-    if not isinstance(value := table.pop(key, None), str):
+    value = table.pop(key, None)
+    if not isinstance(value, str):
         raise ValueError(f"this section needs {key}, as a string")
     return value

@@ -22,7 +22,7 @@ import base64
 import hashlib
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from typing import Any, Final, NamedTuple
 
@@ -64,7 +64,8 @@ _UNIT: Final = r"wesher(?:@[A-Za-z0-9_][A-Za-z0-9_-]{0,14})?"
 
 
 class Login(NamedTuple):
-    """`wrapper` are the words that run a command in the node's container. `instance` is `lab` for wesher@lab."""
+    """How to run commands on a node. `wrapper` are the words that run one in the node's container, and `instance` is
+    `lab` for wesher@lab."""
 
     destination: str
     wrapper: tuple[str, ...] = ()
@@ -97,7 +98,11 @@ class Login(NamedTuple):
     def __str__(self) -> str:
         if self.instance:
             return f"{self.destination} unit {self.unit}"
-        return " ".join((self.destination, *["sudo"] * (self.needs_root and bool(self.wrapper)), *self.wrapper))
+        words = [self.destination]
+        if self.wrapper and self.needs_root:
+            words.append("sudo")
+        words += self.wrapper
+        return " ".join(words)
 
 
 class OwnerEntry(NamedTuple):
@@ -136,7 +141,10 @@ def make_ssh_fingerprint(key: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """`nodes` have no login if the file says that this is intended. The names of `groups` begin with @."""
+    """All that the mesh file says apart from settings.
+
+    A node's login in `nodes` is None if the file says that it has none. The names of `groups` begin with @.
+    """
 
     net: Network | None = None
     owners: Sequence[OwnerEntry] = ()
@@ -149,7 +157,7 @@ class Inventory:
 
     @property
     def guest_addresses(self) -> list[GuestAddress]:
-        return sorted(GuestAddress(name, one.address) for name, one in self.guests.items())
+        return sorted(GuestAddress(name, guest.address) for name, guest in self.guests.items())
 
     @property
     def serving_keys(self) -> set[bytes]:
@@ -157,19 +165,19 @@ class Inventory:
         return {served.key for served in self.guest_nets.values() if served.key}
 
     def list_guests_of(self, node_name: str) -> dict[str, GuestEntry]:
-        return {name: one for name, one in self.guests.items() if one.via == node_name}
+        return {name: guest for name, guest in self.guests.items() if guest.via == node_name}
 
     @property
     def owner_keys(self) -> tuple[bytes, ...]:
-        return tuple(one.key for one in self.owners)
+        return tuple(owner.key for owner in self.owners)
 
     @property
     def logins(self) -> dict[str, Login]:
         return {name: login for name, login in self.nodes.items() if login is not None}
 
     def find_node(self, name: str) -> str | None:
-        """Return the name as the file spells it."""
-        return next((one for one in self.nodes if one.lower() == name.lower()), None)
+        """Return a node's name as the file spells it, or None if the file has no such node."""
+        return next((node for node in self.nodes if node.lower() == name.lower()), None)
 
     def expand(self, word: str) -> Sequence[str]:
         """Return the patterns that a group or a pattern stands for. Raises ValueError."""
@@ -188,60 +196,114 @@ def matches(patterns: Collection[str], name: str) -> bool:
 
 def overlaps(patterns: Collection[str], other: str) -> bool:
     """Return whether any name matches both one of `patterns` and the pattern `other`."""
-    return matches(patterns, other) or any(matches([other], one) for one in patterns)
+    return matches(patterns, other) or any(matches([other], pattern) for pattern in patterns)
 
 
 def suggest(word: str, known: Iterable[str]) -> str:
-    return "".join(f"; did you mean {one}?" for one in get_close_matches(word, [*known], 1))
+    """Return "; did you mean ...?" with the `known` word that is closest to `word`, or "" if none is close."""
+    closest = get_close_matches(word, list(known), n=1)
+    return f"; did you mean {closest[0]}?" if closest else ""
 
 
 def take_inventory(tables: dict[str, Any], locate: Locate) -> Inventory:
-    """Remove the inventory from a parsed file, and return it. Raises ValueError."""
-    head = {key: tables.pop(key) for key in HEAD_KEYS if not isinstance(tables.get(key, {}), dict)}
-    with locate("", "overlay-net"):
-        net = parse_overlay_net(_require_text("overlay-net", head["overlay-net"])) if "overlay-net" in head else None
+    """Remove the inventory from a parsed file, so that only settings remain, and return it. Raises ValueError for the
+    first mistake."""
+    inventory = _take_head(tables, locate)
+    guest_names = [name for name, table in tables.items() if is_guest_section(table)]
+    guest_tables = {name: tables.pop(name) for name in guest_names}
+    inventory = _take_groups_and_nodes(tables, inventory, locate)
+
+    hosts = _list_guest_hosts(tables.keys(), inventory.nodes)
+    owned_net = inventory.net if inventory.owners else None
+    guest_nets = take_guest_nets(tables, hosts, owned_net, locate)
+
+    other_titles = {title.lower() for title in tables}
+    guests = read_guest_sections(guest_tables, guest_nets, other_titles, locate)
+    return replace(inventory, guest_nets=guest_nets, guests=guests)
+
+
+def _take_head(tables: dict[str, Any], locate: Locate) -> Inventory:
+    """Remove the keys above the first section, and return an inventory that has only those."""
+    head = {}
+    for key in HEAD_KEYS:
+        if key in tables and not isinstance(tables[key], dict):  # a dict is a section with that title
+            head[key] = tables.pop(key)
+
+    net = None
+    if "overlay-net" in head:
+        with locate("", "overlay-net"):
+            net = parse_overlay_net(_require_text("overlay-net", head["overlay-net"]))
     with locate("", "owners"):
-        owners = [*map(OwnerEntry.parse, require_list("owners", head.get("owners", [])))]
-        if owners:
-            parse_owners(describe_value(tuple(one.key for one in owners)))
-        if owners and net is None:
-            raise ValueError("a file with owners needs overlay-net too, because their signatures only hold for one net")
+        owners = _read_owners(head.get("owners", []), net)
     with locate("", "publisher"):
         publisher = _read_publisher(head["publisher"]) if "publisher" in head else ""
-    guest_tables = {name: tables.pop(name) for name in [*tables] if is_guest_section(tables[name])}
-    groups, nodes, addresses = dict[str, list[str]](), dict[str, Login | None](), dict[str, Address]()
-    for name, table in ((name, table) for name, table in tables.items() if isinstance(table, dict)):
+    return Inventory(net=net, owners=owners, publisher=publisher)
+
+
+def _read_owners(value: object, net: Network | None) -> list[OwnerEntry]:
+    owners = [OwnerEntry.parse(line) for line in require_list("owners", value)]
+    if not owners:
+        return []
+    keys = tuple(owner.key for owner in owners)
+    parse_owners(describe_value(keys))  # together, they must be valid as the option --owner
+    if net is None:
+        raise ValueError("a file with owners needs overlay-net too, because their signatures only hold for one net")
+    return owners
+
+
+def _take_groups_and_nodes(tables: Mapping[str, Any], head: Inventory, locate: Locate) -> Inventory:
+    """Remove each section's members, login and address, and return the inventory `head` with those added."""
+    groups: dict[str, list[str]] = {}
+    nodes: dict[str, Login | None] = {}
+    addresses: dict[str, Address] = {}
+    for name, table in tables.items():
+        if not isinstance(table, dict):
+            continue
+
         if name.startswith("@"):
             with locate(name, "members"):
                 groups[name] = _read_members(name, table.pop("members", None))
-        if keys := [key for key in LOGIN_KEYS if key in table]:
-            with locate(name, keys[0]):
-                nodes[name] = _check_is_new(check_node_name(name), _take_login(table), nodes)
+
+        login_keys = [key for key in LOGIN_KEYS if key in table]
+        if login_keys:
+            with locate(name, login_keys[0]):
+                check_node_name(name)
+                login = _take_login(table)
+                _check_is_new(name, login, nodes)
+            nodes[name] = login
+
         if "address" in table:
             with locate(name, "address"):
-                addresses[check_node_name(name).lower()] = _read_address(table.pop("address"), net, addresses)
+                address = _read_address(table.pop("address"), head.net, addresses)
+                check_node_name(name)
+            addresses[name.lower()] = address
+    return replace(head, groups=groups, nodes=nodes, addresses=addresses)
+
+
+def _list_guest_hosts(titles: Iterable[str], nodes: Mapping[str, Login | None]) -> list[str]:
+    """Return the sections that could serve guests: the nodes with a login outside containers, and the single names
+    whose section says nothing about a login."""
     # A node that has been revoked has no login, but keeps its guests for the day when it is rebuilt.
-    hosts = [name for name in tables if re.fullmatch(_WORD, name) and name.lower() not in map(str.lower, nodes)]
-    hosts += [name for name, login in nodes.items() if login and not login.wrapper]
-    guest_nets = take_guest_nets(tables, hosts, net if owners else None, locate)
-    guests = read_guest_sections(guest_tables, guest_nets, {*map(str.lower, tables)}, locate)
-    return Inventory(net, owners, publisher, groups, nodes, addresses, guest_nets, guests)
+    node_names = {name.lower() for name in nodes}
+    without_login = [title for title in titles if re.fullmatch(_WORD, title) and title.lower() not in node_names]
+    outside_containers = [name for name, login in nodes.items() if login and not login.wrapper]
+    return without_login + outside_containers
 
 
 def check_node_name(name: str) -> str:
-    """Raises ValueError."""
+    """Return `name` if a single node may have it, or else raise ValueError."""
     if not re.fullmatch(_WORD, name) or name == LOCAL or judge_host_name(name) is not HostsVerdict.ACCEPTED:
         raise ValueError(f"{name!r} is not the name of one node; use letters, digits and dashes, as in web-1")
     return name
 
 
 def check_destination(text: object) -> str:
-    """Raises ValueError."""
+    """Return `text` if it is safe to pass to ssh as a destination, or else raise ValueError."""
     return _require_text("ssh", text, _DESTINATION, 'a destination such as "admin@192.0.2.7", "local" or false')
 
 
 def require_list(key: str, value: object) -> list[str]:
-    """Raises ValueError unless `value` is a list of non-empty strings."""
+    """Return `value` if it is a list of non-empty strings, or else raise ValueError."""
     if not isinstance(value, list) or not all(isinstance(item, str) and item for item in value):
         raise ValueError(f"{key} must be a list of strings")
     return value
@@ -254,55 +316,74 @@ def _require_text(key: str, value: object, pattern: str = ".+", form: str = "a s
 
 
 def _read_publisher(value: object) -> str:
+    """Return the type and the key from the line of an SSH public key file, without its comment."""
     pattern = r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+ (?:[A-Za-z0-9+/]{4})+(?:[A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?(?: .*)?"
-    return " ".join(_require_text("publisher", value, pattern, "the line of an SSH public key file").split()[:2])
+    line = _require_text("publisher", value, pattern, "the line of an SSH public key file")
+    return " ".join(line.split()[:2])
 
 
 def _read_members(group: str, value: object) -> list[str]:
     if value is None:
         raise ValueError(f'the group {group} needs its members, as in members = ["anna", "ops-*"]')
-    for member in require_list("members", value):
+    members = require_list("members", value)
+    for member in members:
         if not NAME_PATTERN.fullmatch(member):
             raise ValueError(f"{member!r} is not a node's name or a pattern; a group cannot contain another")
         parse_access_rule(member)
-    return require_list("members", value)
+    return members
 
 
 def _take_login(table: dict[str, Any]) -> Login | None:
-    found = {key: table.pop(key) for key in LOGIN_KEYS if key in table}
-    destination, needs_root = found.pop("ssh", None), found.pop("sudo", "kubectl" not in found)
-    if len(found) > 1 or not isinstance(needs_root, bool) or not (needs_root or found.keys() - {"unit"}):
+    """Remove the LOGIN_KEYS from a section, and return its login, or None for `ssh = false`. Raises ValueError if they
+    are invalid or don't go together."""
+    destination = table.pop("ssh", None)
+    needs_root = table.pop("sudo", "kubectl" not in table)
+    # The remaining keys say where on that host the node runs: in a container, or as a unit.
+    places = {key: table.pop(key) for key in LOGIN_KEYS if key in table}
+
+    is_container = any(key != "unit" for key in places)
+    is_sudo_valid = needs_root is True or (needs_root is False and is_container)
+    if len(places) > 1 or not is_sudo_valid:
         raise ValueError(
             "a node has at most one of podman, docker, kubectl and unit, and only a container goes with sudo = false"
         )
-    if destination is False and not found:
-        return None
-    if "unit" in found:
-        unit = _require_text("unit", found["unit"], _UNIT, 'a service such as "wesher@lab"')
+
+    if not places:
+        return None if destination is False else Login(check_destination(destination))
+    key, value = places.popitem()
+    if key == "unit":
+        unit = _require_text("unit", value, _UNIT, 'a service such as "wesher@lab"')
         return Login(check_destination(destination), instance=unit.partition("@")[2])
-    wrapper: tuple[str, ...] = ()
-    for engine, value in found.items():
-        if engine == "kubectl":
-            text = _require_text(engine, value, f"(?:{_WORD}/){{1,2}}{_WORD}", "[NAMESPACE/]POD/CONTAINER")
-            *namespace, pod, container = text.split("/")
-            wrapper = (engine, "exec", "-i", *(f"--namespace={one}" for one in namespace), pod, "-c", container, "--")
-        else:
-            wrapper = (engine, "exec", "-i", _require_text(engine, value, _WORD, "the name of the agent's container"))
-    return Login(check_destination(destination), wrapper, needs_root)
+    wrapper = _make_wrapper(key, value)
+    return Login(check_destination(destination), wrapper, needs_root=needs_root)
 
 
-def _check_is_new(name: str, login: Login | None, nodes: Mapping[str, Login | None]) -> Login | None:
-    is_shared = login is None or login.is_personal
-    for other, other_login in nodes.items():
-        if other.lower() == name.lower() or (other_login == login and not is_shared):
-            raise ValueError(f"{name} and {other} have the same name or login")
-    return login
+def _make_wrapper(engine: str, value: object) -> tuple[str, ...]:
+    """Return the words with which podman, docker or kubectl runs a command in the container that `value` names."""
+    if engine != "kubectl":
+        container = _require_text(engine, value, _WORD, "the name of the agent's container")
+        return (engine, "exec", "-i", container)
+
+    path = _require_text(engine, value, f"(?:{_WORD}/){{1,2}}{_WORD}", "[NAMESPACE/]POD/CONTAINER")
+    *namespace, pod, container = path.split("/")
+    options = [f"--namespace={namespace[0]}"] if namespace else []
+    return (engine, "exec", "-i", *options, pod, "-c", container, "--")
 
 
-def _read_address(value: object, net: Network | None, others: Mapping[str, Address]) -> Address:
+def _check_is_new(name: str, login: Login | None, nodes: Mapping[str, Login | None]) -> None:
+    """Raise ValueError if one of the `nodes` has this name, or a login that leads to the same node."""
+    is_login_unique = login is not None and not login.is_personal
+    for other_name, other_login in nodes.items():
+        if other_name.lower() == name.lower() or (is_login_unique and other_login == login):
+            raise ValueError(f"{name} and {other_name} have the same name or login")
+
+
+def _read_address(value: object, net: Network | None, taken: Mapping[str, Address]) -> Address:
+    """Parse a node's overlay address. Raises ValueError if it doesn't suit `net`, or is already `taken`."""
     address = parse_overlay_addr(_require_text("address", value))
     if net is not None and (address not in net or is_edge(net, address)):
         raise ValueError(f"{address} is not an address for a node in the overlay net {net}")
-    if other := next((name for name, taken in others.items() if taken == address), None):
-        raise ValueError(f"{address} is also the address of {other}")
+    for other_name, other_address in taken.items():
+        if other_address == address:
+            raise ValueError(f"{address} is also the address of {other_name}")
     return address

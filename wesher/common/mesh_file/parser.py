@@ -28,6 +28,7 @@ from wesher.common.config.mistakes import NAME_PATTERN
 from wesher.common.config.options import (
     NO_RULES,
     NOBODY,
+    Option,
     check_node_names,
     describe_value,
     parse_access_rule,
@@ -65,14 +66,27 @@ _REFUSALS: Final = {
 _ASSERTIONS: Final = ("must-allow", "must-deny")
 _RELAY_VARIABLES: Final = ("WESHER_NO_RELAY", "WESHER_BIND_ADDR", "WESHER_BIND_IFACE")
 
+_CONFLICT_MARKER: Final = r"([<|=>])\1{6}"  # git's <<<<<<<, |||||||, ======= and >>>>>>>
+
 
 class Section(NamedTuple):
-    """`patterns` are what the `title` stands for. `values` are as in the settings file, by the name of the setting."""
+    """The settings and assertions in one section.
+
+    `patterns` are what the `title` stands for. `values` are as in the settings file, by the name of the setting. Each
+    assertion is its kind, must-allow or must-deny, and a rule.
+    """
 
     title: str
     patterns: Sequence[str]
     values: Mapping[str, str]
     assertions: Sequence[tuple[str, AccessRule]] = ()
+
+    def list_asserted_sources(self) -> list[str]:
+        """Return the names and patterns whose access the assertions are about."""
+        sources: list[str] = []
+        for _kind, rule in self.assertions:
+            sources += rule.names
+        return sources
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +96,7 @@ class MeshFile:
 
     @property
     def has_rules(self) -> bool:
-        return any(one.values.get("allow") for one in self.sections)
+        return any(section.values.get("allow") for section in self.sections)
 
     @property
     def patterns(self) -> list[str]:
@@ -90,8 +104,12 @@ class MeshFile:
 
         A guest's name counts too, because a node that the file doesn't list may have the same.
         """
-        named = (pattern for one in self.sections if one.values for pattern in one.patterns)
-        return [*dict.fromkeys(map(str.lower, (*self.inventory.nodes, *self.inventory.guest_nets, *named, "*")))]
+        patterns = [*self.inventory.nodes, *self.inventory.guest_nets]
+        for section in self.sections:
+            if section.values:
+                patterns += section.patterns
+        patterns.append("*")
+        return list(dict.fromkeys(pattern.lower() for pattern in patterns))
 
     def leave_out_guests(self, names: Collection[str]) -> MeshFile:
         """Return the file as it would be without the sections of these guests."""
@@ -107,34 +125,49 @@ class MeshFile:
         return selected
 
     def _derive_guest_settings(self, node_name: str) -> Iterator[tuple[str, str]]:
-        """WireGuard takes an accepted subnet's packets only from its gateway, so no other node can pose as a guest."""
-        if admitted := self.select_guests(node_name):
+        """Yield the settings, each with the items to add, that the node needs for the guests that it admits or serves.
+
+        A guest network is accepted from its serving node alone. WireGuard takes an accepted subnet's packets only from
+        its gateway, so no other node can pose as a guest.
+        """
+        admitted = self.select_guests(node_name)
+        if admitted:
             yield "guests", describe_value(tuple(admitted))
-        serving = {self.inventory.guests[one.name].via for one in admitted}
+
+        serving_nodes = {self.inventory.guests[guest.name].via for guest in admitted}
         for via, served in self.inventory.guest_nets.items():
             if via.lower() == node_name.lower():
                 yield "routes", str(served.net)
-            elif via in serving:
+            elif via in serving_nodes:
                 yield "accept-routes", f"{served.net}={via}"
 
     def select_guests(self, node_name: str) -> list[GuestAddress]:
         """Return the guests to which the node opens any port."""
         guests = self.inventory.guest_addresses
-        return guests and list_admitted(self.select_rules(node_name), guests)
+        if not guests:
+            return []
+        return list_admitted(self.select_rules(node_name), guests)
 
     def select_subnets(self, node_name: str) -> list[Network]:
         """Return the subnets that the node advertises or accepts, apart from the networks of guests."""
         selected = self.select_written(node_name)
-        texts = (selected.get(SETTABLE[name].env_var, "") for name in ROUTE_SETTINGS)
-        return [*dict.fromkeys(subnet for text in texts for subnet in list_subnets(text))]
+        subnets = []
+        for name in ROUTE_SETTINGS:
+            subnets += list_subnets(selected.get(SETTABLE[name].env_var, ""))
+        return list(dict.fromkeys(subnets))
 
     def select_written(self, node_name: str) -> dict[str, str]:
         """Like `select`, without what follows from the guests."""
         selected: dict[str, str] = {}
-        for section in (one for one in self.sections if one.values and matches(one.patterns, node_name)):
+        for section in self.sections:
+            if not section.values or not matches(section.patterns, node_name):
+                continue
             for name, value in section.values.items():
-                option, old = SETTABLE[name], selected.get(SETTABLE[name].env_var, "")
-                selected[option.env_var] = add_items(option, old, value) if is_list(option) and value else value
+                option = SETTABLE[name]
+                if is_list(option) and value:
+                    selected[option.env_var] = add_items(option, selected.get(option.env_var, ""), value)
+                else:
+                    selected[option.env_var] = value
         return selected
 
     def select_rules(self, node_name: str) -> Rules:
@@ -142,8 +175,11 @@ class MeshFile:
 
     def select_required(self, node_name: str) -> Rules:
         """Return the node's assertions of the kind must-allow."""
-        sections = (one for one in self.sections if one.assertions and matches(one.patterns, node_name))
-        return [rule for one in sections for kind, rule in one.assertions if kind == "must-allow"]
+        required = []
+        for section in self.sections:
+            if section.assertions and matches(section.patterns, node_name):
+                required += [rule for kind, rule in section.assertions if kind == "must-allow"]
+        return required
 
     def overlooks(self, node_name: str) -> bool:
         """Return whether the file has access rules, but says nothing about this node's, as after a typo."""
@@ -153,17 +189,19 @@ class MeshFile:
         return allows_relaying(self.select_written(node_name))
 
     def list_doubts(self, names: Collection[str]) -> Iterator[str]:
-        """Yield a warning for each section that is probably misspelled, given the `names` that the mesh knows."""
-        known = [*self.inventory.nodes, *names]
-        for title, patterns, values, assertions in self.sections:
-            is_used = values or assertions or title.lower() in self.inventory.addresses
-            if is_used and patterns and not any(matches(patterns, name) for name in known):
-                yield f'the section ["{title}"] matches no node yet{suggest(title, known)}'
-            sources = (name for _, rule in assertions for name in rule.names)
-            for source in (
-                one for one in sources if not any(matches([one], name) for name in (*known, *self.inventory.guests))
-            ):
-                yield f'{source} in an assertion of ["{title}"] matches no device yet{suggest(source, known)}'
+        """Yield a warning for each section or name in an assertion that is probably misspelled, given the `names` that
+        the mesh knows."""
+        nodes = [*self.inventory.nodes, *names]
+        devices = [*nodes, *self.inventory.guests]
+        for section in self.sections:
+            title = section.title
+            is_used = section.values or section.assertions or title.lower() in self.inventory.addresses
+            if is_used and section.patterns and not any(matches(section.patterns, node) for node in nodes):
+                yield f'the section ["{title}"] matches no node yet{suggest(title, nodes)}'
+
+            for source in section.list_asserted_sources():
+                if not any(matches([source], device) for device in devices):
+                    yield f'{source} in an assertion of ["{title}"] matches no device yet{suggest(source, nodes)}'
 
     def list_idle_assertions(self, names: Collection[str], former_guests: Collection[str] = ()) -> Iterator[str]:
         """Yield an error for each assertion that can't fail, because its section or a name in it matches no node."""
@@ -173,10 +211,13 @@ class MeshFile:
         def is_known(patterns: Sequence[str]) -> bool:
             return any(overlaps(patterns, name) for name in known)
 
-        for title, patterns, _, assertions in (one for one in self.sections if one.assertions and one.patterns):
-            if not is_known(patterns):
+        for section in self.sections:
+            if not section.assertions or not section.patterns:
+                continue
+            title = section.title
+            if not is_known(section.patterns):
                 yield f'the section ["{title}"] has assertions, but matches no node{suggest(title, known)}'
-            for source in (name for _, rule in assertions for name in rule.names):
+            for source in section.list_asserted_sources():
                 if "*" not in source and source not in guests and not is_known([source]):
                     yield f'{source} in an assertion of ["{title}"] is not a node{suggest(source, known)}'
 
@@ -187,7 +228,7 @@ def list_subnets(routes: str) -> list[Network]:
 
 
 def decode_mesh_file(content: bytes) -> str:
-    """Raises ValueError."""
+    """Return the file's text, without a byte order mark. Raises ValueError if it is too large, or isn't UTF-8."""
     if len(content) > MAX_FILE_BYTES:
         raise ValueError(f"the file is larger than {MAX_FILE_BYTES >> 10} KiB; is it the right one?")
     try:
@@ -203,79 +244,117 @@ def allows_relaying(settings: Mapping[str, str]) -> bool:
 
 
 def parse_mesh_file(content: bytes, *, check_assertions: bool = True) -> MeshFile:
-    """Raises ValueError, whose message has the line. A failed assertion is such an error."""
+    """Parse and check a whole mesh file. Raises ValueError for the first mistake, with its line. A failed assertion is
+    such a mistake."""
     text = decode_mesh_file(content)
-    try:
-        tables = tomllib.loads(text)
-    except (ValueError, RecursionError) as error:
-        for number, line in enumerate(text.split("\n"), start=1):
-            if re.match(r"([<|=>])\1{6}", line):
-                raise ValueError(
-                    f"line {number}: this is a merge conflict; resolve it, and remove its markers"
-                ) from None
-        is_repeated = str(error).startswith(("Cannot declare", "Cannot overwrite"))
-        hint = (
-            "write each section and key only once" if is_repeated else 'write sections as ["db*"], and text in quotes'
-        )
-        raise ValueError(f"invalid TOML: {error}; {hint}") from None
+    tables = _parse_toml(text)
     locate = partial(_locating, text)
+
     inventory = take_inventory(tables, locate)
-    file = MeshFile(inventory, [_read_section(title, table, inventory, locate) for title, table in tables.items()])
-    for section in (one for one in file.sections if "allow" in one.values):
-        with locate(section.title, "allow"):
-            for pattern in section.patterns:  # together with those of other sections, the rules may be too many
-                check_node_names(file.select_rules(pattern), inventory.guest_addresses)
+    sections = [_read_section(title, table, inventory, locate) for title, table in tables.items()]
+    file = MeshFile(inventory, sections)
+
+    _check_combined_rules(file, locate)
     for via, served in inventory.guest_nets.items():
         with locate(via, "guest-net"):
             _check_guest_net(file, served.net)
-    for section in file.sections if check_assertions else ():
-        for kind, assertion in section.assertions:
-            with locate(section.title, kind):
-                _check_assertion(file, section, assertion, is_allowed=kind == "must-allow")
+    if check_assertions:
+        _check_assertions(file, locate)
     return file
 
 
-def _check_guest_net(file: MeshFile, net: Network) -> None:
+def _parse_toml(text: str) -> dict[str, Any]:
+    """Return the tables in `text`. Raises ValueError, with a hint at the likely cause, if it is invalid."""
+    try:
+        return tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        for number, line in enumerate(text.split("\n"), start=1):
+            if re.match(_CONFLICT_MARKER, line):
+                raise ValueError(
+                    f"line {number}: this is a merge conflict; resolve it, and remove its markers"
+                ) from None
+
+        if str(error).startswith(("Cannot declare", "Cannot overwrite")):
+            hint = "write each section and key only once"
+        else:
+            hint = 'write sections as ["db*"], and text in quotes'
+        raise ValueError(f"invalid TOML: {error}; {hint}") from None
+
+
+def _check_combined_rules(file: MeshFile, locate: Locate) -> None:
+    """Raise ValueError if a section's rules, together with those of other sections, are too many for a node."""
     for section in file.sections:
-        subnets = (one for name in ROUTE_SETTINGS for one in list_subnets(section.values.get(name, "")))
-        if other := next(filter(net.overlaps, subnets), None):
-            raise ValueError(f'{net} overlaps {other} in ["{section.title}"]; guests need a network of their own')
+        if "allow" not in section.values:
+            continue
+        with locate(section.title, "allow"):
+            for pattern in section.patterns:
+                check_node_names(file.select_rules(pattern), file.inventory.guest_addresses)
+
+
+def _check_guest_net(file: MeshFile, net: Network) -> None:
+    """Raise ValueError if the guest network overlaps a subnet that any section advertises or accepts."""
+    for section in file.sections:
+        for name in ROUTE_SETTINGS:
+            for subnet in list_subnets(section.values.get(name, "")):
+                if net.overlaps(subnet):
+                    raise ValueError(
+                        f'{net} overlaps {subnet} in ["{section.title}"]; guests need a network of their own'
+                    )
 
 
 def _read_section(title: str, table: Any, inventory: Inventory, locate: Locate) -> Section:
+    """Return the settings and assertions in a section. Raises ValueError for the first mistake."""
     if not isinstance(table, dict):
         with locate("", title):
-            raise ValueError(f"{title} is outside any section" + (suggest(title, HEAD_KEYS) or '; put ["*"] above it'))
+            fix = suggest(title, HEAD_KEYS) or '; put ["*"] above it'
+            raise ValueError(f"{title} is outside any section{fix}")
+
     with locate(title):
         if not NAME_PATTERN.fullmatch(title.removeprefix("@")):
             raise ValueError('a section is one name, or the start of one followed by *, as in ["db*"]')
         patterns = inventory.expand(title)
-    values, assertions = {}, []
+
+    values = {}
+    assertions = []
     for key, value in table.items():
         with locate(title, key):
             if isinstance(value, dict):
                 raise ValueError(f'a name with a dot needs quotes, as in ["{title}.{key}"]')
             if key in SHARED_PORTS and title != "*":
                 raise ValueError(f'{key} must be the same on every node, so it can only be in ["*"]')
+
             if key in _ASSERTIONS:
-                assertions += [(key, parse_access_rule(one)) for one in _expand(require_list(key, value), inventory)]
+                rules = _expand_groups(require_list(key, value), inventory)
+                assertions += [(key, parse_access_rule(rule)) for rule in rules]
             else:
                 values[key] = _format_value(key, value, inventory)
     return Section(title, patterns, values, assertions)
 
 
-def _format_value(name: str, value: object, inventory: Inventory) -> str:
+def _check_setting_name(name: str) -> None:
+    """Raise ValueError if `name` doesn't belong in a section, or resembles one of the keys that aren't settings."""
     if name in _REFUSALS:
         raise ValueError(f"{name} cannot be set in a section, because {_REFUSALS[name]}")
-    if name not in SETTABLE and (fix := suggest(name, (*_ASSERTIONS, *LOGIN_KEYS, *SERVING_KEYS, "members"))):
-        raise ValueError(f"there is no setting {name!r}" + (fix if name != "members" else "; only a group has members"))
+    if name in SETTABLE:
+        return
+    if name == "members":
+        raise ValueError(f"there is no setting {name!r}; only a group has members")
+    if fix := suggest(name, (*_ASSERTIONS, *LOGIN_KEYS, *SERVING_KEYS, "members")):
+        raise ValueError(f"there is no setting {name!r}{fix}")
+
+
+def _format_value(name: str, value: object, inventory: Inventory) -> str:
+    """Return the TOML `value` of the setting `name` as the settings file has it. Raises ValueError if there is no such
+    setting, or the value doesn't suit it."""
+    _check_setting_name(name)
     option = find_setting(name)
+    is_flag = option.metavar is None
+
     match value:
-        case bool() if option.metavar is None:
+        case bool() if is_flag:
             text = "1" if value else ""
         case str() | list() if name == "allow" and value != "":
-            rules = value.split(",") if isinstance(value, str) else require_list(name, value)
-            text = ",".join(_expand(rules, inventory)) or NO_RULES
+            text = _format_rules(value, inventory)
         case str() | int() | float() if not isinstance(value, bool):
             text = str(value)
         case []:
@@ -283,83 +362,165 @@ def _format_value(name: str, value: object, inventory: Inventory) -> str:
         case list() if is_list(option):
             text = ",".join(require_list(name, value))
         case _:
-            form = "a list of strings" if is_list(option) else "a single value" if option.metavar else "true or false"
-            raise ValueError(f"{name} must be {form}")
+            raise ValueError(f"{name} must be {_describe_form(option)}")
+
     check_value(option, text)
     return text
 
 
-def _expand(rules: Sequence[str], inventory: Inventory) -> Iterator[str]:
-    """Replace each group by its members. A rule for nobody is left out."""
-    for who, colon, rest in (rule.partition(":") for rule in rules):
-        if "," in who + rest:
+def _format_rules(value: object, inventory: Inventory) -> str:
+    """Return the value of `allow`, a list or a comma-separated string, with its groups expanded."""
+    rules = value.split(",") if isinstance(value, str) else require_list("allow", value)
+    text = ",".join(_expand_groups(rules, inventory))
+    return text or NO_RULES
+
+
+def _describe_form(option: Option) -> str:
+    if is_list(option):
+        return "a list of strings"
+    return "a single value" if option.metavar else "true or false"
+
+
+def _expand_groups(rules: Sequence[str], inventory: Inventory) -> Iterator[str]:
+    """Yield the `rules` with each group replaced by its members. A rule that only names empty groups is left out."""
+    for rule in rules:
+        if "," in rule:
             raise ValueError("a rule cannot contain a comma; write each as a string of its own, with + between ports")
-        if names := [name for word in who.split("+") for name in inventory.expand(word)]:
-            yield f"{'+'.join(names)}{colon}{rest}"
+        who, colon, target = rule.partition(":")
+
+        names: list[str] = []
+        for word in who.split("+"):
+            names += inventory.expand(word)
+        if names:
+            yield f"{'+'.join(names)}{colon}{target}"
         else:
-            parse_access_rule(f"nobody{colon}{rest}")
+            parse_access_rule(f"nobody{colon}{target}")  # its target must still be valid
+
+
+def _check_assertions(file: MeshFile, locate: Locate) -> None:
+    for section in file.sections:
+        for kind, assertion in section.assertions:
+            with locate(section.title, kind):
+                _check_assertion(file, section, assertion, is_allowed=kind == "must-allow")
 
 
 def _check_assertion(file: MeshFile, section: Section, assertion: AccessRule, *, is_allowed: bool) -> None:
-    """A pattern stands for every name that it matches, because a token may admit nodes that the file doesn't list.
+    """Raise ValueError unless the assertion holds on every node of `section`. `is_allowed` tells must-allow from
+    must-deny.
+
+    A pattern stands for every name that it matches, because a token may admit nodes that the file doesn't list.
     Patterns nest, so it is enough to try the assertion's own, and the narrower ones of sections and rules. Such a node
-    may even have a guest's name, so that is no reason to skip it."""
-    sections = [one for one in file.sections if "allow" in one.values or "routes" in one.values]
-    for node in _narrow(section.patterns, (pattern for one in sections for pattern in one.patterns)):
+    may even have a guest's name, so that is no reason to skip it.
+    """
+    for node in _list_nodes_to_try(file, section):
         rules = file.select_rules(node)
-        named = (name for rule in rules if rule != NOBODY for name in rule.names)
-        sources = _narrow(assertion.names, named)
-        if node in sources and not node.endswith("*") and node not in file.inventory.guests:
-            sources.remove(node)  # no rule applies to a node's connections to itself
+        sources = _list_sources_to_try(file, node, rules, assertion)
         if is_allowed:
             _check_is_routed(file, node, assertion.destination)
-            wrong = [source for source in sources if not allows_all(rules, source, assertion)]
+            wrong_sources = [source for source in sources if not allows_all(rules, source, assertion)]
         else:
-            wrong = [source for source in sources if allows_any(rules, source, assertion)]
-        if wrong:
-            verb, target = "cannot" if is_allowed else "can", describe_target(assertion)
-            target = target if is_allowed else target.replace("every port", "a port")
+            wrong_sources = [source for source in sources if allows_any(rules, source, assertion)]
+
+        if wrong_sources:
+            source = wrong_sources[0]
+            access = _describe_wrong_access(assertion, is_allowed=is_allowed)
             cause = "" if rules else ", which has no access rules"
-            hint = "; a pattern includes the nodes that may join later" if "*" in wrong[0] + node else ""
-            if node in file.inventory.guests:
-                hint = "; a node may have this guest's name, so give the name rules, or leave it out of this section"
-            raise ValueError(f"the assertion fails: {wrong[0]} {verb} reach {target} on {node}{cause}{hint}")
+            raise ValueError(f"the assertion fails: {source} {access} on {node}{cause}{_make_hint(file, source, node)}")
+
+
+def _list_nodes_to_try(file: MeshFile, section: Section) -> list[str]:
+    """Return the section's patterns, after the narrower ones to which any section gives rules or routes."""
+    patterns: list[str] = []
+    for other in file.sections:
+        if "allow" in other.values or "routes" in other.values:
+            patterns += other.patterns
+    return _narrow(section.patterns, patterns)
+
+
+def _list_sources_to_try(file: MeshFile, node: str, rules: Rules, assertion: AccessRule) -> list[str]:
+    """Return the assertion's patterns, after the narrower ones in the `rules` of `node`."""
+    patterns: list[str] = []
+    for rule in rules:
+        if rule != NOBODY:
+            patterns += rule.names
+    sources = _narrow(assertion.names, patterns)
+
+    is_one_device = not node.endswith("*") and node not in file.inventory.guests
+    if is_one_device and node in sources:
+        sources.remove(node)  # no rule applies to a node's connections to itself
+    return sources
+
+
+def _describe_wrong_access(assertion: AccessRule, *, is_allowed: bool) -> str:
+    """Return what a source that fails the assertion can or cannot do."""
+    target = describe_target(assertion)
+    if is_allowed:
+        return f"cannot reach {target}"
+    return "can reach " + target.replace("every port", "a port")
+
+
+def _make_hint(file: MeshFile, source: str, node: str) -> str:
+    """Return the end of the message for an assertion that fails because of a node that may not exist yet, or ""."""
+    if node in file.inventory.guests:
+        return "; a node may have this guest's name, so give the name rules, or leave it out of this section"
+    if "*" in source or "*" in node:
+        return "; a pattern includes the nodes that may join later"
+    return ""
 
 
 def _check_is_routed(file: MeshFile, node: str, destination: Network | None) -> None:
-    """Routes that the file doesn't mention may have been set by hand."""
-    if destination is None or (text := file.select_written(node).get("WESHER_ROUTES")) is None:
+    """Raise ValueError if the file sets the node's routes, and none of them contains the `destination`."""
+    if destination is None:
         return
+    text = file.select_written(node).get("WESHER_ROUTES")
+    if text is None:  # routes that the file doesn't mention may have been set by hand
+        return
+
     routes = parse_routes(text) if text else ()
-    if not any(destination[0] in one.network and destination[-1] in one.network for one in routes):
+    if not any(destination[0] in route.network and destination[-1] in route.network for route in routes):
         raise ValueError(f"the assertion fails: {destination} is not within one of the routes of {node}")
 
 
-def _narrow(patterns: Sequence[str], others: Iterable[str]) -> list[str]:
-    """Return the `others` that lie within `patterns`, and then those themselves, in lower case."""
-    return [*dict.fromkeys(one.lower() for one in (*others, *patterns) if matches(patterns, one))]
+def _narrow(patterns: Sequence[str], candidates: Iterable[str]) -> list[str]:
+    """Return the `candidates` that lie within `patterns`, and then the `patterns` themselves, all in lower case."""
+    within = [pattern.lower() for pattern in (*candidates, *patterns) if matches(patterns, pattern)]
+    return list(dict.fromkeys(within))
 
 
 def find_line(text: str, title: str, key: str = "") -> int | None:
-    """Return the index of the line with a section's header, or on which its `key` begins. The head has the title "".
-    tomllib keeps no positions."""
-    current = ""
+    """Return the index of the line with a section's header, or on which its `key` begins, or None if there is none.
+
+    The part above the first section has the title "". This searches the text, because tomllib keeps no positions.
+    """
+    current_title = ""
     for number, line in enumerate(text.split("\n")):
         if line.lstrip().startswith("["):
             with suppress(ValueError, RecursionError):  # a line of a nested list
-                current = next(iter(tomllib.loads(f"{line}\n")))
-                if current == title and not key:
+                (current_title,) = tomllib.loads(f"{line}\n").keys()
+                if current_title == title and not key:
                     return number
-        elif key and current == title and re.match(rf"""\s*["']?{re.escape(key)}["']?\s*[=.]""", line):
+        elif key and current_title == title and _begins_key(line, key):
             return number
     return None
 
 
+def _begins_key(line: str, key: str) -> bool:
+    return re.match(rf"""\s*["']?{re.escape(key)}["']?\s*[=.]""", line) is not None
+
+
 @contextmanager
 def _locating(text: str, title: str, key: str = "") -> Iterator[None]:
+    """Add the line of a section's `key` to any ValueError."""
     try:
         yield
     except ValueError as error:
-        places = (title, key), (title, ""), ("", title)
-        number = next((found for place in places if (found := find_line(text, *place)) is not None), 0)
-        raise ValueError(f"line {number + 1}: {error}") from None
+        raise ValueError(f"line {_find_nearest_line(text, title, key) + 1}: {error}") from None
+
+
+def _find_nearest_line(text: str, title: str, key: str) -> int:
+    """Like `find_line`, but fall back on the section's header, then on a key `title` in the head, and then on 0."""
+    for place in ((title, key), (title, ""), ("", title)):
+        index = find_line(text, *place)
+        if index is not None:
+            return index
+    return 0
