@@ -65,7 +65,7 @@ def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable
     files = {*copies, *links}
     directories = _list_parents(files) - files
 
-    recorded = set(read_text(_RECORD).splitlines())
+    recorded = set(read_text(_RECORD).splitlines())  # the paths that earlier installations have created
     obsolete = recorded - files - directories
     new_directories = sorted(path for path in directories if not os.path.exists(path))
     new_record = "".join(f"{path}\n" for path in sorted({*recorded, *files, *new_directories}))

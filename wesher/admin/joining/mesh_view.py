@@ -173,7 +173,7 @@ class _Survey:
 
     def _stop_needless_dialling(self, contact: Contact, answer: _Answer[PushPull | DoorAnswer]) -> None:
         """Leave only `_GRACE_S` to the contacts that this answer makes needless: the same member's other addresses,
-        and possibly all private addresses, once a public one has answered."""
+        and, unless we need every member's answer, all private addresses once a public one has answered."""
         name = self._identify(answer)
         if not name:
             return

@@ -115,8 +115,8 @@ class SelfSigning:
             check_room_for_token([route.network for route in parse_routes(routes)])
 
     def check_revocations(self, signatures: Iterable[bytes]) -> None:
-        """Check the token against the `signatures` of its revocation, which anybody may have made up. Raises
-        CommandError if one of them is an owner's."""
+        """Raise CommandError if an owner has revoked the token. `signatures` are said to be of that revocation, but
+        anybody may have made them up."""
         if any(is_signed(self.owners, self.net, self.grant.revocation, signature) for signature in signatures):
             raise CommandError(
                 "an owner has revoked this token, so nothing was changed; have them run: "

@@ -166,7 +166,7 @@ def _plan_identity_change(
         status = daemon.get(NodeStatus)
     except UserError:  # a node that is down has nothing to lose
         return None
-    if new.owner:
+    if new.owner:  # an approved node may only take a name and address that an owner has signed already
         refuse_unsigned_change(daemon, status, new)
         return None
 

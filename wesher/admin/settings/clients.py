@@ -104,7 +104,7 @@ def _parse_tracked_client(message: bytes) -> Client | None:
         return None
 
     original = _parse_tuple(fields[_CTA_TUPLE_ORIG])
-    reply = _parse_tuple(fields[_CTA_TUPLE_REPLY])
+    reply = _parse_tuple(fields[_CTA_TUPLE_REPLY])  # its source is the real server, after any NAT
     return None if is_of_this_host(reply.address) else original
 
 

@@ -106,7 +106,9 @@ class IdentityTrial:
     record: IdentityRecord
     approval: Approval | None = None
 
-    def run(self, text: str, other_units: Sequence[str] = (), mtu: int = 0, confirm: Callable[[], str] = str) -> None:
+    def run(
+        self, text: str, other_units: Sequence[str] = (), mtu: int = 0, confirm: Callable[[], str] = lambda: ""
+    ) -> None:
         """Make `text` the settings and take the new identity, or undo both and raise CommandError.
 
         `other_units` and `mtu` are as in `Trial.run`. `confirm` is the last test, and returns what has failed, or "".
@@ -257,7 +259,7 @@ def retire_loser(file: SettingsFile) -> None:
         return
 
     daemon = Daemon(record.runtime_dir, record.interface)
-    if record.old.public_key:
+    if record.old.public_key:  # keys are only recorded in a mesh with an owner
         _revoke_other_keys(daemon, record)
     else:
         _forget_other_names(daemon, {record.old.name, record.new.name})

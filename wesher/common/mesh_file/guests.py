@@ -245,7 +245,8 @@ def _read_guest(name: str, table: dict[str, Any], nets: Mapping[str, GuestNet], 
 
 
 def _parse_address(text: str, net: IPv4Network) -> IPv4Address:
-    """Parse a guest's address in `net`, whose first host is the serving node. Raises ValueError for any other."""
+    """Parse a guest's address. Raises ValueError unless it is a host in `net` other than the first, which is the
+    serving node."""
     try:
         address = IPv4Address(text)
         if net[1] < address < net[-1]:

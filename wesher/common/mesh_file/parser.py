@@ -445,8 +445,8 @@ def _list_sources_to_try(file: MeshFile, node: str, rules: Rules, assertion: Acc
             patterns += rule.names
     sources = _narrow(assertion.names, patterns)
 
-    is_one_device = not node.endswith("*") and node not in file.inventory.guests
-    if is_one_device and node in sources:
+    is_single_node = not node.endswith("*") and node not in file.inventory.guests
+    if is_single_node and node in sources:
         sources.remove(node)  # no rule applies to a node's connections to itself
     return sources
 
