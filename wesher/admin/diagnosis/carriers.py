@@ -25,16 +25,23 @@ def list_carried(status: NodeStatus) -> list[ListedPeer]:
 
 
 def find_udp_peer(status: NodeStatus, carried: ListedPeer) -> Name | None:
-    """Return a peer whose tunnel shows that this node's UDP gets as far as the `carried` one. A neighbour's says
-    nothing about the Internet."""
-    is_near = carried.endpoint is not None and is_private(carried.endpoint)
+    """Return a peer whose tunnel shows that this node's UDP gets as far as `carried`, whose tunnel runs over TCP. A
+    peer with a private address says nothing about the Internet, so it only counts if `carried` has one too."""
+    is_carried_private = carried.endpoint is not None and is_private(carried.endpoint)
+    for peer in status.peers:
+        if peer.endpoint is None or not _is_reached_over_udp(peer, status):
+            continue
+        if is_carried_private or not is_private(peer.endpoint):
+            return peer.name
+    return None
 
-    def is_proof(peer: ListedPeer) -> bool:
-        is_fresh = peer.last_handshake_s is not None and peer.last_handshake_s <= SESSION_LIFETIME_S
-        is_answering = peer.state == "alive" and peer.rtt_ms is not None and not peer.missed_pings
-        # A tunnel between public nodes may be idle for days, but their gossip is UDP too.
-        is_working = is_answering and (is_fresh or not (peer.is_hidden or status.node.hidden))
-        is_udp = peer.path == "direct" and not peer.is_carried
-        return is_udp and is_working and peer.endpoint is not None and (is_near or not is_private(peer.endpoint))
 
-    return next((peer.name for peer in status.peers if is_proof(peer)), None)
+def _is_reached_over_udp(peer: ListedPeer, status: NodeStatus) -> bool:
+    """Return whether UDP is known to work between this node and `peer`, without a relay."""
+    if peer.path != "direct" or peer.is_carried:
+        return False
+    if peer.state != "alive" or peer.rtt_ms is None or peer.missed_pings:
+        return False
+    if not peer.is_hidden and not status.node.hidden:
+        return True  # a tunnel between public nodes may be idle for days, but their gossip is UDP too
+    return peer.last_handshake_s is not None and peer.last_handshake_s <= SESSION_LIFETIME_S

@@ -68,12 +68,16 @@ _ADMISSION_FAULTS: Final = frozenset(
 
 
 _REFUSALS: Final = (Fault.OTHER_KEY, Fault.NOT_ACCEPTED, Fault.ADDRESS_LOST)
-"""The other nodes look failed from here, but starting them would not help."""
+"""Problems that make the other nodes look failed from here, although starting them would not help."""
 
 
 class StatusFault(NamedTuple):
-    """A line of `status --check`. `subject` is its prefix, and examining the node `examined` may reveal the cause.
-    `about` are the peers that it concerns, where that isn't just the examined one."""
+    """A line of `status --check`.
+
+    subject     text to print in front of the fault
+    examined    a node whose tunnel may reveal the cause if it is examined
+    about       the peers that the fault concerns, where that isn't just the examined one
+    """
 
     fault: Diagnosis
     subject: str = ""
@@ -82,16 +86,23 @@ class StatusFault(NamedTuple):
 
     @property
     def peers(self) -> tuple[Name, ...]:
-        return tuple(filter(None, [self.examined]) if self.about is None else self.about)
+        """The peers that the fault concerns."""
+        if self.about is not None:
+            return tuple(self.about)
+        return () if self.examined is None else (self.examined,)
 
     def explain(self, cause: Diagnosis | None = None) -> str:
         """Return the line, with the `cause` that examining the tunnel has found, if any."""
         if cause is None:
+            # The fault may be an Explanation, which would print without its fix.
             return f"{self.subject}{Diagnosis(*self.fault)}"
+
         remedy = cause.remedy
-        is_settled = (self.fault.fault, cause.fault) == (Fault.HIDDEN_FAILED_TOGETHER, Fault.FIREWALL_CLOSED)
-        if "cure" in self.fault.values and not is_settled:
-            remedy = self.fault._replace(values={**self.fault.values, "cure": remedy}).remedy
+        is_fully_explained = self.fault.fault is Fault.HIDDEN_FAILED_TOGETHER and cause.fault is Fault.FIREWALL_CLOSED
+        if "cure" in self.fault.values and not is_fully_explained:
+            # This fault's fix has a slot, "cure", for the fix of its cause.
+            values = {**self.fault.values, "cure": remedy}
+            remedy = self.fault._replace(values=values).remedy
         return f"{self.fault.cause}: {cause.cause}; {remedy}"
 
 
@@ -103,53 +114,118 @@ def find_admission_fault(status: NodeStatus) -> Diagnosis | None:
 def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
     """Yield the faults that `status` shows without further tests, this node's own first."""
     status = _without_former_name(status)
-    alive = next((peer.name for peer in status.peers if peer.state == "alive" and not peer.is_hidden), None)
-    failed_names = {str(peer.name) for peer in status.peers if peer.state == "failed"}
-    lost = _list_lost_public_nodes(status)
-    for problem in status.problems:
-        if problem.fault is Fault.NETWORK_GATEWAY_DOWN and str(problem.values["name"]) in failed_names:
-            continue  # the failure itself is listed below
-        if _follows_from_loss(problem, lost):
-            names, since = abbreviate_list(sorted(peer.name for peer in lost)), _format_since(lost[0])
-            fault = Fault.PUBLIC_FAILED(names=names, since=since, cure="start it")
-            yield StatusFault(fault, examined=lost[0].name, about=[peer.name for peer in lost])
-            continue
-        examined = alive if problem.fault in (Fault.NOT_REACHED, Fault.TUNNELS_SILENT) else None
-        if problem.fault is Fault.NO_ANSWER and isinstance(contacts := problem.values["names"], NameList):
-            examined = Name(contacts.names[0])
-        yield StatusFault(problem, examined=examined, about=_list_involved(problem, status))
+    yield from _convert_agent_problems(status)
+
     has_others = status.mesh.size > 1  # a lone node gets no answers, so its score never recovers
     if has_others and status.mesh.health_score >= MIN_DEGRADED_HEALTH_SCORE:
         silent_names = [peer.name for peer in status.peers if peer.state in ("suspect", "failed")]
         yield StatusFault(Fault.FEW_ANSWERS(number=status.mesh.health_score), about=silent_names)
-    renamed: set[Name] = set()
-    for sharing in _group_by_gossip_address(status):
-        live = [member for member in sharing if isinstance(member, OwnNode) or member.state != "failed"]
-        former = [peer for peer in sharing if isinstance(peer, ListedPeer) and _is_long_failed(peer)]
-        if len(live) == 1 and len(former) == len(sharing) - 1:
-            renamed |= {peer.name for peer in former}
-            for peer in former:
+
+    former_names: set[Name] = set()
+    for finding in _find_shared_addresses(status):
+        yield finding
+        if finding.fault.fault is Fault.RENAMED:
+            former_names.update(finding.peers)
+
+    for group in _group_by_failure_time(_list_unexplained_failures(status, former_names)):
+        yield _describe_failure(group)
+
+    for peer in status.peers:
+        gossip_fault = _find_gossip_fault(peer)
+        if gossip_fault is not None:
+            yield StatusFault(gossip_fault, examined=peer.name)
+
+    yield from _list_refusals(status)
+
+
+def _convert_agent_problems(status: NodeStatus) -> Iterator[StatusFault]:
+    """Yield the problems that the agent reports. Those that merely follow from the failure of other nodes are left out,
+    or replaced by that failure."""
+    failed_names = {str(peer.name) for peer in status.peers if peer.state == "failed"}
+    lost_nodes = _list_lost_public_nodes(status)
+
+    for problem in status.problems:
+        if problem.fault is Fault.NETWORK_GATEWAY_DOWN and str(problem.values["name"]) in failed_names:
+            continue  # the gateway's failure gets its own line
+
+        if _follows_from_loss(problem, lost_nodes):
+            latest = lost_nodes[0]
+            names = [peer.name for peer in lost_nodes]
+            fault = Fault.PUBLIC_FAILED(
+                names=abbreviate_list(sorted(names)), since=_format_since(latest), cure="start it"
+            )
+            yield StatusFault(fault, examined=latest.name, about=names)
+        else:
+            examined = _choose_node_to_examine(problem, status)
+            yield StatusFault(problem, examined=examined, about=_list_involved(problem, status))
+
+
+def _choose_node_to_examine(problem: Diagnosis, status: NodeStatus) -> Name | None:
+    """Return a node whose tunnel may reveal the cause of one of the agent's problems, if there is one."""
+    if problem.fault in (Fault.NOT_REACHED, Fault.TUNNELS_SILENT):
+        return find_live_public_peer(status)
+    if problem.fault is Fault.NO_ANSWER:
+        contacts = problem.values["names"]
+        if isinstance(contacts, NameList):
+            return Name(contacts.names[0])
+    return None
+
+
+def find_live_public_peer(status: NodeStatus) -> Name | None:
+    """Return the first peer that is alive and not behind NAT, if there is one."""
+    for peer in status.peers:
+        if peer.state == "alive" and not peer.is_hidden:
+            return peer.name
+    return None
+
+
+def _find_shared_addresses(status: NodeStatus) -> Iterator[StatusFault]:
+    """Yield the faults for nodes that have the same gossip address. If one of them is live and the others failed long
+    ago, those are its former names. Otherwise the nodes are in conflict, unless all have failed."""
+    for nodes in _group_by_gossip_address(status):
+        live = [node for node in nodes if isinstance(node, OwnNode) or node.state != "failed"]
+        long_failed = [node for node in nodes if isinstance(node, ListedPeer) and _is_long_failed(node)]
+        names = [node.name for node in nodes]
+
+        is_renamed = len(live) == 1 and len(long_failed) == len(nodes) - 1
+        if is_renamed:
+            for peer in long_failed:
                 fault = Fault.RENAMED(name=peer.name, since=_format_since(peer), other=live[0].name)
                 yield StatusFault(fault, about=[peer.name])
-        elif live and len({member.name for member in sharing}) > 1:
-            names = abbreviate_list([member.name for member in sharing])
-            yield StatusFault(Fault.SHARED_ADDRESS(names=names, endpoint=sharing[0].gossip_addr))
-    explained = renamed | _list_unapproved_names(status) | _list_names_without_relay(status)
-    if any(problem.fault in _REFUSALS or _follows_from_loss(problem, lost) for problem in status.problems):
-        explained |= {peer.name for peer in status.peers}
-    failed = [peer for peer in status.peers if peer.state == "failed" and peer.name not in explained]
-    for group in _group_by_failure_time(failed):
-        since = _format_since(group[0])
-        if len(group) == 1:
-            fault = Fault.FAILED(name=group[0].name, since=since, cure="start it")
-        else:
-            names = abbreviate_list(sorted(peer.name for peer in group))
-            kind = Fault.HIDDEN_FAILED_TOGETHER if all(peer.is_hidden for peer in group) else Fault.FAILED_TOGETHER
-            fault = kind(names=names, since=since, cure="check the network between them and this host")
-        yield StatusFault(fault, examined=group[0].name, about=[peer.name for peer in group])
-    for peer in status.peers:
-        if (silent := _find_gossip_fault(peer)) is not None:
-            yield StatusFault(silent, examined=peer.name)
+        elif live and len(set(names)) > 1:
+            yield StatusFault(Fault.SHARED_ADDRESS(names=abbreviate_list(names), endpoint=nodes[0].gossip_addr))
+
+
+def _list_unexplained_failures(status: NodeStatus, former_names: set[Name]) -> list[ListedPeer]:
+    """Return the failed peers, except those whose failure another fault already accounts for."""
+    explained_names = former_names | _list_unapproved_names(status) | _list_names_without_relay(status)
+
+    lost_nodes = _list_lost_public_nodes(status)
+    for problem in status.problems:
+        if problem.fault in _REFUSALS or _follows_from_loss(problem, lost_nodes):
+            return []  # this node is cut off, so every peer looks failed
+
+    return [peer for peer in status.peers if peer.state == "failed" and peer.name not in explained_names]
+
+
+def _describe_failure(group: Sequence[ListedPeer]) -> StatusFault:
+    """Return one fault for peers that failed at about the same time. The latest to fail must come first."""
+    latest = group[0]
+    since = _format_since(latest)
+    names = [peer.name for peer in group]
+
+    if len(group) == 1:
+        fault = Fault.FAILED(name=latest.name, since=since, cure="start it")
+    else:
+        is_all_hidden = all(peer.is_hidden for peer in group)
+        kind = Fault.HIDDEN_FAILED_TOGETHER if is_all_hidden else Fault.FAILED_TOGETHER
+        cure = "check the network between them and this host"
+        fault = kind(names=abbreviate_list(sorted(names)), since=since, cure=cure)
+    return StatusFault(fault, examined=latest.name, about=names)
+
+
+def _list_refusals(status: NodeStatus) -> Iterator[StatusFault]:
+    """Yield a fault for each member to which this node has refused a tunnel or a line in the hosts file."""
     for refusal in status.refused:
         if refusal.peer_reason:
             yield StatusFault(refusal.peer_reason, f"no tunnel to {refusal.name}: ", about=[refusal.name])
@@ -158,62 +234,95 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
 
 
 def _list_involved(problem: Diagnosis, status: NodeStatus) -> list[Name]:
-    """Return the peers that one of the agent's problems is about. It may know a contact only by its address."""
+    """Return the peers that one of the agent's problems is about."""
     if problem.fault in (Fault.NO_PUBLIC_MEMBER, Fault.TUNNELS_SILENT):
         return [peer.name for peer in status.peers if not peer.is_hidden]
-    values = (value for field, value in problem.values.items() if field in ("name", "names"))
-    words = {word for value in values for word in (value.names if isinstance(value, NameList) else [str(value)])}
-    return [
-        one.name
-        for one in status.peers
-        if str(one.name) in words or (one.gossip_addr and str(one.gossip_addr.ip) in words)
-    ]
+
+    mentioned = _collect_mentioned_names(problem)
+    involved = []
+    for peer in status.peers:
+        # The agent may know a contact only by its address.
+        is_address_mentioned = peer.gossip_addr is not None and str(peer.gossip_addr.ip) in mentioned
+        if str(peer.name) in mentioned or is_address_mentioned:
+            involved.append(peer.name)
+    return involved
+
+
+def _collect_mentioned_names(problem: Diagnosis) -> set[str]:
+    """Return the names and addresses in the problem's fields "name" and "names"."""
+    mentioned: set[str] = set()
+    for field, value in problem.values.items():
+        if field not in ("name", "names"):
+            continue
+        if isinstance(value, NameList):
+            mentioned.update(value.names)
+        else:
+            mentioned.add(str(value))
+    return mentioned
 
 
 def _list_lost_public_nodes(status: NodeStatus) -> list[ListedPeer]:
     """If this node is behind NAT and has no live public node, return the ones that have failed, the latest first."""
-    public = [peer for peer in status.peers if status.node.hidden and not peer.is_hidden]
-    if any(peer.state in ("alive", "suspect") for peer in public):
+    if not status.node.hidden or _has_running_public_peer(status):
         return []
-    return sorted((peer for peer in public if peer.state == "failed"), key=lambda peer: peer.since_s or inf)
+    return _sort_latest_first(peer for peer in status.peers if peer.state == "failed" and not peer.is_hidden)
 
 
-def _follows_from_loss(problem: Diagnosis, lost: Sequence[ListedPeer]) -> bool:
-    """Return whether the problem only says that the `lost` nodes don't answer."""
-    if problem.fault is Fault.NO_ANSWER and isinstance(contacts := problem.values["names"], NameList):
-        return any(str(peer.gossip_addr.ip) in contacts.names for peer in lost if peer.gossip_addr is not None)
-    return bool(lost) and problem.fault is Fault.NO_PUBLIC_MEMBER
+def _has_running_public_peer(status: NodeStatus) -> bool:
+    return any(peer.state in ("alive", "suspect") and not peer.is_hidden for peer in status.peers)
+
+
+def _sort_latest_first(peers: Iterable[ListedPeer]) -> list[ListedPeer]:
+    """Sort the peers by the time since their state last changed. Those without a time come last."""
+    return sorted(peers, key=lambda peer: peer.since_s or inf)
+
+
+def _follows_from_loss(problem: Diagnosis, lost_nodes: Sequence[ListedPeer]) -> bool:
+    """Return whether the problem only says that the `lost_nodes` don't answer."""
+    if problem.fault is Fault.NO_PUBLIC_MEMBER:
+        return bool(lost_nodes)
+    if problem.fault is not Fault.NO_ANSWER:
+        return False
+
+    contacts = problem.values["names"]
+    if not isinstance(contacts, NameList):
+        return False
+    return any(str(peer.gossip_addr.ip) in contacts.names for peer in lost_nodes if peer.gossip_addr is not None)
 
 
 def _without_former_name(status: NodeStatus) -> NodeStatus:
-    """Return `status` without this node's previous name, which lingers as a peer for a few seconds after a rename.
-    Behind NAT, the gossip address changes along with the name, so only the key identifies it."""
-    node = status.node
-    former = {
-        peer.name
-        for peer in status.peers
-        if peer.public_key == node.public_key
-        and (peer.gossip_addr == node.gossip_addr or (peer.is_hidden and node.hidden))
-        and peer.state != "failed"
-    }
+    """Return `status` without this node's previous name, which lingers as a peer for a few seconds after a rename."""
+    former_names = {peer.name for peer in status.peers if _is_former_self(peer, status.node)}
     return replace(
         status,
-        peers=tuple(peer for peer in status.peers if peer.name not in former),
-        refused=tuple(refusal for refusal in status.refused if refusal.name not in former),
+        peers=tuple(peer for peer in status.peers if peer.name not in former_names),
+        refused=tuple(refusal for refusal in status.refused if refusal.name not in former_names),
     )
 
 
+def _is_former_self(peer: ListedPeer, node: OwnNode) -> bool:
+    """Return whether `peer` is this node under its previous name, and has not been declared failed yet."""
+    if peer.public_key != node.public_key or peer.state == "failed":
+        return False
+    if peer.is_hidden and node.hidden:
+        return True  # behind NAT, the gossip address changes along with the name, so only the key identifies it
+    return peer.gossip_addr == node.gossip_addr
+
+
 def list_expected_tunnels(status: NodeStatus) -> dict[Name, ListedPeer]:
-    """Return the peers whose tunnels should work. That includes suspected ones, because a broken tunnel causes repeated
-    suspicion, and those behind NAT without an endpoint, since they must supply it themselves."""
-    unreached = _list_names_without_tunnel(status)
-    return {
-        peer.name: peer
-        for peer in status.peers
-        if peer.state == "alive" or (peer.state == "suspect" and (peer.is_hidden or _find_gossip_fault(peer) is None))
-        if peer.endpoint or peer.is_hidden
-        if peer.name not in unreached
-    }
+    """Return the peers whose tunnels should work, by their names."""
+    without_tunnel = _list_names_without_tunnel(status)
+    return {peer.name: peer for peer in status.peers if _should_answer(peer) and peer.name not in without_tunnel}
+
+
+def _should_answer(peer: ListedPeer) -> bool:
+    """Return whether the peer's state and endpoint give reason to expect an answer through its tunnel."""
+    # A peer behind NAT needs no endpoint, since it must supply that itself.
+    if not peer.endpoint and not peer.is_hidden:
+        return False
+    if peer.state == "suspect":  # a broken tunnel causes repeated suspicion
+        return peer.is_hidden or _find_gossip_fault(peer) is None
+    return peer.state == "alive"
 
 
 def list_stale_tunnels(status: NodeStatus) -> list[Name]:
@@ -235,23 +344,35 @@ def find_broken_tunnels(
 ) -> Iterator[StatusFault]:
     """Yield the faults that `proofs` reveal, grouping peers with the same symptom. `port` is WireGuard's, and
     `open_ports` says how to open it on this host."""
-    tunnels, found = list_expected_tunnels(status), dict[Fault, list[Name]]()  # a peer may have failed during the test
-    is_port_open = any(proof.works for name, proof in proofs.items() if name in tunnels and tunnels[name].is_hidden)
-    hidden_fault = Fault.HIDDEN_SOME_SILENT if is_port_open else Fault.HIDDEN_ALL_SILENT
+    peers = list_expected_tunnels(status)
+    proofs = {name: proof for name, proof in proofs.items() if name in peers}  # a peer may have failed during the test
+    is_port_open = any(proof.works and peers[name].is_hidden for name, proof in proofs.items())
+
+    names_by_symptom: dict[Fault, list[Name]] = {}
     for name, proof in proofs.items():
-        if name in tunnels and proof.refusal:
+        if proof.refusal:
             yield StatusFault(proof.refusal, f"{name} reports: no tunnel to {status.node.name}: ", about=[name])
-        elif name in tunnels and not proof.works:
-            if status.node.hidden:  # its network, the peer's port and a relay all look the same until they are examined
-                fault = Fault.RELAYED_SILENT if tunnels[name].is_hidden else Fault.TUNNEL_DOWN
-                yield StatusFault(fault(name=name), examined=name)
-            else:
-                found.setdefault(hidden_fault if tunnels[name].is_hidden else classify_broken_tunnel(proof), []).append(
-                    name
-                )
-    for fault, names in found.items():
-        shared = fault(names=abbreviate_list(names), name=status.node.name, port=port, open_ports=open_ports)
-        yield StatusFault(shared, about=names)
+        elif proof.works:
+            continue
+        elif status.node.hidden:
+            # This node's network, the peer's port and a relay all look the same until the tunnel is examined.
+            fault = Fault.RELAYED_SILENT if peers[name].is_hidden else Fault.TUNNEL_DOWN
+            yield StatusFault(fault(name=name), examined=name)
+        else:
+            symptom = _classify_symptom(peers[name], proof, is_port_open=is_port_open)
+            names_by_symptom.setdefault(symptom, []).append(name)
+
+    for symptom, names in names_by_symptom.items():
+        diagnosis = symptom(names=abbreviate_list(names), name=status.node.name, port=port, open_ports=open_ports)
+        yield StatusFault(diagnosis, about=names)
+
+
+def _classify_symptom(peer: ListedPeer, proof: Proof, *, is_port_open: bool) -> Fault:
+    """Choose the fault for a broken tunnel from this public node to `peer`. `is_port_open` says whether some node
+    behind NAT gets through to this one."""
+    if not peer.is_hidden:
+        return classify_broken_tunnel(proof)
+    return Fault.HIDDEN_SOME_SILENT if is_port_open else Fault.HIDDEN_ALL_SILENT
 
 
 def list_unreached(status: NodeStatus, proofs: Mapping[Name, Proof]) -> tuple[Name, ...]:
@@ -261,14 +382,16 @@ def list_unreached(status: NodeStatus, proofs: Mapping[Name, Proof]) -> tuple[Na
 
 
 def _list_names_without_tunnel(status: NodeStatus) -> set[Name]:
-    return _list_names_without_relay(status) | {one.name for one in status.refused if one.peer_reason}
+    return _list_names_without_relay(status) | {refusal.name for refusal in status.refused if refusal.peer_reason}
 
 
 def classify_broken_tunnel(proof: Proof) -> Fault:
     """Choose the fault for a broken tunnel by the direction in which it loses packets."""
     if proof.arrives is False:
         return Fault.NOTHING_ARRIVES_THERE
-    return Fault.NOTHING_ARRIVES_HERE if proof.comes_back is False else Fault.NO_TUNNEL_ANSWER
+    if proof.comes_back is False:
+        return Fault.NOTHING_ARRIVES_HERE
+    return Fault.NO_TUNNEL_ANSWER
 
 
 def is_peer_degraded(peer: ListedPeer) -> bool:
@@ -278,19 +401,23 @@ def is_peer_degraded(peer: ListedPeer) -> bool:
 
 def _list_unapproved_names(status: NodeStatus) -> set[Name]:
     """Return the nodes that are running but not approved. They look failed, but starting them would not help."""
-    lists = [
-        one.values["names"] for one in status.problems if one.fault in (Fault.UNSIGNED_IGNORED, Fault.TOKEN_EXPIRED)
-    ]
-    texts = {name for found in lists if isinstance(found, NameList) for name in found.names}
-    return {peer.name for peer in status.peers if str(peer.name) in texts}
+    unapproved: set[str] = set()
+    for problem in status.problems:
+        if problem.fault in (Fault.UNSIGNED_IGNORED, Fault.TOKEN_EXPIRED):
+            name_list = problem.values["names"]
+            if isinstance(name_list, NameList):
+                unapproved.update(name_list.names)
+    return {peer.name for peer in status.peers if str(peer.name) in unapproved}
 
 
 def _list_names_without_relay(status: NodeStatus) -> set[Name]:
     """Return the peers that are out of reach because both ends are behind NAT and no public node relays."""
+    if not status.node.hidden:
+        return set()
     is_relay_missing = any(problem.fault is Fault.NO_RELAY for problem in status.problems)
-    has_public_member = any(peer.state in ("alive", "suspect") and not peer.is_hidden for peer in status.peers)
-    is_cut_off = status.node.hidden and (is_relay_missing or not has_public_member)
-    return {peer.name for peer in status.peers if is_cut_off and peer.is_hidden}
+    if _has_running_public_peer(status) and not is_relay_missing:
+        return set()
+    return {peer.name for peer in status.peers if peer.is_hidden}
 
 
 def _group_by_gossip_address(status: NodeStatus) -> Iterable[list[OwnNode | ListedPeer]]:
@@ -310,12 +437,13 @@ def _is_long_failed(peer: ListedPeer) -> bool:
 def _group_by_failure_time(failed: Iterable[ListedPeer]) -> list[list[ListedPeer]]:
     """Group peers that failed in quick succession, the most recent first."""
     groups: list[list[ListedPeer]] = []
-    for peer in sorted(failed, key=lambda peer: peer.since_s or inf):
-        before = groups[-1][-1].since_s if groups else None
-        if before is not None and peer.since_s is not None and peer.since_s - before <= MAX_GAP_S:
+    previous_s = None
+    for peer in _sort_latest_first(failed):
+        if previous_s is not None and peer.since_s is not None and peer.since_s - previous_s <= MAX_GAP_S:
             groups[-1].append(peer)
         else:
             groups.append([peer])
+        previous_s = peer.since_s
     return groups
 
 
@@ -325,16 +453,18 @@ def _format_since(peer: ListedPeer) -> str:
 
 
 def _find_gossip_fault(peer: ListedPeer) -> Diagnosis | None:
-    """Return a fault if the peer is suspected, or unreachable over TCP or UDP. Gossip only reaches a node behind NAT
-    through its tunnel, which is tested separately, and the same goes for a tunnel over TCP."""
+    """Return a fault if the peer is suspected, or unreachable over TCP or UDP."""
     if peer.state == "suspect" and (peer.since_s is None or peer.since_s >= MIN_SUSPECTED_S):
         return Fault.SUSPECT(name=peer.name)
-    if peer.is_hidden or peer.path_reason == "over_tcp":
+    if peer.state != "alive":
         return None
-    closed = (("UDP", peer.missed_pings, MIN_MISSED_PINGS), ("TCP", peer.failed_dials, MIN_FAILED_DIALS))
+    if peer.is_hidden or peer.path_reason == "over_tcp":
+        return None  # gossip only reaches such a peer through its tunnel, which is tested separately
+
     is_default_port = peer.gossip_addr is not None and peer.gossip_addr.port == _DEFAULT_CLUSTER_PORT
     port = _DEFAULT_CLUSTER_PORT if is_default_port else "port of --cluster-port"
-    for protocol, number, least in closed if peer.state == "alive" else ():
-        if number >= least:
-            return Fault.GOSSIP_SILENT(name=peer.name, protocol=protocol, number=number, port=port)
+    if peer.missed_pings >= MIN_MISSED_PINGS:
+        return Fault.GOSSIP_SILENT(name=peer.name, protocol="UDP", number=peer.missed_pings, port=port)
+    if peer.failed_dials >= MIN_FAILED_DIALS:
+        return Fault.GOSSIP_SILENT(name=peer.name, protocol="TCP", number=peer.failed_dials, port=port)
     return None
