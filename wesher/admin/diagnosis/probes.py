@@ -73,6 +73,8 @@ _COMMON_PACKET_SIZES: Final = (
 """The sizes to try, in bytes, if the path MTU is too small and no router reports it: those of Ethernet, PPPoE and
 various tunnels, the IPv6 minimum of 1280, and some smaller ones."""
 
+_SAMPLE_PADDING_BYTES: Final = 256  # for a trial ping, from whose length we learn the size of everything else in it
+
 # The bytes that WireGuard adds to a packet (header, counter, tag), and those of the UDP and IP headers.
 _WIREGUARD_OVERHEAD_BYTES: Final = 32
 _IP_UDP_HEADER_BYTES: Final = {4: 28, 6: 48}
@@ -146,9 +148,10 @@ class OwnPort:
         self._keys = keys
         self._thread = threading.Thread(target=self._answer_pings, daemon=True)
         self.is_answering = bool(keys)
+        if not keys:
+            return
         try:
-            if keys:
-                self.udp, self._tcp = bind(address, port)
+            self.udp, self._tcp = bind(address, port)
         except OSError as error:
             self.is_answering = error.errno == errno.EADDRINUSE
 
@@ -175,14 +178,20 @@ class OwnPort:
                     self._answer_ping(stream, time.monotonic() + _REQUEST_TIMEOUT_S)
 
     def _answer_ping(self, stream: socket.socket, deadline: float) -> None:
+        """Read one request before `deadline`, and acknowledge it if it is a ping for this node."""
         keyring = Keyring(self._keys)
-        reader, request = StreamReader(keyring), None
-        while request is None and (left := deadline - time.monotonic()) > 0:
-            stream.settimeout(left)
+        reader = StreamReader(keyring)
+        request = None
+        while request is None:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
+                return
+            stream.settimeout(remaining_s)
             request = reader.feed(stream.recv(MAX_DATAGRAM_BYTES))
+
         if isinstance(request, Ping) and request.node == self._name:
             answer = encode(Ack(request.seq_no))
-            stream.sendall(encrypt_stream(answer, keyring, secrets.token_bytes(NONCE_SIZE), key=reader.key))
+            stream.sendall(encrypt_stream(answer, keyring, _new_nonce(), key=reader.key))
 
 
 class EndpointProbe:
@@ -202,10 +211,13 @@ class EndpointProbe:
         for endpoint in endpoints:
             result = self._probe_tcp(endpoint, deadline)
             if result.is_node:
-                return [*tried, self._probe_udp(self._ask_for_own_address(result))]
+                result = self._ask_for_own_address(result)
+                result = self._probe_udp(result)
+                return [*tried, result]
             tried.append(result)
+
         if self._keyring is not None and all(result.tcp_errno for result in tried):
-            tried = [self._probe_udp(result) for result in tried[:2]] + tried[2:]
+            tried[:2] = [self._probe_udp(result) for result in tried[:2]]
         return tried
 
     # --- TCP
@@ -215,54 +227,68 @@ class EndpointProbe:
         try:
             stream = socket.create_connection((str(endpoint.ip), endpoint.port), timeout=_timeout_until(deadline))
         except OSError as error:
-            return EndpointResult(endpoint, error.errno or errno.ETIMEDOUT)
+            return EndpointResult(endpoint, tcp_errno=error.errno or errno.ETIMEDOUT)
+
         with stream:
             if self._keyring is None:
-                return EndpointResult(endpoint, 0)
-            number, answer = _new_sequence_number(), None
+                return EndpointResult(endpoint, tcp_errno=0)
+            number = _new_sequence_number()
             try:
-                with suppress(OSError):
-                    answer = exchange(stream, Ping(number, ""), self._keyring, time.monotonic() + TCP_TIMEOUT_S)
+                answer = exchange(stream, Ping(number, ""), self._keyring, time.monotonic() + TCP_TIMEOUT_S)
             except OtherClusterKey:
-                return EndpointResult(endpoint, 0, has_cluster_key=False)
+                return EndpointResult(endpoint, tcp_errno=0, has_cluster_key=False)
+            except OSError:
+                answer = None
+
         if isinstance(answer, ErrorReply):  # unless it rate-limits this host, the node has only one of our older keys
-            return EndpointResult(endpoint, 0, has_cluster_key=answer.error == RATE_LIMIT_ERROR_TEXT)
+            is_rate_limited = answer.error == RATE_LIMIT_ERROR_TEXT
+            return EndpointResult(endpoint, tcp_errno=0, has_cluster_key=is_rate_limited)
         if isinstance(answer, Ack) and answer.seq_no == number:
-            return EndpointResult(endpoint, 0, has_cluster_key=True)
-        return EndpointResult(endpoint, 0, is_foreign=True)
+            return EndpointResult(endpoint, tcp_errno=0, has_cluster_key=True)
+        return EndpointResult(endpoint, tcp_errno=0, is_foreign=True)
 
     def _ask_for_own_address(self, reached: EndpointResult) -> EndpointResult:
         """Return `reached` plus our address as the node sees it and whether it can connect back, if it tells us."""
-        name, answer = self._settings.node_name, None
-        if name and self._keyring is not None and self._own_port.is_answering:
-            request = make_view_query(AddressRequest(reached.endpoint.ip, name))
-            with (
-                suppress(OSError, OtherClusterKey),
-                socket.create_connection((str(reached.endpoint.ip), reached.endpoint.port), TCP_TIMEOUT_S) as stream,
-            ):
-                answer = exchange(stream, request, self._keyring, time.monotonic() + CALLBACK_TIMEOUT_S)
-        report = read_address_report(answer) if isinstance(answer, PushPull) else None
-        return (
-            reached if report is None else replace(reached, own_ip=report.source, is_own_ip_reached=report.is_reached)
-        )
+        name = self._settings.node_name
+        if not name or self._keyring is None or not self._own_port.is_answering:
+            return reached
+
+        endpoint = reached.endpoint
+        request = make_view_query(AddressRequest(endpoint.ip, name))
+        answer = None
+        with (
+            suppress(OSError, OtherClusterKey),
+            socket.create_connection((str(endpoint.ip), endpoint.port), TCP_TIMEOUT_S) as stream,
+        ):
+            answer = exchange(stream, request, self._keyring, time.monotonic() + CALLBACK_TIMEOUT_S)
+        if not isinstance(answer, PushPull):
+            return reached
+
+        report = read_address_report(answer)
+        if report is None:
+            return reached
+        return replace(reached, own_ip=report.source, is_own_ip_reached=report.is_reached)
 
     # --- UDP
 
     def _probe_udp(self, reached: EndpointResult) -> EndpointResult:
         """Return `reached` plus the UDP results: gossip in both directions, the path MTU and the WireGuard port."""
         endpoint = reached.endpoint
-        wanted = compute_packet_size(self._settings.overlay_mtu, endpoint.ip.version)
+        needed_bytes = compute_packet_size(self._settings.overlay_mtu, endpoint.ip.version)
         try:
             with _open_connected_udp(endpoint) as udp:
-                answered = None if self._keyring is None else self._ping(udp) is not None
-                if not answered:
-                    path_mtu = min(_read_path_mtu(udp, endpoint), wanted)
-                    return replace(reached, is_udp_answered=answered, max_packet_bytes=path_mtu)
+                is_answered = None  # without a key, no ping can be sent
+                if self._keyring is not None:
+                    is_answered = self._ping(udp) is not None
+                if not is_answered:
+                    path_mtu = min(_read_path_mtu(udp, endpoint), needed_bytes)
+                    return replace(reached, is_udp_answered=is_answered, max_packet_bytes=path_mtu)
+
                 return replace(
                     reached,
                     is_udp_answered=True,
                     is_own_port_reached=self._probe_own_port(udp, reached),
-                    max_packet_bytes=self._measure_max_packet(udp, endpoint, wanted),
+                    max_packet_bytes=self._measure_max_packet(udp, endpoint, needed_bytes),
                     is_wireguard_port_closed=_probe_if_closed(Endpoint(endpoint.ip, self._settings.wireguard_port)),
                 )
         except OSError:  # no route for a datagram: TCP has failed for the same reason
@@ -272,113 +298,146 @@ class EndpointProbe:
         self,
         udp: socket.socket,
         size: int = 0,
-        source: tuple[bytes, int] = (b"", 0),
-        others: Sequence[socket.socket] = (),
+        reply_to: tuple[bytes, int] = (b"", 0),
+        reply_sockets: Sequence[socket.socket] = (),
     ) -> socket.socket | None:
-        """Send a ping, optionally padded to `size` bytes, and return the socket that gets the answer: `udp`, or one of
-        `others` if `source` names its address. Return None without an answer. Raises OSError if it is too large."""
+        """Send a ping over `udp`, a few times if need be, and return the socket that gets the answer, or None.
+
+        size            the number of bytes to pad the ping to; raises OSError if that is too large to send
+        reply_to        the packed address and the port at which to ask for the answer, instead of the ping's source
+        reply_sockets   where to listen for the answer, besides `udp`
+        """
         numbers: set[int] = set()
         for _ in range(MAX_UDP_ATTEMPTS):
             number = _new_sequence_number()
             numbers.add(number)
             try:
-                udp.send(self._make_encrypted_ping(number, source, size))
-            except OSError as error:  # left over from an earlier datagram, so carry on
+                udp.send(self._make_encrypted_ping(number, reply_to, size))
+            except OSError as error:  # any other error is left over from an earlier datagram, so carry on
                 if error.errno == errno.EMSGSIZE:
                     raise
-            for _, receiver in self._receive_acks([*others, udp], numbers, UDP_RETRY_INTERVAL_S):
+
+            acks = self._receive_acks([*reply_sockets, udp], numbers, UDP_RETRY_INTERVAL_S)
+            first_ack = next(acks, None)
+            if first_ack is not None:
+                _, receiver = first_ack
                 return receiver
         return None
 
     def _probe_own_port(self, udp: socket.socket, reached: EndpointResult) -> bool | None:
         """Ping with our gossip port as the reply address, and return whether the answer arrives there. Return None if
         this cannot be tried, or if the node only replies to the source port."""
-        ours, own = self._own_port.udp, ip_address(udp.getsockname()[0].partition("%")[0])
-        if ours is None or self._settings.advertised_addr not in (None, own):
+        gossip_socket = self._own_port.udp
+        local_ip = _read_local_address(udp)
+        if gossip_socket is None:
+            return None
+        if self._settings.advertised_addr not in (None, local_ip):
             return None  # a NAT may be in between, so other nodes send to another address
-        if reached.is_own_ip_reached is False:
-            return None if reached.own_ip != own else False
-        source = (reached.own_ip or own).packed, self._settings.gossip_port
-        with self._own_port_lock:
-            receiver = self._ping(udp, source=source, others=[ours])
-        return None if receiver is udp else receiver is ours
+        if reached.is_own_ip_reached is False:  # the node has already failed to connect back
+            is_behind_nat = reached.own_ip != local_ip
+            return None if is_behind_nat else False
 
-    def _measure_max_packet(self, udp: socket.socket, endpoint: Endpoint, wanted: int) -> int | None:
-        """Return the path MTU in bytes, up to `wanted`, or None if it cannot be determined."""
-        headers = _IP_UDP_HEADER_BYTES[endpoint.ip.version]
+        reply_ip = reached.own_ip or local_ip
+        reply_to = reply_ip.packed, self._settings.gossip_port
+        with self._own_port_lock:
+            receiver = self._ping(udp, reply_to=reply_to, reply_sockets=[gossip_socket])
+        if receiver is udp:
+            return None
+        return receiver is gossip_socket
+
+    def _measure_max_packet(self, udp: socket.socket, endpoint: Endpoint, needed_bytes: int) -> int | None:
+        """Return the path MTU in bytes, up to `needed_bytes`, or None if it cannot be determined."""
+        header_bytes = _IP_UDP_HEADER_BYTES[endpoint.ip.version]
         try:
-            if _read_path_mtu(udp, endpoint) >= wanted and self._ping(udp, wanted - headers):
-                return wanted
+            if _read_path_mtu(udp, endpoint) >= needed_bytes and self._ping(udp, needed_bytes - header_bytes):
+                return needed_bytes
         except OSError as error:  # a router has reported its limit, or this host has a lower one
             if error.errno != errno.EMSGSIZE:
                 raise
-        known = min(_read_path_mtu(udp, endpoint), wanted - 1)
-        answered = self._find_answered_sizes(
-            udp, [known, *(size for size in _COMMON_PACKET_SIZES if size < known)], headers
-        )
-        return max(answered, default=known if known < wanted - 1 else None)
 
-    def _find_answered_sizes(self, udp: socket.socket, sizes: Collection[int], headers: int) -> set[int]:
+        # The full size doesn't get through, so try the largest that still might, and the common ones below it.
+        upper_bound = min(_read_path_mtu(udp, endpoint), needed_bytes - 1)
+        smaller_sizes = [size for size in _COMMON_PACKET_SIZES if size < upper_bound]
+        answered_sizes = self._find_answered_sizes(udp, [upper_bound, *smaller_sizes], header_bytes)
+        if answered_sizes:
+            return max(answered_sizes)
+
+        is_bound_from_kernel = upper_bound < needed_bytes - 1
+        return upper_bound if is_bound_from_kernel else None
+
+    def _find_answered_sizes(self, udp: socket.socket, sizes: Collection[int], header_bytes: int) -> set[int]:
         """Send a ping of each packet size at once, and return the answered sizes. If there are none, try again."""
-        sent: dict[int, int] = {}
+        sizes_by_number: dict[int, int] = {}
         for _ in range(MAX_UDP_ATTEMPTS):
             for size in sizes:
                 number = _new_sequence_number()
                 try:
-                    udp.send(self._make_encrypted_ping(number, size=size - headers))
+                    udp.send(self._make_encrypted_ping(number, size=size - header_bytes))
                 except OSError:
                     continue
-                sent[number] = size
-            answered = {
-                sent[number] for number, _ in self._receive_acks([udp], sent.keys(), UDP_RETRY_INTERVAL_S, every=True)
-            }
-            if answered:
-                return answered
+                sizes_by_number[number] = size
+
+            acks = self._receive_acks([udp], sizes_by_number.keys(), UDP_RETRY_INTERVAL_S)
+            answered_sizes = {sizes_by_number[number] for number, _ in acks}
+            if answered_sizes:
+                return answered_sizes
         return set()
 
-    def _make_encrypted_ping(self, number: int, source: tuple[bytes, int] = (b"", 0), size: int = 0) -> bytes:
+    def _make_encrypted_ping(self, number: int, reply_to: tuple[bytes, int] = (b"", 0), size: int = 0) -> bytes:
+        """Return a datagram with a ping that either names a reply address, or is padded to `size` bytes in all."""
         assert self._keyring is not None  # noqa: S101 - the caller checks this
         if not size:
-            return encrypt_packet([encode(Ping(number, "", *source))], self._keyring, _new_nonce())
-        bare = len(encrypt_packet([_encode_padded_ping(number, 256)], self._keyring, _new_nonce())) - 256
-        return encrypt_packet([_encode_padded_ping(number, size - bare)], self._keyring, _new_nonce())
+            return encrypt_packet([encode(Ping(number, "", *reply_to))], self._keyring, _new_nonce())
+
+        sample = encrypt_packet([_encode_padded_ping(number, _SAMPLE_PADDING_BYTES)], self._keyring, _new_nonce())
+        overhead_bytes = len(sample) - _SAMPLE_PADDING_BYTES
+        return encrypt_packet([_encode_padded_ping(number, size - overhead_bytes)], self._keyring, _new_nonce())
 
     def _receive_acks(
-        self, sockets: Sequence[socket.socket], numbers: Collection[int], within: float, *, every: bool = False
+        self, sockets: Sequence[socket.socket], numbers: Collection[int], timeout_s: float
     ) -> Iterator[tuple[int, socket.socket]]:
-        """Yield those of `numbers` that are acknowledged, each with the socket it arrived on, for `within` seconds.
-        Other traffic does not extend that time, but one packet is always read. Stop at the first unless `every` is set.
-        """
-        assert self._keyring is not None  # noqa: S101 - the caller checks this
-        deadline = time.monotonic() + within
+        """Yield those of `numbers` that are acknowledged within `timeout_s`, each with the socket it arrived on. Other
+        traffic does not extend that time, but a packet that is already waiting is read even if the time is 0."""
+        deadline = time.monotonic() + timeout_s
         while True:
-            readable = select.select(sockets, [], [], max(0.0, deadline - time.monotonic()))[0]
+            remaining_s = max(0.0, deadline - time.monotonic())
+            readable, _, _ = select.select(sockets, [], [], remaining_s)
             if not readable:
                 return
-            try:
-                packet = decrypt_packet(readable[0].recv(MAX_DATAGRAM_BYTES, socket.MSG_DONTWAIT), self._keyring)
-            except (OSError, WireError):  # the error of an earlier datagram, or a stranger's packet
-                packet = None
-            for message in packet.messages if packet is not None else ():
-                if isinstance(message, Ack) and message.seq_no in numbers:
-                    yield message.seq_no, readable[0]
-                    if not every:
-                        return
+
+            receiver = readable[0]
+            for ack in self._read_acks(receiver):
+                if ack.seq_no in numbers:
+                    yield ack.seq_no, receiver
             if time.monotonic() >= deadline:
                 return
+
+    def _read_acks(self, udp: socket.socket) -> list[Ack]:
+        """Read one datagram without blocking, and return the acknowledgements in it."""
+        assert self._keyring is not None  # noqa: S101 - the caller checks this
+        try:
+            packet = decrypt_packet(udp.recv(MAX_DATAGRAM_BYTES, socket.MSG_DONTWAIT), self._keyring)
+        except (OSError, WireError):  # the error of an earlier datagram, or a stranger's packet
+            return []
+        return [message for message in packet.messages if isinstance(message, Ack)]
 
 
 def exchange(
     stream: socket.socket, request: Ping | PushPull, keyring: Keyring, deadline: float
 ) -> StreamMessage | DoorAnswer | None:
-    """Send a request over TCP and return the answer, or None if the other side doesn't speak the gossip protocol. A
-    node with an owner gives the door's answer to most requests (swim/door.py). Raises OtherClusterKey, and OSError."""
+    """Send a request over TCP and return the answer, or None if the other side doesn't speak the gossip protocol.
+
+    A node with an owner answers most requests from outsiders with a DoorAnswer (swim/door.py). Raises OtherClusterKey
+    if none of our keys decrypts the answer, and OSError if the connection fails or `deadline` passes.
+    """
     reader = StreamReader(keyring)
     stream.settimeout(_timeout_until(deadline))
     stream.sendall(encrypt_stream(encode(request), keyring, _new_nonce()))
+
     try:
         while data := stream.recv(MAX_DATAGRAM_BYTES):
-            if (plain := reader.decrypt(data)) is not None:
+            plain = reader.decrypt(data)
+            if plain is not None:  # the answer is complete
                 return DoorAnswer.from_bytes(plain) if is_door_answer(plain) else reader.decode(plain)
             if time.monotonic() >= deadline:
                 raise TimeoutError
@@ -403,6 +462,12 @@ def _open_connected_udp(endpoint: Endpoint) -> Iterator[socket.socket]:
         udp.setsockopt(*_DO_NOT_FRAGMENT[version])
         udp.connect((str(endpoint.ip), endpoint.port))
         yield udp
+
+
+def _read_local_address(udp: socket.socket) -> IPv4Address | IPv6Address:
+    """Return the address from which a connected socket sends, without an IPv6 zone."""
+    host, *_ = udp.getsockname()
+    return ip_address(host.partition("%")[0])
 
 
 def _read_path_mtu(udp: socket.socket, endpoint: Endpoint) -> int:

@@ -30,8 +30,12 @@ _T = TypeVar("_T")
 
 
 def call_unprivileged(user: Credentials, kind: type[_T], function: Callable[..., _T], *arguments: object) -> _T:
-    """Call `function` in a child process that runs as `user`, and return its result. Raises OSError, and ValueError if
-    the result is not a `kind`. If the egress table confines that user, perhaps to other ports, a reader stands in."""
+    """Call `function` in a child process that runs as `user`, and return its result.
+
+    If the egress table (launcher/sandbox/egress.py) confines that user, it may not allow the ports that we need, so the
+    user from `choose_reader` stands in. Raises OSError if the child fails, and ValueError if the result is not a
+    `kind`.
+    """
     output = run_untrusted(
         *(sys.executable, "-I", "-m", __spec__.name),
         user=choose_reader() if is_confined(user.uid) else user,
