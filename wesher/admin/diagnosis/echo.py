@@ -1,7 +1,8 @@
 """Send ICMP echo requests (RFC 792, RFC 4443), so that a diagnosis doesn't depend on which ping(8) the host has.
 
-Many hosts only let root ping, so root does it for a reader. It can't lend it the socket instead, because a raw socket
-can send any packet, from any address.
+Many hosts only let root ping, so root does it on behalf of the reader, the unprivileged process that runs the rest of
+the command (host/reader.py). Root can't lend the reader its socket instead, because a raw socket can send any packet,
+from any address.
 """
 
 from __future__ import annotations
@@ -54,30 +55,68 @@ def measure_round_trip(
 
 @partial(delegate_with_record, is_slow=True)
 def _ping(record: bytes) -> float | None:
+    """Do the work of `measure_round_trip`, whose arguments are packed into `record` as a _REQUEST."""
     is_ipv6, packed, packet_bytes, timeout_ms = _REQUEST.unpack(record)
     address = IPv6Address(packed) if is_ipv6 else IPv4Address(packed[:4])
-    icmp, times_ms = _ICMP[address.version], list[float]()
+    icmp = _ICMP[address.version]
     payload_bytes = packet_bytes - icmp.ip_header_bytes - _HEADER.size
-    sent_at: dict[bytes, float] = {}  # by payload, which is random and so identifies the reply
+
+    times_ms = []
     with suppress(OSError), _open_socket(icmp) as sock:
         sock.setsockopt(*icmp.do_not_fragment)
         sock.connect((str(address), 0))
-        now = due = time.monotonic()
-        deadline = now + timeout_ms / 1000
-        while now < deadline and len(times_ms) < 2:  # the first packet may have waited for the handshake
-            with suppress(OSError):  # an ICMP error or this host's firewall; the next packet may fare better
-                if now >= due:
-                    payload, due = os.urandom(payload_bytes), now + _INTERVAL_S
-                    request = _make_request(icmp, len(sent_at), payload)
-                    sent_at[payload] = time.monotonic()
-                    sock.send(request, socket.MSG_DONTWAIT)
-                if select.select([sock], [], [], min(due, deadline) - now)[0]:
-                    # A raw IPv4 socket includes the IP header, so count from the end.
-                    reply = sock.recv(1 << 16, socket.MSG_DONTWAIT)[-_HEADER.size - payload_bytes :]
-                    if reply[_HEADER.size :] in sent_at and reply[0] == icmp.reply_type:
-                        times_ms.append((time.monotonic() - sent_at[reply[_HEADER.size :]]) * 1000)
-            now = time.monotonic()
+        times_ms = _Pinger(sock, icmp, payload_bytes).measure(timeout_ms / 1000)
     return times_ms[-1] if times_ms else None
+
+
+class _Pinger:
+    """Sends echo requests over a connected socket, and times the replies."""
+
+    def __init__(self, sock: socket.socket, icmp: _Icmp, payload_bytes: int) -> None:
+        self._socket = sock
+        self._icmp = icmp
+        self._payload_bytes = payload_bytes
+        self._sent_at: dict[bytes, float] = {}  # by payload, which is random and so identifies the reply
+
+    def measure(self, timeout_s: float) -> list[float]:
+        """Send requests at intervals until two are answered or the time is up, and return the round-trip times in
+        milliseconds. One answer isn't enough, because the first packet may have waited for the handshake."""
+        times_ms: list[float] = []
+        now = time.monotonic()
+        next_request_at = now
+        deadline = now + timeout_s
+
+        while now < deadline and len(times_ms) < 2:
+            with suppress(OSError):  # an ICMP error or this host's firewall; the next packet may fare better
+                if now >= next_request_at:
+                    next_request_at = now + _INTERVAL_S
+                    self._send_request()
+                time_ms = self._await_reply(min(next_request_at, deadline) - now)
+                if time_ms is not None:
+                    times_ms.append(time_ms)
+            now = time.monotonic()
+        return times_ms
+
+    def _send_request(self) -> None:
+        payload = os.urandom(self._payload_bytes)
+        request = _make_request(self._icmp, len(self._sent_at), payload)
+        self._sent_at[payload] = time.monotonic()
+        self._socket.send(request, socket.MSG_DONTWAIT)
+
+    def _await_reply(self, timeout_s: float) -> float | None:
+        """Wait for one packet, and return its round-trip time in milliseconds if it answers one of our requests."""
+        readable, _, _ = select.select([self._socket], [], [], timeout_s)
+        if not readable:
+            return None
+
+        packet = self._socket.recv(1 << 16, socket.MSG_DONTWAIT)
+        # A raw IPv4 socket includes the IP header, so count from the end.
+        reply_bytes = _HEADER.size + self._payload_bytes
+        reply = packet[-reply_bytes:]
+        payload = reply[_HEADER.size :]
+        if payload not in self._sent_at or reply[0] != self._icmp.reply_type:
+            return None
+        return (time.monotonic() - self._sent_at[payload]) * 1000
 
 
 def can_ping(address: Address) -> bool:
@@ -108,8 +147,10 @@ def _open_socket(icmp: _Icmp) -> socket.socket:
 
 
 def _make_request(icmp: _Icmp, sequence: int, payload: bytes) -> bytes:
-    """The checksum (RFC 1071) only matters to a raw IPv4 socket. For the others, the kernel computes its own."""
+    """Return an echo request. Its checksum (RFC 1071) only matters to a raw IPv4 socket, because for the others, the
+    kernel computes its own."""
     identifier = os.getpid() & 0xFFFF
-    words = _HEADER.pack(icmp.request_type, 0, identifier, sequence) + payload + bytes(len(payload) % 2)
+    padding = bytes(len(payload) % 2)
+    words = _HEADER.pack(icmp.request_type, 0, identifier, sequence) + payload + padding
     checksum = -int.from_bytes(words) % 0xFFFF  # a number and the sum of its 16-bit words are equal modulo 0xFFFF
     return _HEADER.pack(icmp.request_type, checksum, identifier, sequence) + payload

@@ -64,13 +64,23 @@ class Proof(NamedTuple):
 
     @property
     def works(self) -> bool:
-        """Whether the tunnel works in both directions. Go nodes do not report what they receive."""
-        return self.answer_ms is not None or (self.comes_back is True and self.arrives is not False)
+        """Whether the tunnel works in both directions. `arrives` may be unknown, because Go nodes don't report it."""
+        if self.answer_ms is not None:
+            return True
+        return self.comes_back is True and self.arrives is not False
 
     @property
     def is_mute(self) -> bool:
         """Whether the tunnel works, but nothing behind it has answered, as when a firewall there drops everything."""
         return self.works and self.answer_ms is None
+
+
+class _Attempt(NamedTuple):
+    """A connection to the peer `name` that is in progress. `began` is a reading of the monotonic clock."""
+
+    sender: socket.socket
+    name: Name
+    began: float
 
 
 def prove_tunnels(peers: Iterable[ListedPeer], daemon: Daemon) -> dict[Name, Proof]:
@@ -79,33 +89,59 @@ def prove_tunnels(peers: Iterable[ListedPeer], daemon: Daemon) -> dict[Name, Pro
     This takes about ANSWER_TIMEOUT_S if all answer, about six seconds otherwise, and up to twice MAX_SILENCE_S if a
     peer doesn't report what it receives. Raises CommandError if the interface is in another network namespace.
     """
-    interface, by_name = daemon.interface, {peer.name: peer for peer in peers}
-    tunnels = {
-        name: Endpoint(peer.overlay_addr, peer.gossip_addr.port)
-        for name, peer in by_name.items()
-        if (peer.endpoint or peer.is_hidden) and peer.overlay_addr and peer.gossip_addr
-    }
-    if tunnels and interface not in (name for _, name in socket.if_nameindex()):
+    peers_by_name = {peer.name: peer for peer in peers}
+    endpoints = _list_inner_endpoints(peers_by_name.values())
+    interface = daemon.interface
+    if endpoints and not _has_interface(interface):
         raise CommandError(f"no interface {interface} here; if the tunnels are in a container, run the command there")
-    answers = measure_connect_times(tunnels, interface, _compute_timeout(by_name.values()))
-    # This host's own firewall can refuse a connection too, and a proxy can accept it.
-    received = {peer.name: peer.rx_bytes for peer in daemon.get(NodeStatus).peers}
-    answers = {name: answer for name, answer in answers.items() if received.get(name) != by_name[name].rx_bytes}
-    proofs = {name: Proof(answers.get(name)) for name in by_name}
-    silent = [name for name in tunnels if name not in answers and by_name[name].state != "failed"]
+
+    answers_ms = _connect_through_tunnels(peers_by_name, endpoints, daemon)
+    proofs = {name: Proof(answers_ms.get(name)) for name in peers_by_name}
+
+    silent_names = [name for name in endpoints if name not in answers_ms and peers_by_name[name].state != "failed"]
     deadline = time.monotonic() + MAX_SILENCE_S
 
     def probe(name: Name) -> Proof | None:
-        return _probe_silent_peer(by_name[name], tunnels[name], daemon, deadline)
+        return _probe_silent_peer(peers_by_name[name], endpoints[name], daemon, deadline)
 
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
-        watched = dict(zip(silent, pool.map(probe, silent), strict=True))
-    return {name: proof for name, proof in (proofs | watched).items() if proof is not None}
+        for name, proof in zip(silent_names, pool.map(probe, silent_names), strict=True):
+            if proof is None:  # its turn came too late
+                del proofs[name]
+            else:
+                proofs[name] = proof
+    return proofs
+
+
+def _list_inner_endpoints(peers: Iterable[ListedPeer]) -> dict[Name, Endpoint]:
+    """Return each peer's gossip port at its overlay address, leaving out the peers that can't have a tunnel."""
+    endpoints = {}
+    for peer in peers:
+        can_have_tunnel = peer.endpoint is not None or peer.is_hidden
+        if can_have_tunnel and peer.overlay_addr and peer.gossip_addr:
+            endpoints[peer.name] = Endpoint(peer.overlay_addr, peer.gossip_addr.port)
+    return endpoints
+
+
+def _has_interface(interface: str) -> bool:
+    return any(name == interface for _, name in socket.if_nameindex())
+
+
+def _connect_through_tunnels(
+    peers: Mapping[Name, ListedPeer], endpoints: Mapping[Name, Endpoint], daemon: Daemon
+) -> dict[Name, float]:
+    """Connect to all `endpoints`, and return the milliseconds that each answer took. An answer only counts if the
+    tunnel has received something, because this host's own firewall can refuse a connection too, and a proxy can accept
+    it."""
+    answers_ms = measure_connect_times(endpoints, daemon.interface, _compute_timeout(peers.values()))
+    rx_bytes_now = {peer.name: peer.rx_bytes for peer in daemon.get(NodeStatus).peers}
+    return {name: time_ms for name, time_ms in answers_ms.items() if rx_bytes_now.get(name) != peers[name].rx_bytes}
 
 
 def _compute_timeout(peers: Iterable[ListedPeer]) -> float:
     """Return ANSWER_TIMEOUT_S, extended if one of `peers` is behind a slow link."""
-    return ANSWER_TIMEOUT_S + 2 * compute_lag(max((peer.rtt_ms or 0 for peer in peers), default=0) / 1000)
+    longest_rtt_ms = max((peer.rtt_ms or 0 for peer in peers), default=0)
+    return ANSWER_TIMEOUT_S + 2 * compute_lag(longest_rtt_ms / 1000)
 
 
 def measure_connect_times(
@@ -113,9 +149,9 @@ def measure_connect_times(
 ) -> dict[Name, float]:
     """Connect to all `endpoints` at once through `interface`, and return how many milliseconds each took to accept or
     refuse. Silent ones are left out. This raises the process's file descriptor limit to its maximum."""
-    answers: dict[Name, float] = {}
-    most = getrlimit(RLIMIT_NOFILE)[1]
-    setrlimit(RLIMIT_NOFILE, (most, most))  # each peer needs a socket, and the usual limit is 1024
+    _, hard_limit = getrlimit(RLIMIT_NOFILE)
+    setrlimit(RLIMIT_NOFILE, (hard_limit, hard_limit))  # each peer needs a socket, and the usual limit is 1024
+
     with ExitStack() as sockets, selectors.DefaultSelector() as selector:
         for name, (ip, port) in endpoints.items():
             family = socket.AF_INET6 if ip.version == 6 else socket.AF_INET
@@ -124,47 +160,96 @@ def measure_connect_times(
                 sender.setblocking(False)
                 # The agent may lie about the address, so no packet may leave through another interface.
                 sender.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
-                begin = time.monotonic()
+                began = time.monotonic()
                 if sender.connect_ex((str(ip), port)) in (0, EINPROGRESS):
-                    selector.register(sender, selectors.EVENT_WRITE, (sender, name, begin))
-        deadline = time.monotonic() + timeout_s
-        while selector.get_map() and (remaining := deadline - time.monotonic()) > 0:
-            for key, _ in selector.select(remaining):
-                sender, name, begin = key.data
-                selector.unregister(sender)
-                if sender.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (0, ECONNREFUSED):
-                    answers[name] = (time.monotonic() - begin) * 1000
-    return answers
+                    selector.register(sender, selectors.EVENT_WRITE, _Attempt(sender, name, began))
+        return _await_answers(selector, timeout_s)
+
+
+def _await_answers(selector: selectors.BaseSelector, timeout_s: float) -> dict[Name, float]:
+    """Wait for the connection attempts in `selector`. Return the milliseconds until each was accepted or refused."""
+    answers_ms = {}
+    deadline = time.monotonic() + timeout_s
+    while selector.get_map():
+        remaining_s = deadline - time.monotonic()
+        if remaining_s <= 0:
+            break
+        for key, _ in selector.select(remaining_s):
+            attempt: _Attempt = key.data
+            selector.unregister(attempt.sender)
+            if attempt.sender.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (0, ECONNREFUSED):
+                answers_ms[attempt.name] = (time.monotonic() - attempt.began) * 1000
+    return answers_ms
 
 
 def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadline: float) -> Proof | None:
     """Send packets to a silent peer until it answers, or until the counters at both ends show whether they arrive.
     Return None if the deadline has already passed."""
-    near: list[ListedPeer | Tunnel | None] = [peer]
-    far: list[Tunnel | None] = []
-    answer, is_repeated = None, False
-    while far or time.monotonic() < deadline:
-        ends = daemon.post(TunnelEnds, {"name": peer.name.raw}).ends
-        near.append(ends[0].tunnel)
-        far.append(ends[1].tunnel)
-        refusal = ends[1].tunnel and ends[1].tunnel.refusal
-        proof = Proof(None, infer_packet_arrival(near[1:], far), infer_packet_arrival(far, near), refusal or None)
-        if answer is not None and proof.comes_back:
-            return Proof(answer)
-        is_broken = proof.arrives is False or proof.comes_back is False
-        is_certain = is_broken or (proof.works and (proof.arrives or is_repeated))
-        if is_certain or ends[0].state == "failed" or (refusal and len(far) > 2):  # a new node needs a moment
+    if time.monotonic() >= deadline:
+        return None
+
+    near_reports: list[ListedPeer | Tunnel | None] = [peer]
+    far_reports: list[Tunnel | None] = []
+    answer_ms = None
+    is_second_round = False
+    while True:
+        near, far = daemon.post(TunnelEnds, {"name": peer.name.raw}).ends
+        near_reports.append(near.tunnel)
+        far_reports.append(far.tunnel)
+        proof = _infer_proof(near_reports, far_reports)
+
+        if answer_ms is not None and proof.comes_back:
+            return Proof(answer_ms)
+        has_peer_failed = near.state == "failed"
+        is_refused = proof.refusal is not None and len(far_reports) > 2  # a new node needs a moment
+        if has_peer_failed or is_refused or _is_conclusive(proof, is_second_round=is_second_round):
             return proof
+
         if time.monotonic() >= deadline:
-            if is_repeated or far[-1] is not None or not proof.comes_back:
-                return proof._replace(comes_back=False) if proof.arrives else proof
-            # A Go node reports nothing, and its packets may answer those from before the test.
-            near, deadline, is_repeated = near[-1:], deadline + MAX_SILENCE_S, True
-        answer = measure_round_trip(gossip.ip, timeout_s=1)
-        answer = answer or measure_connect_times({peer.name: gossip}, daemon.interface, _compute_timeout([peer])).get(
-            peer.name
-        )
-    return None
+            # A Go node reports nothing, and its packets may answer those from before the test, so it gets two rounds.
+            needs_second_round = far.tunnel is None and proof.comes_back and not is_second_round
+            if not needs_second_round:
+                return _conclude_at_deadline(proof)
+            near_reports = [near.tunnel]
+            deadline += MAX_SILENCE_S
+            is_second_round = True
+
+        answer_ms = _send_test_packets(peer, gossip, daemon.interface)
+
+
+def _infer_proof(near_reports: Sequence[ListedPeer | Tunnel | None], far_reports: Sequence[Tunnel | None]) -> Proof:
+    """Return what the successive reports of both ends show. The near end's begin with a baseline from earlier on."""
+    latest = far_reports[-1]
+    refusal = None
+    if latest is not None and latest.refusal:
+        refusal = latest.refusal
+    return Proof(
+        arrives=infer_packet_arrival(near_reports[1:], far_reports),
+        comes_back=infer_packet_arrival(far_reports, near_reports),
+        refusal=refusal,
+    )
+
+
+def _is_conclusive(proof: Proof, *, is_second_round: bool) -> bool:
+    """Return whether the counters have settled the matter. In the second round, the peer's packets alone do."""
+    if proof.arrives is False or proof.comes_back is False:
+        return True
+    return proof.works and (proof.arrives is True or is_second_round)
+
+
+def _conclude_at_deadline(proof: Proof) -> Proof:
+    """Return the verdict once time is up. If our packets arrive, the peer's WireGuard has acknowledged them by now, so
+    its packets must be getting lost."""
+    return proof._replace(comes_back=False) if proof.arrives else proof
+
+
+def _send_test_packets(peer: ListedPeer, gossip: Endpoint, interface: str) -> float | None:
+    """Ping the peer, or failing that, connect to its `gossip` port. Return the milliseconds until an answer, if any."""
+    ping_ms = measure_round_trip(gossip.ip, timeout_s=1)
+    if ping_ms:
+        return ping_ms
+    answers_ms = measure_connect_times({peer.name: gossip}, interface, _compute_timeout([peer]))
+    return answers_ms.get(peer.name)
 
 
 def infer_packet_arrival(
@@ -173,9 +258,27 @@ def infer_packet_arrival(
     """Tell from successive byte counters of both ends whether packets arrive. Return None if they are inconclusive."""
     if receiver[0] is None or receiver[-1] is None:
         return None
-    counts = [report.rx_bytes for report in receiver if report is not None]
-    received = sum(new - old if new >= old else new for old, new in pairwise(counts))  # a reset starts again from 0
-    if received > 0 and (sender[-1] is not None or received % _INITIATION_BYTES):
-        return True
-    sent = [report.tx_bytes for report in sender[:-1] if report is not None]  # later packets may still be in flight
-    return False if sent and sent[-1] - sent[0] >= _MIN_LOST_BYTES else None
+
+    received_bytes = _sum_increases([report.rx_bytes for report in receiver if report is not None])
+    if received_bytes > 0:
+        # Without a report from the sender, whole handshake initiations prove nothing (see _INITIATION_BYTES).
+        may_be_initiations = sender[-1] is None and received_bytes % _INITIATION_BYTES == 0
+        if not may_be_initiations:
+            return True
+
+    # The sender's last report is left out, because the packets that it adds may still be in flight.
+    sent_counts = [report.tx_bytes for report in sender[:-1] if report is not None]
+    if sent_counts and sent_counts[-1] - sent_counts[0] >= _MIN_LOST_BYTES:
+        return False
+    return None
+
+
+def _sum_increases(counts: Sequence[int]) -> int:
+    """Return by how much a counter has grown over successive readings."""
+    total = 0
+    for old, new in pairwise(counts):
+        if new >= old:
+            total += new - old
+        else:  # a reset starts again from 0
+            total += new
+    return total
