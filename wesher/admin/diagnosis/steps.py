@@ -64,8 +64,8 @@ class TunnelFacts:
     relay                   the node that relays this node's packets to `far`
     path                    whether the tunnel is direct or relayed, and why; empty unless `near` is this node
     is_punched              whether it is direct through both ends' NATs
-    is_over_tcp             whether this node has a working tunnel to the public `far` thanks to a carrier
-    udp_fault               what that may be hiding; None if it is this host's network that blocks UDP
+    is_over_tcp             whether this node has a working tunnel to the public `far` that depends on TCP
+    udp_fault               the fault that TCP may be hiding; None if it is this host's network that blocks UDP
     relay_fault             the first fault on the relayed path
     witness                 a node behind NAT whose tunnel to `far` works while this node's does not
     firewall_fault          set if this host's firewall keeps `far`, which is behind NAT, from opening its tunnel
@@ -100,67 +100,86 @@ class TunnelFacts:
 
     def is_hidden(self, end: End) -> bool:
         """Return whether this end is behind NAT, which it shows by advertising its overlay address for gossip."""
-        return end.addr is not None and end.addr.ip == (self.near_addr if end is self.near else self.far_addr)
+        overlay_addr = self.near_addr if end is self.near else self.far_addr
+        return end.addr is not None and end.addr.ip == overlay_addr
 
 
 def is_ignoring(end: End) -> bool:
     """Return whether this end discards the other's gossip because of its clock, or for lack of a valid approval."""
-    fault = None if end.tunnel is None else end.tunnel.refusal.fault
+    if end.tunnel is None:
+        return False
     by_owner = Fault.PEER_NOT_SIGNED, Fault.PEER_REVOKED, Fault.PEER_TOKEN_REVOKED, Fault.PEER_TOKEN_EXPIRED
-    return fault in (Fault.CLOCK, *by_owner)
+    return end.tunnel.refusal.fault in (Fault.CLOCK, *by_owner)
 
 
 # --- the steps
 
 
 def _check_member(facts: TunnelFacts) -> Step:
-    """The far end must be a member of the mesh."""
-    far, near = facts.far, facts.near
+    """Check that the far end is a member of the mesh."""
+    near = facts.near
+    far = facts.far
     for here, there in ((near, far), (far, near)):
         if here.tunnel is not None and is_ignoring(here):
             return _make_refusal_step(here, there, here.tunnel.refusal)
-    if near.state is None and near.failure:
+
+    far_state = near.state  # each end reports the state in which it sees the other
+    if far_state is None and near.failure:
         return unknown(f"{near.name} could not be asked: {near.failure}")
-    if near.state is None:
+    if far_state is None:
         return broken(Fault.STRANGER(near=near.name, far=far.name))
+
     age = "" if facts.far_since_s is None else format_duration(facts.far_since_s)
-    if near.state == "left":
-        return broken(Fault.LEFT(name=far.name, since=age and f" {age} ago"))
-    return good(f"{far.name} is a member: {near.state}" + (age and f" for {age}"))
+    if far_state == "left":
+        since = f" {age} ago" if age else ""
+        return broken(Fault.LEFT(name=far.name, since=since))
+    text = f"{far.name} is a member: {far_state}"
+    if age:
+        text += f" for {age}"
+    return good(text)
 
 
 def _check_gossip(facts: TunnelFacts) -> Step:
-    """The near end must reach the gossip port of the far end."""
-    far, near, local = facts.far, facts.near, facts.local
+    """Check that the near end reaches the gossip port of the far end."""
+    far = facts.far
+    local = facts.local
     if facts.is_over_tcp:
         return _check_udp(facts)
-    outer = None if local is None else local.outer
-    if local is None or outer is None:
-        return _check_reported_ports(near, far, facts)
-    is_silent = outer.tcp_errno != 0 and not outer.is_udp_answered
-    if is_silent and (source := _get_proven_source(facts, near)) is not None:
+    if local is None or local.outer is None:
+        return _check_reported_ports(facts.near, far, facts)
+
+    probe = local.outer
+    is_silent = probe.tcp_errno != 0 and not probe.is_udp_answered
+    source = _get_proven_source(facts, facts.near)
+    if is_silent and source is not None:
         return _make_undetected_nat_step(far, source)
+
     ports = facts.gossip_port, facts.wireguard_port
-    fault = find_contact_fault(far.name, outer, ports, lambda: facts.port_advice, answers_echo=local.answers_echo)
+    fault = find_contact_fault(far.name, probe, ports, lambda: facts.port_advice, answers_echo=local.answers_echo)
     if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # the tunnel step reports that
         return good(f"{far.addr} responds over TCP and UDP")
-    return broken(_blame_own_network(facts) if fault.fault is Fault.UDP_CLOSED and facts.witness else fault)
+    if fault.fault is Fault.UDP_CLOSED and facts.witness:
+        return broken(_blame_own_network(facts))
+    return broken(fault)
 
 
 def _check_udp(facts: TunnelFacts) -> Step:
-    """Return the step for gossip that depends on a carrier. It isn't broken just because this network blocks UDP."""
+    """Return the gossip step for a tunnel that runs over TCP. It isn't broken just because this network blocks UDP."""
     fault = facts.udp_fault
     if fault is None and facts.relay is not None:
         return good("gossip goes through the tunnel")
     if fault is None:
         return good(f"{facts.far.name} accepts UDP, but from this network it failed at the last attempt")
-    return unknown(str(fault)) if fault.fault is Fault.OVER_TCP else broken(fault)
+    if fault.fault is Fault.OVER_TCP:  # either end may be to blame
+        return unknown(str(fault))
+    return broken(fault)
 
 
 def _blame_own_network(facts: TunnelFacts) -> Diagnosis:
     """Return the fault that UDP is blocked at this end: the witness got through, so the far end's port is open."""
-    ports = {"port": facts.gossip_port, "wireguard_port": facts.wireguard_port}
-    return Fault.UDP_BLOCKED(name=facts.far.name, other=facts.witness, **ports)
+    return Fault.UDP_BLOCKED(
+        name=facts.far.name, other=facts.witness, port=facts.gossip_port, wireguard_port=facts.wireguard_port
+    )
 
 
 def _get_proven_source(facts: TunnelFacts, reporting: End) -> Address | None:
@@ -169,18 +188,22 @@ def _get_proven_source(facts: TunnelFacts, reporting: End) -> Address | None:
     WireGuard learns it from every packet, but an attacker could hold packets back and replay them from anywhere once
     the node has failed. It therefore only counts if the two ends have just talked through the tunnel.
     """
-    proof = None if facts.local is None else facts.local.proof
-    return reporting.tunnel.source_ip if proof and proof.answer_ms and reporting.tunnel else None
+    has_just_talked = facts.local is not None and bool(facts.local.proof.answer_ms)
+    if not has_just_talked or reporting.tunnel is None:
+        return None
+    return reporting.tunnel.source_ip
 
 
 def _make_undetected_nat_step(node: End, source: Address | None) -> Step:
-    values = {"name": node.name, "ip": node.addr and node.addr.ip, "source": source or "another address"}
-    return broken(Fault.HIDDEN(**values))
+    """Return the step for a node that advertises one address, while its packets come from `source`."""
+    advertised_ip = None if node.addr is None else node.addr.ip
+    return broken(Fault.HIDDEN(name=node.name, ip=advertised_ip, source=source or "another address"))
 
 
 def _check_return_path(facts: TunnelFacts) -> Step:
-    """The far end must reach the gossip port of the near end."""
-    near, far = facts.near, facts.far
+    """Check that the far end reaches the gossip port of the near end."""
+    near = facts.near
+    far = facts.far
     if far.failure:
         reason = "it has failed" if near.state == "failed" else far.failure
         return unknown(
@@ -188,44 +211,63 @@ def _check_return_path(facts: TunnelFacts) -> Step:
         )
     if far.tunnel is None:
         return unknown(f"{far.name} runs the Go wesher, which does not report this")
-    if far.tunnel.is_tcp_open is False and far.tunnel.source_ip is not None and not facts.is_hidden(near):
+
+    is_seen_elsewhere = far.tunnel.source_ip is not None  # and not at the address that it advertises
+    if far.tunnel.is_tcp_open is False and is_seen_elsewhere and not facts.is_hidden(near):
         return _make_undetected_nat_step(near, _get_proven_source(facts, far))
     return _check_reported_ports(far, near, facts)
 
 
 def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
     """Return the step for the gossip port of `target`, as `asking` reports it."""
-    if asking.tunnel is None or asking.tunnel.is_tcp_open is None:
+    report = asking.tunnel
+    if report is None or report.is_tcp_open is None:
         return unknown(f"{asking.name} has not reported whether it reaches {target.name}")
-    closed = [] if asking.tunnel.is_tcp_open else ["TCP"]
-    is_over_tcp = facts.is_over_tcp or asking.tunnel.is_over_tcp  # which it only is after many pings were missed
-    closed += ["UDP"] if asking.tunnel.missed_pings >= MIN_MISSED_PINGS and not is_over_tcp else []
-    if not closed:
-        how = "through the tunnel" if is_over_tcp or facts.is_hidden(target) else "over TCP and UDP"
-        return good(f"{asking.name} reaches {target.name} {how}")
-    if facts.is_hidden(target) and not (facts.local and facts.local.proof.works):
-        return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")
-    if facts.is_hidden(target) and asking.state == "failed":  # not a firewall, because that node sends first
-        return broken(Fault.NOT_RUNNING(endpoint=target.addr, name=target.name))
-    if facts.is_hidden(target) and target is facts.far and facts.local and facts.local.proof.answer_ms is None:
-        return broken(Fault.TUNNELLED_DROPPED(name=target.name, interface=facts.interface))  # not just this port
-    is_here = facts.local is not None and target is facts.near
-    return broken(
-        (Fault.CLOSED_HERE if is_here else Fault.CLOSED_THERE)(
-            asking=asking.name,
-            ports=" and ".join(closed),
-            port=facts.gossip_port,
-            name=target.name,
-            open_ports=facts.port_advice,
-        )
+
+    # A tunnel only moves to TCP after many pings were missed, so their count then says nothing new.
+    is_over_tcp = facts.is_over_tcp or report.is_over_tcp
+    closed_protocols = []
+    if not report.is_tcp_open:
+        closed_protocols.append("TCP")
+    if report.missed_pings >= MIN_MISSED_PINGS and not is_over_tcp:
+        closed_protocols.append("UDP")
+
+    if closed_protocols:
+        return _explain_closed_ports(asking, target, facts, closed_protocols)
+    if is_over_tcp or facts.is_hidden(target):
+        return good(f"{asking.name} reaches {target.name} through the tunnel")
+    return good(f"{asking.name} reaches {target.name} over TCP and UDP")
+
+
+def _explain_closed_ports(asking: End, target: End, facts: TunnelFacts, protocols: list[str]) -> Step:
+    """Return the step for the gossip port of `target`, given that `asking` can't reach it over these `protocols`."""
+    local = facts.local
+    if facts.is_hidden(target):
+        if local is None or not local.proof.works:
+            return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")
+        if asking.state == "failed":  # not a firewall, because a node behind NAT sends first
+            return broken(Fault.NOT_RUNNING(endpoint=target.addr, name=target.name))
+        if target is facts.far and local.proof.answer_ms is None:  # it drops more than just this port
+            return broken(Fault.TUNNELLED_DROPPED(name=target.name, interface=facts.interface))
+
+    is_this_node = local is not None and target is facts.near
+    kind = Fault.CLOSED_HERE if is_this_node else Fault.CLOSED_THERE
+    fault = kind(
+        asking=asking.name,
+        ports=" and ".join(protocols),
+        port=facts.gossip_port,
+        name=target.name,
+        open_ports=facts.port_advice,
     )
+    return broken(fault)
 
 
 def _check_acceptance(facts: TunnelFacts) -> Step:
-    """Both nodes must accept the tunnel."""
+    """Check that both nodes accept the tunnel."""
     for here, there in ((facts.near, facts.far), (facts.far, facts.near)):
         if here.tunnel is not None and here.tunnel.refusal:
             return _make_refusal_step(here, there, here.tunnel.refusal)
+
     if facts.near.tunnel is None or facts.far.tunnel is None:
         silent = facts.near if facts.near.tunnel is None else facts.far
         return unknown(f"{silent.name} has not reported whether it accepts the tunnel")
@@ -237,11 +279,12 @@ def _make_refusal_step(here: End, there: End, reason: Diagnosis) -> Step:
 
 
 def _check_route(facts: TunnelFacts) -> Step:
-    """The kernel must send packets for the overlay address into the tunnel."""
+    """Check that the kernel sends packets for the far end's overlay address into the tunnel."""
     if facts.local is None or facts.far_addr is None:
         return unknown(f"only {facts.near.name} itself can see its routes")
     if facts.rule_in_front is not None:
         return broken(facts.rule_in_front)
+
     source = facts.local.route_source
     if source == facts.near_addr:
         return good(f"{facts.far_addr} is routed through {facts.interface}")
@@ -250,86 +293,124 @@ def _check_route(facts: TunnelFacts) -> Step:
 
 
 def _check_tunnel(facts: TunnelFacts) -> Step:
-    """WireGuard must carry packets in both directions."""
-    near, far, local, port = facts.near, facts.far, facts.local, facts.wireguard_port
+    """Check that WireGuard carries packets in both directions."""
+    near = facts.near
+    far = facts.far
+    local = facts.local
+
     if local is None:
         if facts.is_hidden(far) and not facts.is_hidden(near) and _lacks_recent_handshake(near):
             return broken(Fault.HIDDEN_SILENT(name=far.name, other=near.name))
         return unknown(f"to test the tunnel, run on {near.name}: sudo wesher ping {far.name.argument}")
+
     if local.proof.answer_ms is not None:
         return good(f"{far.name} responded through the tunnel in {local.proof.answer_ms:.1f} ms")
+    return _explain_silent_tunnel(facts, local)
+
+
+def _explain_silent_tunnel(facts: TunnelFacts, local: LocalTests) -> Step:
+    """Return the step for a tunnel through which the far end has not answered, with the first cause that applies."""
+    far = facts.far
+    proof = local.proof
     if facts.relay == far.name:
         return broken(Fault.TUNNEL_LOOPS(name=far.name))
-    if facts.witness and not local.proof.arrives:
+    if facts.witness and not proof.arrives:
         return broken(_blame_own_network(facts))
-    if not local.proof.works and (found := _find_hidden_fault(facts, local.proof)) is not None:
-        relay = f"the relay {facts.relay}" if facts.relay else "any relay"
-        return broken(found, f"no response through {relay}: " if found is facts.relay_fault else "")
-    if near.state == "failed":
+    if not proof.works:
+        nat_step = _blame_relay_or_nat(facts, proof)
+        if nat_step is not None:
+            return nat_step
+    if facts.near.state == "failed":
         return unknown(f"no response through the tunnel because {far.name} has failed")
-    if local.proof.works and local.ping_ban:  # its firewall may be dropping nothing but gossip
+
+    # If WireGuard itself gets through, the far end's firewall drops what comes out of the tunnel.
+    if proof.works and local.ping_ban:  # it may be dropping nothing but gossip
         return unknown(f"packets are arriving at both ends, but only a ping could show more, and {local.ping_ban}")
-    if local.proof.works:
+    if proof.works:
         return broken(Fault.TUNNELLED_DROPPED(name=far.name, interface=facts.interface))
+
     if local.outer is not None and local.outer.is_wireguard_port_closed:
-        return broken(Fault.WIREGUARD_CLOSED(name=far.name, wireguard_port=port))
-    fault = classify_broken_tunnel(local.proof)
-    return broken(fault(names=far.name, port=port, open_ports=facts.port_advice))
+        return broken(Fault.WIREGUARD_CLOSED(name=far.name, wireguard_port=facts.wireguard_port))
+    fault = classify_broken_tunnel(proof)
+    return broken(fault(names=far.name, port=facts.wireguard_port, open_ports=facts.port_advice))
 
 
 def _lacks_recent_handshake(end: End) -> bool:
     """Return whether `end` has the tunnel but no recent handshake. Behind NAT, keepalives rule out mere idleness."""
-    age = None if end.tunnel is None else end.tunnel.last_handshake_s
-    return end.tunnel is not None and (age is None or age > SESSION_LIFETIME_S)
+    if end.tunnel is None:
+        return False
+    age_s = end.tunnel.last_handshake_s
+    return age_s is None or age_s > SESSION_LIFETIME_S
 
 
-def _find_hidden_fault(facts: TunnelFacts, proof: Proof) -> Diagnosis | None:
-    """Return the relay's fault, or why an end behind NAT has not opened a silent tunnel. None if neither applies."""
-    near, far, relay = facts.near, facts.far, facts.relay
+def _blame_relay_or_nat(facts: TunnelFacts, proof: Proof) -> Step | None:
+    """Return a broken step with the relay's fault, or with the reason why an end behind NAT has not opened the tunnel.
+    Return None if neither applies."""
     if facts.relay_fault is not None:
-        return facts.relay_fault
-    if facts.is_hidden(near) and facts.is_hidden(far) and relay is None and not facts.is_punched:
+        relay = f"the relay {facts.relay}" if facts.relay else "any relay"
+        return broken(facts.relay_fault, f"no response through {relay}: ")
+
+    near = facts.near
+    far = facts.far
+    lacks_path = facts.relay is None and not facts.is_punched
+    if facts.is_hidden(near) and facts.is_hidden(far) and lacks_path:
         fault = Fault.NO_RELAY if facts.has_public_member else Fault.NO_PUBLIC_MEMBER
-        return fault(names=far.name, other_name=near.name)
+        return broken(fault(names=far.name, other_name=near.name))
     if facts.is_hidden(far):
-        return facts.firewall_fault or Fault.HIDDEN_SILENT(name=far.name, other=near.name)
+        return broken(facts.firewall_fault or Fault.HIDDEN_SILENT(name=far.name, other=near.name))
     if facts.is_hidden(near) and not proof.arrives and near.state != "failed":
-        return Fault.HIDDEN_BLOCKED(name=far.name, hidden=near.name, port=facts.wireguard_port)
+        return broken(Fault.HIDDEN_BLOCKED(name=far.name, hidden=near.name, port=facts.wireguard_port))
     return None
 
 
 def _check_packet_size(facts: TunnelFacts) -> Step:
-    """The path must carry the tunnel's largest packets."""
+    """Check that the path carries the tunnel's largest packets."""
     local = facts.local
     if local is None:
         return unknown(f"only {facts.near.name} itself can test this")
     if local.ping_ban:
         return unknown(f"not tested because {local.ping_ban}")
     if local.tunnel_ms is None:
-        reason = "" if local.proof.answer_ms is None else f"; its firewall may drop pings from {facts.interface}"
-        return unknown(f"not tested because {facts.far.name} is not responding to ping{reason}")
+        text = f"not tested because {facts.far.name} is not responding to ping"
+        if local.proof.answer_ms is not None:
+            text += f"; its firewall may drop pings from {facts.interface}"
+        return unknown(text)
+
     if local.full_size_ms is not None:
         return good("full-size packets get through too")
-    path_mtu = None if local.outer is None else local.outer.max_packet_bytes
-    version = 4 if facts.far.addr is None else facts.far.addr.ip.version
+    return broken(Fault.LARGE_PACKETS_LOST(mtu=_suggest_mtu(facts.far, local)))
+
+
+def _suggest_mtu(far: End, local: LocalTests) -> int:
+    """Return an MTU to try, given that packets of the current one don't reach `far`."""
+    if local.fitting_mtu:
+        return local.fitting_mtu
+
+    version = 4 if far.addr is None else far.addr.ip.version
+    if local.outer is not None and local.outer.max_packet_bytes:
+        measured_mtu = compute_overlay_mtu(local.outer.max_packet_bytes, version)
+        if measured_mtu < local.mtu:
+            return measured_mtu
+
     # The probe outside the tunnel only covers one direction, so it may find nothing wrong.
-    guesses = (compute_overlay_mtu(size, version) for size in (path_mtu, _SAFE_PACKET_BYTES) if size)
-    mtu = local.fitting_mtu or next((guess for guess in guesses if guess < local.mtu), _LOWEST_MTU)
-    return broken(Fault.LARGE_PACKETS_LOST(mtu=mtu))
+    safe_mtu = compute_overlay_mtu(_SAFE_PACKET_BYTES, version)
+    return safe_mtu if safe_mtu < local.mtu else _LOWEST_MTU
 
 
 def _check_name(facts: TunnelFacts) -> Step:
-    """The name must resolve to the overlay address."""
-    local, far = facts.local, facts.far
+    """Check that the far end's name resolves to its overlay address."""
+    local = facts.local
     if facts.hosts_refusal:
-        return broken(facts.hosts_refusal, f"the hosts file has no entry for {far.name}: ")
+        return broken(facts.hosts_refusal, f"the hosts file has no entry for {facts.far.name}: ")
     if local is None:
         return unknown(f"only {facts.near.name} itself can resolve the name")
     if local.has_other_hosts_file:
         return unknown("not tested because this container doesn't have the helper's hosts file mounted at /etc/hosts")
+
     if local.named_addr == str(facts.far_addr):
         return good(f"{local.hosts_name} resolves to {facts.far_addr}")
-    return unknown(f"{local.hosts_name} resolves to {local.named_addr or 'nothing'} here, not to its overlay address")
+    resolved = local.named_addr or "nothing"
+    return unknown(f"{local.hosts_name} resolves to {resolved} here, not to its overlay address")
 
 
 RULES: Final[Mapping[str, Callable[[TunnelFacts], Step]]] = {
@@ -361,13 +442,19 @@ def find_cause(steps: Mapping[str, Step]) -> Diagnosis | None:
     """Return the fault of the first broken step, or None. If the user has asked about a port, and the tunnel works,
     a closed gossip port isn't what keeps them from it."""
     states = {name: step.state for name, step in steps.items()}
-    if states.get("tunnel") is StepState.GOOD and states.get("connection") is StepState.BROKEN:
-        steps = {name: step for name, step in steps.items() if name not in ("gossip", "return path")}
-    return next((step.fault for step in steps.values() if step.fault is not None), None)
+    is_port_at_fault = states.get("tunnel") is StepState.GOOD and states.get("connection") is StepState.BROKEN
+
+    for name, step in steps.items():
+        if is_port_at_fault and name in ("gossip", "return path"):
+            continue
+        if step.fault is not None:
+            return step.fault
+    return None
 
 
 def format_steps(steps: Mapping[str, Step], max_width: int | None = None) -> Iterator[Line]:
     """Yield the table that `wesher why` prints."""
     width = max(map(len, STEP_LABELS.values()))
     rows = [(STEP_LABELS[step.state].ljust(width), name, step.text) for name, step in steps.items()]
-    return format_columns(rows, (STEP_COLOURS.get(step.state) for step in steps.values()), max_width)
+    colours = (STEP_COLOURS.get(step.state) for step in steps.values())
+    return format_columns(rows, colours, max_width)
