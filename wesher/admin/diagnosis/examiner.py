@@ -11,13 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from errno import ECONNREFUSED
 from ipaddress import ip_network
-from itertools import compress
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from privhelper.options import AccessRule
 from wesher.admin.control.answers import ListedPeer, NodeStatus
-from wesher.admin.control.command_answers import End, InvitationData, Key, TunnelEnds
+from wesher.admin.control.command_answers import End, InvitationData, Key, Tunnel, TunnelEnds
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.carriers import find_udp_peer, list_carried
 from wesher.admin.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault, probe_contacts_as_agent
@@ -27,12 +26,13 @@ from wesher.admin.diagnosis.health import (
     find_admission_fault,
     find_broken_tunnels,
     find_faults,
+    find_live_public_peer,
     list_expected_tunnels,
     list_unreached,
 )
 from wesher.admin.diagnosis.host.firewall import explain_opening_ports, find_closed_firewall
 from wesher.admin.diagnosis.paths import describe_path
-from wesher.admin.diagnosis.probes import ProbeSettings
+from wesher.admin.diagnosis.probes import EndpointResult, ProbeSettings
 from wesher.admin.diagnosis.proof import Proof, prove_tunnels
 from wesher.admin.diagnosis.remedies import complete_remedies
 from wesher.admin.diagnosis.steps import LocalTests, TunnelFacts, examine, find_cause, is_ignoring
@@ -56,9 +56,14 @@ MAX_EXAMINED_PEERS: Final = 4
 HEALING_S: Final = 2.0
 """How long `wesher status --check` waits before it confirms a fault. Starts and restarts cause brief ones."""
 
-_MAX_WITNESSES: Final = 3  # nodes behind NAT to ask a public one about
+_MAX_WITNESSES: Final = 3  # how many nodes behind NAT `_find_witness` tries
 
 _DEFAULT_MTU: Final = 1420
+
+
+class _Ports(NamedTuple):
+    gossip: int
+    wireguard: int
 
 
 class TunnelExaminer:
@@ -70,7 +75,7 @@ class TunnelExaminer:
         self._proofs: Mapping[Name, Proof] = {}  # from `explain_status`, so that no tunnel is tested twice
         self.own_name = self._status.node.name
         self.subjects: dict[str, tuple[Name, ...]] = {}  # the peers that each line of `explain_status` is about
-        self.unreached: tuple[Name, ...] | None = None  # None until that has tested the tunnels
+        self.unreached: tuple[Name, ...] | None = None  # None until `explain_status` has tested the tunnels
 
     def explain_status(self) -> list[str]:
         """Test the tunnels, and return the lines of `status --check`: one per fault in the status and per broken
@@ -80,31 +85,57 @@ class TunnelExaminer:
         if any(find_faults(self._status)):
             time.sleep(HEALING_S)
             self._refresh_status()
-        errors, found = [], [*self._find_diverting_rules()]
+
+        errors = []
+        tunnel_faults = list(self._find_diverting_rules())
         try:
-            self._proofs = proofs = prove_tunnels(list_expected_tunnels(self._status).values(), self._daemon)
-            if not all(proof.works for proof in proofs.values()):
-                self._refresh_status()  # a peer may have failed in the meantime
-                found += find_broken_tunnels(self._status, proofs, self._read_ports()[1], self._explain_opening_ports())
-            self.unreached = list_unreached(self._status, proofs)
+            tunnel_faults += self._test_expected_tunnels()
         except CommandError as error:
-            errors = [str(error)]
-        faults = [*find_faults(self._status), *found]
-        names = [*dict.fromkeys(fault.examined for fault in faults if fault.examined is not None)][:MAX_EXAMINED_PEERS]
-        with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
-            steps: dict[Name | None, Mapping[str, Step]] = dict(
-                zip(names, pool.map(self._examine_tunnel_or_skip, names), strict=True)
-            )
-        explained = [(fault, steps.get(fault.examined, {})) for fault in faults]
-        self.subjects = {
-            fault.explain(find_cause(chain)): fault.peers
-            for fault, chain in explained
-            if not _is_superseded_by_tests(fault.fault.fault, chain, has_broken_tunnels=bool(found))
-        }
-        carried = [peer for peer in list_carried(self._status) if self._proofs.get(peer.name, Proof()).works]
-        if udp_fault := self._find_udp_fault(carried):
-            self.subjects[str(udp_fault)] = tuple(peer.name for peer in carried)
+            errors.append(str(error))
+
+        faults = [*find_faults(self._status), *tunnel_faults]
+        self.subjects = self._explain_faults(faults, has_broken_tunnels=bool(tunnel_faults))
+
+        tcp_peers = [peer for peer in list_carried(self._status) if self._is_proven(peer.name)]
+        if udp_fault := self._find_udp_fault(tcp_peers):
+            self.subjects[str(udp_fault)] = tuple(peer.name for peer in tcp_peers)
         return [*errors, *self.subjects]
+
+    def _test_expected_tunnels(self) -> list[StatusFault]:
+        """Test all tunnels that should work, remember the results, and return the faults of the broken ones. Raises
+        CommandError if the tests cannot run."""
+        self._proofs = prove_tunnels(list_expected_tunnels(self._status).values(), self._daemon)
+
+        faults: list[StatusFault] = []
+        if not all(proof.works for proof in self._proofs.values()):
+            self._refresh_status()  # a peer may have failed in the meantime
+            port = self._read_ports().wireguard
+            faults += find_broken_tunnels(self._status, self._proofs, port, self._explain_opening_ports())
+
+        self.unreached = list_unreached(self._status, self._proofs)
+        return faults
+
+    def _is_proven(self, name: Name) -> bool:
+        return name in self._proofs and self._proofs[name].works
+
+    def _explain_faults(
+        self, faults: Sequence[StatusFault], *, has_broken_tunnels: bool
+    ) -> dict[str, tuple[Name, ...]]:
+        """Look for the causes of `faults` by examining the first few nodes that they name. Return a line for each fault
+        that still stands, mapped to the peers that it is about."""
+        distinct_names = dict.fromkeys(finding.examined for finding in faults if finding.examined is not None)
+        names = list(distinct_names)[:MAX_EXAMINED_PEERS]
+        with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
+            results = pool.map(self._examine_tunnel_or_skip, names)
+            steps_by_name: dict[Name | None, Mapping[str, Step]] = dict(zip(names, results, strict=True))
+
+        peers_by_line = {}
+        for finding in faults:
+            steps = steps_by_name.get(finding.examined, {})
+            if not _is_superseded_by_tests(finding.fault.fault, steps, has_broken_tunnels=has_broken_tunnels):
+                line = finding.explain(find_cause(steps))
+                peers_by_line[line] = finding.peers
+        return peers_by_line
 
     def find_closed_ports(self) -> Diagnosis | None:
         """Return the fault if other nodes take this one for public, but its own firewall keeps them out."""
@@ -115,32 +146,54 @@ class TunnelExaminer:
     def find_firewall_behind_nat(self) -> Diagnosis | None:
         """Return the fault if this node is hidden, its own firewall is closed, and a public node can't connect to it.
         After a firewall is turned on, the others may go on using the address that this node had while it was public."""
-        public = next((one.name for one in self._status.peers if one.state == "alive" and not one.is_hidden), None)
-        if not self._status.node.hidden or public is None:
+        public_peer = find_live_public_peer(self._status)
+        if not self._status.node.hidden or public_peer is None:
             return None
-        if not (fault := find_closed_firewall(*self._read_ports(), is_ipv6=self._is_ipv6())):
+        fault = find_closed_firewall(*self._read_ports(), is_ipv6=self._is_ipv6())
+        if not fault:
             return None
-        report = self._daemon.post(TunnelEnds, {"name": public.raw, "other": self.own_name.raw}).ends[1].tunnel
-        return fault if report is not None and report.is_tcp_open is False else None
+
+        report = self._ask_for_report(public_peer, about=self.own_name)
+        if report is not None and report.is_tcp_open is False:
+            return fault
+        return None
+
+    def _ask_for_report(self, reporter: Name, *, about: Name) -> Tunnel | None:
+        """Return what the node `reporter` says about its tunnel to another node, or None if it says nothing."""
+        _, reporting_end = self._daemon.post(TunnelEnds, {"name": reporter.raw, "other": about.raw}).ends
+        return reporting_end.tunnel
 
     def list_mute_peers(self) -> list[Name]:
         """Return the peers for which `explain_status` has only seen WireGuard's counters move."""
         return [name for name, proof in self._proofs.items() if proof.is_mute]
 
-    def _find_udp_fault(self, carried: Sequence[ListedPeer]) -> Diagnosis | None:
-        """Return the fault that these tunnels over TCP may be hiding, by the table in carriers.py."""
-        port, wireguard_port = self._read_ports()
-        others = {peer.name: find_udp_peer(self._status, peer) for peer in carried}
+    def _find_udp_fault(self, tcp_peers: Sequence[ListedPeer]) -> Diagnosis | None:
+        """Return the fault that may be the reason why the tunnels to `tcp_peers` run over TCP. Return None if there is
+        none, or if this network just blocks UDP. carriers.py has the table that this follows."""
+        ports = self._read_ports()
+        # For each of these peers, another one that shows that this node's UDP gets as far.
+        udp_peers = {peer.name: find_udp_peer(self._status, peer) for peer in tcp_peers}
+
         if not self._status.node.hidden:
-            names = abbreviate_list([name for name, other in others.items() if other is None])
-            return Fault.ONLY_TCP_ARRIVES(names=names, open_ports=self._explain_opening_ports()) if names else None
-        if closed := {name: other for name, other in others.items() if other is not None}:
-            names, other = abbreviate_list([*closed]), next(iter(closed.values()))
-            return Fault.NEEDLESSLY_OVER_TCP(names=names, other=other, port=port, wireguard_port=wireguard_port)
+            names = abbreviate_list([name for name, udp_peer in udp_peers.items() if udp_peer is None])
+            if not names:
+                return None
+            return Fault.ONLY_TCP_ARRIVES(names=names, open_ports=self._explain_opening_ports())
+
+        closed_peers = [name for name, udp_peer in udp_peers.items() if udp_peer is not None]
+        if closed_peers:
+            return Fault.NEEDLESSLY_OVER_TCP(
+                names=abbreviate_list(closed_peers),
+                other=udp_peers[closed_peers[0]],
+                port=ports.gossip,
+                wireguard_port=ports.wireguard,
+            )
+
         # One open port is enough to show that it is this network which blocks UDP.
-        if not carried or any(self._find_witness(peer.name) for peer in carried[:MAX_EXAMINED_PEERS]):
+        if not tcp_peers or any(self._find_witness(peer.name) for peer in tcp_peers[:MAX_EXAMINED_PEERS]):
             return None
-        return Fault.OVER_TCP(names=abbreviate_list([*others]), port=port, wireguard_port=wireguard_port)
+        names = abbreviate_list(list(udp_peers))
+        return Fault.OVER_TCP(names=names, port=ports.gossip, wireguard_port=ports.wireguard)
 
     def _refresh_status(self) -> None:
         self._status = complete_remedies(self._daemon.get(NodeStatus), self._daemon)
@@ -159,46 +212,90 @@ class TunnelExaminer:
         take seconds. Raises CommandError if `near` is unknown or a test cannot run."""
         if fault := find_admission_fault(self._status):
             return {"member": broken(fault)}
-        is_own, peer, tests = near == self.own_name, self.find_peer(far), None
-        if is_own and peer is not None and peer.gossip_addr is not None:
+
+        is_from_here = near == self.own_name
+        peer = self.find_peer(far)
+        tests = None
+        if is_from_here and peer is not None and peer.gossip_addr is not None:
             tests = self._test_tunnel(peer)
+
         # Ask only after the tests, so that the far end can tell whether their packets arrived.
-        ends = self._daemon.post(TunnelEnds, {"name": far.raw, "other": near.raw}).ends
-        ends = replace(ends[0], name=near), replace(ends[1], name=far)
-        if not is_own and ends[0].addr is None and not is_ignoring(ends[1]):
-            raise CommandError(f"this node does not know {near}; see: sudo wesher members")
-        if not is_own and ends[0].failure and peer is None and far != self.own_name:
-            raise CommandError(f"this node does not know {far}; see: sudo wesher members")
-        if is_own and peer is None and not is_ignoring(ends[0]):
-            fault = self._diagnose_non_member(far.raw)
-            return {"member": broken(fault)}
-        facts = self._build_facts(ends, tests)
-        if tests and tests.proof.works and peer and peer.path_reason == "over_tcp" and not peer.is_hidden:
-            facts = replace(facts, is_over_tcp=True, udp_fault=self._find_udp_fault([peer] if peer.is_carried else []))
-        elif tests is not None and facts.far.addr is not None and not facts.is_hidden(facts.far):
-            facts = replace(facts, local=self._add_outer_probe(tests, facts.far.addr))
-        local = facts.local
-        if local is not None and not local.proof.works and local.outer is not None and local.outer.has_cluster_key:
-            facts = replace(facts, witness=self._find_witness(far))
-        if local is not None and not local.proof.works and facts.is_hidden(facts.far):
-            facts = replace(facts, firewall_fault=self._find_firewall_fault(far))
-        relay = facts.relay or self._guess_relay(facts)
-        if tests is not None and not tests.proof.works and follows_relay and relay and relay != far:
-            facts = replace(facts, relay_fault=self._find_relay_fault(relay, far))
+        near_end, far_end = self._ask_both_ends(near, far)
+        if not is_from_here:
+            self._require_known(near_end, far_end)
+        elif peer is None and not is_ignoring(near_end):
+            return {"member": broken(self._diagnose_non_member(far.raw))}
+
+        facts = self._build_facts(near_end, far_end, tests)
+        if tests is not None:
+            facts = self._add_gossip_facts(facts, tests)
+            if not tests.proof.works:
+                facts = self._add_possible_causes(facts, follows_relay=follows_relay)
         return examine(facts)
 
+    def _ask_both_ends(self, near: Name, far: Name) -> tuple[End, End]:
+        """Return the reports of `near` and `far` on the tunnel between them, under the names that we asked for."""
+        near_end, far_end = self._daemon.post(TunnelEnds, {"name": far.raw, "other": near.raw}).ends
+        return replace(near_end, name=near), replace(far_end, name=far)
+
+    def _require_known(self, near: End, far: End) -> None:
+        """Raise CommandError if this node knows too little about an end of another node's tunnel to examine it."""
+        if near.addr is None and not is_ignoring(far):
+            raise CommandError(f"this node does not know {near.name}; see: sudo wesher members")
+        is_far_known = far.name == self.own_name or self.find_peer(far.name) is not None
+        if near.failure and not is_far_known:
+            raise CommandError(f"this node does not know {far.name}; see: sudo wesher members")
+
+    def _add_gossip_facts(self, facts: TunnelFacts, tests: LocalTests) -> TunnelFacts:
+        """Return `facts` plus what this node can learn about a public far end outside the tunnel: why UDP fails if the
+        tunnel works over TCP, and otherwise how its gossip port answers a probe."""
+        peer = self.find_peer(facts.far.name)
+        if peer is not None and not peer.is_hidden and peer.path_reason == "over_tcp" and tests.proof.works:
+            tcp_peers = [peer] if peer.is_carried else []
+            return replace(facts, is_over_tcp=True, udp_fault=self._find_udp_fault(tcp_peers))
+        if facts.far.addr is not None and not facts.is_hidden(facts.far):
+            return replace(facts, local=self._add_outer_probe(tests, facts.far.addr))
+        return facts
+
+    def _add_possible_causes(self, facts: TunnelFacts, *, follows_relay: bool) -> TunnelFacts:
+        """Return `facts` plus the evidence on why this node's tunnel is broken: whether another node gets through,
+        whether this host's firewall is closed, and whether the relay has a fault."""
+        far = facts.far.name
+        probe = None if facts.local is None else facts.local.outer
+        if probe is not None and probe.has_cluster_key:
+            facts = replace(facts, witness=self._find_witness(far))
+
+        if facts.is_hidden(facts.far):
+            facts = replace(facts, firewall_fault=self._find_firewall_fault(far))
+
+        relay = facts.relay or self._guess_relay(facts)
+        if follows_relay and relay is not None and relay != far:
+            facts = replace(facts, relay_fault=self._find_relay_fault(relay, far))
+        return facts
+
     def find_forbidding_rule(self, far: Name, port: int, behind: Address | None = None) -> Diagnosis | None:
-        """Ask `far` whether its access rules keep this node from `port`, there or on a host `behind` it. Port 0 stands
-        for a ping that it would have to forward."""
-        question = {"name": far.raw} if behind is None else {"name": far.raw, "destination": str(behind)}
-        report = self._daemon.post(TunnelEnds, question).ends[1].tunnel
-        if report is None or report.open_ports is None or any(low <= port <= high for low, high in report.open_ports):
+        """Ask `far` whether its access rules keep this node from `port`, there or on a host `behind` it, and return the
+        fault if they do. Port 0 stands for a ping that it would have to forward."""
+        question = {"name": far.raw}
+        if behind is not None:
+            question["destination"] = str(behind)
+        _, far_end = self._daemon.post(TunnelEnds, question).ends
+        report = far_end.tunnel
+        if report is None or report.open_ports is None:
             return None
+        if any(low <= port <= high for low, high in report.open_ports):
+            return None
+
+        target = _describe_forbidden_target(port, behind)
+        rule = self._format_allowing_rule(port, behind)
+        return Fault.NOT_ALLOWED(name=far, other_name=self.own_name, target=target, rule=rule)
+
+    def _format_allowing_rule(self, port: int, behind: Address | None) -> str:
+        """Return the access rule that would let this node through, quoted for a shell."""
+        ports = ((port, port),) if port else ()
         destination = None if behind is None else ip_network(behind)
-        rule = AccessRule(str(self.own_name), ((port, port),) if port else (), destination)
-        target = f"port {port}" if behind is None else str(Endpoint(behind, port) if port else behind)
-        text = shlex.quote(describe_value((rule,)))
-        return Fault.NOT_ALLOWED(name=far, other_name=self.own_name, target=target, rule=text)
+        rule = AccessRule(str(self.own_name), ports, destination)
+        return shlex.quote(describe_value((rule,)))
 
     def list_port_contacts(self) -> Sequence[Contact]:
         """Return the contacts in --join that name another port than the cluster port."""
@@ -208,71 +305,114 @@ class TunnelExaminer:
             return ()
 
     def examine_port_contact(self, contact: Contact) -> Step:
-        """Return the step that says whether wesher answers at the port of one of those contacts."""
-        name, found, cluster_port = Name(contact.host), self._probe_contact(contact), self._read_ports()[0]
-        if any(result.is_node for result in found.endpoint_results):
+        """Return the step that says whether wesher answers at the port of a contact from `list_port_contacts`."""
+        name = Name(contact.host)
+        probed = self._probe_contact(contact)
+        cluster_port = self._read_ports().gossip
+        if any(result.is_node for result in probed.endpoint_results):
             return good(f"wesher responds on TCP port {contact.port} of {name}")
-        fault = find_port_fault(name, found, contact.port, cluster_port)
+
+        fault = find_port_fault(name, probed, contact.port, cluster_port)
         return broken(fault or Fault.BOTH_PORTS_SILENT(name=name, other_port=contact.port, port=cluster_port))
 
     def _find_firewall_fault(self, hidden: Name) -> Diagnosis | None:
-        """The firewall isn't blamed while other nodes behind NAT get past it, as they may through a redirected port."""
-        others = (peer for peer in self._status.peers if peer.is_hidden and peer.name != hidden)
-        return None if any(peer.state == "alive" for peer in others) else self.find_closed_ports()
+        """Return the fault if this host's firewall keeps out the node `hidden`, which is behind NAT. The firewall isn't
+        blamed while other such nodes get past it, as they may through a redirected port."""
+        for peer in self._status.peers:
+            if peer.is_hidden and peer.name != hidden and peer.state == "alive":
+                return None
+        return self.find_closed_ports()
 
     def _guess_relay(self, facts: TunnelFacts) -> Name | None:
         """Return a public node that two nodes behind NAT could use. The agent won't pick one whose tunnel is down."""
-        is_missing = any(problem.fault is Fault.NO_RELAY for problem in self._status.problems)
-        if is_missing or not (facts.is_hidden(facts.near) and facts.is_hidden(facts.far)):
+        needs_relay = facts.is_hidden(facts.near) and facts.is_hidden(facts.far)
+        is_relay_missing = any(problem.fault is Fault.NO_RELAY for problem in self._status.problems)
+        if not needs_relay or is_relay_missing:
             return None
-        return next((peer.name for peer in self._status.peers if peer.state == "alive" and not peer.is_hidden), None)
+        return find_live_public_peer(self._status)
 
     def _find_witness(self, public: Name) -> Name | None:
-        """Ask `public` about a few nodes behind NAT, and return one that it reaches over UDP, so its port is open."""
+        """Return a witness that the UDP port of the node `public` is open: a node behind NAT that it reaches through a
+        tunnel over UDP. Only a few are tried, and failed ones last."""
 
         def is_reached(hidden: Name) -> bool:
-            report = self._daemon.post(TunnelEnds, {"name": public.raw, "other": hidden.raw}).ends[1].tunnel
+            report = self._ask_for_report(public, about=hidden)
             return report is not None and report.is_tcp_open is True and not report.is_over_tcp
 
-        hidden = [peer for peer in self._status.peers if peer.is_hidden and peer.state != "left"]
-        names = [peer.name for peer in sorted(hidden, key=lambda peer: peer.state == "failed")[:_MAX_WITNESSES]]
+        candidates = [peer for peer in self._status.peers if peer.is_hidden and peer.state != "left"]
+        candidates.sort(key=lambda peer: peer.state == "failed")
+        names = [peer.name for peer in candidates[:_MAX_WITNESSES]]
+
         with ThreadPoolExecutor(_MAX_WITNESSES) as pool:
-            return next(compress(names, pool.map(is_reached, names)), None)
+            for name, is_witness in zip(names, pool.map(is_reached, names), strict=True):
+                if is_witness:
+                    return name
+        return None
 
     def _find_relay_fault(self, relay: Name, far: Name) -> Diagnosis | None:
         """Test the relayed path to `far`, and return its first fault or None. The two legs are examined without their
         own relays, because endpoints can form a cycle."""
-        for ends in ((self.own_name, relay), (relay, far)):
-            if (fault := find_cause(self.examine_tunnel(*ends, follows_relay=False))) is not None:
+        for start, end in ((self.own_name, relay), (relay, far)):
+            fault = find_cause(self.examine_tunnel(start, end, follows_relay=False))
+            if fault is not None:
                 return fault
-        found = self.find_peer(relay)
-        if found is None or found.overlay_addr is None:
+
+        # Both legs are fine, but the relay's firewall may drop the UDP that comes out of its tunnels.
+        relay_peer = self.find_peer(relay)
+        if relay_peer is None or relay_peer.overlay_addr is None:
             return None
-        tunnelled = self._probe_contact(Contact(str(found.overlay_addr), self._read_ports()[0])).best_result
-        is_dropped = tunnelled is not None and tunnelled.is_udp_answered is False
-        return Fault.TUNNELLED_DROPPED(name=relay, interface=self._daemon.interface) if is_dropped else None
+        inside_tunnel = Contact(str(relay_peer.overlay_addr), self._read_ports().gossip)
+        probe = self._probe_contact(inside_tunnel).best_result
+        if probe is not None and probe.is_udp_answered is False:
+            return Fault.TUNNELLED_DROPPED(name=relay, interface=self._daemon.interface)
+        return None
 
     def _test_tunnel(self, peer: ListedPeer) -> LocalTests:
         """Test the tunnel to a peer, its route and its name. This takes some seconds if the peer does not answer."""
         hosts_name = find_hosts_name(self._daemon, peer.name)
-        overlay, mtu = peer.overlay_addr, self._read_mtu()
-        narrow = [problem for problem in self._status.problems if problem.fault is Fault.NO_WIDE_PATH]
-        with ThreadPoolExecutor(2) as pool:
-            through = [pool.submit(measure_round_trip, overlay, size) for size in (None, mtu)] if overlay else []
-            proofs = self._proofs if peer.name in self._proofs else prove_tunnels([peer], self._daemon)
-            tunnel_ms, full_size_ms = [answer.result() for answer in through] or (None, None)
-            return LocalTests(
-                route_source=find_source_address(overlay) if overlay else None,
-                proof=proofs[peer.name],
-                ping_ban=describe_ping_ban() if overlay and not can_ping(overlay) else "",
-                tunnel_ms=tunnel_ms,
-                full_size_ms=full_size_ms,
-                mtu=mtu,
-                fitting_mtu=next((int(str(problem.values["number"])) for problem in narrow), None),
-                hosts_name=hosts_name,
-                named_addr=resolve(hosts_name.raw),
-                has_other_hosts_file=self._has_other_hosts_file(),
-            )
+        address = peer.overlay_addr
+        mtu = self._read_mtu()
+
+        tunnel_ms = full_size_ms = route_source = None
+        ping_ban = ""
+        if address is None:
+            proof = self._prove_tunnel(peer)
+        else:
+            with ThreadPoolExecutor(2) as pool:
+                small_ping = pool.submit(measure_round_trip, address, None)
+                full_size_ping = pool.submit(measure_round_trip, address, mtu)
+                proof = self._prove_tunnel(peer)
+                tunnel_ms = small_ping.result()
+                full_size_ms = full_size_ping.result()
+            route_source = find_source_address(address)
+            if not can_ping(address):
+                ping_ban = describe_ping_ban()
+
+        return LocalTests(
+            route_source=route_source,
+            proof=proof,
+            ping_ban=ping_ban,
+            tunnel_ms=tunnel_ms,
+            full_size_ms=full_size_ms,
+            mtu=mtu,
+            fitting_mtu=self._find_fitting_mtu(),
+            hosts_name=hosts_name,
+            named_addr=resolve(hosts_name.raw),
+            has_other_hosts_file=self._has_other_hosts_file(),
+        )
+
+    def _prove_tunnel(self, peer: ListedPeer) -> Proof:
+        """Test whether the tunnel to `peer` works, unless `explain_status` has already done so."""
+        if peer.name in self._proofs:
+            return self._proofs[peer.name]
+        return prove_tunnels([peer], self._daemon)[peer.name]
+
+    def _find_fitting_mtu(self) -> int | None:
+        """Return the MTU that the agent recommends, if it has found paths that are too narrow."""
+        for problem in self._status.problems:
+            if problem.fault is Fault.NO_WIDE_PATH:
+                return int(str(problem.values["number"]))
+        return None
 
     def _has_other_hosts_file(self) -> bool:
         """Return whether this is a container that doesn't share the hosts file to which the helper writes."""
@@ -281,25 +421,38 @@ class TunnelExaminer:
 
     def _add_outer_probe(self, tests: LocalTests, gossip: Endpoint) -> LocalTests:
         """Probe the peer's gossip port outside the tunnel, and return a copy of `tests` with the results."""
-        outer = self._probe_contact(Contact(str(gossip.ip), gossip.port)).best_result
-        if outer is not None and outer.tcp_errno and (contacts := self.list_port_contacts()):
-            redirected = self._probe_contact(Contact(str(gossip.ip), contacts[0].port)).best_result
-            outer = redirected if redirected is not None and redirected.is_node else outer
-        is_silent = outer is not None and outer.tcp_errno != 0
-        return replace(tests, outer=outer, answers_echo=is_silent and measure_round_trip(gossip.ip) is not None)
+        probe = self._probe_contact(Contact(str(gossip.ip), gossip.port)).best_result
+        if probe is not None and probe.tcp_errno:
+            probe = self._probe_redirected_port(gossip.ip) or probe
+
+        is_silent = probe is not None and probe.tcp_errno != 0
+        answers_echo = is_silent and measure_round_trip(gossip.ip) is not None
+        return replace(tests, outer=probe, answers_echo=answers_echo)
+
+    def _probe_redirected_port(self, address: Address) -> EndpointResult | None:
+        """If --join names another port than the cluster port, probe that one at `address`. Return the result only if a
+        node answers."""
+        contacts = self.list_port_contacts()
+        if not contacts:
+            return None
+        probe = self._probe_contact(Contact(str(address), contacts[0].port)).best_result
+        if probe is None or not probe.is_node:
+            return None
+        return probe
 
     def _probe_contact(self, contact: Contact) -> ContactResult:
         """Probe `contact`. Root leaves that to the agent's user, taken to be the owner of the control socket."""
-        own = self._status.node.gossip_addr
+        own_endpoint = self._status.node.gossip_addr
         settings = ProbeSettings(
             keys=(self._daemon.get(Key).cluster_key,),
-            bind_addr=own.ip,
-            advertised_addr=own.ip,
-            gossip_port=own.port,
+            bind_addr=own_endpoint.ip,
+            advertised_addr=own_endpoint.ip,
+            gossip_port=own_endpoint.port,
             wireguard_port=self._status.node.wireguard_port,
             overlay_mtu=self._read_mtu(),
             interface=self._daemon.interface,
         )
+
         try:
             owner = os.lstat(self._daemon.socket_path)
             agent = Credentials(owner.st_uid, owner.st_gid)
@@ -315,62 +468,89 @@ class TunnelExaminer:
         except (OSError, ValueError):
             return _DEFAULT_MTU
 
-    def _build_facts(self, ends: tuple[End, End], tests: LocalTests | None) -> TunnelFacts:
+    def _build_facts(self, near: End, far: End, tests: LocalTests | None) -> TunnelFacts:
         """Combine the ends' reports and `tests` with the status and this host's routing rules, ports and firewall."""
-        near, far = ends
-        overlay = {peer.name: peer.overlay_addr for peer in self._status.peers}
-        overlay[self.own_name] = self._status.node.overlay_addr
-        peer = self.find_peer(far.name)
-        refused = self._status.refused if near.name == self.own_name else ()  # these are about our own hosts file
-        hosts_refusals = (one.hosts_reason for one in refused if one.name == far.name)
-        gossip_port, wireguard_port = self._read_ports()
-        return TunnelFacts(
-            near=near if near.state or peer is None else replace(near, state=peer.state),
-            far=far if far.addr or peer is None else replace(far, addr=peer.gossip_addr),
+        overlay_addrs = {peer.name: peer.overlay_addr for peer in self._status.peers}
+        overlay_addrs[self.own_name] = self._status.node.overlay_addr
+        ports = self._read_ports()
+        diverting_rule = next(self._find_diverting_rules(), None)
+
+        facts = TunnelFacts(
+            near=near,
+            far=far,
             local=tests,
-            near_addr=overlay.get(near.name),
-            far_addr=overlay.get(far.name),
-            far_since_s=None if peer is None else peer.since_s,
-            relay=None if peer is None else peer.relay,
-            path="" if peer is None or tests is None else describe_path(peer),
-            is_punched=peer is not None and peer.path_reason == "punched",
-            has_public_member=any(one.state == "alive" and not one.is_hidden for one in self._status.peers),
-            hosts_refusal=next(hosts_refusals, None),
-            rule_in_front=next((finding.fault for finding in self._find_diverting_rules()), None),
+            near_addr=overlay_addrs.get(near.name),
+            far_addr=overlay_addrs.get(far.name),
+            far_since_s=None,
+            relay=None,
+            has_public_member=find_live_public_peer(self._status) is not None,
+            hosts_refusal=self._find_hosts_refusal(near.name, far.name),
+            rule_in_front=None if diverting_rule is None else diverting_rule.fault,
             interface=self._daemon.interface,
-            gossip_port=gossip_port,
-            wireguard_port=wireguard_port,
+            gossip_port=ports.gossip,
+            wireguard_port=ports.wireguard,
             port_advice=self._explain_opening_ports(),
         )
+        far_peer = self.find_peer(far.name)
+        return facts if far_peer is None else _add_peer_facts(facts, far_peer)
+
+    def _find_hosts_refusal(self, near: Name, far: Name) -> Diagnosis | None:
+        """Return why `near` has no hosts entry for `far`. The status only knows about this node's own hosts file."""
+        if near != self.own_name:
+            return None
+        for refusal in self._status.refused:
+            if refusal.name == far:
+                return refusal.hosts_reason
+        return None
 
     def _diagnose_non_member(self, host: str) -> Diagnosis:
         """Explain why `host` is not a member, probing it if it is the name or address of a host."""
-        name = Name(host)
         try:
             (contact,) = parse_join(host)
         except ValueError:
-            return Fault.NO_SUCH_MACHINE(name=name)
-        result = self._probe_contact(contact)
-        found = result.best_result
-        if found is None:
-            return Fault.NO_SUCH_MACHINE(name=name)
-        gossip_port, wireguard_port = self._read_ports()
+            return Fault.NO_SUCH_MACHINE(name=Name(host))
+        probed = self._probe_contact(contact)
+        best = probed.best_result
+        if best is None:
+            return Fault.NO_SUCH_MACHINE(name=Name(host))
+
+        ports = self._read_ports()
+        has_any_node_answered = any(
+            result.has_cluster_key is not None or result.is_udp_answered for result in probed.endpoint_results
+        )
+        if not has_any_node_answered:
+            fault = self._explain_missing_node(contact, probed, best, ports.gossip)
+            if fault is not None:
+                return fault
+
         name = Name(contact.host)
-        is_node = any(one.has_cluster_key is not None or one.is_udp_answered for one in result.endpoint_results)
-        if not is_node and (fault := self._find_bridge_fault(found.endpoint.ip)):
+        gossip_port = probed.choose_gossip_port(contact, ports.gossip)
+        fault = find_contact_fault(name, best, (gossip_port, ports.wireguard), self._explain_opening_ports)
+        if fault is None:
+            return Fault.NO_MEMBER_HERE(name=name)
+        if fault.fault is Fault.UDP_CLOSED and probed.cluster_port_results:
+            return Fault.NO_MEMBER_HERE(name=name)  # the contact has another port, which is for networks without UDP
+        return fault
+
+    def _explain_missing_node(
+        self, contact: Contact, probed: ContactResult, best: EndpointResult, cluster_port: int
+    ) -> Diagnosis | None:
+        """Return why no node has answered at `contact`, if the kind of address or port explains it. It may be a
+        container on this host, another port than the cluster port, or a host in a subnet that nobody routes."""
+        name = Name(contact.host)
+        if fault := self._find_bridge_fault(best.endpoint.ip):
             return fault
-        if contact.port not in (0, gossip_port) and not is_node:
+
+        if contact.port not in (0, cluster_port):
             if contact not in self.list_port_contacts():  # probably the port of some other service
                 return Fault.NO_NODE_AT_PORT(name=name, port=contact.port)
-            if fault := find_port_fault(name, result, contact.port, gossip_port):
+            if fault := find_port_fault(name, probed, contact.port, cluster_port):
                 return fault
-        if found.tcp_errno not in (0, ECONNREFUSED) and not is_node and _is_remote_private(found.endpoint.ip):
+
+        is_host_silent = best.tcp_errno not in (0, ECONNREFUSED)
+        if is_host_silent and _is_remote_private(best.endpoint.ip):
             return Fault.NO_SUBNET(name=name)
-        ports = gossip_port if result.cluster_port_results else contact.port or gossip_port, wireguard_port
-        fault = find_contact_fault(name, found, ports, self._explain_opening_ports)
-        if fault is None or (fault.fault is Fault.UDP_CLOSED and result.cluster_port_results):
-            return Fault.NO_MEMBER_HERE(name=name)  # such a port exists for networks without UDP
-        return fault
+        return None
 
     def _find_bridge_fault(self, address: Address) -> Diagnosis | None:
         """Return the fault if `address` is one of this host's containers, and the access rules keep it out."""
@@ -380,17 +560,20 @@ class TunnelExaminer:
 
     def _find_diverting_rules(self) -> Iterator[StatusFault]:
         """Yield a fault for each routing rule that diverts mesh traffic from the tunnels."""
+        interface = self._daemon.interface
         version = self._status.node.overlay_addr.version
-        members = [peer.overlay_addr for peer in self._status.peers if peer.overlay_addr and peer.state == "alive"]
-        for number in find_rules_in_front(self._daemon.interface, [ip for ip in members if ip.version == version]):
-            yield StatusFault(Fault.RULE_IN_FRONT(interface=self._daemon.interface, version=version, number=number))
+        live_addresses = [peer.overlay_addr for peer in self._status.peers if peer.state == "alive"]
+        addresses = [address for address in live_addresses if address is not None and address.version == version]
+        for number in find_rules_in_front(interface, addresses):
+            yield StatusFault(Fault.RULE_IN_FRONT(interface=interface, version=version, number=number))
 
-    def _read_ports(self) -> tuple[int, int]:
+    def _read_ports(self) -> _Ports:
         """Return the gossip and WireGuard ports. The user will open these, so prefer root's settings to the agent's."""
-        node, configured = self._status.node, self._daemon.settings
-        return (
-            configured.get("cluster-port", node.gossip_addr.port),
-            configured.get("wireguard-port", node.wireguard_port),
+        node = self._status.node
+        settings = self._daemon.settings
+        return _Ports(
+            gossip=settings.get("cluster-port", node.gossip_addr.port),
+            wireguard=settings.get("wireguard-port", node.wireguard_port),
         )
 
     def _explain_opening_ports(self) -> str:
@@ -400,14 +583,39 @@ class TunnelExaminer:
         return self._status.node.gossip_addr.ip.version == 6
 
 
+def _add_peer_facts(facts: TunnelFacts, peer: ListedPeer) -> TunnelFacts:
+    """Return `facts` plus what this node's status says about the far end, `peer`. That also fills in the far end's
+    state and gossip address if the reports lack them."""
+    return replace(
+        facts,
+        near=replace(facts.near, state=facts.near.state or peer.state),
+        far=replace(facts.far, addr=facts.far.addr or peer.gossip_addr),
+        far_since_s=peer.since_s,
+        relay=peer.relay,
+        path="" if facts.local is None else describe_path(peer),
+        is_punched=peer.path_reason == "punched",
+    )
+
+
 def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels: bool) -> bool:
-    """The agent infers three faults from past suspicions and missed pings, so they say little about their cause and
-    outlast it. Return whether `fault` is one of them, and the tests have explained or disproved it."""
+    """Return whether `fault` is only the agent's inference, and the tests have explained or disproved it.
+
+    The agent infers three faults from past suspicions and missed pings, so they say little about their cause and
+    outlast it.
+    """
     if fault is Fault.FEW_ANSWERS:
         return has_broken_tunnels
     if fault is Fault.TUNNELS_SILENT:  # either the broken tunnels have their own lines, or the tunnels work again
         return has_broken_tunnels or find_cause(steps) is None
-    return fault is Fault.NOT_REACHED and "return path" in steps and steps["return path"].state is StepState.GOOD
+    if fault is Fault.NOT_REACHED:
+        return "return path" in steps and steps["return path"].state is StepState.GOOD
+    return False
+
+
+def _describe_forbidden_target(port: int, behind: Address | None) -> str:
+    if behind is None:
+        return f"port {port}"
+    return str(Endpoint(behind, port)) if port else str(behind)
 
 
 def _is_remote_private(address: Address) -> bool:
@@ -424,6 +632,8 @@ def find_hosts_name(daemon: Daemon, node: Name) -> Name:
 def resolve(name: str) -> str | None:
     """Return the first address that `name` resolves to on this host, or None."""
     try:
-        return str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0]).partition("%")[0]
+        answers = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return None
+    *_, socket_address = answers[0]
+    return str(socket_address[0]).partition("%")[0]  # without an IPv6 zone
