@@ -28,7 +28,7 @@ from wesher.common.wording.text import Name, format_duration
 from wesher.gateway.guests import read_guests, read_port
 
 MAX_SILENCE_S: Final = 30.0  # the app's keepalive interval, and some slack
-_MIN_WATCH_S: Final = 3.0  # in which two busy devices with one key both show up
+_MIN_WATCH_S: Final = 3.0  # long enough for two busy devices that share a key to both show up
 _POLL_INTERVAL_S: Final = 0.1
 
 _HAIRPIN_ADVICE: Final = (
@@ -62,8 +62,8 @@ class Sighting:
 
 @delegate
 def _read_samples() -> dict[str, Sample]:
-    """Return the samples of the guests that are on the link, by their names. There are none for a user other than root,
-    or if the guests' file is damaged. Raises CommandError."""
+    """Return the samples of the guests that are on the guests' interface, by their names. There are none for a user
+    other than root, or if the guests' file is damaged. Raises CommandError if the interface cannot be read."""
     from wesher.admin import guest_link  # noqa: PLC0415 - most nodes have no guests
 
     try:
@@ -92,7 +92,7 @@ def _read_link_port() -> int:
 
 def examine_device(status: NodeStatus, name: Name, destination: Address | None = None) -> Step:
     """Return the step for one of this node's guests, which can take a minute. `destination` is what it wants to reach.
-    Raises CommandError."""
+    Raises CommandError if the guests' interface cannot be read."""
     first = _read_samples().get(name.raw)
     if first is None:
         return unknown("not found on the guests' interface; see: sudo wesher guest list")
@@ -107,12 +107,18 @@ def examine_device(status: NodeStatus, name: Name, destination: Address | None =
     if not sighting.is_heard:
         return _explain_silence(name, Fault.GUEST_GONE, duration=format_duration(MAX_SILENCE_S))
 
-    endpoint = sighting.endpoints[-1] or ""
-    source = ip_address(endpoint.rpartition(":")[0].strip("[]").partition("%")[0])
+    source = _parse_endpoint_address(sighting.endpoints[-1] or "")
     text = f"a packet has just arrived from {source}"
     if destination is not None and is_next_to(status, source, destination):
         text += f", so it is probably in the network of {destination}, and needs no tunnel for that"
     return good(text)
+
+
+def _parse_endpoint_address(endpoint: str) -> Address:
+    """Return the address in an endpoint such as 192.0.2.1:51820 or [fe80::1%eth0]:51820."""
+    host, _, _ = endpoint.rpartition(":")
+    without_zone, _, _ = host.strip("[]").partition("%")
+    return ip_address(without_zone)
 
 
 def watch_tunnel(first: Sample, read_sample: Callable[[], Sample]) -> Sighting:
@@ -151,8 +157,10 @@ def is_next_to(status: NodeStatus, source: Address, destination: Address) -> boo
 
 
 def _explain_silence(name: Name, fault: Fault, **values: object) -> Step:
-    """Blame this host's firewall if it closes the guests' port. Otherwise the cause can't be seen from here."""
+    """Return the broken step for a silent guest. It blames this host's firewall if that closes the guests' port.
+    Otherwise the cause can't be seen from here, and the step has `fault`."""
     if closed := find_guest_port_fault(_read_link_port()):
         return broken(closed)
     is_behind_router = any(source.version == 4 and is_private(source) for source in find_default_route_sources())
-    return broken(fault(name=name, hairpin=_HAIRPIN_ADVICE if is_behind_router else "", **values))
+    hairpin = _HAIRPIN_ADVICE if is_behind_router else ""
+    return broken(fault(name=name, hairpin=hairpin, **values))

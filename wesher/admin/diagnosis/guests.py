@@ -32,32 +32,51 @@ from wesher.common.wording.text import Name
 def examine_guest(
     daemon: Daemon, status: NodeStatus, guest: GuestAddress, port: int, ingress: Ingress
 ) -> dict[str, Step]:
-    """Return the steps from a guest to this node. `port` is one of this node's, or 0. Raises CommandError."""
+    """Return the steps from a guest to this node. `port` is one of this node's, or 0. Raises CommandError if a test
+    cannot run."""
     steps = {"guest": good(f"{guest.name} is a guest with the address {guest.address}")}
     members = daemon.get(MemberList).members
     steps |= examine_subnet_route(TunnelExaminer(daemon, status), status, members, guest.address)
-    if any(guest.address in route.subnet for route in status.routes):
-        steps["device"] = examine_device(status, Name(guest.name))
-    elif hub := next((accepted.gateway for accepted in status.subnets if guest.address in accepted.subnet), None):
-        steps["device"] = unknown(
-            f"only {hub} sees whether it is connected; run this there: sudo wesher why {guest.name}"
-        )
+
+    device_step = _examine_guest_device(status, guest)
+    if device_step is not None:
+        steps["device"] = device_step
 
     rules = parse_rules(daemon.settings.get_text("allow"))
     steps["rules"] = _examine_rules(rules, status.node.name, guest, port)
+
     for firewall, fault in zip(ingress.against_guests, ingress.find_closed_to_guests(rules), strict=True):
         is_about_port = not port or any(first <= port <= last for first, last in firewall.tcp)
-        if is_about_port and firewall.source is not None and guest.address in firewall.source:
+        is_about_guest = firewall.source is not None and guest.address in firewall.source
+        if is_about_port and is_about_guest:
             steps["firewall"] = broken(fault)
     return steps
 
 
+def _examine_guest_device(status: NodeStatus, guest: GuestAddress) -> Step | None:
+    """Return the step "device" if this node serves the guest, or else a step that names the node to ask. Return None if
+    no such node is known."""
+    if any(guest.address in route.subnet for route in status.routes):
+        return examine_device(status, Name(guest.name))
+
+    gateways = (accepted.gateway for accepted in status.subnets if guest.address in accepted.subnet)
+    gateway = next(gateways, None)
+    if gateway is None:
+        return None
+    return unknown(f"only {gateway} sees whether it is connected; run this there: sudo wesher why {guest.name}")
+
+
 def _examine_rules(rules: Rules, node: Name, guest: GuestAddress, port: int) -> Step:
+    """Return the step that lists what this node's `rules` open to the guest. It is broken if they close `port`."""
     if not rules:
         return good(f"{node} has no access rules, so every port is open to it")
-    own = [rule for rule in rules if list_admitted([rule], [guest])]
-    if port and not any(is_open_to(rule, None, port) for rule in own):
-        rule = shlex.quote(f"{guest.name}:{port}")
-        return broken(Fault.NOT_ALLOWED(name=node, other_name=Name(guest.name), target=f"port {port}", rule=rule))
-    opened = "; ".join(dict.fromkeys(map(describe_target, own))) or "nothing, but other nodes have their own rules"
+
+    guest_rules = [rule for rule in rules if list_admitted([rule], [guest])]
+    if port and not any(is_open_to(rule, None, port) for rule in guest_rules):
+        needed_rule = shlex.quote(f"{guest.name}:{port}")
+        fault = Fault.NOT_ALLOWED(name=node, other_name=Name(guest.name), target=f"port {port}", rule=needed_rule)
+        return broken(fault)
+
+    targets = dict.fromkeys(describe_target(rule) for rule in guest_rules)
+    opened = "; ".join(targets) or "nothing, but other nodes have their own rules"
     return good(f"open to it on {node}: {opened}")

@@ -15,7 +15,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from privhelper.addressing import Address, Network, derive, is_derived
-from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.answers import NodeStatus, OwnNode
 from wesher.admin.control.daemon import Daemon
 from wesher.common.admission.fingerprint import make_fingerprint
 from wesher.common.config.options import parse_address_range, parse_overlay_net
@@ -34,38 +34,49 @@ def complete_remedies(status: NodeStatus, daemon: Daemon) -> NodeStatus:
 
 def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> Diagnosis:
     """Fill in the key file for a revoked node, or the approve command for an unapproved one. Others are unchanged."""
-    settings, interface = daemon.settings, daemon.interface
+    settings = daemon.settings
     if problem.fault is Fault.KEY_REVOKED_HERE:
         from wesher.launcher.keys import locate_node_key  # noqa: PLC0415 - loads much of the launcher
 
-        file = settings.find("key-file") or locate_node_key(settings.get_text("key-dir"), interface)
+        file = settings.find("key-file") or locate_node_key(settings.get_text("key-dir"), daemon.interface)
         return Fault.KEY_REVOKED_IN_FILE(file=shlex.quote(file))
-    if problem.fault is not Fault.NOT_SIGNED_HERE:
-        return problem
-    return explain_approval(status, daemon)
+    if problem.fault is Fault.NOT_SIGNED_HERE:
+        return explain_approval(status, daemon)
+    return problem
 
 
 def explain_approval(status: NodeStatus, daemon: Daemon) -> Diagnosis:
     """Return how an owner approves this node. The values include a short `approval` if the helper confirms the keys."""
-    settings, interface = daemon.settings, daemon.interface
-    node, net = status.node, parse_overlay_net(settings.get_text("overlay-net"))
-    name, key, gossip_key = (settings.find(one) for one in ("node-name", "public-key", "gossip-key"))
+    settings = daemon.settings
+    node = status.node
+    net = parse_overlay_net(settings.get_text("overlay-net"))
+    name = settings.find("node-name")
+    key = settings.find("public-key")
+    gossip_key = settings.find("gossip-key")
     if name is None or key is None or gossip_key is None:
-        if is_in_container():  # the images have no `wg` to check the agent's answer with
-            return Fault.NOT_SIGNED_UNSEEN()
-        address = _describe_given_address(net, node.name, node.overlay_addr)
-        command = _make_approve_command(node.name, _join_keys(node.public_key, node.gossip_key or ""), address)
-        return Fault.NOT_SIGNED_UNPROVEN(command=command, interface=interface)
+        return _explain_unconfirmed_approval(node, net, daemon.interface)
+
+    # The agent's word for its address only counts if that is one of those that the name yields.
     address = settings.find("address") or ""
-    is_possible = is_derived(_read_own_range(settings, net), name.encode(), node.overlay_addr)
-    if not address and is_possible:  # the agent picks one of these, and no other
+    is_agent_plausible = is_derived(_read_own_range(settings, net), name.encode(), node.overlay_addr)
+    if not address and is_agent_plausible:
         address = _describe_given_address(net, Name(name), node.overlay_addr)
+
     signed_address = ip_address(address) if address else derive(net, name.encode(), 0)
     fingerprint = make_fingerprint(name, b64decode(key), b64decode(gossip_key), signed_address)
     return Fault.NOT_SIGNED_YET(
         approval=_make_approve_command(Name(name), fingerprint, address).removeprefix("wesher-owner "),
         command=_make_approve_command(Name(name), _join_keys(key, gossip_key), address),
     )
+
+
+def _explain_unconfirmed_approval(node: OwnNode, net: Network, interface: str) -> Diagnosis:
+    """Like `explain_approval`, if the helper isn't visible and only the agent's values are available."""
+    if is_in_container():  # the images have no `wg` to check the agent's answer with
+        return Fault.NOT_SIGNED_UNSEEN()
+    address = _describe_given_address(net, node.name, node.overlay_addr)
+    keys = _join_keys(node.public_key, node.gossip_key or "")
+    return Fault.NOT_SIGNED_UNPROVEN(command=_make_approve_command(node.name, keys, address), interface=interface)
 
 
 def _read_own_range(settings: ConfiguredSettings, net: Network) -> Network:
@@ -86,4 +97,5 @@ def _describe_given_address(net: Network, name: Name, address: Address) -> str:
 
 def _make_approve_command(name: Name, keys: str, address: str) -> str:
     """Return the command with which the owner approves a node. `keys` may be a fingerprint, and `address` empty."""
-    return " ".join(filter(None, ("wesher-owner approve", name.argument, keys, address)))
+    words = ("wesher-owner approve", name.argument, keys, address)
+    return " ".join(word for word in words if word)

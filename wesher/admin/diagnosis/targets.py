@@ -46,45 +46,84 @@ _CONFINED: Final = "not tested because this command runs as the agent's user, wh
 _LOCALHOST: Final = ip_address("127.0.0.1")
 
 _HOPELESS: Final = ("blocked", "disabled", "over_tcp")
+"""The reasons for a relayed path that another attempt at NAT traversal would not change."""
 
 
 def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Name, dict[str, Step]]:
     """Test the path from this node to `target`, and return its name and the steps. It may be a node, a host in a subnet
-    or any other host, with or without a port. Raises CommandError."""
-    examiner, members = TunnelExaminer(daemon, status), daemon.get(MemberList).members
-    by_name = {member.name.raw: member for member in members}
-    host, port = (target, 0) if target in by_name else split_port(target)
-    member, steps = by_name.get(host), {}
-    if member is None and (address := resolve(host)) is not None:
-        endpoint = Endpoint(ip_address(address), port)
-        member, steps = _find_member(members, endpoint), examine_subnet_host(examiner, status, members, endpoint)
+    or any other host, with or without a port. Raises CommandError if it is this node, if its port is invalid, or if a
+    test cannot run."""
+    examiner = TunnelExaminer(daemon, status)
+    members = daemon.get(MemberList).members
+    members_by_name = {member.name.raw: member for member in members}
+    host, port = (target, 0) if target in members_by_name else split_port(target)
+
+    member = members_by_name.get(host)
+    subnet_steps = {}
+    if member is None:
+        address = resolve(host)
+        if address is not None:
+            endpoint = Endpoint(ip_address(address), port)
+            member = _find_member(members, endpoint)
+            subnet_steps = examine_subnet_host(examiner, status, members, endpoint)
+
     far = Name(target) if member is None else member.name
-    if steps and far != examiner.own_name:
-        return far, steps
-    is_lost = member is not None and member.token and member.approved and member.state == "failed"  # not just expired
-    if is_lost and examiner.find_peer(far) is None:
-        return far, {"member": broken(Fault.INSTANCE_GONE(name=far))}
-    steps = examine_pair(examiner, examiner.own_name, far)
-    if member is None and (cause := find_cause(steps)) is not None and cause.fault is Fault.NOT_RUNNING:
-        return far, {"member": broken(Fault.NO_NODE_THERE(name=far, endpoint=cause.values["endpoint"]))}
-    if port and member is not None and Contact(host, port) in examiner.list_port_contacts():
-        steps["connection"] = examiner.examine_port_contact(Contact(host, port))
-    elif port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
-        steps["connection"] = _examine_tcp_port(far, Endpoint(member.overlay_addr, port), daemon.interface)
-        if (silence := steps["connection"].fault) and silence.fault is Fault.SERVICE_SILENT:
-            steps["connection"] = broken(examiner.find_forbidding_rule(far, port) or silence)
-    return far, steps
+    if subnet_steps and far != examiner.own_name:
+        return far, subnet_steps
+    if member is None:
+        return far, _examine_non_member(examiner, far)
+    return far, _examine_member(examiner, member, Contact(host, port), daemon.interface)
+
+
+def _examine_non_member(examiner: TunnelExaminer, name: Name) -> dict[str, Step]:
+    """Return the steps to a host that is neither a member nor in a known subnet."""
+    steps = examine_pair(examiner, examiner.own_name, name)
+    cause = find_cause(steps)
+    if cause is not None and cause.fault is Fault.NOT_RUNNING:
+        return {"member": broken(Fault.NO_NODE_THERE(name=name, endpoint=cause.values["endpoint"]))}
+    return steps
+
+
+def _examine_member(examiner: TunnelExaminer, member: ListedMember, target: Contact, interface: str) -> dict[str, Step]:
+    """Return the steps of the tunnel to `member`, followed by "connection" if the user's `target` has a port."""
+    # A token has admitted the member, and is still valid, so the member has not just expired.
+    is_lost_instance = member.token is not None and member.approved and member.state == "failed"
+    if is_lost_instance and examiner.find_peer(member.name) is None:
+        return {"member": broken(Fault.INSTANCE_GONE(name=member.name))}
+
+    steps = examine_pair(examiner, examiner.own_name, member.name)
+    if not target.port:
+        return steps
+
+    if target in examiner.list_port_contacts():
+        steps["connection"] = examiner.examine_port_contact(target)
+    elif member.overlay_addr is not None and "tunnel" in steps:
+        service = Endpoint(member.overlay_addr, target.port)
+        steps["connection"] = _examine_service(examiner, member.name, service, interface)
+    return steps
+
+
+def _examine_service(examiner: TunnelExaminer, member: Name, service: Endpoint, interface: str) -> Step:
+    """Return the step for a TCP port of a node. If the port is silent, ask whether the node's access rules close it."""
+    step = _examine_tcp_port(member, service, interface)
+    is_silent = step.fault is not None and step.fault.fault is Fault.SERVICE_SILENT
+    if is_silent:
+        forbidden = examiner.find_forbidding_rule(member, service.port)
+        if forbidden:
+            return broken(forbidden)
+    return step
 
 
 def examine_pair(examiner: TunnelExaminer, near: Name, far: Name) -> dict[str, Step]:
-    """Return the steps of the tunnel between two nodes that the user has named. Raises CommandError."""
+    """Return the steps of the tunnel between two nodes that the user has named. Raises CommandError if they are the
+    same node, if one is unknown, or if a test cannot run."""
     if near == far:
         raise CommandError(f"{far} has no tunnel to itself; specify another node")
     return examiner.examine_tunnel(near, far)
 
 
 def split_port(target: str) -> tuple[str, int]:
-    """Split HOST[:PORT]. A missing port is 0. Raises CommandError."""
+    """Split HOST[:PORT]. A missing port is 0. Raises CommandError if the port is invalid."""
     try:
         (contact,) = parse_join(target)
     except ValueError:
@@ -96,8 +135,15 @@ def split_port(target: str) -> tuple[str, int]:
 
 def _find_member(members: Sequence[ListedMember], target: Endpoint) -> ListedMember | None:
     """Return the member that has this address, inside the overlay or outside. If several share it, the port decides."""
-    found = [one for one in members if target.ip in (one.overlay_addr, one.gossip_addr and one.gossip_addr.ip)]
-    return min(found, key=lambda one: one.gossip_addr != target, default=None)
+    for member in members:
+        if member.gossip_addr == target:
+            return member
+
+    for member in members:
+        has_gossip_ip = member.gossip_addr is not None and member.gossip_addr.ip == target.ip
+        if has_gossip_ip or member.overlay_addr == target.ip:
+            return member
+    return None
 
 
 def examine_subnet_host(
@@ -111,9 +157,9 @@ def examine_subnet_host(
         if target.ip in accepted.subnet:
             return _examine_accepted_subnet(examiner, status, members, accepted, target)
     for member in members:
-        for found in member.subnets:
-            if target.ip in found:
-                return {"subnet": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=found))}
+        for advertised in member.subnets:
+            if target.ip in advertised:
+                return {"subnet": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=advertised))}
     return {}
 
 
@@ -142,8 +188,10 @@ def examine_own_service(name: Name, service: Endpoint) -> Step:
         return good(f"{service} accepts connections")
 
     addresses = list_listeners("tcp", service.port)
-    if any(address in (service.ip, type(service.ip)(0)) for address in addresses):
+    wildcard = type(service.ip)(0)  # 0.0.0.0 or ::
+    if service.ip in addresses or wildcard in addresses:
         return unknown(f"a program listens on {service}, but does not accept a connection from {name} itself")
+
     if not addresses and _accepts_connections(Endpoint(_LOCALHOST, service.port)):
         addresses = [_LOCALHOST]
     if addresses:
@@ -151,6 +199,7 @@ def examine_own_service(name: Name, service: Endpoint) -> Step:
         if all(address.is_loopback for address in addresses):
             places = f"localhost ({places})"
         return broken(Fault.SERVICE_ELSEWHERE(name=name, port=service.port, addresses=places, address=service.ip))
+
     if list_listeners("udp", service.port):
         return unknown(f"port {service.port} is only in use for UDP, which this command cannot test")
     return broken(Fault.SERVICE_ABSENT(name=name, port=service.port))
@@ -168,21 +217,25 @@ def _examine_tcp_port(member: Name, service: Endpoint, interface: str) -> Step:
     """Connect to a TCP port at a node's overlay address, and return the result as a step."""
     if is_confined(os.geteuid()):
         return unknown(_CONFINED)
+
     values = {"name": member, "address": service.ip, "port": service.port, "interface": interface}
     try:
         socket.create_connection((str(service.ip), service.port), _ANSWER_TIMEOUT_S).close()
     except ConnectionRefusedError:
         return broken(Fault.SERVICE_REFUSES(**values))
     except OSError as error:
-        return broken(Fault.SERVICE_SILENT(**values, error=os.strerror(error.errno or errno.ETIMEDOUT)))
+        reason = os.strerror(error.errno or errno.ETIMEDOUT)
+        return broken(Fault.SERVICE_SILENT(**values, error=reason))
     return good(f"{service} accepts connections")
 
 
 def examine_own_route(status: NodeStatus, route: ListedRoute) -> dict[str, Step]:
+    """Return the steps for a subnet that this node advertises itself."""
     steps = {"subnet": good(f"this node is a gateway for {route.subnet}")}
     for problem in status.problems:
         if problem.fault.name.startswith("GATEWAY_") and problem.values["address"] == str(route.subnet):
             steps["gateway"] = broken(problem)
+
     if route.failing_for_s is not None:
         steps["health check"] = broken(Fault.NETWORK_SILENT(address=route.subnet, asked_address=route.health_check))
     elif route.health_check is not None:
@@ -191,9 +244,15 @@ def examine_own_route(status: NodeStatus, route: ListedRoute) -> dict[str, Step]
 
 
 def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
-    silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
+    """Return the steps to a host in a subnet for which this node is a gateway."""
     answer = _probe_host(target)
-    return examine_own_route(status, route) | {"connection": answer or _judge_silence(target, silence)}
+    steps = examine_own_route(status, route)
+    if answer is not None:
+        steps["connection"] = answer
+    else:
+        silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
+        steps["connection"] = _judge_silence(target, silence)
+    return steps
 
 
 def _examine_accepted_subnet(
@@ -203,44 +262,72 @@ def _examine_accepted_subnet(
     accepted: ListedSubnet,
     target: Endpoint,
 ) -> dict[str, Step]:
-    steps, gateway = examine_gateway(examiner, status, members, accepted), accepted.gateway
+    """Return the steps to a host in a subnet that this node accepts from a gateway."""
+    steps = examine_gateway(examiner, status, members, accepted)
+    gateway = accepted.gateway
     if gateway is None:
         return steps
+
     answer = _probe_host(target)
     steps["route"] = examine_route(status, target.ip, has_answered=answer is not None)
     if answer is not None:
-        return steps | {"connection": answer}
-    if forbidden := examiner.find_forbidding_rule(gateway, target.port, target.ip):
-        return steps | {"connection": broken(forbidden)}
-    return steps | {"connection": _judge_silence(target, Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))}
+        steps["connection"] = answer
+        return steps
+
+    forbidden = examiner.find_forbidding_rule(gateway, target.port, target.ip)
+    if forbidden:
+        steps["connection"] = broken(forbidden)
+    else:
+        steps["connection"] = _judge_silence(target, Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))
+    return steps
 
 
 def examine_gateway(
     examiner: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], accepted: ListedSubnet
 ) -> dict[str, Step]:
     """Return the steps that all hosts in an accepted subnet have in common."""
-    steps, gateway = {"subnet": good(f"this node accepts {accepted.subnet}")}, accepted.gateway
+    steps = {"subnet": good(f"this node accepts {accepted.subnet}")}
+    gateway = accepted.gateway
     if gateway is None:
-        problems = (one for one in status.problems if one.values.get("address") == str(accepted.subnet))
-        problem = next(problems, None)
-        live = (member for member in members if member.state in ("alive", "suspect"))
-        if problem is None and not any(accepted.subnet in member.subnets for member in live):
-            problem = accepted.explain_absence()  # which a newly started agent doesn't report yet
-        return steps | {"gateway": unknown("no gateway for it yet") if problem is None else broken(problem)}
-    failed = {peer.name for peer in status.peers if peer.state == "failed"}
-    others = abbreviate_list([one.name for one in accepted.others if not one.unhealthy and one.name not in failed])
-    steps["gateway"] = good(f"routed through {gateway}" + (f", with {others} on standby" if others else ""))
+        steps["gateway"] = _explain_missing_gateway(status, members, accepted)
+        return steps
+
+    failed_names = {peer.name for peer in status.peers if peer.state == "failed"}
+    spares = [spare.name for spare in accepted.others if not spare.unhealthy and spare.name not in failed_names]
+    standby = abbreviate_list(spares)
+    if standby:
+        steps["gateway"] = good(f"routed through {gateway}, with {standby} on standby")
+    else:
+        steps["gateway"] = good(f"routed through {gateway}")
+
     steps["tunnel"] = summarize_tunnel(examiner.examine_tunnel(examiner.own_name, gateway))
-    steps["health check"] = good(f"{gateway} reports the subnet as healthy")
-    if gateway in failed:
+
+    if gateway in failed_names:
         steps["health check"] = unknown(f"{gateway} has failed, so it reports nothing")
     elif accepted.unhealthy:
         steps["health check"] = broken(Fault.NETWORK_SILENT_THERE(address=accepted.subnet, name=gateway))
+    else:
+        steps["health check"] = good(f"{gateway} reports the subnet as healthy")
     return steps
 
 
+def _explain_missing_gateway(status: NodeStatus, members: Iterable[ListedMember], accepted: ListedSubnet) -> Step:
+    """Return the step "gateway" for an accepted subnet that has none."""
+    for problem in status.problems:
+        if problem.values.get("address") == str(accepted.subnet):
+            return broken(problem)
+
+    for member in members:
+        if member.state in ("alive", "suspect") and accepted.subnet in member.subnets:
+            return unknown("no gateway for it yet")
+    return broken(accepted.explain_absence())  # which a newly started agent doesn't report yet
+
+
 def examine_route(status: NodeStatus, address: Address, *, has_answered: bool = False) -> Step:
-    if (source := find_source_address(address)) == status.node.overlay_addr:
+    """Return the step that says whether the kernel routes `address` into the tunnels. Another route is fine too if the
+    host there `has_answered`."""
+    source = find_source_address(address)
+    if source == status.node.overlay_addr:
         return good(f"{address} is routed through {status.node.interface}")
     if has_answered:
         return good(f"this host reaches {address} from {source}, without a tunnel")
@@ -250,35 +337,49 @@ def examine_route(status: NodeStatus, address: Address, *, has_answered: bool = 
 
 def summarize_tunnel(steps: Mapping[str, Step]) -> Step:
     """Return the step that decides whether packets of all sizes reach the far end."""
-    tunnel, size = steps.get("tunnel"), steps.get("packet size")
-    if tunnel is None or size is None or tunnel.state is not StepState.GOOD:
-        cause = find_cause(steps)
-        return tunnel or unknown("not tested") if cause is None else broken(cause)
-    return size if size.state is StepState.BROKEN else tunnel
+    tunnel_step = steps.get("tunnel")
+    size_step = steps.get("packet size")
+    if tunnel_step is not None and size_step is not None and tunnel_step.state is StepState.GOOD:
+        return size_step if size_step.state is StepState.BROKEN else tunnel_step
+
+    cause = find_cause(steps)
+    if cause is not None:
+        return broken(cause)
+    return tunnel_step or unknown("not tested")
 
 
 def _judge_silence(target: Endpoint, fault: Diagnosis) -> Step:
-    """Return the step for a host that `_probe_host` got no answer from. Many hosts answer nothing but a ping."""
-    if is_confined(os.geteuid()) and (target.port or not can_ping(target.ip)):
-        return unknown(_CONFINED)
-    if target.port or can_ping(target.ip):
+    """Return the step for a host that `_probe_host` got no answer from. It is only broken, with `fault`, if the test
+    was a fair one: a port needs permission to connect, and a host without a port may answer nothing but a ping."""
+    is_connecting_banned = is_confined(os.geteuid())
+    if target.port:
+        return unknown(_CONFINED) if is_connecting_banned else broken(fault)
+
+    if can_ping(target.ip):
         return broken(fault)
+    if is_connecting_banned:
+        return unknown(_CONFINED)
     return unknown(f"not tested because {describe_ping_ban()}; add a TCP port to the address to test that instead")
 
 
 def _probe_host(target: Endpoint) -> Step | None:
     """Ping the target or connect to it, and return the step "connection", or None if it stays silent."""
-    if target.port == 0 and (round_trip := measure_round_trip(target.ip)) is not None:
-        return good(f"{target.ip} responded in {round_trip:.1f} ms")
-    begin = time.monotonic()
+    if target.port == 0:
+        round_trip_ms = measure_round_trip(target.ip)
+        if round_trip_ms is not None:
+            return good(f"{target.ip} responded in {round_trip_ms:.1f} ms")
+
+    began = time.monotonic()
     try:
         socket.create_connection((str(target.ip), target.port or DISCARD_PORT), _ANSWER_TIMEOUT_S).close()
     except ConnectionRefusedError:
-        refusal = Fault.SERVICE_REFUSES(name=Name(str(target.ip)), address=target.ip, port=target.port)
-        return broken(refusal) if target.port else good(f"{target.ip} responded")
+        if target.port == 0:  # the user asked about the host, and a refusal shows that it is up
+            return good(f"{target.ip} responded")
+        return broken(Fault.SERVICE_REFUSES(name=Name(str(target.ip)), address=target.ip, port=target.port))
     except OSError:
         return None
-    return good(f"{target.ip} responded on port {target.port} in {(time.monotonic() - begin) * 1000:.1f} ms")
+    elapsed_ms = (time.monotonic() - began) * 1000
+    return good(f"{target.ip} responded on port {target.port} in {elapsed_ms:.1f} ms")
 
 
 def try_direct_path(daemon: Daemon, status: NodeStatus, name: Name) -> NodeStatus:
