@@ -17,11 +17,15 @@ from wesher.common.wording.faults import Diagnosis, Fault
 
 
 def find_blocking_failure(interface: str) -> Iterator[Diagnosis]:
+    """Yield a fault if the block unit of the service that runs `interface` has failed since the boot."""
     service = find_helper_service(interface)
-    unit = Instance(service.partition("@")[2]).get_unit("block")
-    path, directory = f"/run/{unit}.failed", ""
+    _, _, instance_name = service.partition("@")
+    unit = Instance(instance_name).get_unit("block")
+    path = f"/run/{unit}.failed"
     if not service or not os.path.exists(path):
         return
+
+    directory = ""
     with suppress(PermissionError):
         directory = read_text(path).strip()
     if directory:

@@ -24,17 +24,24 @@ _AMPLE_MEMORY_BYTES: Final = 1 << 30
 
 
 def find_small_table() -> Iterator[Diagnosis]:
-    """Yield a warning for a host that is about to get access rules. The module may not be loaded before then."""
-    memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    default = (
-        _AMPLE_ENTRIES if memory_bytes > _AMPLE_MEMORY_BYTES else round(memory_bytes // _MEMORY_PER_ENTRY_BYTES, -2)
-    )
-    if 0 < (limit := _read_sysctl("max", default)) < _AMPLE_ENTRIES:
+    """Yield a warning if the table is small, for a host that is about to get access rules. The kernel module may not be
+    loaded before then, in which case the size is predicted."""
+    limit = _read_sysctl("max", _predict_default_limit())
+    if 0 < limit < _AMPLE_ENTRIES:
         yield Fault.CONNTRACK_SMALL(limit=limit, entries=_AMPLE_ENTRIES)
 
 
+def _predict_default_limit() -> int:
+    memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    if memory_bytes > _AMPLE_MEMORY_BYTES:
+        return _AMPLE_ENTRIES
+    return round(memory_bytes // _MEMORY_PER_ENTRY_BYTES, -2)
+
+
 def find_full_table() -> Iterator[Diagnosis]:
-    count, limit = _read_sysctl("count", 0), _read_sysctl("max", 0)
+    """Yield a fault if the table is nearly full."""
+    count = _read_sysctl("count", 0)
+    limit = _read_sysctl("max", 0)
     if limit and count >= _NEARLY_FULL_SHARE * limit:
         yield Fault.CONNTRACK_FULL(count=count, limit=limit, entries=max(_AMPLE_ENTRIES, 2 * limit))
 

@@ -14,8 +14,14 @@ from wesher.common.wording.faults import Diagnosis, Fault
 
 
 def find_read_only_disk(interface: str) -> Iterator[Diagnosis]:
-    if service := find_helper_service(interface):
-        with suppress(UserError):  # the settings may be private
-            settings = Instance(service.partition("@")[2]).read_settings()
-            if directory := find_read_only_mount(settings.get_text("key-dir")):
-                yield Fault.DISK_READ_ONLY(directory=directory)
+    """Yield a fault if a service runs `interface`, and its key directory is on a read-only mount."""
+    service = find_helper_service(interface)
+    if not service:
+        return
+    _, _, instance_name = service.partition("@")
+
+    with suppress(UserError):  # the settings may be private
+        settings = Instance(instance_name).read_settings()
+        directory = find_read_only_mount(settings.get_text("key-dir"))
+        if directory:
+            yield Fault.DISK_READ_ONLY(directory=directory)

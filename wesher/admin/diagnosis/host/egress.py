@@ -15,25 +15,37 @@ from wesher.launcher.sandbox.egress import NO_TABLE_STATUS, is_confined
 
 
 def find_lost_egress_table(interface: str) -> Iterator[Diagnosis]:
-    """Only root and the agent's own user can tell."""
+    """Yield a fault if the egress table should confine the agent, but doesn't. Only root and the agent's own user can
+    tell."""
     settings = ConfiguredSettings(interface)
-    name, _, instance = (settings.recall("service") or "").partition("@")
-    if uid := settings.recall("confined-uid"):
-        if _is_unconfined(uid):
+    service = settings.recall("service") or ""
+    service_name, _, instance_name = service.partition("@")
+    confined_uid = settings.recall("confined-uid")
+
+    if confined_uid:
+        if _is_unconfined(confined_uid):
             yield Fault.AGENT_NOT_CONFINED()
-    elif name == "wesher-privhelper" and os.geteuid() == 0:
+    elif service_name == "wesher-privhelper" and os.geteuid() == 0:
         with suppress(UserError):
-            yield from _check_service(Instance(instance))
+            yield from _check_service(Instance(instance_name))
 
 
 def _check_service(instance: Instance) -> Iterator[Diagnosis]:
+    """Yield a fault if the instance's egress unit is meant to confine the agent's user, but that user is unconfined."""
     unit = instance.get_unit("egress")
     state = show_unit(unit, "LoadState", "ActiveState", "NRestarts", "ExecMainStatus", "Result")
-    is_meant = state["LoadState"] == "loaded" and state["ExecMainStatus"] != str(NO_TABLE_STATUS)
-    if is_meant and _is_unconfined(show_unit(instance.get_unit(), "UID")["UID"]):
-        is_retrying = state["ActiveState"] == "activating" and state["NRestarts"] != "0"  # each attempt resets Result
-        has_failed = is_retrying or state["Result"] != "success"
-        yield Fault.EGRESS_UNIT_FAILED(unit=unit) if has_failed else Fault.AGENT_NOT_CONFINED()
+    is_table_expected = state["LoadState"] == "loaded" and state["ExecMainStatus"] != str(NO_TABLE_STATUS)
+    if not is_table_expected:
+        return
+    agent_uid = show_unit(instance.get_unit(), "UID")["UID"]
+    if not _is_unconfined(agent_uid):
+        return
+
+    is_retrying = state["ActiveState"] == "activating" and state["NRestarts"] != "0"  # each attempt resets Result
+    if is_retrying or state["Result"] != "success":
+        yield Fault.EGRESS_UNIT_FAILED(unit=unit)
+    else:
+        yield Fault.AGENT_NOT_CONFINED()
 
 
 def _is_unconfined(uid_text: str) -> bool:

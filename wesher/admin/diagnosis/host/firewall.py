@@ -36,16 +36,25 @@ _PORT_QUERY: Final = struct.Struct("=??H")  # IPv6 or IPv4, TCP or UDP, the port
 
 
 def find_closed_firewall(gossip: int, tunnels: int, *, is_ipv6: bool) -> Diagnosis | None:
-    """Return a fault if this host's own firewall closes any of a public node's ports. The nodes that it locks out can't
-    be asked to probe it, and the connections that this node opens itself keep working."""
-    ports = ("TCP", gossip), ("UDP", gossip), ("UDP", tunnels)
-    closed = [f"{protocol} {port}" for protocol, port in ports if _is_dropped(is_ipv6, protocol.lower(), port)]
-    if not closed:
+    """Return a fault if this host's own firewall closes a public node's `gossip` or WireGuard (`tunnels`) port. This
+    reads the rules, because the nodes that the firewall locks out can't be asked to probe it, and the connections that
+    this node opens itself keep working."""
+    closed_ports = []
+    for protocol, port in (("TCP", gossip), ("UDP", gossip), ("UDP", tunnels)):
+        if _is_dropped(protocol.lower(), port, is_ipv6=is_ipv6):
+            closed_ports.append(f"{protocol} {port}")
+    if not closed_ports:
         return None
+
     advice = explain_opening_ports(gossip, tunnels, lambda: is_ipv6)
-    return Fault.FIREWALL_CLOSED(
-        ports=" and ".join(filter(None, (", ".join(closed[:-1]), closed[-1]))), open_ports=advice
-    )
+    return Fault.FIREWALL_CLOSED(ports=_join_with_and(closed_ports), open_ports=advice)
+
+
+def _join_with_and(texts: list[str]) -> str:
+    """Join one or more texts, as in "a, b and c"."""
+    if len(texts) == 1:
+        return texts[0]
+    return ", ".join(texts[:-1]) + " and " + texts[-1]
 
 
 def find_closed_guest_port(port: int) -> Iterator[str]:
@@ -57,26 +66,39 @@ def find_closed_guest_port(port: int) -> Iterator[str]:
 def find_guest_port_fault(port: int) -> Diagnosis | None:
     """Return a fault if this host's firewall drops the guests' packets, whichever IP version they use."""
     versions = [version for version in _ANYWHERE if read_uplinks(version)] or [4]
-    if not all(_is_dropped(version == 6, "udp", port) for version in versions):
+    if not all(_is_dropped("udp", port, is_ipv6=version == 6) for version in versions):
         return None
+
     commands = _suggest_commands(None, port, lambda: versions == [6])
-    return Fault.GUEST_PORT_CLOSED(port=port, open_ports=f"run: {commands}" if commands else "open it")
+    advice = f"run: {commands}" if commands else "open it"
+    return Fault.GUEST_PORT_CLOSED(port=port, open_ports=advice)
 
 
-def _is_dropped(is_ipv6: bool, protocol: str, port: int) -> bool:
+def _is_dropped(protocol: str, port: int, *, is_ipv6: bool) -> bool:
     return _answer_port_query(_PORT_QUERY.pack(is_ipv6, protocol == "tcp", port))
 
 
 @delegate_with_record
 def _answer_port_query(record: bytes) -> bool:
-    """Return whether the port is certainly closed to every sender outside the tunnels."""
+    """Return whether the port in `record`, a _PORT_QUERY, is certainly closed to every sender outside the tunnels."""
     is_ipv6, is_tcp, port = _PORT_QUERY.unpack(record)
     anywhere = _ANYWHERE[6 if is_ipv6 else 4]
     try:
-        links = frozenset(name for _, name in socket.if_nameindex()) - {"lo", get_setup().interface, GUESTS_INTERFACE}
-        packet = Packet(links, frozenset(), anywhere, anywhere, "new", "tcp" if is_tcp else "udp", ((port, port),))
+        all_links = frozenset(name for _, name in socket.if_nameindex())
+        outer_links = all_links - {"lo", get_setup().interface, GUESTS_INTERFACE}
+        packet = Packet(
+            arrives_by=outer_links,
+            leaves_by=frozenset(),
+            source=anywhere,
+            destination=anywhere,
+            state="new",
+            protocol="tcp" if is_tcp else "udp",
+            ports=((port, port),),
+        )
         bases = read_base_chains(anywhere.version, ["input"])
-        return bool(links) and any(is_dropped(one.chains, one.name, one.policy, packet) for one in bases)
+        if not outer_links:
+            return False
+        return any(is_dropped(base.chains, base.name, base.policy, packet) for base in bases)
     except (OSError, ListingError):
         return False
 
@@ -94,34 +116,74 @@ def explain_opening_ports(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]
 
 
 def _suggest_commands(gossip: int | None, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
-    """Guests have no `gossip` port."""
+    """Return a command line that opens the ports in this host's firewall, or "" if we know of none. `gossip` is None
+    for guests, who only need the WireGuard port, `tunnels`."""
     if os.path.exists(_FIREWALLD):
-        both = f"--add-port={gossip}/tcp --add-port={gossip}/udp " if gossip else ""
-        return f"sudo firewall-cmd --permanent {both}--add-port={tunnels}/udp && sudo firewall-cmd --reload"
+        return _format_firewalld_commands(gossip, tunnels)
     if _is_ufw_enabled():
-        return " && ".join(f"sudo ufw allow {port}" for port in (gossip, f"{tunnels}/udp") if port)
-    has_iptables, chains = bool(find_program("iptables")), _find_input_chains()
+        return _format_ufw_commands(gossip, tunnels)
+
+    has_iptables = bool(find_program("iptables"))
+    chains = _find_input_chains()
     if chains is None and glob.glob(_ENABLED_NFTABLES):
         return ""  # only root can see what the chains are called
-    chains = [one for one in chains or () if not (has_iptables and one in _CHAINS_OF_IPTABLES)]
-    if any(family != "inet" for family, _ in chains):
-        chains = [(family, chain) for family, chain in chains if family in ("inet", "ip6" if is_ipv6() else "ip")]
-    if chains:
-        matches = (
-            [f"tcp dport {gossip}", f"udp dport {{ {gossip}, {tunnels} }}"] if gossip else [f"udp dport {tunnels}"]
-        )
-        commands = " && ".join(
-            f"sudo nft insert rule {family} {chain} {ports} accept" for family, chain in chains for ports in matches
-        )
-        if is_in_container():
-            return f"{commands}  # on the host, or the equivalent: a container can't see which firewall its host uses"
-        return f"{commands}  # until the next boot, unless you add them to /etc/nftables.conf"
+
+    nft_chains = _select_nft_chains(chains or [], is_ipv6, has_iptables=has_iptables)
+    if nft_chains:
+        return _format_nft_commands(nft_chains, gossip, tunnels)
     if has_iptables:
-        program = "sudo ip6tables" if is_ipv6() else "sudo iptables"
-        tcp, udp = f"tcp --dport {gossip}", f"udp -m multiport --dports {gossip},{tunnels}"
-        matches = [tcp, udp] if gossip else [f"udp --dport {tunnels}"]
-        return " && ".join(f"{program} -I INPUT -p {ports} -j ACCEPT" for ports in matches)
+        return _format_iptables_commands(gossip, tunnels, is_ipv6=is_ipv6())
     return ""
+
+
+def _select_nft_chains(
+    chains: list[tuple[str, str]], is_ipv6: Callable[[], bool], *, has_iptables: bool
+) -> list[tuple[str, str]]:
+    """Return those of the input `chains` that filter the nodes' IP version, and that iptables doesn't manage."""
+    if has_iptables:
+        chains = [chain for chain in chains if chain not in _CHAINS_OF_IPTABLES]
+    if all(family == "inet" for family, _ in chains):
+        return chains  # these filter both versions
+
+    own_family = "ip6" if is_ipv6() else "ip"
+    return [(family, name) for family, name in chains if family in ("inet", own_family)]
+
+
+def _format_firewalld_commands(gossip: int | None, tunnels: int) -> str:
+    options = f"--add-port={tunnels}/udp"
+    if gossip:
+        options = f"--add-port={gossip}/tcp --add-port={gossip}/udp {options}"
+    return f"sudo firewall-cmd --permanent {options} && sudo firewall-cmd --reload"
+
+
+def _format_ufw_commands(gossip: int | None, tunnels: int) -> str:
+    if gossip:
+        return f"sudo ufw allow {gossip} && sudo ufw allow {tunnels}/udp"
+    return f"sudo ufw allow {tunnels}/udp"
+
+
+def _format_nft_commands(chains: list[tuple[str, str]], gossip: int | None, tunnels: int) -> str:
+    """Return the commands that open the ports in each of the `chains`, followed by a shell comment on their limits."""
+    matches = [f"udp dport {tunnels}"]
+    if gossip:
+        matches = [f"tcp dport {gossip}", f"udp dport {{ {gossip}, {tunnels} }}"]
+
+    commands = []
+    for family, chain in chains:
+        commands += [f"sudo nft insert rule {family} {chain} {match} accept" for match in matches]
+    line = " && ".join(commands)
+
+    if is_in_container():
+        return f"{line}  # on the host, or the equivalent: a container can't see which firewall its host uses"
+    return f"{line}  # until the next boot, unless you add them to /etc/nftables.conf"
+
+
+def _format_iptables_commands(gossip: int | None, tunnels: int, *, is_ipv6: bool) -> str:
+    program = "sudo ip6tables" if is_ipv6 else "sudo iptables"
+    matches = [f"udp --dport {tunnels}"]
+    if gossip:
+        matches = [f"tcp --dport {gossip}", f"udp -m multiport --dports {gossip},{tunnels}"]
+    return " && ".join(f"{program} -I INPUT -p {match} -j ACCEPT" for match in matches)
 
 
 @delegate
@@ -130,15 +192,20 @@ def _find_input_chains() -> list[tuple[str, str]] | None:
     Return None if nft is missing, or this user may not read them."""
     try:
         answer = json.loads(run_program("nft", "--json", "list", "chains").stdout)
-        chains = [found["chain"] for found in answer["nftables"] if "chain" in found]
+        chains = [entry["chain"] for entry in answer["nftables"] if "chain" in entry]
     except (OSError, ValueError):
         return None
-    return [
-        (chain["family"], f"{chain['table']} {chain['name']}")
-        for chain in chains
-        if chain.get("hook") == "input" and chain.get("type") != "nat" and chain["family"] in ("inet", "ip", "ip6")
-        if chain["table"].partition("-")[0] != "wesher"
-    ]
+
+    input_chains = []
+    for chain in chains:
+        is_input_filter = chain.get("hook") == "input" and chain.get("type") != "nat"
+        if not is_input_filter or chain["family"] not in ("inet", "ip", "ip6"):
+            continue
+        table = chain["table"]
+        is_ours = table.partition("-")[0] == "wesher"
+        if not is_ours:
+            input_chains.append((chain["family"], f"{table} {chain['name']}"))
+    return input_chains
 
 
 @delegate

@@ -1,12 +1,11 @@
-"""Read which ports this host's other firewalls close to the tunnels, for access/ingress.py. The interface needn't
-exist."""
+"""Read which ports this host's other firewalls close to the tunnels, so that access/ingress.py can judge them. Only the
+rules are read, so the overlay interface needn't exist."""
 
 from __future__ import annotations
 
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -32,105 +31,183 @@ from wesher.gateway.state import read_plan
 
 def judge_planned_ingress(options: StartOptions) -> list[tuple[Severity, str]]:
     """Return the findings for a node that would start with these options."""
-    guests = _list_guest_ports([one.network for one in options.accept_routes], options.allow, options.guests)
-    ingress = read_ingress(
-        options.interface, options.overlay_net, (options.cluster_port, options.wireguard_port), guests
-    )
-    return [*ingress.judge(options.allow, has_owner=bool(options.owner), is_gateway=bool(options.routes))]
+    subnets = [route.network for route in options.accept_routes]
+    guest_ports = _list_guest_ports(subnets, options.allow, options.guests)
+    own_ports = (options.cluster_port, options.wireguard_port)
+    ingress = read_ingress(options.interface, options.overlay_net, own_ports, guest_ports)
+    return list(ingress.judge(options.allow, has_owner=bool(options.owner), is_gateway=bool(options.routes)))
 
 
 def read_configured_ingress(settings: Settings | ConfiguredSettings, net: Network | None = None) -> Ingress:
     """Like `read_ingress`, for a node with these settings, or for one that is about to get the overlay `net`. Raises
     ValueError if they are invalid."""
-    ports = [int(settings.get_text(name)) for name in ("cluster-port", "wireguard-port")]
-    guest_ports = {}
-    if (guests := settings.get_text("guests")) and (accepted := settings.get_text("accept-routes")):
-        subnets = [one.network for one in parse_accepted_routes(accepted)]
-        guest_ports = _list_guest_ports(subnets, parse_rules(settings.get_text("allow")), parse_guests(guests))
-    return read_ingress(
-        settings.get_text("interface"), net or parse_overlay_net(settings.get_text("overlay-net")), ports, guest_ports
-    )
+    own_ports = [int(settings.get_text("cluster-port")), int(settings.get_text("wireguard-port"))]
+    guest_ports = _read_guest_ports(settings)
+    interface = settings.get_text("interface")
+    if net is None:
+        net = parse_overlay_net(settings.get_text("overlay-net"))
+    return read_ingress(interface, net, own_ports, guest_ports)
+
+
+def _read_guest_ports(settings: Settings | ConfiguredSettings) -> dict[Network, Ports]:
+    """Like `_list_guest_ports`, for a node with these settings."""
+    guests_text = settings.get_text("guests")
+    if not guests_text:
+        return {}
+    routes_text = settings.get_text("accept-routes")
+    if not routes_text:
+        return {}
+
+    subnets = [route.network for route in parse_accepted_routes(routes_text)]
+    rules = parse_rules(settings.get_text("allow"))
+    return _list_guest_ports(subnets, rules, parse_guests(guests_text))
 
 
 def find_unforwarded_guests(settings: ConfiguredSettings) -> list[str]:
     """Return a warning for each firewall that keeps other nodes' guests from a subnet that the rules open to them. The
-    watcher only tries the nodes' addresses, because this is no reason to take a gateway out of service."""
-    with suppress(OSError, ValueError, ListingError):  # other checks report those
-        if (guests := parse_guests(settings.get_text("guests"))) and (plan := read_plan()):
-            interface, rules = settings.get_text("interface"), parse_rules(settings.get_text("allow"))
-            accepted = [one.network for one in parse_accepted_routes(settings.get_text("accept-routes"))]
-            subnets = [subnet for one in plan.overlays if one.interface == interface for subnet in one.subnets]
-            flows = [
-                Flow(interface, source, subnet, frozenset(one.interface for one in exits))
-                for subnet, exits in read_exits(subnets, [interface, GUESTS_INTERFACE]).items()
-                if exits and (own := restrict_to_subnet(rules, subnet))
-                for source in select_guest_nets(accepted, list_admitted(own, guests))
-            ]
-            return [f"guests cannot reach {one.flows[0].destination}: {one.warning}" for one in find_blockers(flows)]
-    return []
+    gateway's watcher only tries the nodes' addresses, because this is no reason to take a gateway out of service."""
+    try:
+        blockers = find_blockers(_list_guest_flows(settings))
+        return [f"guests cannot reach {blocker.flows[0].destination}: {blocker.warning}" for blocker in blockers]
+    except (OSError, ValueError, ListingError):  # other checks report those
+        return []
+
+
+def _list_guest_flows(settings: ConfiguredSettings) -> list[Flow]:
+    """Return the flows that the access rules allow from the guests' networks to the subnets behind this gateway."""
+    guests = parse_guests(settings.get_text("guests"))
+    if not guests:
+        return []
+    plan = read_plan()
+    if not plan:
+        return []
+
+    interface = settings.get_text("interface")
+    rules = parse_rules(settings.get_text("allow"))
+    accepted_nets = [route.network for route in parse_accepted_routes(settings.get_text("accept-routes"))]
+    subnets: list[Network] = []
+    for overlay in plan.overlays:
+        if overlay.interface == interface:
+            subnets += overlay.subnets
+
+    flows = []
+    for subnet, exits in read_exits(subnets, [interface, GUESTS_INTERFACE]).items():
+        if not exits:
+            continue
+        subnet_rules = restrict_to_subnet(rules, subnet)
+        if not subnet_rules:
+            continue
+        exit_interfaces = frozenset(way_out.interface for way_out in exits)
+        guest_nets = select_guest_nets(accepted_nets, list_admitted(subnet_rules, guests))
+        flows += [Flow(interface, guest_net, subnet, exit_interfaces) for guest_net in guest_nets]
+    return flows
 
 
 def _list_guest_ports(subnets: Iterable[Network], rules: Rules, guests: Sequence[GuestAddress]) -> dict[Network, Ports]:
     """Return the ports of this host that the rules open to any guest, by the guests' network."""
-    found = {}
+    ports_by_subnet = {}
     for subnet in subnets:
-        if inside := [one for one in guests if one.address in subnet]:
-            own = (rule for rule in rules if rule.destination is None and list_admitted([rule], inside))
-            found[subnet] = tuple(ports for rule in own for ports in rule.ports or ALL_PORTS) if rules else ALL_PORTS
-    return found
+        guests_inside = [guest for guest in guests if guest.address in subnet]
+        if guests_inside:
+            ports_by_subnet[subnet] = _list_ports_open_to(guests_inside, rules)
+    return ports_by_subnet
+
+
+def _list_ports_open_to(guests: Sequence[GuestAddress], rules: Rules) -> Ports:
+    """Return the ports of this host that the rules open to any of the `guests`. Without rules, all are open."""
+    if not rules:
+        return ALL_PORTS
+    ports: list[tuple[int, int]] = []
+    for rule in rules:
+        is_for_this_host = rule.destination is None
+        if is_for_this_host and list_admitted([rule], guests):
+            ports += rule.ports or ALL_PORTS
+    return tuple(ports)
 
 
 def read_ingress(
     interface: str, net: Network, own_ports: Iterable[int], guest_ports: Mapping[Network, Ports] = {}
 ) -> Ingress:
-    """Without root and CAP_NET_ADMIN, as in the agent's container, no firewall is found."""
+    """Return what this host's other firewalls do with the packets that arrive on `interface` from the overlay `net`.
+
+    `own_ports` are those of wesher itself, and `guest_ports` those that should be open to each network of guests.
+    Without root and CAP_NET_ADMIN, as in the agent's container, no firewall is found.
+    """
     ingress = Ingress(interface=interface, net=net, own_ports=())
     if os.geteuid() != 0 or not has_capability(NET_ADMIN):
         return ingress
-    tcp = Packet(frozenset([interface]), frozenset(), net, net, "new", "tcp", ALL_PORTS)
+
+    tunnel = frozenset([interface])
+    tcp = Packet(
+        arrives_by=tunnel,
+        leaves_by=frozenset(),
+        source=net,
+        destination=net,
+        state="new",
+        protocol="tcp",
+        ports=ALL_PORTS,
+    )
     udp = tcp._replace(protocol="udp")
-    reply = Packet(frozenset(), frozenset([interface]), net, net, "established")
+    reply = Packet(arrives_by=frozenset(), leaves_by=tunnel, source=net, destination=net, state="established")
+
+    prerouting_chains = []
     try:
         bases = read_base_chains(net.version, ["input", "output"])
-        dropping = [one for one in bases if one.hook == "input" and _find_dropped(one, tcp)]
-        translating = read_base_chains(net.version, ["prerouting"]) if dropping or guest_ports else []
+        dropping_chains = [base for base in bases if base.hook == "input" and _find_dropped(base, tcp)]
+        if dropping_chains or guest_ports:
+            prerouting_chains = read_base_chains(net.version, ["prerouting"])
     except (OSError, ListingError):
         return replace(ingress, is_readable=False)
-    tcp, udp = (_exclude_translated(one, translating) for one in (tcp, udp))
+
+    tcp = _exclude_translated(tcp, prerouting_chains)
+    udp = _exclude_translated(udp, prerouting_chains)
+    wesher_ports = [*own_ports, read_port(read_text(GUESTS_FILE))]
+    firewalls = tuple(describe_firewall(base, tcp, udp) for base in dropping_chains)
+    against_guests = tuple(_find_against_guests(bases, tcp, guest_ports))
+    drops_replies = any(base.hook == "output" and _find_dropped(base, reply) for base in bases)
+
     return replace(
         ingress,
-        own_ports=tuple((port, port) for port in (*own_ports, read_port(read_text(GUESTS_FILE)))),
-        firewalls=tuple(describe_firewall(one, tcp, udp) for one in dropping),
-        against_guests=tuple(_find_against_guests(bases, tcp, guest_ports)),
-        drops_replies=any(one.hook == "output" and _find_dropped(one, reply) for one in bases),
+        own_ports=tuple((port, port) for port in wesher_ports),
+        firewalls=firewalls,
+        against_guests=against_guests,
+        drops_replies=drops_replies,
     )
 
 
 def _find_against_guests(
-    bases: Iterable[BaseChain], tcp: Packet, wanted: Mapping[Network, Ports]
+    bases: Iterable[BaseChain], tcp: Packet, guest_ports: Mapping[Network, Ports]
 ) -> Iterator[Firewall]:
-    """A firewall that was opened for the overlay net, and not for the interface, still drops the guests."""
-    for base in (one for one in bases if one.hook == "input"):
-        for source, ports in wanted.items():
+    """Yield each firewall that closes some of the `guest_ports` to guests although they are open to the nodes, whose
+    packets `tcp` stands for. That happens if it was opened for the overlay net, and not for the interface."""
+    for base in bases:
+        if base.hook != "input":
+            continue
+        for guest_net, ports in guest_ports.items():
             open_to_nodes = subtract_ports(tcp.ports, _find_dropped(base, tcp))
-            packet = tcp._replace(source=source, ports=intersect_ports(ports, open_to_nodes))
-            if _find_dropped(base, packet):
-                yield replace(describe_firewall(base, packet, packet._replace(protocol="udp")), source=source)
+            guest_tcp = tcp._replace(source=guest_net, ports=intersect_ports(ports, open_to_nodes))
+            if _find_dropped(base, guest_tcp):
+                firewall = describe_firewall(base, guest_tcp, guest_tcp._replace(protocol="udp"))
+                yield replace(firewall, source=guest_net)
 
 
 def _find_dropped(base: BaseChain, packet: Packet) -> Ports:
     return find_dropped_ports(base.chains, base.name, base.policy, packet)
 
 
-def _exclude_translated(packet: Packet, bases: Iterable[BaseChain]) -> Packet:
-    """Connections to a container's published port never pass the input chains."""
-    translated = (ports for one in bases for ports in find_translated_ports(one.chains, one.name, packet))
+def _exclude_translated(packet: Packet, prerouting_chains: Iterable[BaseChain]) -> Packet:
+    """Return `packet` without the ports whose destination these chains translate. Such connections, as to a container's
+    published port, never pass the input chains."""
+    translated: list[tuple[int, int]] = []
+    for base in prerouting_chains:
+        translated += find_translated_ports(base.chains, base.name, packet)
     return packet._replace(ports=subtract_ports(packet.ports, translated))
 
 
 def describe_firewall(base: BaseChain, tcp: Packet, udp: Packet) -> Firewall:
     """Return which program manages the chain, and at which ports it certainly drops these packets."""
-    manager, zone = _choose_manager(base, tcp), _find_zone(base, tcp)
+    manager = _choose_manager(base, tcp)
+    zone = _find_zone(base, tcp)
     family: Any = base.program if manager == "iptables" else base.family
     return Firewall(
         manager=manager,
@@ -144,16 +221,36 @@ def describe_firewall(base: BaseChain, tcp: Packet, udp: Packet) -> Firewall:
 
 
 def _choose_manager(base: BaseChain, packet: Packet) -> Manager:
-    """ufw's commands are tried on a copy of the rules, since an earlier `deny` or another rule may defeat them."""
-    if zone := _find_zone(base, packet):
+    """Return the program, and the form of its command, with which the user can make the chain accept `packet`."""
+    zone = _find_zone(base, packet)
+    if zone is not None:
         return "firewalld-source" if "saddr" in zone.conditions else "firewalld"
-    if chain := next((one for one in ("ufw-user-input", "ufw6-user-input") if one in base.chains), None):
-        rules, accept = base.chains[chain], Rule("", "accept")
-        attempts: dict[Manager, list[Rule]] = {"ufw": [*rules, accept], "ufw-prepend": [accept, *rules]}
-        for manager, changed in attempts.items():
-            if not _find_dropped(base._replace(chains={**base.chains, chain: changed}), packet):
-                return manager
-    return "iptables" if base.program and base.name == "INPUT" else "nft"
+
+    ufw_manager = _try_ufw_commands(base, packet)
+    if ufw_manager is not None:
+        return ufw_manager
+
+    if base.program and base.name == "INPUT":
+        return "iptables"
+    return "nft"
+
+
+def _try_ufw_commands(base: BaseChain, packet: Packet) -> Manager | None:
+    """Return whether ufw should append or prepend a rule to let `packet` in, or None if it can't. Both are tried on a
+    copy of the rules, since an earlier `deny` or another rule may defeat them."""
+    ufw_chains = [name for name in ("ufw-user-input", "ufw6-user-input") if name in base.chains]
+    if not ufw_chains:
+        return None
+
+    chain = ufw_chains[0]
+    rules = base.chains[chain]
+    accept = Rule("", "accept")
+    attempts: dict[Manager, list[Rule]] = {"ufw": [*rules, accept], "ufw-prepend": [accept, *rules]}
+    for manager, changed_rules in attempts.items():
+        changed_base = base._replace(chains={**base.chains, chain: changed_rules})
+        if not _find_dropped(changed_base, packet):
+            return manager
+    return None
 
 
 def _find_zone(base: BaseChain, packet: Packet) -> Rule | None:
@@ -166,5 +263,6 @@ def _find_zone(base: BaseChain, packet: Packet) -> Rule | None:
 
 
 def _make_word(name: str) -> str:
-    """Return a placeholder for a name that only a program could have given, and that isn't safe to paste."""
+    """Return `name` if it is safe to paste into a shell, or else a placeholder. Only a program would choose an unsafe
+    one."""
     return name if re.fullmatch(r"[\w./-]{1,64}", name, re.ASCII) else "NAME"

@@ -39,12 +39,26 @@ class Connection:
     target: Endpoint
 
     def make_first_packet(self, exits: frozenset[str] = frozenset()) -> Packet:
-        ends = ip_network(self.source), ip_network(self.target.ip)
-        return Packet(frozenset([self.interface]), exits, *ends, "new", "tcp", ((self.target.port, self.target.port),))
+        """Return the packet that opens the connection. If it is forwarded, it leaves by the interfaces `exits`."""
+        return Packet(
+            arrives_by=frozenset([self.interface]),
+            leaves_by=exits,
+            source=ip_network(self.source),
+            destination=ip_network(self.target.ip),
+            state="new",
+            protocol="tcp",
+            ports=((self.target.port, self.target.port),),
+        )
 
     def make_reply(self, exits: frozenset[str] = frozenset()) -> Packet:
-        ends = ip_network(self.target.ip), ip_network(self.source)
-        return Packet(exits, frozenset([self.interface]), *ends, "established")
+        """Return the reply to `make_first_packet(exits)`."""
+        return Packet(
+            arrives_by=exits,
+            leaves_by=frozenset([self.interface]),
+            source=ip_network(self.target.ip),
+            destination=ip_network(self.source),
+            state="established",
+        )
 
 
 def examine_firewall(connection: Connection, overlay_net: Network, rules: Rules) -> Step:
@@ -60,6 +74,7 @@ def examine_firewall(connection: Connection, overlay_net: Network, rules: Rules)
 
 
 def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -> Step:
+    """Return the step for a connection to this host itself."""
     packet = connection.make_first_packet()
     port = connection.target.port
     bases = read_base_chains(connection.source.version, ["prerouting", "input", "output"])
@@ -72,30 +87,40 @@ def _examine_input(connection: Connection, overlay_net: Network, rules: Rules) -
             firewall = describe_firewall(base, packet, packet._replace(protocol="udp"))
             ingress = Ingress(interface=connection.interface, net=overlay_net, own_ports=())
             fix = ingress.explain_opening(replace(firewall, source=connection.source_net), rules, port)
-            values = {"firewall": firewall.name, "address": connection.source, "port": port}
-            return broken(Fault.CONNECTION_DROPPED(**values, open_ingress=fix))
+            fault = Fault.CONNECTION_DROPPED(
+                firewall=firewall.name, address=connection.source, port=port, open_ingress=fix
+            )
+            return broken(fault)
 
+    # No rule is certain to drop the packet, but one that we can't predict may drop it or its reply.
     passages = [(_assume_local_destination(base), packet) for base in inputs]
     passages += [(base, connection.make_reply()) for base in bases if base.hook == "output"]
     return _judge_doubts(passages, f"no firewall closes port {port} to {connection.source}")
 
 
 def _examine_forwarding(connection: Connection) -> Step:
+    """Return the step for a connection that this host forwards to another."""
     address = connection.target.ip
     exit_interface = find_route_interface(address)
     if not exit_interface:
         return unknown(f"not tested because there is no route to {address}")
 
     exits = frozenset([exit_interface])
-    for blocker in find_blockers([Flow(connection.interface, connection.source_net, ip_network(address), exits)]):
+    flow = Flow(connection.interface, connection.source_net, ip_network(address), exits)
+    blocker = next(find_blockers([flow]), None)
+    if blocker is not None:
         return broken(Fault.FORWARDING_DROPPED(address=address, open_ingress=blocker.warning))
 
-    packets = connection.make_first_packet(exits), connection.make_reply(exits)
-    passages = [(base, packet) for base in read_base_chains(address.version, ["forward"]) for packet in packets]
+    packet = connection.make_first_packet(exits)
+    reply = connection.make_reply(exits)
+    passages = []
+    for base in read_base_chains(address.version, ["forward"]):
+        passages += [(base, packet), (base, reply)]
     return _judge_doubts(passages, f"no firewall keeps {connection.source} from {connection.target}")
 
 
 def _judge_doubts(passages: list[tuple[BaseChain, Packet]], good_text: str) -> Step:
+    """Return a good step, unless one of the `passages`, each a chain and a packet that passes it, may end in a drop."""
     for base, packet in passages:
         if may_be_dropped(base.chains, base.name, base.policy, packet):
             return unknown(f"a rule in the table {base.family} {base.table} may drop the connection")

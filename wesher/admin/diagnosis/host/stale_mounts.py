@@ -32,11 +32,14 @@ def list_stale_containers(interface: str) -> list[str]:
     """Return the IDs of the containers that have a former hosts file as their /etc/hosts."""
     # The kernel gives the mount's source relative to its file system, which may not be mounted at its root.
     mounts = [f"{path}//deleted /etc/hosts ".encode() for path in list_hosts_files(interface)]
+
     stale: set[str] = set()
     for process in list_processes():
         with suppress(OSError):  # the process has exited
             ids = _CONTAINER_ID.findall(Path(process.directory, "cgroup").read_bytes())
-            table = Path(process.directory, "mountinfo").read_bytes() if ids else b""
+            if not ids:
+                continue
+            table = Path(process.directory, "mountinfo").read_bytes()
             if any(mount in table for mount in mounts):
                 stale.add(ids[-1].decode("ascii"))  # the innermost, if containers are nested
     return sorted(stale)

@@ -19,7 +19,8 @@ _SWARM_PORT: Final = 7946
 
 
 def is_in_swarm() -> bool:
-    """Only root can tell. Asking Docker instead of looking at its files would start it if it is socket-activated."""
+    """Return whether this host is in a Docker swarm, which only root can tell. This looks at Docker's files, because
+    asking Docker would start it if it is socket-activated."""
     try:
         data_root = json.loads(read_text("/etc/docker/daemon.json"))["data-root"]
     except (OSError, ValueError, KeyError, TypeError):
