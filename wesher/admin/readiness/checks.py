@@ -54,7 +54,13 @@ CHECKS: Final = (
 
 
 def run_checks(options: StartOptions, service: Service | None = None) -> list[Finding]:
-    """Run the checks that apply to this start, and return their findings. Raises OptionConflict."""
+    """Run the checks that apply to this start, and return their findings. Raises OptionConflict if the options
+    contradict each other."""
     start = replace(plan_start(options), service=service)
-    rows = [row for row in CHECKS if row.components & start.components]
-    return [Finding(level, row.name, adapt_commands(text)) for row in rows for level, text in run_check(row.run, start)]
+    findings = []
+    for check in CHECKS:
+        if not check.components & start.components:
+            continue
+        for level, text in run_check(check.run, start):
+            findings.append(Finding(level, check.name, adapt_commands(text)))
+    return findings

@@ -56,6 +56,7 @@ def check_environment(start: PlannedStart) -> CheckOutput:
 
 
 def check_privileges(start: PlannedStart) -> CheckOutput:
+    """Check that this user has the privileges that the start needs."""
     uid = os.geteuid()
     has_helper = Component.HELPER in start.components
     if start.is_root_assumed:
@@ -67,12 +68,16 @@ def check_privileges(start: PlannedStart) -> CheckOutput:
         yield error(str(Fault.NEEDS_NET_ADMIN()))
     elif uid == 0:
         yield ok("root; wesher drops this privilege after starting")
+    elif has_helper:
+        yield ok(f"CAP_NET_ADMIN as uid {uid}")
     else:
-        yield ok(f"CAP_NET_ADMIN as uid {uid}{'' if has_helper else '; both processes will run as this user'}")
+        yield ok(f"CAP_NET_ADMIN as uid {uid}; both processes will run as this user")
 
 
 def check_daemon(start: PlannedStart) -> CheckOutput:
-    path, interface = start.options.control_socket, start.config.interface
+    """Report whether wesher is already running on this interface."""
+    path = start.options.control_socket
+    interface = start.config.interface
     if start.is_running:
         yield ok(f"wesher is running on interface {interface} ({path} answers); stop it before starting another")
     elif start.is_running is None:
@@ -97,11 +102,13 @@ def check_installation(start: PlannedStart) -> CheckOutput:
     if isinstance(start.users, START_FAILURES):
         return
     agent, helper = start.users
-    check_installation_readable(sys.executable, (agent, agent if start.config.has_separate_helper else helper))
+    users = (agent, agent) if start.config.has_separate_helper else (agent, helper)
+    check_installation_readable(sys.executable, users)
     yield ok(f"these users can run {sys.executable}")
 
 
 def check_sandbox(start: PlannedStart) -> CheckOutput:
+    """Check that the kernel supports the chosen sandbox mode, and report the features that it lacks."""
     mode = start.config.sandbox
     if mode == SANDBOX_OFF:
         yield warning("off: neither seccomp nor landlock will restrict the processes")
@@ -111,8 +118,12 @@ def check_sandbox(start: PlannedStart) -> CheckOutput:
     except NoSandbox as refused:
         yield error(str(refused))
         return
-    missing = list_missing_features()
-    yield ok(f"{mode}, without {', '.join(missing)}" if missing else f"{mode}, fully supported by this kernel")
+
+    missing_features = list_missing_features()
+    if missing_features:
+        yield ok(f"{mode}, without {', '.join(missing_features)}")
+    else:
+        yield ok(f"{mode}, fully supported by this kernel")
 
 
 def check_helper_socket(start: PlannedStart) -> CheckOutput:
@@ -120,7 +131,8 @@ def check_helper_socket(start: PlannedStart) -> CheckOutput:
     path = start.options.helper_socket
     if path is None or isinstance(start.users, START_FAILURES):
         return
-    agent = start.users[0]
+    agent, _ = start.users
+
     if path == start.options.listen and not os.path.exists(path):
         yield ok(f"{path} will be created by the helper")
         return
@@ -129,7 +141,9 @@ def check_helper_socket(start: PlannedStart) -> CheckOutput:
     except OSError as missing:
         yield error(f"no helper answers on {path}: {missing.strerror}; start wesher-privhelper, or correct the path")
         return
-    denied = [part for part in list_path_prefixes(path)[:-1] if not has_permission(os.stat(part), agent, stat.S_IXOTH)]
+
+    parents = list_path_prefixes(path)[:-1]
+    denied = [parent for parent in parents if not has_permission(os.stat(parent), agent, stat.S_IXOTH)]
     if not stat.S_ISSOCK(info.st_mode):
         yield error(f"{path} is not a socket; use the path of wesher-privhelper --listen")
     elif denied:
@@ -144,31 +158,39 @@ def check_helper_socket(start: PlannedStart) -> CheckOutput:
 
 
 def check_state_directory(start: PlannedStart) -> CheckOutput:
+    """Check that the agent can use the state directory, or that it can be created."""
     if isinstance(start.users, START_FAILURES):
         return
     path = start.options.state_dir
-    exists = hand_over_state(path, start.config.state_file, start.users[0], dry_run=True)
+    agent, _ = start.users
+    exists = hand_over_state(path, start.config.state_file, agent, dry_run=True)
     yield ok(f"{path} can be used" if exists else f"{path} will be created")
 
 
 def check_runtime_directory(start: PlannedStart) -> CheckOutput:
+    """Check that the agent can create its control socket in the runtime directory."""
     if isinstance(start.users, START_FAILURES):
         return
     path = start.options.runtime_dir
-    exists = hand_over_runtime(path, start.users[0], dry_run=True)
+    agent, _ = start.users
+    exists = hand_over_runtime(path, agent, dry_run=True)
+
     if _is_directory_in_the_way(start.options.control_socket):
         yield error(f"cannot create the control socket in {path}: {os.strerror(errno.EISDIR)}")
-    elif exists and os.statvfs(path).f_flag & os.ST_RDONLY:
+    elif exists and _is_read_only(path):
         yield error(f"cannot create the control socket in {path}: {os.strerror(errno.EROFS)}")
+    elif exists:
+        yield ok(f"{path} can be used")
     else:
-        yield ok(f"{path} can be used" if exists else f"{path} will be created")
+        yield ok(f"{path} will be created")
 
 
 def check_node_key(start: PlannedStart) -> CheckOutput:
     """Check that the helper can use the node key, or that it can be created. Only a mesh with an owner has one."""
     if isinstance(start.users, START_FAILURES) or not start.pinned.owners:
         return
-    directory, helper = start.options.key_dir, start.users[1]
+    _, helper = start.users
+    directory = start.options.key_dir
     path = locate_node_key(directory, start.pinned.interface)
     if hand_over_keys(directory, helper, dry_run=True) and read_node_key(path, helper) is not None:
         yield ok(f"{path} can be used")
@@ -177,34 +199,45 @@ def check_node_key(start: PlannedStart) -> CheckOutput:
 
 
 def check_state_file(start: PlannedStart) -> CheckOutput:
-    """Report whether the state file can be used, and which node it came from. Raises one of START_FAILURES."""
+    """Report whether the state file can be used, and which node it came from. Raises one of START_FAILURES if a start
+    would fail to read it."""
     if isinstance(start.saved_state, START_FAILURES):
         raise start.saved_state
-    path, saved = start.config.state_file, start.saved_state
-    size = _read_size(path)
-    if size is not None and size > MAX_STATE_FILE_BYTES:
-        level = error if start.config.init else warning
-        yield level(f"{path} is larger than 16 MiB, so wesher will not write a new one; move it away")
-    elif start.config.init:
-        copy_note = f"; wesher will keep a copy of {path}" if size is not None else ""
-        yield ok(f"a new mesh, because --init is set{copy_note}")
-    elif saved.remark is not None:
-        copy_note = "; wesher will keep a copy of the file" if size is not None else ""
-        yield warning(f"{path}: {saved.remark}{copy_note}")
-    elif size is None:
-        yield ok(f"{path} does not exist yet")
+    path = start.config.state_file
+    saved = start.saved_state
+
+    yield from _check_state_replacement(path, saved, is_init=start.config.init)
     if saved.nodes or saved.cluster_key is not None:
         yield ok(f"{path}: {_describe_saved_state(saved)}")
-    if (
-        saved.local_node is not None
-        and saved.local_node.node_name != start.pinned.node_name
-        and not start.config.has_separate_helper
-    ):
-        yield warning(
-            f"{path} is from node {escape_name(saved.local_node.node_name)}, but this node is "
-            f"{escape_name(start.pinned.node_name)}; its address will change, and others may see both names for a while"
-        )
+
+    if saved.local_node is not None and not start.config.has_separate_helper:
+        saved_name = saved.local_node.node_name
+        if saved_name != start.pinned.node_name:
+            yield warning(
+                f"{path} is from node {escape_name(saved_name)}, but this node is "
+                f"{escape_name(start.pinned.node_name)}; its address will change, and others may see both names for a "
+                "while"
+            )
+
     yield from _check_state_writable(start)
+
+
+def _check_state_replacement(path: str, saved: SavedState, *, is_init: bool) -> CheckOutput:
+    """Report if a start would not simply carry on with the state file: because the file is too large, has a flaw or is
+    missing, or because --init is set."""
+    size = _read_size(path)
+    exists = size is not None
+    if size is not None and size > MAX_STATE_FILE_BYTES:
+        text = f"{path} is larger than 16 MiB, so wesher will not write a new one; move it away"
+        yield error(text) if is_init else warning(text)
+    elif is_init:
+        copy_note = f"; wesher will keep a copy of {path}" if exists else ""
+        yield ok(f"a new mesh, because --init is set{copy_note}")
+    elif saved.remark is not None:
+        copy_note = "; wesher will keep a copy of the file" if exists else ""
+        yield warning(f"{path}: {saved.remark}{copy_note}")
+    elif not exists:
+        yield ok(f"{path} does not exist yet")
 
 
 def _read_size(path: str) -> int | None:
@@ -216,47 +249,65 @@ def _read_size(path: str) -> int | None:
 
 
 def _describe_saved_state(saved: SavedState) -> str:
+    """Return a phrase such as `the state of web1: the cluster key, 2 nodes (db1, db2)`."""
+    subject = "the state"
+    if saved.local_node is not None:
+        subject += f" of {escape_name(saved.local_node.node_name)}"
     key = "the cluster key" if saved.cluster_key is not None else "no cluster key"
-    whose = "" if saved.local_node is None else f" of {escape_name(saved.local_node.node_name)}"
-    names = f" ({abbreviate_list([escape_name(node.name) for node in saved.nodes])})" if saved.nodes else ""
-    return f"the state{whose}: {key}, {len(saved.nodes)} node{'s' * (len(saved.nodes) != 1)}{names}"
+
+    names = [escape_name(node.name) for node in saved.nodes]
+    nodes = "1 node" if len(names) == 1 else f"{len(names)} nodes"
+    if names:
+        nodes += f" ({abbreviate_list(names)})"
+    return f"{subject}: {key}, {nodes}"
 
 
 def _check_state_writable(start: PlannedStart) -> CheckOutput:
-    directory, new_file = start.options.state_dir, f"{start.config.state_file}.new"
-    if os.path.isdir(directory) and os.statvfs(directory).f_flag & os.ST_RDONLY:
-        reason, fix = f"{directory} is read-only", "make it writable"
+    """Report if the state file can't be written. That is only an error if a newly generated key would be lost."""
+    directory = start.options.state_dir
+    new_file = f"{start.config.state_file}.new"
+    if os.path.isdir(directory) and _is_read_only(directory):
+        reason = f"{directory} is read-only"
+        fix = "make it writable"
     elif _is_directory_in_the_way(new_file):
-        reason, fix = f"{new_file} is a directory", "remove it"
+        reason = f"{new_file} is a directory"
+        fix = "remove it"
     else:
         return
+
     if start.given_key is None and start.saved_keys is None:
         yield error(f"{reason}, so a new cluster key would be lost; {fix}, or supply a key")
     else:
         yield warning(f"{reason}, so known nodes will not be saved; {fix}")
 
 
+def _is_read_only(path: str) -> bool:
+    return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+
+
 def _is_directory_in_the_way(path: str) -> bool:
-    """A new file or socket can replace anything at `path` but a directory, even a symbolic link to one."""
+    """Return whether `path` is a real directory. A new file or socket can replace anything else, even a symbolic link
+    to a directory."""
     return os.path.isdir(path) and not os.path.islink(path)
 
 
 def check_cluster_key(start: PlannedStart) -> CheckOutput:
     """Report where the cluster key comes from, and warn if it is missing, exposed, or differs from the saved one.
-    Raises one of START_FAILURES."""
+    Raises one of START_FAILURES if the key in the options can't be read."""
     for remark in start.key_warnings:
         yield warning(remark)
     if isinstance(start.given_key, START_FAILURES):
         raise start.given_key
-    ring = start.saved_keys
+
+    saved_keys = start.saved_keys
     if start.given_key is not None:
         yield ok(f"given {_describe_key_source(start.options)}")
-        if ring is not None:
-            yield from _compare_with_saved_keys(ring, start.given_key)
-    elif ring is not None:
+        if saved_keys is not None:
+            yield from _compare_with_saved_keys(saved_keys, start.given_key)
+    elif saved_keys is not None:
         yield ok("from the state file")
     elif isinstance(start.saved_state, START_FAILURES):
-        return
+        return  # the state file may have a key, and its own check reports that it can't be read
     elif start.config.join:
         yield warning("no key is set or saved, but joining needs the mesh's key; pass --cluster-key-file")
     else:
@@ -280,7 +331,9 @@ def _describe_key_source(options: StartOptions) -> str:
     path = find_key_file(options)
     if path is None or path.startswith("/proc/self/fd/"):
         return "as an option or variable"
-    return f"in {path}" if options.cluster_key_file is not None else f"as a credential, {path}"
+    if options.cluster_key_file is not None:
+        return f"in {path}"
+    return f"as a credential, {path}"
 
 
 def check_hosts_file(start: PlannedStart) -> CheckOutput:
@@ -289,15 +342,18 @@ def check_hosts_file(start: PlannedStart) -> CheckOutput:
     if not pinned.etc_hosts:
         yield ok("not managed, because --no-etc-hosts is set")
         return
+
     try:
         fd = open_hosts_file(pinned.hosts_file)
-    except HostsFileUnavailable as error:
-        yield warning(rate_failure(str(error), error, start)[1])
+    except HostsFileUnavailable as failure:
+        _, text = rate_failure(str(failure), failure, start)
+        yield warning(text)
         return
     try:
         content = os.pread(fd, MAX_FILE + 1, 0)
     finally:
         os.close(fd)
+
     if len(content) > MAX_FILE:
         yield warning(f"{pinned.hosts_file} is larger than {MAX_FILE} bytes, so node names will not be written")
         return
@@ -314,10 +370,16 @@ def _check_own_name(pinned: Pinned, *, ip_as_name: bool) -> CheckOutput:
 
 
 def _check_saved_names(pinned: Pinned, names: Sequence[str], taken: Collection[str]) -> CheckOutput:
-    others = (name for name in names if name != pinned.node_name)
-    refused = [text for name in others if (text := _explain_refusal(name, pinned, pinned.node_name, taken))]
-    if refused:
-        yield warning(f"names of saved nodes that will not be written: {abbreviate_list(refused)}")
+    """Warn about those `names` of other nodes that can't go into the hosts file, which already has the `taken` ones."""
+    refusals = []
+    for name in names:
+        if name == pinned.node_name:
+            continue
+        refusal = _explain_refusal(name, pinned, pinned.node_name, taken)
+        if refusal:
+            refusals.append(refusal)
+    if refusals:
+        yield warning(f"names of saved nodes that will not be written: {abbreviate_list(refusals)}")
 
 
 def _explain_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection[str]) -> str:
@@ -325,20 +387,23 @@ def _explain_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection
     verdict = judge_name(replace(pinned, node_name=own_name), name)
     if verdict is HostsVerdict.ACCEPTED and add_suffix(pinned, name).lower() in taken:
         verdict = HostsVerdict.TAKEN
-    accepted = verdict is HostsVerdict.ACCEPTED
-    return "" if accepted else f"{escape_name(name)}: {Fault[f'HOSTS_{verdict.name}'].cause}"
+    if verdict is HostsVerdict.ACCEPTED:
+        return ""
+    fault = Fault[f"HOSTS_{verdict.name}"]
+    return f"{escape_name(name)}: {fault.cause}"
 
 
 def check_service(service: Service, hosts_file: str) -> CheckOutput:
     """Warn if a unit needs a daemon-reload or has a setting that belongs in the file, and report a hosts file or a
     disk that would keep the helper from starting."""
     yield from map(warning, describe_misplaced_settings(service))
-    for settings in filter(None, (service.settings, service.helper)):
-        if settings["NeedDaemonReload"]:
+    for settings in (service.settings, service.helper):
+        if settings and settings["NeedDaemonReload"]:
             yield warning(
                 f"{settings['Id']} has changed since systemd loaded it, and this check uses the loaded version; "
                 "to load the new one: systemctl daemon-reload"
             )
+
     # systemd reports that it opens a file as standard input, but not which one. The helper needs its hosts file there.
     if service.helper and service.helper["StandardInput"] == "file":
         reason = _find_open_error(hosts_file)
@@ -348,6 +413,7 @@ def check_service(service: Service, hosts_file: str) -> CheckOutput:
                 "start; make it writable, or use the drop-in no-hosts-file.conf"
             )
             return
+
     if obstacle := find_read_only_obstacle(service):
         yield error(str(obstacle))
 
@@ -358,7 +424,9 @@ def _find_open_error(path: str) -> str | None:
     try:
         os.close(os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOCTTY))
     except OSError as failure:
-        # systemd is root, but the user of this check may not be
-        harmless = failure.errno == errno.ENOENT or (failure.errno == errno.EACCES and os.geteuid() != 0)
-        return None if harmless else failure.strerror
+        if failure.errno == errno.ENOENT:
+            return None
+        if failure.errno == errno.EACCES and os.geteuid() != 0:
+            return None  # systemd is root, unlike the user of this check
+        return failure.strerror
     return None

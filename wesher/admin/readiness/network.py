@@ -55,24 +55,30 @@ _HEALTH_CHECK_TIMEOUT_S: Final = 2.0  # long enough for one retransmission
 
 
 def check_bind_address(start: PlannedStart) -> CheckOutput:
-    """Report which address is bound, which one is advertised, and why. Raises one of START_FAILURES."""
+    """Report which address is bound, which one is advertised, and why. Raises one of START_FAILURES if there is no
+    address to bind."""
     if isinstance(start.bind_address, START_FAILURES):
         raise start.bind_address
-    (advertised, why), report = start.advertised_addr, start.address_report
+    advertised, why = start.advertised_addr
+    report = start.address_report
     assert advertised is not None  # noqa: S101 - something is bound
+
     if report is not None and not report.is_reached:
         yield ok("this node is behind NAT or a firewall, so it gossips through its tunnels")
         return
     if report is None and start.is_running and not start.is_address_fixed:  # it may have learned another address
         yield ok(f"{start.bind_address.bind} is bound; `sudo wesher status` shows the advertised address")
         return
+
     address = advertised.ip
     if report is not None and not is_of_this_host(report.source):
-        address, why = report.source, "other nodes reach this node at that address"
+        address = report.source
+        why = "other nodes reach this node at that address"
     yield ok(f"{start.bind_address.bind} is bound, {address} is advertised ({why})")
 
 
 def check_gossip_port(start: PlannedStart) -> CheckOutput:
+    """Check that the cluster port can be bound."""
     if isinstance(start.bind_address, START_FAILURES):
         return
     try:
@@ -92,7 +98,9 @@ def check_metrics(start: PlannedStart) -> CheckOutput:
         open_metrics_socket(endpoint, start.pinned.overlay_net).close()
     except LaunchError as error:
         level, text = rate_bind_failure(error, start)
-        yield (Level.WARNING if level is Level.ERROR else level), text
+        if level is Level.ERROR:
+            level = Level.WARNING
+        yield level, text
     else:
         yield ok(f"{endpoint} is free")
 
@@ -100,62 +108,85 @@ def check_metrics(start: PlannedStart) -> CheckOutput:
 def check_join(start: PlannedStart) -> CheckOutput:
     """Probe the nodes in --join, and report whether they answer. Without --join, count the saved nodes."""
     if not start.config.join:
-        known = start.known_state.nodes
-        saved = "1 saved node" if len(known) == 1 else f"{len(known)} saved nodes"
-        yield ok(f"no --join: this node {f'tries {saved}' if known else 'waits for others to join it'}")
+        yield ok(f"no --join: this node {_describe_start_without_join(start)}")
         return
-    gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
+
+    cluster_port = start.config.cluster_port
+    wireguard_port = start.pinned.wireguard_port
+
+    def get_port_advice() -> str:
+        return explain_opening_ports(cluster_port, wireguard_port, start.is_ipv6_advertised)
+
     for contact, result in zip(start.config.join, start.contact_results, strict=True):
-        if fault := find_port_fault(escape_name(contact.host), result, contact.port, gossip):
-            yield warning(str(fault))
-            continue
-        # The numbers don't come from the untrusted result, because the user will open these ports.
-        ports = gossip if result.cluster_port_results else contact.port or gossip, tunnels
-        yield from _report_contact(
-            escape_name(contact.host),
-            result,
-            ports,
-            lambda: explain_opening_ports(gossip, tunnels, start.is_ipv6_advertised),
-        )
+        name = escape_name(contact.host)
+        port_fault = find_port_fault(name, result, contact.port, cluster_port)
+        if port_fault:
+            yield warning(str(port_fault))
+        else:
+            ports = result.choose_gossip_port(contact, cluster_port), wireguard_port
+            yield _rate_contact(name, result, ports, get_port_advice)
 
 
-def _report_contact(
-    name: str, result: ContactResult, ports: tuple[int, int], get_open_command: Callable[[], str]
-) -> CheckOutput:
+def _describe_start_without_join(start: PlannedStart) -> str:
+    saved_nodes = start.known_state.nodes
+    if not saved_nodes:
+        return "waits for others to join it"
+    if len(saved_nodes) == 1:
+        return "tries 1 saved node"
+    return f"tries {len(saved_nodes)} saved nodes"
+
+
+def _rate_contact(
+    name: str, result: ContactResult, ports: tuple[int, int], get_port_advice: Callable[[], str]
+) -> tuple[Level, str]:
+    """Return the finding for one contact in --join. `ports` are its gossip and WireGuard ports."""
     best = result.best_result
     if result.failure:
-        yield warning(f"{name}: {Fault[result.failure]()}")
-    elif best is None:
-        yield ok(f"{name} is this node itself, and is skipped")
-    elif fault := find_contact_fault(name, best, ports, get_open_command):
-        is_hidden = best.is_own_ip_reached is False  # and the contact is no Go node, which wouldn't have said so
-        is_replaced = fault.fault is Fault.UDP_CLOSED and is_hidden
-        yield warning(f"{name}: {Fault.ONLY_TCP(**fault.values) if is_replaced else fault}")
-    elif best.is_udp_answered is None:
-        yield ok(f"{name} responds at {best.endpoint} over TCP; testing UDP needs the cluster key")
-    else:
-        return_path = ", and can reach this node in return" if best.is_own_port_reached else ""
-        udp = f"at port {ports[0]} over UDP" if result.cluster_port_results else "UDP"
-        yield ok(f"{name} responds at {best.endpoint} over TCP and {udp}{return_path}")
+        failure = Fault[result.failure]()
+        return warning(f"{name}: {failure}")
+    if best is None:
+        return ok(f"{name} is this node itself, and is skipped")
+
+    fault = find_contact_fault(name, best, ports, get_port_advice)
+    if fault:
+        is_hidden = best.is_own_ip_reached is False  # and the contact is not a Go node, which wouldn't have said so
+        if fault.fault is Fault.UDP_CLOSED and is_hidden:
+            fault = Fault.ONLY_TCP(**fault.values)
+        return warning(f"{name}: {fault}")
+
+    if best.is_udp_answered is None:
+        return ok(f"{name} responds at {best.endpoint} over TCP; testing UDP needs the cluster key")
+    gossip_port, _ = ports
+    udp = f"at port {gossip_port} over UDP" if result.cluster_port_results else "UDP"
+    text = f"{name} responds at {best.endpoint} over TCP and {udp}"
+    if best.is_own_port_reached:
+        text += ", and can reach this node in return"
+    return ok(text)
 
 
 def check_path_mtu(start: PlannedStart) -> CheckOutput:
     """Check that the largest tunnel packets reach the nodes in --join in one piece."""
-    mtu, narrow, reached = start.pinned.mtu, [], []
+    mtu = start.pinned.mtu
+    narrow_paths = []  # for each, the MTU that would fit and the contact's name
+    confirmed_sizes = []
     for contact, result in zip(start.config.join, start.contact_results, strict=True):
         best = result.best_result
-        if best is not None and best.max_packet_bytes is not None:
-            version = best.endpoint.ip.version
-            needed_bytes = compute_packet_size(mtu, version)
-            if best.max_packet_bytes < needed_bytes:
-                narrow.append((compute_overlay_mtu(best.max_packet_bytes, version), escape_name(contact.host)))
-            elif best.is_udp_answered:  # otherwise the size is only what this host's route allows
-                reached.append(needed_bytes)
-    if narrow:
-        fitting, name = min(narrow)
-        yield warning(str(Fault.PATH_TOO_NARROW(name=name, old_mtu=mtu, mtu=fitting)))
-    elif reached:
-        yield ok(f"packets of {max(reached)} bytes arrive, the largest with --mtu {mtu}")
+        if best is None or best.max_packet_bytes is None:
+            continue
+
+        version = best.endpoint.ip.version
+        needed_bytes = compute_packet_size(mtu, version)
+        if best.max_packet_bytes < needed_bytes:
+            fitting_mtu = compute_overlay_mtu(best.max_packet_bytes, version)
+            narrow_paths.append((fitting_mtu, escape_name(contact.host)))
+        elif best.is_udp_answered:  # otherwise the size is only what this host's route allows
+            confirmed_sizes.append(needed_bytes)
+
+    if narrow_paths:
+        lowest_mtu, name = min(narrow_paths)
+        yield warning(str(Fault.PATH_TOO_NARROW(name=name, old_mtu=mtu, mtu=lowest_mtu)))
+    elif confirmed_sizes:
+        yield ok(f"packets of {max(confirmed_sizes)} bytes arrive, the largest with --mtu {mtu}")
 
 
 def check_backend(start: PlannedStart) -> CheckOutput:
@@ -163,15 +194,18 @@ def check_backend(start: PlannedStart) -> CheckOutput:
     if Component.HELPER in start.components and not _will_provide_wireguard(start):
         yield from _check_helper_backend(start)
         return
+
     kind = start.options.wireguard
-    in_kernel = kind != "userspace" and predict_kernel_wireguard()
-    if in_kernel:
-        yield ok("in the kernel")
-        return
-    if in_kernel is None:
-        yield warning(_KERNEL_WIREGUARD_UNKNOWN)
-    elif kind == "kernel":
-        raise make_no_wireguard_error(kind)
+    if kind != "userspace":
+        is_in_kernel = predict_kernel_wireguard()
+        if is_in_kernel:
+            yield ok("in the kernel")
+            return
+        if is_in_kernel is None:
+            yield warning(_KERNEL_WIREGUARD_UNKNOWN)
+        elif kind == "kernel":
+            raise make_no_wireguard_error(kind)
+
     if kind != "kernel":
         yield from _check_wireguard_go(start)
 
@@ -183,11 +217,12 @@ def _will_provide_wireguard(start: PlannedStart) -> bool:
 
 
 def _check_helper_backend(start: PlannedStart) -> CheckOutput:
+    """Report which WireGuard a separate helper would use."""
     with closing(Preflight(start.pinned)) as preflight:
-        found = preflight.predict_helper_link_kind(start.options.wireguard)
-    if found is None:
+        link_kind = preflight.predict_helper_link_kind(start.options.wireguard)
+    if link_kind is None:
         yield warning(_KERNEL_WIREGUARD_UNKNOWN)
-    elif found == links.TUN:
+    elif link_kind == links.TUN:
         yield from _rate_wireguard_go(start, f"wireguard-go, already running on interface {start.pinned.interface}")
     else:
         yield ok("in the kernel")
@@ -201,31 +236,40 @@ def _check_wireguard_go(start: PlannedStart) -> CheckOutput:
 
 
 def _rate_wireguard_go(start: PlannedStart, description: str) -> CheckOutput:
-    is_faulty = wireguard_go.is_faulty(start.pinned.interface)
-    yield warning(str(Fault.FAULTY_WIREGUARD_GO())) if is_faulty else ok(description)
+    if wireguard_go.is_faulty(start.pinned.interface):
+        yield warning(str(Fault.FAULTY_WIREGUARD_GO()))
+    else:
+        yield ok(description)
 
 
 def check_wireguard_port(start: PlannedStart) -> CheckOutput:
+    """Check that the WireGuard port is free, or only in use by wesher itself. Raises LaunchError otherwise."""
     with closing(Preflight(start.pinned)) as preflight:
         try:
             preflight.check_port()
         except LaunchError:
-            if Component.HELPER in start.components and (
-                preflight.is_helper_link() or _is_port_held_by_wireguard_go(start.pinned)
-            ):
-                yield ok(f"in use, probably by the helper of interface {start.pinned.interface}")
-                return
-            with suppress(LaunchError):  # the check of the interface reports this
-                if start.is_running is False and _has_stale_link(start):
-                    yield ok(f"{start.pinned.wireguard_port} is in use by the interface that will be replaced")
-                    return
-            raise
+            description = _describe_own_use_of_port(start, preflight)
+            if not description:
+                raise
+            yield ok(description)
         else:
             yield ok(f"{start.pinned.wireguard_port} is free, UDP")
 
 
+def _describe_own_use_of_port(start: PlannedStart, preflight: Preflight) -> str:
+    """Return which part of wesher has the WireGuard port without being in the way of a start, or "" if none has."""
+    has_helper = Component.HELPER in start.components
+    if has_helper and (preflight.is_helper_link() or _is_port_held_by_wireguard_go(start.pinned)):
+        return f"in use, probably by the helper of interface {start.pinned.interface}"
+
+    with suppress(LaunchError):  # the check of the interface reports this
+        if start.is_running is False and _has_stale_link(start):
+            return f"{start.pinned.wireguard_port} is in use by the interface that will be replaced"
+    return ""
+
+
 def _is_port_held_by_wireguard_go(pinned: Pinned) -> bool:
-    """Ask the separate wireguard-go, if there is one. It keeps the port from one helper to the next."""
+    """Return whether a separate wireguard-go has the WireGuard port, which it keeps from one helper to the next."""
     try:
         with links.connect_uapi(pinned.interface) as uapi:
             return links.read_userspace_device(uapi, pinned)[0] == pinned.wireguard_port
@@ -236,9 +280,13 @@ def _is_port_held_by_wireguard_go(pinned: Pinned) -> bool:
 def check_interface(start: PlannedStart) -> CheckOutput:
     """Check that the interface name is free, or that an earlier run left the interface."""
     name = start.pinned.interface
-    if Component.HELPER in start.components and (description := _describe_helper_link(start)):
-        yield ok(description)
-    elif start.is_running:
+    if Component.HELPER in start.components:
+        description = _describe_helper_link(start)
+        if description:
+            yield ok(description)
+            return
+
+    if start.is_running:
         yield ok(f"{name} is not checked, because wesher is running")
     elif not _has_stale_link(start):
         yield ok(f"{name} is free")
@@ -273,9 +321,14 @@ def check_overlay(start: PlannedStart) -> CheckOutput:
     pinned = start.pinned
     with closing(Preflight(pinned)) as preflight:
         overlap = preflight.check_overlay()
+
+    # A name yields a series of addresses, and the state file remembers which of them this node has claimed.
+    attempt = 0
     claim = start.known_state.get_local_node(pinned.node_name)
-    attempt = claim.attempt if claim is not None and claim.attempt <= MAX_ATTEMPT else 0
+    if claim is not None and claim.attempt <= MAX_ATTEMPT:
+        attempt = claim.attempt
     address = own_address(pinned, attempt)
+
     yield ok(f"{escape_name(pinned.node_name)} is {address} in {pinned.overlay_net}")
     if overlap is not None:
         yield warning(overlap)
@@ -297,22 +350,26 @@ def check_routes(start: PlannedStart) -> CheckOutput:
 
 def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
     """Check that this host will route each accepted subnet to a gateway."""
-    own = [route.network for route in start.config.routes]
     for accepted in start.pinned.accept_routes:
-        network = accepted.network
-        with closing(Preflight(start.pinned)) as preflight:
-            local = preflight.find_local_networks(network)
-        if any(network.overlaps(one) for one in own):
-            yield ok(f"{network} is not accepted from other nodes, because this node advertises it itself")
-        elif local:
-            yield warning(
-                f"{network}: this host has its own route to {abbreviate_list(local)}, which it uses instead of a "
-                "gateway; if that is a different network, renumber one of the two"
-            )
-        elif overlaps := find_local_overlaps([network]):  # a wider network
-            yield warning(str(overlaps[0]))
-        else:
-            yield ok(f"{network} is accepted from {_describe_gateways(accepted.gateways)}")
+        yield _rate_accepted_subnet(start, accepted.network, accepted.gateways)
+
+
+def _rate_accepted_subnet(start: PlannedStart, network: Network, gateways: Sequence[str]) -> tuple[Level, str]:
+    """Return the finding for a subnet that this node accepts from `gateways`, or from any node if there are none."""
+    with closing(Preflight(start.pinned)) as preflight:
+        local_networks = preflight.find_local_networks(network)
+
+    if any(network.overlaps(route.network) for route in start.config.routes):
+        return ok(f"{network} is not accepted from other nodes, because this node advertises it itself")
+    if local_networks:
+        return warning(
+            f"{network}: this host has its own route to {abbreviate_list(local_networks)}, which it uses instead of a "
+            "gateway; if that is a different network, renumber one of the two"
+        )
+    wider_overlaps = find_local_overlaps([network])
+    if wider_overlaps:
+        return warning(str(wider_overlaps[0]))
+    return ok(f"{network} is accepted from {_describe_gateways(gateways)}")
 
 
 def check_access_rules(start: PlannedStart) -> CheckOutput:
@@ -321,17 +378,31 @@ def check_access_rules(start: PlannedStart) -> CheckOutput:
         yield warning(str(fault))
     if not start.pinned.allow:
         return
+
     if has_capability(NET_ADMIN):
+        # Only called for its error, in case the kernel can't keep the table.
         choose_table_flags(has_store=start.options.has_separate_helper and can_run_services())
-    for fault in (*find_untrusted_bridges(start.pinned.overlay_net.version).values(), *find_small_table()):
+    bridge_faults = find_untrusted_bridges(start.pinned.overlay_net.version).values()
+    for fault in (*bridge_faults, *find_small_table()):
         yield warning(str(fault))
-    names = dict.fromkeys([start.pinned.node_name, *start.known_names])
-    guests = [one.name for one in start.options.guests]
-    for rule in (one for one in start.pinned.allow if one != NOBODY):
+
+    yield from _check_names_in_rules(start)
+
+
+def _check_names_in_rules(start: PlannedStart) -> CheckOutput:
+    """Report to which known nodes and guests each rule of --allow applies."""
+    node_names = dict.fromkeys([start.pinned.node_name, *start.known_names])
+    guest_names = [guest.name for guest in start.options.guests]
+    all_names = [*node_names, *guest_names]
+
+    for rule in start.pinned.allow:
+        if rule == NOBODY:
+            continue
         text = describe_value((rule,))
-        if named := [escape_name(name) for name in (*names, *guests) if matches_name(rule.names, name)]:
-            yield ok(f"{text} applies to {abbreviate_list(named)}")
-        elif len(names) > 1:
+        matching_names = [escape_name(name) for name in all_names if matches_name(rule.names, name)]
+        if matching_names:
+            yield ok(f"{text} applies to {abbreviate_list(matching_names)}")
+        elif len(node_names) > 1:
             yield warning(f"{text} matches no known node")
         else:
             yield ok(f"{text} is not checked, because this node knows no others yet")
@@ -363,19 +434,34 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
     if not networks or start.is_running is False:
         return
     interface = start.pinned.interface
-    is_root = os.geteuid() == 0  # others may not read the rules
-    missing = [one for one in networks if not is_forwarding(one.version) or (is_root and not has_rule_for(one))]
-    if missing:
-        configured = [one for overlay in read_overlays() if overlay.interface == interface for one in overlay.subnets]
-        given = "" if {*missing} <= {*configured} else f" --interface {interface} --routes {_format_subnets(networks)}"
-        yield warning(
-            f"packets from the mesh to {_format_subnets(missing)} are not forwarded; run: sudo wesher gateway{given}"
-        )
-        return
-    if is_root:
+    can_read_rules = os.geteuid() == 0
+
+    unforwarded = [network for network in networks if not _is_forwarded(network, can_read_rules=can_read_rules)]
+    if unforwarded:
+        command = "sudo wesher gateway"
+        if not set(unforwarded) <= _read_configured_subnets(interface):
+            command += f" --interface {interface} --routes {_format_subnets(networks)}"
+        yield warning(f"packets from the mesh to {_format_subnets(unforwarded)} are not forwarded; run: {command}")
+    elif can_read_rules:
         plan = Forwarding([Overlay(interface, start.pinned.overlay_net, networks)])
         _, warnings = judge(plan, read_plan_exits(plan))
         yield from map(warning, warnings)
+
+
+def _is_forwarded(network: Network, *, can_read_rules: bool) -> bool:
+    """Return whether the kernel forwards packets, and, as far as this user can tell, has a rule for `network`."""
+    if not is_forwarding(network.version):
+        return False
+    return not can_read_rules or has_rule_for(network)
+
+
+def _read_configured_subnets(interface: str) -> set[Network]:
+    """Return the subnets that `wesher gateway` would set up for `interface` without being given any options."""
+    subnets: set[Network] = set()
+    for overlay in read_overlays():
+        if overlay.interface == interface:
+            subnets.update(overlay.subnets)
+    return subnets
 
 
 def check_ingress(start: PlannedStart) -> CheckOutput:
@@ -387,9 +473,13 @@ def check_ingress(start: PlannedStart) -> CheckOutput:
 def list_required_ports(start: PlannedStart) -> CheckOutput:
     """List the ports that must be open, and how to open them. A node that waits for others to join it has nobody to
     probe them, so its firewall's rules are read instead."""
-    gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
-    if not start.config.join and (fault := find_closed_firewall(gossip, tunnels, is_ipv6=start.is_ipv6_advertised())):
-        yield warning(str(fault))
-        return
-    advice = explain_opening_ports(gossip, tunnels, start.is_ipv6_advertised)
+    cluster_port = start.config.cluster_port
+    wireguard_port = start.pinned.wireguard_port
+    if not start.config.join:
+        fault = find_closed_firewall(cluster_port, wireguard_port, is_ipv6=start.is_ipv6_advertised())
+        if fault:
+            yield warning(str(fault))
+            return
+
+    advice = explain_opening_ports(cluster_port, wireguard_port, start.is_ipv6_advertised)
     yield ok(f"at least one node needs open ports; for this one, {advice}")

@@ -89,9 +89,10 @@ def error(text: str) -> tuple[Level, str]:
 
 def format_findings(findings: Sequence[Finding], max_width: int | None = None) -> Iterator[Line]:
     """Yield the table that `wesher check` prints."""
-    width, colours = max(map(len, Level)), {Level.WARNING: Colour.DOUBTFUL, Level.ERROR: Colour.WRONG}
+    width = max(map(len, Level))
+    colours = {Level.WARNING: Colour.DOUBTFUL, Level.ERROR: Colour.WRONG}
     rows = [(level.ljust(width), what, replace_unprintable(text)) for level, what, text in findings]
-    return format_columns(rows, (colours.get(one.level) for one in findings), max_width)
+    return format_columns(rows, (colours.get(finding.level) for finding in findings), max_width)
 
 
 class Component(Flag):
@@ -140,17 +141,22 @@ class PlannedStart:
     @property
     def known_names(self) -> list[str]:
         """The names of the saved nodes. A contact that hasn't told its name is saved under its address."""
-        return [one.name for one in self.known_state.nodes if one.meta is not None or one.name != one.gossip_addr]
+        return [node.name for node in self.known_state.nodes if node.meta is not None or node.name != node.gossip_addr]
 
     @property
     def saved_keys(self) -> ClusterKeys | None:
+        """The cluster keys in the state file, or None if it has none."""
         saved = self.known_state
-        return None if saved.cluster_key is None else saved.keys or ClusterKeys.from_key(saved.cluster_key)
+        if saved.cluster_key is None:
+            return None
+        return saved.keys or ClusterKeys.from_key(saved.cluster_key)
 
     @cached_property
     def contact_results(self) -> Sequence[ContactResult]:
         """The results for the nodes in --join. The first access probes them and waits for their replies."""
-        agent_user = None if isinstance(self.users, START_FAILURES) else self.users[0]
+        agent_user = None
+        if not isinstance(self.users, START_FAILURES):
+            agent_user, _ = self.users
         return probe_contacts_as_agent(agent_user, self.config.join, self.probe_settings)
 
     @cached_property
@@ -159,7 +165,10 @@ class PlannedStart:
         wait for `contact_results`."""
         if isinstance(self.bind_address, START_FAILURES):
             return None, ""
-        contacts = [endpoint for result in self.contact_results for endpoint in result.endpoints]
+        contacts: list[Endpoint] = []
+        for result in self.contact_results:
+            contacts += result.endpoints
+
         with closing(InterfaceReader(self.config.guest_interfaces, self.config.interface)) as interfaces:
             fixed = find_fixed_address(self.config, interfaces, self.known_state)
             advertised, why = fixed or choose_advertised_address(self.config, interfaces, self.known_state, contacts)
@@ -169,18 +178,15 @@ class PlannedStart:
     def address_report(self) -> AddressReport | None:
         """What the nodes in --join say about this node's address (wesher/agent/mesh/nat.py), or None if none has
         answered or the address is fixed. The first access may probe them."""
-        own, _ = self.advertised_addr
-        results = [best for result in self.contact_results if (best := result.best_result) is not None]
-        reports = [
-            AddressAnswer(found.endpoint.ip, AddressReport(found.own_ip, is_reached=found.is_own_ip_reached is True))
-            for found in results
-            if found.own_ip is not None
-        ]
-        valid = [one for one in reports if not is_private_path(*one)]
-        if own is not None and all(one.tcp_errno for each in self.contact_results for one in each.cluster_port_results):
-            other_port = {found.endpoint.ip for found in results if found.endpoint.port != own.port}
-            valid += [one for one in reports if one.asked in other_port and is_proxied(*one, own.ip)]
-        return choose_answer(valid, own.ip, is_of_this_host).report if own is not None and valid else None
+        advertised, _ = self.advertised_addr
+        contact_results = self.contact_results
+        if advertised is None:
+            return None
+
+        answers = _list_usable_answers(contact_results, advertised)
+        if not answers:
+            return None
+        return choose_answer(answers, advertised.ip, is_of_this_host).report
 
     def is_ipv6_advertised(self) -> bool:
         """Return whether this node would advertise an IPv6 address. The first call may probe the nodes in --join."""
@@ -195,44 +201,96 @@ class PlannedStart:
     @property
     def probe_settings(self) -> ProbeSettings:
         """The settings for probing other nodes, with the keys that a start would have."""
-        config, is_fixed = self.config, self.is_address_fixed
+        bind_addr = IPv4Address(0) if isinstance(self.bind_address, START_FAILURES) else self.bind_address.bind
+        if self.is_address_fixed:
+            advertised_addr = make_endpoint(self.config.advertised_addr, 0).ip
+            node_name = ""  # so that the probes don't ask for this node's address
+        else:
+            advertised_addr = None
+            node_name = self.pinned.node_name
+
         return ProbeSettings(
             keys=self._list_cluster_keys(),
-            bind_addr=IPv4Address(0) if isinstance(self.bind_address, START_FAILURES) else self.bind_address.bind,
-            advertised_addr=make_endpoint(config.advertised_addr, 0).ip if is_fixed else None,
-            gossip_port=config.cluster_port,
+            bind_addr=bind_addr,
+            advertised_addr=advertised_addr,
+            gossip_port=self.config.cluster_port,
             wireguard_port=self.pinned.wireguard_port,
             overlay_mtu=self.pinned.mtu,
-            node_name="" if is_fixed else self.pinned.node_name,
+            node_name=node_name,
             interface=self.pinned.interface,
         )
 
     def _list_cluster_keys(self) -> tuple[bytes, ...]:
-        given = None if isinstance(self.given_key, START_FAILURES) else self.given_key
+        """Return the key from the options, if there is one, followed by the other keys in the state file."""
         saved_keys = () if self.saved_keys is None else self.saved_keys.raw_keys
-        return saved_keys if given is None else (given, *(key for key in saved_keys if key != given))
+        if self.given_key is None or isinstance(self.given_key, START_FAILURES):
+            return saved_keys
+        other_keys = [key for key in saved_keys if key != self.given_key]
+        return (self.given_key, *other_keys)
+
+
+def _list_usable_answers(contact_results: Sequence[ContactResult], advertised: Endpoint) -> list[AddressAnswer]:
+    """Return those of the contacts' answers about this node's address that show how other nodes would reach it."""
+    answers = []
+    asked_at_other_port = set()
+    for contact_result in contact_results:
+        best = contact_result.best_result
+        if best is None:
+            continue
+        if best.endpoint.port != advertised.port:
+            asked_at_other_port.add(best.endpoint.ip)
+        if best.own_ip is not None:
+            report = AddressReport(best.own_ip, is_reached=best.is_own_ip_reached is True)
+            answers.append(AddressAnswer(best.endpoint.ip, report))
+
+    usable = [answer for answer in answers if not is_private_path(answer.asked, answer.report)]
+    if _is_any_cluster_port_open(contact_results):
+        return usable
+
+    # With no other way to those contacts, an answer through a proxy in front of their other port counts too.
+    for answer in answers:
+        if answer.asked in asked_at_other_port and is_proxied(answer.asked, answer.report, advertised.ip):
+            usable.append(answer)
+    return usable
+
+
+def _is_any_cluster_port_open(contact_results: Sequence[ContactResult]) -> bool:
+    """Return whether any contact that has another port in --join accepted a connection at the cluster port."""
+    for contact_result in contact_results:
+        if any(result.tcp_errno == 0 for result in contact_result.cluster_port_results):
+            return True
+    return False
 
 
 def plan_start(options: StartOptions) -> PlannedStart:
-    """Plan the start as `make_plan` would, but keep its failures for the checks to report. Raises OptionConflict."""
+    """Plan the start as `make_plan` would, but keep its failures for the checks to report. Raises OptionConflict if the
+    options contradict each other."""
     components = _find_components(options)
-    check_option_conflicts(replace(options, command_line_names=()) if Component.HELPER in components else options)
+    if Component.HELPER in components:
+        check_option_conflicts(replace(options, command_line_names=()))
+    else:
+        check_option_conflicts(options)
     is_root_assumed = components != Component.AGENT and os.geteuid() != 0 and not has_capability(NET_ADMIN)
-    bound = _return_value_or_failure(lambda: choose_bind_address(options))
-    address = BindAddress(IPv4Address(0), b"") if isinstance(bound, START_FAILURES) else bound
+
+    address_or_failure = _return_value_or_failure(lambda: choose_bind_address(options))
     key_warnings: list[str] = []
-    key = _return_value_or_failure(lambda: read_given_key(options, key_warnings.append))
-    config = make_agent_config(options, address, None if isinstance(key, START_FAILURES) else key)
+    key_or_failure = _return_value_or_failure(lambda: read_given_key(options, key_warnings.append))
+
+    # After a failure, the rest of the plan makes do with a placeholder.
+    address = BindAddress(IPv4Address(0), b"") if isinstance(address_or_failure, START_FAILURES) else address_or_failure
+    key = None if isinstance(key_or_failure, START_FAILURES) else key_or_failure
+    config = make_agent_config(options, address, key)
+
     return PlannedStart(
         components=components,
         options=options,
         environment_warnings=list_environment_warnings(options),
         is_root_assumed=is_root_assumed,
         is_running=is_daemon_running(options.control_socket),
-        bind_address=bound,
+        bind_address=address_or_failure,
         pinned=_pin_options(options, address, components),
         users=_return_value_or_failure(lambda: _choose_users(options, components, is_root_assumed=is_root_assumed)),
-        given_key=key,
+        given_key=key_or_failure,
         key_warnings=key_warnings,
         config=config,
         saved_state=_return_value_or_failure(lambda: read_state(config, StateFile(config.state_file))),
@@ -240,16 +298,21 @@ def plan_start(options: StartOptions) -> PlannedStart:
 
 
 def _find_components(options: StartOptions) -> Component:
-    agent = Component.AGENT if options.has_separate_helper else Component(0)
-    helper = Component.HELPER if options.listen is not None else Component(0)
-    return agent | helper or Component.LAUNCHER
+    """Return the separate services that the options ask for, or the launcher if they ask for none."""
+    services = Component(0)
+    if options.has_separate_helper:
+        services |= Component.AGENT
+    if options.listen is not None:
+        services |= Component.HELPER
+    return services or Component.LAUNCHER
 
 
 def _pin_options(options: StartOptions, bound: BindAddress, components: Component) -> Pinned:
     """Like `pin_options`, but a separate helper takes its name from --node-name."""
     pinned = pin_options(options, bound)
-    name = options.node_name
-    return pinned if name is None or Component.HELPER not in components else replace(pinned, node_name=name)
+    if Component.HELPER in components and options.node_name is not None:
+        return replace(pinned, node_name=options.node_name)
+    return pinned
 
 
 def _return_value_or_failure(make: Callable[[], T]) -> T | StartFailure:
@@ -262,7 +325,8 @@ def _return_value_or_failure(make: Callable[[], T]) -> T | StartFailure:
 def _choose_users(
     options: StartOptions, components: Component, *, is_root_assumed: bool
 ) -> tuple[Credentials, Credentials]:
-    """Return the users of agent and helper, as the checked process would resolve them. Raises LaunchError."""
+    """Return the users of agent and helper, as the checked process would resolve them. Raises LaunchError if they are
+    unknown or unsuitable."""
     if Component.HELPER not in components:
         return choose_users_as_root(options) if is_root_assumed else choose_users(options)
     can_change_user = is_root_assumed or has_capability(SETUID)
@@ -285,9 +349,12 @@ def rate_failure(text: str, failure: BaseException, start: PlannedStart) -> tupl
     """Turn a failure into a finding. It isn't always an ERROR: root may have a permission that this user lacks, and a
     running wesher may be what uses the port or the name."""
     numbers = _collect_error_numbers(failure)
-    if start.is_root_assumed and not {errno.EACCES, errno.EPERM}.isdisjoint(numbers):
+    is_denied = errno.EACCES in numbers or errno.EPERM in numbers
+    is_in_use = errno.EADDRINUSE in numbers or errno.EEXIST in numbers
+
+    if is_denied and start.is_root_assumed:
         return warning(f"{text} (checked as uid {os.geteuid()}; use sudo to be sure)")
-    if start.is_running is False or {errno.EADDRINUSE, errno.EEXIST}.isdisjoint(numbers):
+    if not is_in_use or start.is_running is False:
         return error(text)
     if start.is_running:
         return ok("in use, probably by the running wesher")
@@ -303,9 +370,9 @@ def rate_bind_failure(failure: LaunchError, start: PlannedStart) -> tuple[Level,
 
 def _collect_error_numbers(failure: BaseException | None) -> set[int | None]:
     """Return the errnos behind `failure`, following the chain from our own exceptions to the OSError."""
-    found = set()
+    numbers = set()
     while failure is not None:
         if isinstance(failure, OSError):
-            found.add(failure.errno)
+            numbers.add(failure.errno)
         failure = failure.__cause__ or failure.__context__
-    return found
+    return numbers
