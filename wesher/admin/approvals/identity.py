@@ -16,30 +16,41 @@ from wesher.common.output.messages import CommandError
 from wesher.common.wording.faults import Fault
 
 _COPY_FAULTS: Final = frozenset((Fault.IS_COPY, Fault.APPROVED_AS_OTHER, Fault.KEY_SHARED))
-"""The certificate may be another host's, and a new name is part of the fix."""
+"""With these faults, the certificate may be another host's, and a new name is part of the fix."""
 
 
 def refuse_unsigned_change(daemon: Daemon, status: NodeStatus, options: StartOptions) -> None:
-    """Raise CommandError if an owner has approved this node, but not with the name and address in `options`."""
+    """Check that the name and address in `options` are approved. Raises CommandError if an owner has approved this
+    node, but only with another name or address."""
     node = status.node
-    own = _list_certificates(Statements(daemon.get(StatementSet).statements), node.public_key)
-    if not own or any(problem.fault in _COPY_FAULTS for problem in status.problems):
+    statements = Statements(daemon.get(StatementSet).statements)
+    certificates = _list_certificates(statements, node.public_key)
+    if not certificates or any(problem.fault in _COPY_FAULTS for problem in status.problems):
         return
+
     name = options.node_name or node.name.raw
+    if any(_covers(certificate, name, options) for certificate in certificates):
+        return
 
-    def fits(one: Certificate) -> bool:
-        if options.address is None:
-            return one.name == name and is_derived(options.overlay_net, name.encode("ascii"), one.address)
-        return (one.name, one.address) == (name, options.address)
+    if name != node.name.raw:
+        command = f"rename {node.name} {name}"
+    else:
+        address = options.address or "ADDRESS"
+        command = f"address {node.name} {address}"
+    raise CommandError(
+        f"this node's certificate covers its name and address, so only the owner can change them; have them run: "
+        f"wesher-owner {command}"
+    )
 
-    if not any(map(fits, own)):
-        is_renamed = name != node.name.raw
-        command = f"rename {node.name} {name}" if is_renamed else f"address {node.name} {options.address or 'ADDRESS'}"
-        raise CommandError(
-            f"this node's certificate covers its name and address, so only the owner can change them; have them run: "
-            f"wesher-owner {command}"
-        )
+
+def _covers(certificate: Certificate, name: str, options: StartOptions) -> bool:
+    """Return whether the certificate is for `name`, and for an address that the node can have with these options."""
+    if certificate.name != name:
+        return False
+    if options.address is None:
+        return is_derived(options.overlay_net, name.encode("ascii"), certificate.address)
+    return certificate.address == options.address
 
 
 def _list_certificates(statements: Statements, public_key: str) -> Sequence[Certificate]:
-    return [one for one in statements.certificates if encode_key(one.public_key) == public_key]
+    return [certificate for certificate in statements.certificates if encode_key(certificate.public_key) == public_key]

@@ -18,6 +18,7 @@ from wesher.common.wording.text import Name
 
 
 def find_member(daemon: Daemon, name: str) -> ListedMember | None:
+    """Return the member called `name`, or None if there is none or the daemon doesn't answer."""
     with suppress(UserError):
         return next((member for member in daemon.get(MemberList).members if member.name.raw == name), None)
     return None
@@ -40,7 +41,10 @@ def remind_of_own_approval(daemon: Daemon, key_dir: str) -> list[str]:
     """Like `remind_of_approval`, for this node. Without the daemon, only the node key shows that there is an owner."""
     with suppress(UserError):
         node = daemon.get(NodeStatus).node
-        return remind_of_approval(find_member(daemon, node.name.raw)) if node.approved else []
+        if not node.approved:
+            return []
+        return remind_of_approval(find_member(daemon, node.name.raw))
+
     if not os.path.exists(f"{key_dir}/{daemon.interface}.key"):
         return []
     return [f"any certificate of this node stays valid until it is revoked; {_describe_revocation(Name('NAME'))}"]
@@ -48,7 +52,8 @@ def remind_of_own_approval(daemon: Daemon, key_dir: str) -> list[str]:
 
 def remind_of_installed_approvals() -> list[str]:
     """Like `remind_of_own_approval`, for every mesh that the installed services run."""
-    runtime_dir, lines = OPTIONS_BY_NAME["runtime-dir"].default, []
+    runtime_dir = OPTIONS_BY_NAME["runtime-dir"].default
+    lines = []
     for path in sorted(glob(f"{KEY_DIR_OPTION.default}*/*.key")):
         key_dir, file = os.path.split(path)
         lines += remind_of_own_approval(Daemon(runtime_dir, file.removesuffix(".key")), key_dir)

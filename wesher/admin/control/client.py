@@ -111,8 +111,8 @@ def post(socket_path: str, kind: type[_T], arguments: Mapping[str, Any]) -> _T:
 
 
 def _parse_answer(socket_path: str, status: int, body: bytes | bytearray, kind: type[_T]) -> _T:
-    """Parse the body of a successful response, or raise ValueError. Other statuses raise ControlSocketError or
-    CommandError."""
+    """Return the body of a successful response as a `kind`. Raises ValueError if it is malformed, CommandError if the
+    daemon has refused the command, and ControlSocketError for any other HTTP status."""
     match status:
         case 200:
             return parse_json(body, kind)
@@ -130,6 +130,7 @@ def _format_get_request(path: str) -> bytes:
 
 
 def _request(socket_path: str, request: bytes, kind: type[_T], timeout_s: float) -> _T:
+    """Send `request`, read the whole response up to _MAX_ANSWER_BYTES, and return its body as a `kind`."""
     with _translate_errors(socket_path, timeout_s):
         received = bytearray()
         with closing(_exchange(socket_path, request, timeout_s)) as pieces:
@@ -173,19 +174,24 @@ def _translate_errors(socket_path: str, timeout_s: float) -> Iterator[None]:
 def _exchange(
     socket_path: str, request: bytes, timeout_s: float, *, is_stream: bool = False, is_endless: bool = False
 ) -> Generator[bytes, None, None]:
-    """Send `request` and yield the response in chunks. The timeout covers the whole response, each chunk of a stream,
-    or only the first chunk of an endless stream. Raises OSError."""
+    """Send `request` and yield the response in chunks. Raises OSError if the connection fails or times out.
+
+    The timeout normally covers the whole response. With `is_stream` it starts anew for each chunk, and with
+    `is_endless` it only applies to the first.
+    """
     connect = delegate(connect_control_socket, socket_path)
     with drop_root_after_opening():
         deadline = time.monotonic() + timeout_s
         connection = _connect_before(connect, deadline)
+
     with connection:
         connection.settimeout(_remaining_seconds(deadline))
         connection.sendall(request)
         connection.settimeout(_remaining_seconds(deadline))
         piece = connection.recv(1 << 16)
-        if not piece:
+        if not piece:  # the daemon has closed the connection without answering
             raise ConnectionResetError
+
         while piece:
             yield piece
             if is_stream:  # our own reader may be slow, such as a pager
@@ -196,15 +202,16 @@ def _exchange(
 
 def _split_lines(pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the complete lines in `pieces`. Raises ValueError if one is too long."""
-    rest = b""
+    partial_line = b""
     for piece in pieces:
-        *lines, rest = (rest + piece).split(b"\n")
+        *lines, partial_line = (partial_line + piece).split(b"\n")
         yield from lines
-        if len(rest) > _MAX_LINE_BYTES:
+        if len(partial_line) > _MAX_LINE_BYTES:
             raise ValueError(f"a line of more than {_MAX_LINE_BYTES >> 10} KiB")
 
 
 def _connect_before(connect: Callable[[], socket.socket], deadline: float) -> socket.socket:
+    """Call `connect`, and retry while the daemon's backlog is full. Raises TimeoutError at the `deadline`."""
     while True:
         try:
             return connect()

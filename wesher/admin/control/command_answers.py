@@ -55,7 +55,10 @@ def _read_statement(text: str) -> SignedStatement:
 def _validate_time(text: str) -> str:
     if re.fullmatch(r"2[0-9]{3}(?:-[0-9]{2}){2}T(?:[01][0-9]|2[0-3])(?::[0-5][0-9]){2}Z", text) is None:
         raise ValueError("not a valid time")
-    if not 1 <= int(text[8:10]) <= monthrange(int(text[:4]), int(text[5:7]))[1]:
+    year = int(text[:4])
+    month = int(text[5:7])
+    day = int(text[8:10])
+    if day < 1 or day > monthrange(year, month)[1]:  # the number of days in that month
         raise ValueError("not a valid day")
     return text
 
@@ -117,13 +120,21 @@ class GraphReport:
     names_left_out: int
 
     def __post_init__(self) -> None:
-        rows = (row for observer in self.observers for row in (observer.sees, observer.handshakes) if row is not None)
-        if (
-            sorted({*self.names}) != [*self.names]
-            or not {observer.name for observer in self.observers} <= {*self.names}
-            or any(len(row) != len(self.names) for row in rows)
-        ):
+        if not self._is_consistent():
             raise ValueError("an inconsistent graph")
+
+    def _is_consistent(self) -> bool:
+        """Return whether `names` are sorted and unique, include every observer, and match the length of each row."""
+        names = set(self.names)
+        if sorted(names) != list(self.names):
+            return False
+        for observer in self.observers:
+            if observer.name not in names:
+                return False
+            for row in (observer.sees, observer.handshakes):
+                if row is not None and len(row) != len(self.names):
+                    return False
+        return True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

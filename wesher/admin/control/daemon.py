@@ -39,7 +39,8 @@ class Daemon:
         exists, we look only there, because another agent could have put a socket of that name in the shared one."""
         own_directory = f"{self.runtime_dir}-{self.interface}"
         has_own_directory = delegate(os.path.isdir, own_directory)() and own_directory != _HELPER_DIRECTORY
-        return f"{own_directory if has_own_directory else self.runtime_dir}/{self.interface}.sock"
+        directory = own_directory if has_own_directory else self.runtime_dir
+        return f"{directory}/{self.interface}.sock"
 
     @property
     def settings(self) -> ConfiguredSettings:
@@ -92,4 +93,5 @@ class Daemon:
 def _describe_stopped_service(interface: str) -> str:
     from wesher.common.service.systemd import describe_stopped_service  # noqa: PLC0415 - slow, and only needed here
 
-    return describe_stopped_service("" if interface == OPTIONS_BY_NAME["interface"].default else interface)
+    instance_name = "" if interface == OPTIONS_BY_NAME["interface"].default else interface
+    return describe_stopped_service(instance_name)

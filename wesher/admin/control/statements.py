@@ -15,7 +15,8 @@ _MAX_STATEMENTS: Final = 10
 
 
 def send_statements(daemon: Daemon, statements: Sequence[SignedStatement]) -> None:
-    """Return once the daemon has applied them. Raises UserError."""
-    signed = [base64.b64encode(bytes(one)).decode("ascii") for one in statements]
+    """Send the statements to the daemon, and return once it has applied them. Raises UserError if it refuses them or
+    doesn't answer."""
+    signed = [base64.b64encode(bytes(statement)).decode("ascii") for statement in statements]
     for start in range(0, len(signed), _MAX_STATEMENTS):
         daemon.post(AcceptedStatements, {"statements": signed[start : start + _MAX_STATEMENTS]})
