@@ -80,7 +80,7 @@ class _Pinger:
 
     def measure(self, timeout_s: float) -> list[float]:
         """Send requests at intervals until two are answered or the time is up, and return the round-trip times in
-        milliseconds. One answer isn't enough, because the first packet may have waited for the handshake."""
+        milliseconds. One answer isn't enough, because the first packet may have waited for WireGuard's handshake."""
         times_ms: list[float] = []
         now = time.monotonic()
         next_request_at = now

@@ -191,7 +191,7 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
     near_reports: list[ListedPeer | Tunnel | None] = [peer]
     far_reports: list[Tunnel | None] = []
     answer_ms = None
-    is_second_round = False
+    is_repeated = False
     while True:
         near, far = daemon.post(TunnelEnds, {"name": peer.name.raw}).ends
         near_reports.append(near.tunnel)
@@ -202,17 +202,17 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
             return Proof(answer_ms)
         has_peer_failed = near.state == "failed"
         is_refused = proof.refusal is not None and len(far_reports) > 2  # a new node needs a moment
-        if has_peer_failed or is_refused or _is_conclusive(proof, is_second_round=is_second_round):
+        if has_peer_failed or is_refused or _is_conclusive(proof, is_repeated=is_repeated):
             return proof
 
         if time.monotonic() >= deadline:
-            # A Go node reports nothing, and its packets may answer those from before the test, so it gets two rounds.
-            needs_second_round = far.tunnel is None and proof.comes_back and not is_second_round
-            if not needs_second_round:
+            # A Go node reports nothing, and its packets may answer those from before the test, so watch it once more.
+            needs_repetition = far.tunnel is None and proof.comes_back and not is_repeated
+            if not needs_repetition:
                 return _conclude_at_deadline(proof)
             near_reports = [near.tunnel]
             deadline += MAX_SILENCE_S
-            is_second_round = True
+            is_repeated = True
 
         answer_ms = _send_test_packets(peer, gossip, daemon.interface)
 
@@ -230,11 +230,12 @@ def _infer_proof(near_reports: Sequence[ListedPeer | Tunnel | None], far_reports
     )
 
 
-def _is_conclusive(proof: Proof, *, is_second_round: bool) -> bool:
-    """Return whether the counters have settled the matter. In the second round, the peer's packets alone do."""
+def _is_conclusive(proof: Proof, *, is_repeated: bool) -> bool:
+    """Return whether the counters show for certain that the tunnel works or is broken. If the test `is_repeated`
+    because the peer reports no counters, it is enough that the peer's packets arrive here."""
     if proof.arrives is False or proof.comes_back is False:
         return True
-    return proof.works and (proof.arrives is True or is_second_round)
+    return proof.works and (proof.arrives is True or is_repeated)
 
 
 def _conclude_at_deadline(proof: Proof) -> Proof:

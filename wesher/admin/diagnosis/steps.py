@@ -212,7 +212,8 @@ def _check_return_path(facts: TunnelFacts) -> Step:
     if far.tunnel is None:
         return unknown(f"{far.name} runs the Go wesher, which does not report this")
 
-    is_seen_elsewhere = far.tunnel.source_ip is not None  # and not at the address that it advertises
+    # The far end only reports the source of the near end's packets if that isn't the advertised address.
+    is_seen_elsewhere = far.tunnel.source_ip is not None
     if far.tunnel.is_tcp_open is False and is_seen_elsewhere and not facts.is_hidden(near):
         return _make_undetected_nat_step(near, _get_proven_source(facts, far))
     return _check_reported_ports(far, near, facts)

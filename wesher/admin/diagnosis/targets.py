@@ -86,7 +86,7 @@ def _examine_non_member(examiner: TunnelExaminer, name: Name) -> dict[str, Step]
 
 def _examine_member(examiner: TunnelExaminer, member: ListedMember, target: Contact, interface: str) -> dict[str, Step]:
     """Return the steps of the tunnel to `member`, followed by "connection" if the user's `target` has a port."""
-    # A token has admitted the member, and is still valid, so the member has not just expired.
+    # A member that joined with a token also looks failed once the token expires, but then it is no longer approved.
     is_lost_instance = member.token is not None and member.approved and member.state == "failed"
     if is_lost_instance and examiner.find_peer(member.name) is None:
         return {"member": broken(Fault.INSTANCE_GONE(name=member.name))}
@@ -349,8 +349,9 @@ def summarize_tunnel(steps: Mapping[str, Step]) -> Step:
 
 
 def _judge_silence(target: Endpoint, fault: Diagnosis) -> Step:
-    """Return the step for a host that `_probe_host` got no answer from. It is only broken, with `fault`, if the test
-    was a fair one: a port needs permission to connect, and a host without a port may answer nothing but a ping."""
+    """Return the step for a host that `_probe_host` got no answer from: broken with `fault`, or unknown if this user
+    wasn't allowed to test it. Testing a port takes a connection. Without a port it takes a ping, because many hosts
+    answer nothing else."""
     is_connecting_banned = is_confined(os.geteuid())
     if target.port:
         return unknown(_CONFINED) if is_connecting_banned else broken(fault)

@@ -178,8 +178,8 @@ def read_ingress(
 def _find_against_guests(
     bases: Iterable[BaseChain], tcp: Packet, guest_ports: Mapping[Network, Ports]
 ) -> Iterator[Firewall]:
-    """Yield each firewall that closes some of the `guest_ports` to guests although they are open to the nodes, whose
-    packets `tcp` stands for. That happens if it was opened for the overlay net, and not for the interface."""
+    """Yield each firewall that closes some of the `guest_ports` to the guests but not to the nodes. That happens if it
+    was opened for the overlay net, and not for the interface. `tcp` stands for the nodes' packets."""
     for base in bases:
         if base.hook != "input":
             continue
@@ -236,8 +236,8 @@ def _choose_manager(base: BaseChain, packet: Packet) -> Manager:
 
 
 def _try_ufw_commands(base: BaseChain, packet: Packet) -> Manager | None:
-    """Return whether ufw should append or prepend a rule to let `packet` in, or None if it can't. Both are tried on a
-    copy of the rules, since an earlier `deny` or another rule may defeat them."""
+    """Return "ufw" if appending a ufw rule would let `packet` in, or else "ufw-prepend" if prepending one would, or
+    else None. Both are tried on a copy of the rules, since an earlier `deny` or another rule may defeat them."""
     ufw_chains = [name for name in ("ufw-user-input", "ufw6-user-input") if name in base.chains]
     if not ufw_chains:
         return None
