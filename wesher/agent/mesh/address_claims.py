@@ -35,10 +35,15 @@ class Claimant:
     has_working_tunnel: bool = False
 
     def rank(self) -> tuple[int, bool, int, str]:
-        """Return a sort key that is lower for the better claim. Different names never tie."""
+        """Return a sort key that is lower for the better claim. Different names never tie.
+
+        It consists of the first row of the module's table that applies, whether the claim's time is impossible, that
+        time, and the name."""
         if self.has_working_tunnel:
             return 0, False, 0, self.name
         if self.claim is None:
             return 1, False, 0, self.name
+
+        row = 2 if self.claim.attempt == PINNED_ATTEMPT else 3
         has_impossible_time = not MIN_VALID_TIME_S <= self.claim.claim_time <= MAX_VALID_TIME_S
-        return 2 if self.claim.attempt == PINNED_ATTEMPT else 3, has_impossible_time, self.claim.claim_time, self.name
+        return row, has_impossible_time, self.claim.claim_time, self.name

@@ -1,6 +1,7 @@
 """This node's own overlay address: its claim, rivals with a better one, and moving to another address.
 
-A claim belongs to a node name. It survives restarts, because the older claim wins a conflict.
+A name hashes to a series of addresses, and an *attempt* is the number of one of them. A *claim* says which attempt a
+node uses, and since when. It belongs to the name, and survives restarts, because the older claim wins a conflict.
 
 An attacker can claim every address that a node takes, and each move breaks the node's connections. So the first move is
 almost immediate, and later ones back off."""
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_edge
 from privhelper.rules import covers
 from wesher.agent.mesh.address_claims import Claimant
-from wesher.agent.mesh.peer_selection import Policy, make_peer
+from wesher.agent.mesh.peer_selection import PeerCandidate, Policy, make_peer
 from wesher.agent.swim.member import Member
 from wesher.common.metadata.node import PINNED_ATTEMPT, AddressClaim, read_overlay_addr
 from wesher.common.state.saved_state import SavedState
@@ -40,46 +41,54 @@ def restore_address_claim(
     removed. A new claim is for the first address derived from the name, or if `pinned`, for that of `--address`.
 
     A saved time from a wrong clock is replaced by the current time, or the claim would count as the newest forever."""
-    own = saved.get_local_node(node_name)
-    if own is None or (own.attempt == PINNED_ATTEMPT) is not pinned:
-        return AddressClaim(PINNED_ATTEMPT if pinned else 0, seconds_since_2020)
-    is_explained = not is_in_future(own.claim_time, seconds_since_2020)
-    is_dated = own.claim_time >= MIN_VALID_TIME_S or seconds_since_2020 < MIN_VALID_TIME_S
-    return AddressClaim(own.attempt, own.claim_time if is_explained and is_dated else seconds_since_2020)
+    saved_node = saved.get_local_node(node_name)
+    was_pinned = saved_node is not None and saved_node.attempt == PINNED_ATTEMPT
+    if saved_node is None or was_pinned is not pinned:
+        attempt = PINNED_ATTEMPT if pinned else 0
+        return AddressClaim(attempt, seconds_since_2020)
+
+    claim_time = saved_node.claim_time
+    is_from_before_clock_was_set = claim_time < MIN_VALID_TIME_S <= seconds_since_2020
+    if is_in_future(claim_time, seconds_since_2020) or is_from_before_clock_was_set:
+        claim_time = seconds_since_2020
+    return AddressClaim(saved_node.attempt, claim_time)
 
 
 def choose_first_incarnation(saved: SavedState, node_name: str, seconds_since_2020: int) -> int:
     """Return the incarnation to start with: higher than any this name has used, even if the clock was set back. A saved
     one that is too far ahead of the clock is disregarded, because members would ignore anything higher."""
-    own = saved.get_local_node(node_name)
-    if own is None or own.incarnation > compute_max_valid_time(seconds_since_2020):
+    saved_node = saved.get_local_node(node_name)
+    if saved_node is None or saved_node.incarnation > compute_max_valid_time(seconds_since_2020):
         return max(seconds_since_2020, 1)
-    return max(seconds_since_2020, own.incarnation + 1)
+    return max(seconds_since_2020, saved_node.incarnation + 1)
 
 
 def find_better_claimant(members: Iterable[Member], policy: Policy, claim: AddressClaim) -> str | None:
     """Return the name of the live member with the best claim to this node's address, or None if our own `claim` wins.
     Only members that could be peers count, and working tunnels play no part (address_claims.py)."""
-    without_own_address = replace(policy, own_address=None)
-    rivals = [
-        Claimant(member.name, found[1])
-        for member in members
-        if member.is_live
-        and member.name != policy.pinned.node_name
-        and read_overlay_addr(member.meta) == policy.own_address
-        if isinstance(found := make_peer(member, without_own_address), tuple)
-    ]
-    ours = Claimant(policy.pinned.node_name, claim)
-    best = min((ours, *rivals), key=Claimant.rank)
-    return None if best is ours else best.name
+    rival_policy = replace(policy, own_address=None)  # or every rival would be refused for having our address
+    rivals = []
+    for member in members:
+        if not member.is_live or member.name == policy.pinned.node_name:
+            continue
+        if read_overlay_addr(member.meta) == policy.own_address:
+            candidate = make_peer(member, rival_policy)
+            if isinstance(candidate, PeerCandidate):
+                rivals.append(Claimant(member.name, candidate.claim))
+
+    this_node = Claimant(policy.pinned.node_name, claim)
+    best = min((this_node, *rivals), key=Claimant.rank)
+    return None if best is this_node else best.name
 
 
 def order_first_attempts(net: Network, name: str, current: int, own_subnets: Collection[Network]) -> list[int]:
     """Return the attempts (numbers of derived addresses) to try at startup, in order. `current` comes first, or last if
     its address lies in a subnet that this node advertises."""
-    others = find_free_attempts(net, name, current, (), (), own_subnets)
-    is_covered = covers(own_subnets, derive(net, name.encode("ascii"), current))
-    return [*others, current] if is_covered else [current, *others]
+    other_attempts = find_free_attempts(net, name, current, taken=(), absent=(), own_subnets=own_subnets)
+    current_address = derive(net, name.encode("ascii"), current)
+    if covers(own_subnets, current_address):
+        return [*other_attempts, current]
+    return [current, *other_attempts]
 
 
 def find_free_attempts(
@@ -93,11 +102,21 @@ def find_free_attempts(
     """Return the attempts after `current`, wrapping around, whose addresses are free: not `taken`, not our current one,
     and not the net's first or last. `absent` addresses sort later, because their members may come back. Those in this
     node's own subnets sort last, because members that accept such a subnet refuse them."""
-    order = [(current + step) % (MAX_ATTEMPT + 1) for step in range(1, MAX_ATTEMPT + 1)]
-    addresses = {attempt: derive(net, name.encode("ascii"), attempt) for attempt in (current, *order)}
-    own = addresses[current]
-    free = [a for a in order if addresses[a] not in taken and addresses[a] != own and not is_edge(net, addresses[a])]
-    return sorted(free, key=lambda a: (covers(own_subnets, addresses[a]), addresses[a] in absent))
+    encoded_name = name.encode("ascii")
+    current_address = derive(net, encoded_name, current)
+
+    free_addresses = {}
+    for step in range(1, MAX_ATTEMPT + 1):
+        attempt = (current + step) % (MAX_ATTEMPT + 1)
+        address = derive(net, encoded_name, attempt)
+        if address not in taken and address != current_address and not is_edge(net, address):
+            free_addresses[attempt] = address
+
+    def rank_attempt(attempt: int) -> tuple[bool, bool]:
+        address = free_addresses[attempt]
+        return covers(own_subnets, address), address in absent
+
+    return sorted(free_addresses, key=rank_attempt)
 
 
 class MoveBackoff:

@@ -12,14 +12,15 @@ tunnel. A token-admitted node loses to any other kind. Otherwise conflicts are s
     address      The better claim gets it (see address_claims.py), among the members that lost neither key nor name
 
 If there are more members than `--max-peers`, the slots go to the first ones in the given order (swim/admission.py). The
-rest aren't sent to the helper, which takes them as they come. A member that the helper has refused for another reason
-takes up no slot, but is still sent, because the reason may go away.
+rest aren't sent to the helper, which would fill its slots in the order of arrival. A member that the helper has refused
+for another reason takes up no slot, but is still sent, because the reason may go away.
 
-Retained peers (retention.py) get only what no live member does, with one exception: one with a recent handshake keeps
-its address, since only gossip says that it has failed.
+A retained peer (retention.py) has no live member, and gets only what no live member claims. There is one exception: if
+it has had a recent handshake, it keeps its address, since only gossip says that it has failed.
 
-Below the limit, a member that shares no claim with any other is judged by itself. `PeerSelector` relies on that to
-apply these rules only to the members that have changed, the retained peers, and the few that have a rival.
+A member's key, name and address are its *claims*, and a *rival* is another member with one of the same. Below the
+limit, the outcome for a member without a rival doesn't depend on the others. `PeerSelector` relies on that to apply
+these rules only to the members that have changed, the retained peers, and the few that have a rival.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from privhelper.options import Pinned
@@ -56,6 +57,13 @@ class Policy:
 
     def peer_verdict(self, peer: Peer) -> PeerVerdict:
         return judge_peer(self.pinned, peer, own_key=self.own_key, own_address=self.own_address, revoked=self.revoked)
+
+
+class PeerCandidate(NamedTuple):
+    """A member that becomes this `peer`, unless it loses a conflict or gets no slot. `claim` is None for a Go node."""
+
+    peer: Peer
+    claim: AddressClaim | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,54 +108,162 @@ def select_peers(
     active_peers                     the peers that the helper accepted last, by name
     keys_with_recent_handshake       the public keys of the peers whose tunnels work
     refused_by_helper                the names that the helper refused last, except those above `--max-peers`
-    underlay                         the addresses at which this node reaches the nodes that stay
+    underlay                         the addresses at which this node reaches the permanent nodes
     """
+    live_members = [member for member in members if member.is_live and member.name != policy.pinned.node_name]
+    candidates, refusals = _judge_members(live_members, policy, active_peers, underlay)
+    acceptable_retained = _list_acceptable_retained(retained, live_members, policy, underlay)
 
-    def would_capture(peer: Peer) -> bool:
-        """A token's holder can search for a name with any address, and its route would cut this node off from there."""
-        return get_prefix_length(peer) > 0 and str(peer.overlay_addr) in underlay
+    contest = _Contest(candidates, acceptable_retained, active_peers, keys_with_recent_handshake)
+    outcome = contest.decide(policy.pinned.max_peers, refused_by_helper)
 
-    live = [member for member in members if member.is_live and member.name != policy.pinned.node_name]
-    found = {member.name: make_peer(member, policy, active_peers.get(member.name)) for member in live}
-    for name in [name for name, one in found.items() if isinstance(one, tuple) and would_capture(one[0])]:
-        found[name] = make_refusal(name, PeerVerdict.LOCAL_NETWORK)
-    retained = [peer for peer in retained if not would_capture(peer)]
-    candidates = {name: claimed for name, claimed in found.items() if isinstance(claimed, tuple)}
-    refused = [refusal for refusal in found.values() if isinstance(refusal, Refusal)]
-    live_names = {policy.pinned.node_name, *(member.name for member in live)}
-    without_member = [peer for peer in retained if peer.name not in live_names and _is_acceptable(peer, policy)]
-    reserved: dict[object, str] = {
-        p.overlay_addr: p.name
-        for p in without_member
-        if p.public_key in keys_with_recent_handshake and active_peers.get(p.name) == p
-    }
-    position = {name: number for number, name in enumerate(candidates)}
+    refusals += outcome.conflict_refusals
+    for peer in outcome.over_limit:
+        refusals.append(make_refusal(peer.name, PeerVerdict.TOO_MANY))
 
-    def choose(reserved: Mapping[object, str]) -> tuple[list[Peer], list[Peer], list[Refusal], list[Peer]]:
-        """Return the live peers with a slot, those without, the losers of conflicts, and the retained peers kept."""
-        peers, losers = _resolve_conflicts(candidates, active_peers, keys_with_recent_handshake, reserved)
-        peers.sort(key=lambda peer: position[peer.name])
-        placed, others = _split_at_limit(peers, policy.pinned.max_peers, refused_by_helper)
-        return (
-            placed,
-            others,
-            losers,
-            _select_retained(placed, _sort_by_precedence(without_member, active_peers), policy.pinned.max_peers),
+    return PeerSelection(
+        peers=tuple(sorted(outcome.live_peers + outcome.retained_peers, key=lambda peer: peer.name)),
+        refused=tuple(sorted(refusals, key=lambda refusal: refusal.name)),
+        is_contested=contest.is_active_address_contested(),
+        is_over_limit=bool(outcome.over_limit),
+    )
+
+
+def _judge_members(
+    members: Iterable[Member], policy: Policy, active_peers: Mapping[str, Peer], underlay: Container[str]
+) -> tuple[dict[str, PeerCandidate], list[Refusal]]:
+    """Judge each member by itself. Return those that could be peers, by name, and refusals for the others."""
+    results = {member.name: make_peer(member, policy, active_peers.get(member.name)) for member in members}
+
+    candidates = {}
+    refusals = []
+    for name, result in results.items():
+        if isinstance(result, Refusal):
+            refusals.append(result)
+        elif _would_capture_underlay(result.peer, underlay):
+            refusals.append(make_refusal(name, PeerVerdict.LOCAL_NETWORK))
+        else:
+            candidates[name] = result
+    return candidates, refusals
+
+
+def _list_acceptable_retained(
+    retained: Iterable[Peer], live_members: Iterable[Member], policy: Policy, underlay: Container[str]
+) -> list[Peer]:
+    """Return the retained peers that the rules allow, and whose name is neither this node's nor a live member's."""
+    live_names = {member.name for member in live_members}
+    live_names.add(policy.pinned.node_name)
+
+    acceptable = []
+    for peer in retained:
+        if _would_capture_underlay(peer, underlay) or peer.name in live_names:
+            continue
+        if is_valid_peer_name(peer.name) and policy.peer_verdict(peer) is PeerVerdict.ACCEPTED:
+            acceptable.append(peer)
+    return acceptable
+
+
+def _would_capture_underlay(peer: Peer, underlay: Container[str]) -> bool:
+    """Return whether a token has admitted `peer`, and this node reaches another node at the peer's overlay address.
+
+    A token's holder can search for a name that hashes to any address. The route to that peer would then cut this node
+    off from the other one."""
+    return get_prefix_length(peer) > 0 and str(peer.overlay_addr) in underlay
+
+
+class _Outcome(NamedTuple):
+    """Who gets a tunnel, once the conflicts are settled and the slots are filled."""
+
+    live_peers: list[Peer]
+    retained_peers: list[Peer]
+    conflict_refusals: list[Refusal]  # for the live members that have lost their key, name or address to another
+    over_limit: list[Peer]  # the live members that have got no slot
+
+
+class _Contest:
+    """The live `candidates` and the `retained` peers, which compete for keys, names, addresses and slots."""
+
+    def __init__(
+        self,
+        candidates: Mapping[str, PeerCandidate],
+        retained: Sequence[Peer],
+        active_peers: Mapping[str, Peer],
+        keys_with_recent_handshake: Collection[bytes],
+    ) -> None:
+        self._candidates = candidates
+        self._candidate_peers = [candidate.peer for candidate in candidates.values()]
+        self._retained = retained
+        self._active_peers = active_peers
+        self._keys_with_recent_handshake = keys_with_recent_handshake
+
+    def decide(self, max_peers: int, refused_by_helper: Collection[str]) -> _Outcome:
+        """Return who gets a tunnel, by the rules in this module's docstring."""
+        reserved = self._find_reserved_addresses()
+        outcome = self._fill_slots(reserved, max_peers, refused_by_helper)
+
+        # A retained peer that has been left out after all must not keep its address from a live member.
+        retained_addresses = {peer.overlay_addr for peer in outcome.retained_peers}
+        if not retained_addresses.issuperset(reserved):
+            outcome = self._fill_slots({}, max_peers, refused_by_helper)
+        return outcome
+
+    def is_active_address_contested(self) -> bool:
+        """Return whether several candidates or retained peers claim the overlay address of an active peer."""
+        claim_counts = Counter(peer.overlay_addr for peer in (*self._candidate_peers, *self._retained))
+        contested = {address for address, count in claim_counts.items() if count > 1}
+        if not contested:
+            return False
+        return any(peer.overlay_addr in contested for peer in self._active_peers.values())
+
+    def _find_reserved_addresses(self) -> dict[object, str]:
+        """Return the overlay addresses of the retained peers whose tunnels still work, each with the peer's name."""
+        reserved: dict[object, str] = {}
+        for peer in self._retained:
+            if peer.public_key in self._keys_with_recent_handshake and self._active_peers.get(peer.name) == peer:
+                reserved[peer.overlay_addr] = peer.name
+        return reserved
+
+    def _fill_slots(
+        self, reserved: Mapping[object, str], max_peers: int, refused_by_helper: Collection[str]
+    ) -> _Outcome:
+        """Give the slots to the candidates that win their conflicts, and any that are left to retained peers."""
+        winners, conflict_refusals = self._resolve_conflicts(reserved)
+
+        position = {name: number for number, name in enumerate(self._candidates)}
+        winners.sort(key=lambda peer: position[peer.name])
+        live_peers, over_limit = _split_at_limit(winners, max_peers, refused_by_helper)
+
+        ordered_retained = _sort_by_precedence(self._retained, self._active_peers)
+        return _Outcome(
+            live_peers=live_peers,
+            retained_peers=_select_retained(live_peers, ordered_retained, max_peers),
+            conflict_refusals=conflict_refusals,
+            over_limit=over_limit,
         )
 
-    placed, others, losers, kept = choose(reserved)
-    if not reserved.keys() <= {peer.overlay_addr for peer in kept}:  # a peer that was left out must not reserve it
-        placed, others, losers, kept = choose({})
-    overflow = [make_refusal(peer.name, PeerVerdict.TOO_MANY) for peer in others]
-    wanted = sorted((*placed, *kept), key=lambda peer: peer.name)
-    claims_to = Counter(peer.overlay_addr for peer in (*(peer for peer, _ in candidates.values()), *without_member))
-    contested = {address for address, count in claims_to.items() if count > 1}
-    return PeerSelection(
-        tuple(wanted),
-        tuple(sorted((*refused, *losers, *overflow), key=lambda r: r.name)),
-        bool(contested) and any(peer.overlay_addr in contested for peer in active_peers.values()),
-        bool(others),
-    )
+    def _resolve_conflicts(self, reserved: Mapping[object, str]) -> tuple[list[Peer], list[Refusal]]:
+        """Return the candidates that get their address, key and name, and refusals for the others. None of them gets
+        an address that is `reserved` for a retained peer."""
+        by_precedence = _sort_by_precedence(self._candidate_peers, self._active_peers)
+        with_key_and_name, _ = _remove_duplicates(by_precedence, {}, _get_key_and_name)
+
+        # The best claim to an address comes last, so it overwrites the others.
+        worst_claim_first = sorted(with_key_and_name, key=self._rank_address_claim, reverse=True)
+        winner_by_address = {peer.overlay_addr: peer for peer in worst_claim_first}
+        winner_names = {peer.name for peer in winner_by_address.values()}
+
+        # The sort is stable: the other peers keep their order for what the winners leave.
+        winners_first = sorted(by_precedence, key=lambda peer: peer.name not in winner_names)
+        return _remove_duplicates(winners_first, reserved, get_unique_attributes)
+
+    def _rank_address_claim(self, peer: Peer) -> tuple[object, ...]:
+        """Return a sort key that is lower for the better claim to an address. Token-admitted nodes come last."""
+        is_active = _has_same_key_and_address(self._active_peers.get(peer.name), peer)
+        has_working_tunnel = is_active and peer.public_key in self._keys_with_recent_handshake
+        claimant = Claimant(peer.name, self._candidates[peer.name].claim, has_working_tunnel=has_working_tunnel)
+
+        is_token_admitted = get_prefix_length(peer) > 0
+        return is_token_admitted, *claimant.rank()
 
 
 class PeerSelector:
@@ -160,10 +276,13 @@ class PeerSelector:
         rank_members: Callable[[], Sequence[Member]],
         list_underlay: Callable[[], Set[str]] = frozenset,
     ) -> None:
-        self.is_contested = self.is_over_limit = False  # see PeerSelection
+        self.is_contested = False  # see PeerSelection
+        self.is_over_limit = False
+
         self._get_member = get_member
         self._rank_members = rank_members
         self._list_underlay = list_underlay
+
         self._policy: Policy | None = None
         self._claims = _Claims()
         self._refusals: dict[str, Refusal] = {}
@@ -189,39 +308,78 @@ class PeerSelector:
     ) -> dict[str, Peer | None]:
         """Return the wanted peer, or None, for the names of the members that have `changed` since the last call, and
         for every other name whose outcome may be different now."""
-        kept = {peer.name: peer for peer in retained}
-        names = {*changed, *kept, *self._retained_names, *self._claims.list_rivals()}
-        was_crowded, self._retained_names = len(self._claims) > policy.pinned.max_peers, kept.keys()
-        self._record_claims(names, kept, policy.pinned)
-        if policy != self._policy or was_crowded or len(self._claims) > policy.pinned.max_peers:
-            members = self._rank_members()
-            names.update(self._claims, self._refusals, (member.name for member in members))
-            self._policy, self._claims = policy, _Claims()
-            self._record_claims(names, kept, policy.pinned)
-            self._update_underlay()
-        else:
-            names.update(self._claims.list_rivals(), self._claims.list_holders(self._update_underlay()))
-            members = list(filter(None, map(self._get_member, sorted(names))))
-        found = select_peers(
+        names, members = self._collect_affected(changed, policy, retained)
+        selection = select_peers(
             members, policy, active_peers, retained, keys_with_recent_handshake, refused_by_helper, self._underlay
         )
-        self.is_contested, self.is_over_limit = found.is_contested, found.is_over_limit
+        self.is_contested = selection.is_contested
+        self.is_over_limit = selection.is_over_limit
+
         for name in names:
             self._refusals.pop(name, None)
-        self._refusals.update((refusal.name, refusal) for refusal in found.refused)
-        return dict.fromkeys(sorted(names)) | {peer.name: peer for peer in found.peers}
+        for refusal in selection.refused:
+            self._refusals[refusal.name] = refusal
+
+        wanted: dict[str, Peer | None] = dict.fromkeys(sorted(names))
+        for peer in selection.peers:
+            wanted[peer.name] = peer
+        return wanted
+
+    def _collect_affected(
+        self, changed: Set[str], policy: Policy, retained: Sequence[Peer]
+    ) -> tuple[set[str], Sequence[Member]]:
+        """Bring the claims up to date. Return the names whose outcome may have changed, and the members to judge."""
+        retained_by_name = {peer.name: peer for peer in retained}
+        names = {*changed, *retained_by_name, *self._retained_names, *self._claims.list_rivals()}
+        self._retained_names = retained_by_name.keys()
+
+        was_crowded = len(self._claims) > policy.pinned.max_peers
+        self._record_claims(names, retained_by_name, policy.pinned)
+        is_crowded = len(self._claims) > policy.pinned.max_peers
+
+        # A new policy may affect every member, and so may any change while there are too few slots.
+        if policy != self._policy or was_crowded or is_crowded:
+            members = self._rank_members()
+            names.update(self._claims, self._refusals, (member.name for member in members))
+            self._policy = policy
+            self._claims = _Claims()
+            self._record_claims(names, retained_by_name, policy.pinned)
+            self._update_underlay()
+            return names, members
+
+        names.update(self._claims.list_rivals())
+        changed_addresses = self._update_underlay()
+        names.update(self._claims.list_holders(changed_addresses))
+        return names, self._list_members(names)
+
+    def _list_members(self, names: Iterable[str]) -> list[Member]:
+        """Return the members that gossip knows by these names, sorted by name."""
+        members = []
+        for name in sorted(names):
+            member = self._get_member(name)
+            if member is not None:
+                members.append(member)
+        return members
 
     def _update_underlay(self) -> Set[str]:
-        """Return the addresses that have joined or left the underlay."""
-        former, self._underlay = self._underlay, self._list_underlay() if self._claims.transient else frozenset()
-        return former ^ self._underlay
+        """Refresh the underlay (see `select_peers`), and return the addresses that have joined or left it."""
+        former_underlay = self._underlay
+        self._underlay = self._list_underlay() if self._claims.transient else frozenset()
+        return former_underlay ^ self._underlay
 
     def _record_claims(self, names: Iterable[str], retained: Mapping[str, Peer], pinned: Pinned) -> None:
+        """Record what each of these names claims now: as a retained peer, as a live member, or as both."""
         for name in names:
-            member, peers = self._get_member(name), [retained[name]] if name in retained else []
-            is_live = member is not None and member.is_live and name != pinned.node_name
-            if member is not None and is_live and (meta := decode_or_none(member.meta)) is not None:
-                peers.append(build_peer(name, member.endpoint.ip, meta, pinned))
+            peers = []
+            if name in retained:
+                peers.append(retained[name])
+
+            member = self._get_member(name)
+            if member is not None and member.is_live and name != pinned.node_name:
+                meta = decode_or_none(member.meta)
+                if meta is not None:
+                    peers.append(build_peer(name, member.endpoint.ip, meta, pinned))
+
             self._claims.replace(name, peers, pinned)
 
 
@@ -230,10 +388,10 @@ class _Claims:
     that net counts as a claim, because a retained peer must not capture it."""
 
     def __init__(self) -> None:
-        self.transient: set[str] = set()  # the names that come with a token
+        self.transient: set[str] = set()  # the names of the nodes that a token has admitted
         self._by_name: dict[str, tuple[bytes | str, ...]] = {}
         self._holders: dict[bytes | str, list[str]] = {}
-        self._shared: set[bytes | str] = set()
+        self._shared: set[bytes | str] = set()  # the claims that have several holders
 
     def __len__(self) -> int:
         return len(self._by_name)
@@ -242,9 +400,13 @@ class _Claims:
         return iter(self._by_name)
 
     def list_holders(self, claims: Iterable[bytes | str]) -> list[str]:
-        return [name for claim in claims for name in self._holders.get(claim, ())]
+        names: list[str] = []
+        for claim in claims:
+            names += self._holders.get(claim, ())
+        return names
 
     def list_rivals(self) -> list[str]:
+        """Return the names that share a claim with another name."""
         return self.list_holders(self._shared)
 
     def replace(self, name: str, peers: Collection[Peer], pinned: Pinned) -> None:
@@ -252,13 +414,21 @@ class _Claims:
         self._remove(name)
         if not peers:
             return
-        addresses = (ip for peer in peers for ip in (peer.overlay_addr, peer.endpoint) if ip in pinned.overlay_net)
-        self._by_name[name] = tuple({name.lower(), *(peer.public_key for peer in peers), *map(str, addresses)})
-        for claim in self._by_name[name]:
+
+        claims: set[bytes | str] = {name.lower()}
+        for peer in peers:
+            claims.add(peer.public_key)
+            for address in (peer.overlay_addr, peer.endpoint):
+                if address in pinned.overlay_net:
+                    claims.add(str(address))
+
+        self._by_name[name] = tuple(claims)
+        for claim in claims:
             if claim in self._holders:
                 self._shared.add(claim)
             self._holders.setdefault(claim, []).append(name)
-        if pinned.owners and any(map(get_prefix_length, peers)):
+
+        if pinned.owners and any(get_prefix_length(peer) > 0 for peer in peers):
             self.transient.add(name)
 
     def _remove(self, name: str) -> None:
@@ -273,13 +443,16 @@ class _Claims:
 
 
 def _split_at_limit(
-    peers: Sequence[Peer], max_peers: int, impossible: Collection[str]
+    peers: Sequence[Peer], max_peers: int, refused_by_helper: Collection[str]
 ) -> tuple[list[Peer], list[Peer]]:
-    """Return the peers to send to the helper, and those over the limit. The `impossible` ones, which the helper has
-    refused, are counted separately so that they take no slot from the others."""
-    possible = [peer for peer in peers if peer.name not in impossible]
-    refused = [peer for peer in peers if peer.name in impossible]
-    return possible[:max_peers] + refused[:max_peers], possible[max_peers:] + refused[max_peers:]
+    """Return the peers to send to the helper, and those over the limit. The ones that the helper has refused are
+    counted separately, so that they take no slot from the others."""
+    possible = [peer for peer in peers if peer.name not in refused_by_helper]
+    refused = [peer for peer in peers if peer.name in refused_by_helper]
+
+    within_limit = possible[:max_peers] + refused[:max_peers]
+    over_limit = possible[max_peers:] + refused[max_peers:]
+    return within_limit, over_limit
 
 
 def make_refusal(name: str, verdict: PeerVerdict | HostsVerdict) -> Refusal:
@@ -290,42 +463,51 @@ def make_refusal(name: str, verdict: PeerVerdict | HostsVerdict) -> Refusal:
 
 def find_double_names(names: Collection[str], pinned: Pinned) -> set[str]:
     """Return each name `a` that --hosts-suffix would turn into `a.suffix`, if that is another peer's full name."""
-    full_names = {name.lower() for name in names if "." in name} if pinned.hosts_suffix else ()
-    short_names = (name for name in names if "." not in name) if full_names else ()
-    return {name for name in short_names if add_suffix(pinned, name).lower() in full_names}
+    if not pinned.hosts_suffix:
+        return set()
+    full_names = {name.lower() for name in names if "." in name}
+    if not full_names:
+        return set()
+    return {name for name in names if "." not in name and add_suffix(pinned, name).lower() in full_names}
 
 
-def make_peer(member: Member, policy: Policy, active: Peer | None = None) -> tuple[Peer, AddressClaim | None] | Refusal:
-    """Return the peer that `member` describes, with its address claim, or the reason why it can't be a peer.
-
-    Any member can announce an unusable address for another. So if a certified node has an `active` peer, that address
-    is left to paths/tunnel_rules.py, which only tries it once the tunnel has fallen silent."""
+def make_peer(member: Member, policy: Policy, active: Peer | None = None) -> PeerCandidate | Refusal:
+    """Return the peer that `member` describes, with its address claim, or the reason why it can't be a peer. `active`
+    is the peer that the helper has for this member now, if any."""
     if not is_valid_peer_name(member.name):
         return Refusal(member.name, Fault.BAD_NAME.encode())
     try:
         meta = decode(member.meta)
     except MetaError as error:
-        is_empty = error.fault is MetaFault.EMPTY
-        return Refusal(member.name, Fault.NO_METADATA.encode() if is_empty else Fault.BAD_METADATA.encode(error.fault))
+        if error.fault is MetaFault.EMPTY:
+            return Refusal(member.name, Fault.NO_METADATA.encode())
+        return Refusal(member.name, Fault.BAD_METADATA.encode(error.fault))
+
     peer = build_peer(member.name, member.endpoint.ip, meta, policy.pinned)
     verdict = policy.peer_verdict(peer)
-    has_tunnel = active is not None and _get_key_and_address(active) == _get_key_and_address(peer)
-    if verdict in _ENDPOINT_VERDICTS and has_tunnel and needs_certificate(policy.pinned, peer.name):
+
+    # Any member can advertise an unusable endpoint for another, which must not cost a certified node its tunnel. That
+    # endpoint is left to paths/tunnel_rules.py, which only tries it once the tunnel has fallen silent.
+    has_bad_endpoint = verdict in _ENDPOINT_VERDICTS
+    if has_bad_endpoint and _has_same_key_and_address(active, peer) and needs_certificate(policy.pinned, peer.name):
         peer = replace(peer, endpoint=LEARNED)
         verdict = policy.peer_verdict(peer)
-    return (peer, meta.claim) if verdict is PeerVerdict.ACCEPTED else make_refusal(member.name, verdict)
+
+    if verdict is not PeerVerdict.ACCEPTED:
+        return make_refusal(member.name, verdict)
+    return PeerCandidate(peer, meta.claim)
 
 
 def build_peer(name: str, endpoint: Address, meta: NodeMeta, pinned: Pinned) -> Peer:
     """Return the peer that the metadata describes, without judging it. It has a certificate only in a mesh with an
-    owner. A hidden peer's endpoint is LEARNED, because it opens the tunnel itself."""
-    endpoint = LEARNED if endpoint == meta.overlay_addr else endpoint
-    certificate = (meta.certificate or b"").ljust(PROOF.size, b"\0") if pinned.owners else b""
+    owner."""
+    if endpoint == meta.overlay_addr:  # a hidden peer, which opens the tunnel itself
+        endpoint = LEARNED
+
+    certificate = b""
+    if pinned.owners:
+        certificate = (meta.certificate or b"").ljust(PROOF.size, b"\0")
     return Peer(meta.public_key, endpoint, meta.overlay_addr, name, certificate)
-
-
-def _is_acceptable(peer: Peer, policy: Policy) -> bool:
-    return is_valid_peer_name(peer.name) and policy.peer_verdict(peer) is PeerVerdict.ACCEPTED
 
 
 def get_unique_attributes(peer: Peer) -> dict[object, Fault]:
@@ -337,78 +519,70 @@ def _get_key_and_name(peer: Peer) -> dict[object, Fault]:
     return {peer.public_key: Fault.KEY_CONFLICT, peer.name.lower(): Fault.NAME_CONFLICT}
 
 
-def _resolve_conflicts(
-    candidates: Mapping[str, tuple[Peer, AddressClaim | None]],
-    active_peers: Mapping[str, Peer],
-    keys_with_handshake: Collection[bytes],
-    reserved: Mapping[object, str],
-) -> tuple[list[Peer], list[Refusal]]:
-    """Return the live peers that get their address, key and name, and refusals for the others. `reserved` holds the
-    addresses that retained peers with a recent handshake keep."""
-    order = _sort_by_precedence([peer for peer, _ in candidates.values()], active_peers)
-    unique, _ = _remove_duplicates(order, {}, _get_key_and_name)
-
-    def rank_claim(peer: Peer) -> tuple[object, ...]:
-        is_active = active_peers.get(peer.name) is not None and _get_key_and_address(
-            active_peers[peer.name]
-        ) == _get_key_and_address(peer)
-        claimant = Claimant(peer.name, candidates[peer.name][1], is_active and peer.public_key in keys_with_handshake)
-        return get_prefix_length(peer) > 0, *claimant.rank()
-
-    winners = {peer.overlay_addr: peer for peer in sorted(unique, key=rank_claim, reverse=True)}
-    first = {peer.name for peer in winners.values()}
-    # The sort is stable: the other peers keep their order for what the winners leave.
-    return _remove_duplicates(sorted(order, key=lambda peer: peer.name not in first), reserved, get_unique_attributes)
-
-
-def _get_key_and_address(peer: Peer) -> tuple[bytes, Address]:
-    return peer.public_key, peer.overlay_addr
+def _has_same_key_and_address(active: Peer | None, peer: Peer) -> bool:
+    if active is None:
+        return False
+    return (active.public_key, active.overlay_addr) == (peer.public_key, peer.overlay_addr)
 
 
 def _sort_by_precedence(peers: Sequence[Peer], active_peers: Mapping[str, Peer]) -> list[Peer]:
-    """Return the peers in the order in which they get keys and names. Peers that claim a key or name which is active
-    for another of them come last. In both groups, those with the fewest changes come first."""
-    holders = {
-        claim: peer.name
-        for peer in peers
-        if peer.name in active_peers
-        for claim in _get_key_and_name(peer).keys() & _get_key_and_name(active_peers[peer.name]).keys()
-    }
+    """Return the peers in the order in which they get keys and names.
+
+    A peer *holds* a key or name if its active tunnel has it, and it still claims it. Token-admitted peers come last.
+    Apart from that, a peer comes later if it claims what another holds, and sooner the more it holds itself."""
+    holder_by_claim = {}
+    for peer in peers:
+        if peer.name in active_peers:
+            active_claims = _get_key_and_name(active_peers[peer.name])
+            for claim in _get_key_and_name(peer):
+                if claim in active_claims:
+                    holder_by_claim[claim] = peer.name
 
     def get_precedence(peer: Peer) -> tuple[bool, bool, int, str]:
-        own = [holders.get(claim) for claim in _get_key_and_name(peer)]
-        is_intruder = any(name not in (None, peer.name) for name in own)
-        return get_prefix_length(peer) > 0, is_intruder, -own.count(peer.name), peer.name
+        holders = [holder_by_claim[claim] for claim in _get_key_and_name(peer) if claim in holder_by_claim]
+        held_count = holders.count(peer.name)
+        is_intruder = held_count < len(holders)
+        is_token_admitted = get_prefix_length(peer) > 0
+        return is_token_admitted, is_intruder, -held_count, peer.name
 
     return sorted(peers, key=get_precedence)
 
 
 def _remove_duplicates(
-    peers: Iterable[Peer], reserved: Mapping[object, str], get_values: Callable[[Peer], Mapping[object, Fault]]
+    peers: Iterable[Peer], reserved: Mapping[object, str], get_claims: Callable[[Peer], Mapping[object, Fault]]
 ) -> tuple[list[Peer], list[Refusal]]:
-    """Return the peers none of whose values is `reserved` or held by an earlier peer, and refusals for the others."""
-    holders = dict(reserved)
-    kept, losers = [], []
+    """Return the peers that claim nothing that is `reserved` or taken by an earlier peer, and refusals for the others.
+    `get_claims` maps each of a peer's claims to the fault for a duplicate of it."""
+    holder_by_claim = dict(reserved)
+    winners = []
+    refusals = []
     for peer in peers:
-        own = get_values(peer)
-        taken = next(
-            (fault.encode(escape_name(holders[claim])) for claim, fault in own.items() if claim in holders),
-            None,
-        )
-        if taken is None:
-            kept.append(peer)
-            holders.update(dict.fromkeys(own, peer.name))
+        fault_by_claim = get_claims(peer)
+        taken_claims = [claim for claim in fault_by_claim if claim in holder_by_claim]
+        if taken_claims:
+            claim = taken_claims[0]
+            reason = fault_by_claim[claim].encode(escape_name(holder_by_claim[claim]))
+            refusals.append(Refusal(peer.name, reason))
         else:
-            losers.append(Refusal(peer.name, taken))
-    return kept, losers
+            winners.append(peer)
+            holder_by_claim.update(dict.fromkeys(fault_by_claim, peer.name))
+    return winners, refusals
 
 
 def _select_retained(live: Sequence[Peer], retained: Sequence[Peer], max_peers: int) -> list[Peer]:
     """Return the retained peers that take no address, key, name, endpoint or slot from a live one. The helper might
     otherwise prefer them for being active, or refuse a live peer's endpoint as an overlay address."""
-    kept, _ = _remove_duplicates((*live, *retained), {}, get_unique_attributes)
-    endpoints, addresses = {peer.endpoint for peer in live}, {peer.overlay_addr for peer in live}
-    room = max(0, max_peers - len(live))
-    others = kept[len(live) :]
-    apart = (p for p in others if p.overlay_addr not in endpoints and (p.relay_port or p.endpoint not in addresses))
-    return list(apart)[:room]
+    unique_peers, _ = _remove_duplicates((*live, *retained), {}, get_unique_attributes)
+    unique_retained = unique_peers[len(live) :]  # the live peers have no duplicates among themselves
+
+    live_endpoints = {peer.endpoint for peer in live}
+    live_addresses = {peer.overlay_addr for peer in live}
+    harmless = []
+    for peer in unique_retained:
+        captures_live_endpoint = peer.overlay_addr in live_endpoints
+        sends_into_live_tunnel = not peer.relay_port and peer.endpoint in live_addresses
+        if not captures_live_endpoint and not sends_into_live_tunnel:
+            harmless.append(peer)
+
+    free_slots = max(0, max_peers - len(live))
+    return harmless[:free_slots]
