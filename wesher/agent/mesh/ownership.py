@@ -76,12 +76,16 @@ class Ownership:
         self._revocations_by_owner = RevocationsByOwner(pinned.owners)
         self._pinned = pinned
         self._address = address
-        self._own: dict[Certificate, None] = {}  # for any address, even if revoked
-        self._current: Certificate | None = None
-        self._verified: dict[Certificate, None] = {}
-        self._today = 0
+
+        # The dicts of certificates serve as ordered sets.
+        self._own_certificates: dict[Certificate, None] = {}  # for any address, even if revoked
+        self._current: Certificate | None = None  # the one that this node presents
+        self._verified: dict[Certificate, None] = {}  # those whose signatures have been checked, oldest first
+
+        self._today = 0  # in seconds since 2020
         self._expiries: set[int] = set()  # of the tokens whose nodes have shown themselves
         self._expired_callers: dict[str, tuple[int, int]] = {}  # the token's expiry and the last call, by name
+
         self.merge_local(saved)
         # If `--owner` is missing or wrong in this run, the next one must still find everything.
         self._foreign = [signed for signed in saved if not self._is_known(signed)]
@@ -104,22 +108,26 @@ class Ownership:
     @property
     def certificate(self) -> bytes | None:
         """This node's certificate for its metadata: only its gossip key while it has none; None without an owner."""
-        return (self.gossip_key or None) if self._current is None else self._current.proof
+        if self._current is not None:
+            return self._current.proof
+        return self.gossip_key or None
 
     @property
     def signed_addresses(self) -> set[Address]:
         """The overlay addresses for which this node has a valid certificate."""
-        return {one.address for one in self._own if not self._is_revoked(one)}
+        return {certificate.address for certificate in self._own_certificates if not self._is_revoked(certificate)}
 
     @property
     def has_token(self) -> bool:
         """Whether a token has signed this node, and no owner has revoked it."""
-        return any(one.token is not None and not self._is_revoked(one) for one in self._own)
+        return self._find_valid_token(self._own_certificates) is not None
 
     @property
     def is_revoked(self) -> bool:
         """Whether an owner has revoked this node's key, or the token that admitted it."""
-        return self.public_key in self.statements.revoked or (bool(self._own) and not self.signed_addresses)
+        if self.public_key in self.statements.revoked:
+            return True
+        return bool(self._own_certificates) and not self.signed_addresses
 
     @property
     def needs_approval(self) -> bool:
@@ -158,19 +166,35 @@ class Ownership:
         one. Members then refuse this node, even while the other is down."""
         if self._current is None or self._current.token is None:
             return None
-        return next((one.name for one in self.statements.certificates if one.address == self._address), None)
+        for certificate in self.statements.certificates:
+            if certificate.address == self._address:
+                return certificate.name
+        return None
 
     def _choose_certificate(self) -> None:
-        """Prefer the owner that `--owner` lists first. A node then already shows its new owner's signature by the time
-        the old owner is removed anywhere."""
+        """Choose the certificate that this node presents, among the valid ones for its current address."""
+        usable = [
+            certificate
+            for certificate in self._own_certificates
+            if certificate.address == self._address and not self._is_revoked(certificate)
+        ]
+        self._current = max(usable, key=self._rank_certificate, default=None)
 
-        def rank(one: Certificate) -> tuple[bool, list[bool]]:
-            top, net = one.chain[-1], self._pinned.overlay_net
-            signers = [is_signed((owner,), net, top.statement, top.signature) for owner in self._pinned.owners]
-            return one.token is None, signers
+    def _rank_certificate(self, certificate: Certificate) -> tuple[bool, list[bool]]:
+        """Return a sort key that is higher for the better certificate: an owner's beats a token's, and then the owner
+        that `--owner` lists first wins. A node thus already shows its new owner's signature by the time the old owner
+        is removed anywhere."""
+        root = certificate.chain[-1]
+        net = self._pinned.overlay_net
+        is_signed_by_owner = [is_signed((owner,), net, root.statement, root.signature) for owner in self._pinned.owners]
+        return certificate.token is None, is_signed_by_owner
 
-        usable = (one for one in self._own if one.address == self._address and not self._is_revoked(one))
-        self._current = max(usable, key=rank, default=None)
+    def _find_valid_token(self, certificates: Iterable[Certificate]) -> Token | None:
+        """Return the token of the first certificate that a token has signed and that isn't revoked."""
+        for certificate in certificates:
+            if certificate.token is not None and not self._is_revoked(certificate):
+                return certificate.token
+        return None
 
     # --- other nodes
 
@@ -180,12 +204,13 @@ class Ownership:
         return frozenset(self.statements.revoked)
 
     def set_wall_clock(self, seconds_since_2020: int) -> bool:
-        """Return whether that may change which nodes are admitted."""
+        """Set the time by which tokens expire, and return whether that may change which nodes are admitted."""
         earlier, later = sorted((self._today, seconds_since_2020))
         self._today = seconds_since_2020
         return any(earlier < expiry <= later for expiry in self._expiries)
 
     def has_passed(self, expires_at: int) -> bool:
+        """Return whether this expiry time, in seconds since 2020, has passed. 0 means never."""
         return 0 < expires_at <= self._today
 
     def has_expired(self, peer: Peer) -> bool:
@@ -199,8 +224,11 @@ class Ownership:
             return False
         if not needs_certificate(self._pinned, name):
             return True
-        found = self.find_certificate(name, meta)
-        return found is not None and (found.token is None or not self.is_displaced(found.as_peer()))
+
+        certificate = self.find_certificate(name, meta)
+        if certificate is None:
+            return False
+        return certificate.token is None or not self.is_displaced(certificate.as_peer())
 
     def is_displaced(self, peer: Peer) -> bool:
         """Return whether a token has admitted `peer`, and an owner has since signed its name, key or address."""
@@ -209,62 +237,79 @@ class Ownership:
 
     def find_certificate(self, name: str, meta: bytes) -> Certificate | None:
         """Return the certificate that a node advertises, if it is valid here."""
-        found = self._verify(read_advertised_certificate(name, meta))
-        return None if found is None or self.has_passed(found.expires_at) else found
+        certificate = self._verify(read_advertised_certificate(name, meta))
+        if certificate is None or self.has_passed(certificate.expires_at):
+            return None
+        return certificate
 
     def find_gossip_key(self, name: str, meta: bytes) -> bytes | None:
-        found = self.find_certificate(name, meta)
-        return None if found is None else found.gossip_key
+        certificate = self.find_certificate(name, meta)
+        return None if certificate is None else certificate.gossip_key
 
     def authenticate(self, chain: Chain) -> bytes | None:
         """Return the gossip key in a certificate that is valid here, or else None."""
-        found = self._verify(read_chain(chain))
-        if found is not None and self.has_passed(found.expires_at):
-            self._expired_callers.pop(found.name, None)
-            recent = [*self._expired_callers.items(), (found.name, (found.expires_at, self._today))]
-            self._expired_callers = dict(recent[-MAX_EXPIRED_CALLERS:])
+        certificate = self._verify(read_chain(chain))
+        if certificate is None:
             return None
-        return None if found is None else found.gossip_key
+        if self.has_passed(certificate.expires_at):
+            self._record_expired_caller(certificate)
+            return None
+        return certificate.gossip_key
+
+    def _record_expired_caller(self, certificate: Certificate) -> None:
+        """Remember that this node was turned away just now. Only the latest MAX_EXPIRED_CALLERS are kept."""
+        self._expired_callers.pop(certificate.name, None)  # so that it moves to the end
+        self._expired_callers[certificate.name] = certificate.expires_at, self._today
+        callers = list(self._expired_callers.items())
+        self._expired_callers = dict(callers[-MAX_EXPIRED_CALLERS:])
 
     def list_expired_callers(self, within_s: float) -> dict[str, int]:
         """Return the other nodes that were lately turned away because their token has expired, and when it did."""
-        return {
-            name: expires_at
-            for name, (expires_at, called_at) in self._expired_callers.items()
-            if 0 <= self._today - called_at < within_s and name != self._pinned.node_name
-        }
+        expiry_by_name = {}
+        for name, (expires_at, called_at) in self._expired_callers.items():
+            is_recent = 0 <= self._today - called_at < within_s
+            if is_recent and name != self._pinned.node_name:
+                expiry_by_name[name] = expires_at
+        return expiry_by_name
 
     def is_verified(self, chain: Chain) -> bool:
         """Return whether `authenticate` can decide without checking a signature."""
-        found = read_chain(chain)
-        return found is None or self._is_revoked(found) or self._was_checked(found)
+        certificate = read_chain(chain)
+        return certificate is None or self._is_revoked(certificate) or self._was_checked(certificate)
 
     def keep_verified(self, metadata: Mapping[str, bytes]) -> None:
         """Forget the checks of all certificates except those in this `metadata`, which is keyed by the node's name."""
-        self._verified = {
-            one: None
-            for one in self._verified
-            if one == read_advertised_certificate(one.name, metadata.get(one.name, b""))
-        }
+        still_advertised = []
+        for certificate in self._verified:
+            meta = metadata.get(certificate.name, b"")
+            if certificate == read_advertised_certificate(certificate.name, meta):
+                still_advertised.append(certificate)
+        self._verified = dict.fromkeys(still_advertised)
 
-    def _verify(self, found: Certificate | None) -> Certificate | None:
+    def _verify(self, certificate: Certificate | None) -> Certificate | None:
         """Return the certificate if it is signed and not revoked, even if its token has expired."""
-        if found is None or self._is_revoked(found) or is_low_order(found.gossip_key):
+        if certificate is None or self._is_revoked(certificate) or is_low_order(certificate.gossip_key):
             return None
-        if not self._was_checked(found):
-            if not is_certified(self._pinned.owners, self._pinned.overlay_net, found.as_peer()):
+
+        if not self._was_checked(certificate):
+            if not self._is_certified(certificate):
                 return None
-            self._verified[found] = None
+            self._verified[certificate] = None
             if len(self._verified) > MAX_VERIFIED:
-                del self._verified[next(iter(self._verified))]
-        self._expiries.add(found.expires_at)
-        return found
+                oldest = next(iter(self._verified))
+                del self._verified[oldest]
 
-    def _was_checked(self, found: Certificate) -> bool:
-        return found in self._verified or (found.token is None and found.chain[0] in self.statements)
+        self._expiries.add(certificate.expires_at)
+        return certificate
 
-    def _is_revoked(self, found: Certificate) -> bool:
-        return any(key in self.statements.revoked for key in found.revocable_keys)
+    def _was_checked(self, certificate: Certificate) -> bool:
+        """Return whether the certificate's signatures were checked earlier, by `_verify` or when it was merged."""
+        if certificate in self._verified:
+            return True
+        return certificate.token is None and certificate.chain[0] in self.statements
+
+    def _is_revoked(self, certificate: Certificate) -> bool:
+        return any(key in self.statements.revoked for key in certificate.revocable_keys)
 
     # --- statements
 
@@ -272,55 +317,73 @@ class Ownership:
     def saved_statements(self) -> tuple[SignedStatement, ...]:
         """The statements for the state file, the most important first. The thief of an owner's key can sign any number
         of them, and must not make the file too large to load."""
-        own = (signed for one in self._own for signed in one.chain)
-        return tuple(dict.fromkeys((*self.chain, *own, *self.statements, *self._foreign)))[:MAX_NODES]
+        statements = list(self.chain)
+        for certificate in self._own_certificates:
+            statements += certificate.chain
+        statements += self.statements
+        statements += self._foreign
+
+        unique_statements = tuple(dict.fromkeys(statements))
+        return unique_statements[:MAX_NODES]
 
     def has_statement(self, signed: SignedStatement) -> bool:
         return signed in self.statements
 
     def is_valid_batch(self, statements: Sequence[SignedStatement]) -> bool:
         """Return whether each statement is signed by an owner, or is a token's certificate for this node."""
-        own = {one.chain[0] for one in self._find_own_certificates(statements)}
-        return all(signed in own or self._is_signed(signed) for signed in statements)
+        own_statements = {certificate.chain[0] for certificate in self._find_own_certificates(statements)}
+        return all(signed in own_statements or self._is_signed(signed) for signed in statements)
 
     def includes_token_certificate(self, statements: Sequence[SignedStatement]) -> bool:
-        return any(one.token is not None for one in self._find_own_certificates(statements))
+        return any(certificate.token is not None for certificate in self._find_own_certificates(statements))
 
     def merge(self, received: Sequence[SignedStatement]) -> bool:
         """Add those statements from another node that an owner has signed, giving up after MAX_WRONG_SIGNATURES others.
         Return whether the set has changed."""
         added = self._add_signed(received, MAX_WRONG_SIGNATURES)
-        return self._add_own_certificates(added) or bool(added)
+        has_new_certificate = self._add_own_certificates(added)
+        return has_new_certificate or bool(added)
 
     def merge_local(self, statements: Sequence[SignedStatement]) -> bool:
         """Like `merge`, for the state file and commands. Only they can give this node a certificate that a token has
         signed, because whoever holds the token can make any number of those."""
         added = self._add_signed(statements, inf)
-        return self._add_own_certificates(statements) or bool(added)
+        has_new_certificate = self._add_own_certificates(statements)
+        return has_new_certificate or bool(added)
 
     def _add_signed(self, statements: Sequence[SignedStatement], max_wrong: float) -> list[SignedStatement]:
+        """Add the statements that an owner has signed, and return the new ones. Stop at `max_wrong` bad signatures."""
         added = []
-        wrong = 0
+        wrong_count = 0
         for signed in dict.fromkeys(statements):
             if not self._is_signed(signed):
-                wrong += 1
-                if wrong >= max_wrong:
+                wrong_count += 1
+                if wrong_count >= max_wrong:
                     break
-            elif self.statements.add(signed):
+                continue
+
+            is_new = self.statements.add(signed)
+            if is_new:
                 added.append(signed)
                 if signed in self.statements.revocations:
                     self._revocations_by_owner.add(self._find_signer(signed), signed)
         return added
 
     def _add_own_certificates(self, statements: Sequence[SignedStatement]) -> bool:
-        """Pick up this node's certificates, and return whether any is new. A revocation may end the current one. A node
-        belongs to one token at a time, so the certificates of a new token replace those of the last."""
-        new = [one for one in self._find_own_certificates(statements) if one not in self._own]
-        self._own.update(dict.fromkeys(new))
-        if token := next((one.token for one in new if one.token and not self._is_revoked(one)), None):
-            self._own = {one: None for one in self._own if one.token in (None, token)}
-        self._choose_certificate()
-        return bool(new)
+        """Add this node's certificates among `statements`, and return whether any is new."""
+        offered = self._find_own_certificates(statements)
+        new_certificates = [certificate for certificate in offered if certificate not in self._own_certificates]
+        self._own_certificates.update(dict.fromkeys(new_certificates))
+
+        # A node belongs to one token at a time, so the certificates of a new token replace those of the last.
+        new_token = self._find_valid_token(new_certificates)
+        if new_token is not None:
+            self._own_certificates = dict.fromkeys(
+                certificate for certificate in self._own_certificates if certificate.token in (None, new_token)
+            )
+
+        self._choose_certificate()  # even without a new one, because a revocation may have ended the current one
+        return bool(new_certificates)
 
     @property
     def digest(self) -> bytes:
@@ -334,12 +397,14 @@ class Ownership:
         return self._revocations_by_owner.digests
 
     def list_for_knock(self, knock: Knock | None) -> list[SignedStatement]:
-        """Return what anybody with the cluster key may learn: the certificates for the key in their knock, and the
-        revocations, unless the knock shows that they have them."""
+        """Return what anybody with the cluster key may learn when they knock (swim/door.py): the certificates for the
+        key in their knock, and the revocations, unless the knock shows that they have them."""
         statements: list[SignedStatement] = []
         if knock is not None:
-            certificates = self.statements.certificates
-            statements += [theirs.chain[0] for theirs in certificates if theirs.public_key == knock.public_key]
+            for certificate in self.statements.certificates:
+                if certificate.public_key == knock.public_key:
+                    statements.append(certificate.chain[0])
+
         if knock is None or not self._has_same_revocations(knock.digests):
             statements += reversed(self.statements.revocations)
         return statements[:MAX_SENT_STATEMENTS]
@@ -349,7 +414,8 @@ class Ownership:
         or their digests."""
         messages: list[ExtensionMessage] = [CertificateDigest(self.statements.digest)]
         if with_revocations:
-            messages += make_statement_lists([*reversed(self.statements.revocations)][:MAX_SENT_STATEMENTS])
+            newest_first = list(reversed(self.statements.revocations))
+            messages += make_statement_lists(newest_first[:MAX_SENT_STATEMENTS])
         elif self.revocation_digests is not None:
             messages.append(self.revocation_digests)
         return messages
@@ -364,41 +430,76 @@ class Ownership:
         """
         messages: list[ExtensionMessage] = [CertificateDigest(self.statements.digest)]
         statements: list[SignedStatement] = []
+
         if not self._has_same_revocations(revocation_digests):
             statements += reversed(self.statements.revocations)
             if revocation_digests is not None:
                 messages.append(self._revocations_by_owner.digests)
+
         if approval_digest not in (None, self.statements.digest):
             statements += reversed(self.statements.approvals)
-        return [*messages, *make_statement_lists(statements[:MAX_SENT_STATEMENTS])]
 
-    def _has_same_revocations(self, theirs: RevocationDigests | None) -> bool:
-        return theirs is not None and do_digests_agree(self._revocations_by_owner.digests, theirs)
+        messages += make_statement_lists(statements[:MAX_SENT_STATEMENTS])
+        return messages
+
+    def _has_same_revocations(self, their_digests: RevocationDigests | None) -> bool:
+        return their_digests is not None and do_digests_agree(self._revocations_by_owner.digests, their_digests)
 
     def list_missing(self, answer: Sequence[ExtensionMessage]) -> list[SignedStatement]:
         """Return the latest MAX_PUSHED_APPROVALS approvals that are missing from the answer to a push/pull."""
-        if all(one.digest == self.statements.digest for one in answer if isinstance(one, CertificateDigest)):
+        their_digests = [message.digest for message in answer if isinstance(message, CertificateDigest)]
+        if all(digest == self.statements.digest for digest in their_digests):
             return []
-        theirs = {signed for one in answer if isinstance(one, StatementList) for signed in one.statements}
-        return [signed for signed in self.statements.approvals if signed not in theirs][-MAX_PUSHED_APPROVALS:]
+
+        their_statements: set[SignedStatement] = set()
+        for message in answer:
+            if isinstance(message, StatementList):
+                their_statements.update(message.statements)
+
+        missing = [signed for signed in self.statements.approvals if signed not in their_statements]
+        return missing[-MAX_PUSHED_APPROVALS:]
 
     def _find_own_certificates(self, statements: Sequence[SignedStatement]) -> Iterable[Certificate]:
         """Yield the correctly signed certificates for this node's name and keys among `statements`, revoked or not."""
-        own = self._pinned.node_name, self.public_key, self.gossip_key
         decoded = {signed: read_statement(signed) for signed in statements}
-        mine = [one for one in decoded.values() if isinstance(one, Certificate)]
-        mine = [one for one in mine if (one.name, one.public_key, one.gossip_key) == own]
-        if not mine or not self.has_owner:
+        unchecked = [
+            content
+            for content in decoded.values()
+            if isinstance(content, Certificate) and self._is_for_this_node(content)
+        ]
+        if not unchecked or not self.has_owner:
             return
-        offered = (signed for signed, one in decoded.items() if isinstance(one, Token) and self._is_signed(signed))
-        tokens = {*offered, *(signed for signed, one in self.statements.approvals.items() if isinstance(one, Token))}
-        for one in mine:
-            for found in (one, *(read_chain((*one.chain, token)) for token in tokens)):
-                if found is not None and is_certified(self._pinned.owners, self._pinned.overlay_net, found.as_peer()):
-                    yield found
+
+        # A certificate doesn't say who has signed it, so try it as an owner's, and then as each token's.
+        tokens = self._collect_tokens(decoded)
+        for certificate in unchecked:
+            variants = [read_chain((*certificate.chain, token)) for token in tokens]
+            for variant in (certificate, *variants):
+                if variant is not None and self._is_certified(variant):
+                    yield variant
+
+    def _is_for_this_node(self, certificate: Certificate) -> bool:
+        identity = self._pinned.node_name, self.public_key, self.gossip_key
+        return (certificate.name, certificate.public_key, certificate.gossip_key) == identity
+
+    def _collect_tokens(self, offered: Mapping[SignedStatement, object]) -> set[SignedStatement]:
+        """Return the tokens that an owner has signed: those among the `offered` statements, each of which is mapped to
+        its content, and those that this node has already."""
+        tokens = set()
+        for signed, content in offered.items():
+            if isinstance(content, Token) and self._is_signed(signed):
+                tokens.add(signed)
+        for signed, content in self.statements.approvals.items():
+            if isinstance(content, Token):
+                tokens.add(signed)
+        return tokens
+
+    def _is_certified(self, certificate: Certificate) -> bool:
+        return is_certified(self._pinned.owners, self._pinned.overlay_net, certificate.as_peer())
 
     def _is_known(self, signed: SignedStatement) -> bool:
-        return self._is_signed(signed) or any(signed in one.chain for one in self._own)
+        """Return whether a current owner has signed the statement, or it is part of one of this node's certificates."""
+        return self._is_signed(signed) or any(signed in certificate.chain for certificate in self._own_certificates)
 
     def _is_signed(self, signed: SignedStatement) -> bool:
         return self.has_owner and is_signed(
