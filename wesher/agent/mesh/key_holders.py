@@ -33,9 +33,8 @@ class KeyHolders:
 
     def get_undetermined_members(self, fingerprint: bytes) -> list[str]:
         """Return those of `get_members_without` that may hold the key after all, as their list of keys is full."""
-        return [
-            name for name in self.get_members_without(fingerprint) if len(self.fingerprints[name]) >= MAX_ANNOUNCED_KEYS
-        ]
+        names = self.get_members_without(fingerprint)
+        return [name for name in names if len(self.fingerprints[name]) >= MAX_ANNOUNCED_KEYS]
 
     def get_members_not_using(self, fingerprint: bytes) -> list[str]:
         """Return the names of the live members that do not encrypt with this key, sorted. Go nodes are left out."""
@@ -44,20 +43,41 @@ class KeyHolders:
 
 def find_key_holders(members: Iterable[Member], known_nodes: Iterable[SavedNode]) -> KeyHolders:
     """Return the keys that the live `members` advertise, and the Go and failed nodes among them and `known_nodes`."""
-    keys: dict[str, tuple[bytes, ...]] = {}
-    live_go = []
+    fingerprints, live_go_names = _read_live_members(members)
+
+    live_names = {*fingerprints, *live_go_names}
+    absent_go_names = set()
+    failed_names = []
+    for node in known_nodes:
+        if node.name in live_names or node.last_state is LastState.REVOKED:
+            continue
+        if _may_be_go(node):
+            absent_go_names.add(node.name)
+        elif node.last_state is not LastState.LEFT:
+            failed_names.append(node.name)
+
+    return KeyHolders(
+        fingerprints=fingerprints,
+        go_nodes=(*sorted(live_go_names), *sorted(absent_go_names)),
+        failed_nodes=tuple(sorted(failed_names)),
+    )
+
+
+def _read_live_members(members: Iterable[Member]) -> tuple[dict[str, tuple[bytes, ...]], list[str]]:
+    """Return the key fingerprints of the live members by name, and separately the names of the live Go nodes."""
+    fingerprints: dict[str, tuple[bytes, ...]] = {}
+    go_names = []
     for member in members:
-        if member.is_live:
-            meta = decode_or_none(member.meta)
-            if meta is not None and meta.claim is None:
-                live_go.append(member.name)
-            else:  # without readable metadata it counts as a member without the key
-                keys[member.name] = meta.key_fingerprints if meta is not None else ()
-    names = {*keys, *live_go}
-    gone = [node for node in known_nodes if node.name not in names and node.last_state is not LastState.REVOKED]
-    old_go = {node.name for node in gone if _may_be_go(node)}
-    absent = sorted(node.name for node in gone if node.name not in old_go and node.last_state is not LastState.LEFT)
-    return KeyHolders(keys, (*sorted(live_go), *sorted(old_go)), tuple(absent))
+        if not member.is_live:
+            continue
+        meta = decode_or_none(member.meta)
+        if meta is None:  # without readable metadata it counts as a member without the key
+            fingerprints[member.name] = ()
+        elif meta.claim is None:
+            go_names.append(member.name)
+        else:
+            fingerprints[member.name] = meta.key_fingerprints
+    return fingerprints, go_names
 
 
 def _may_be_go(node: SavedNode) -> bool:

@@ -36,30 +36,55 @@ new address, so that being offline doesn't."""
 def find_revocation_source(event: PushPullFinished) -> RevocationSource | None:
     """Return the source for the member that has answered a push/pull, if an owner has signed it and it isn't hidden.
 
-    Only the member's own word, inside its envelope, says where it is. The dialled address alone proves nothing, because
-    an attacker can forward connections from their own address to every member, and stop once they hold every slot."""
-    certificate, own, dialled = read_chain(event.chain), event.first_entry, event.dialled
-    if certificate is None or certificate.token is not None or own is None or own.name != certificate.name:
+    The address must be one that the member itself names, inside its envelope. The dialled address alone proves nothing,
+    because an attacker can forward connections from their own address to every member, and stop once they hold every
+    slot."""
+    certificate = read_chain(event.chain)
+    if certificate is None or certificate.token is not None:
         return None
-    advertised, meta = make_endpoint(own.addr, own.port), decode_or_none(own.meta)
-    if meta is None or advertised.ip == certificate.address or not advertised.port:
+    entry = event.first_entry  # in which the member describes itself
+    if entry is None or entry.name != certificate.name:
         return None
-    others = [Endpoint(ip, own.port) for ip in (meta.local_addr, meta.alternate_addr) if ip is not None]
-    return RevocationSource(certificate.public_key, next((one for one in others if one == dialled), advertised))
+
+    advertised = make_endpoint(entry.addr, entry.port)
+    meta = decode_or_none(entry.meta)
+    is_hidden = advertised.ip == certificate.address
+    if meta is None or is_hidden or not advertised.port:
+        return None
+
+    # If the member has answered at another of its addresses, keep that one.
+    other_endpoints = [Endpoint(ip, entry.port) for ip in (meta.local_addr, meta.alternate_addr) if ip is not None]
+    for endpoint in other_endpoints:
+        if endpoint == event.dialled:
+            return RevocationSource(certificate.public_key, endpoint)
+    return RevocationSource(certificate.public_key, advertised)
 
 
 @dataclass(slots=True)
 class _Slot:
-    """The addresses of one member."""
+    """The addresses of one member. They differ if it has moved, until the former one has proved dead."""
 
-    proven: Endpoint
-    latest: Endpoint
+    proven: Endpoint  # stays for as long as the member answers there
+    latest: Endpoint  # from the member's last answer
     is_visit_open: bool = False  # the last visit to `proven` has had no answer
     missed_visits: int = 0
 
     @property
     def endpoints(self) -> list[Endpoint]:
-        return [*dict.fromkeys((self.proven, self.latest))]
+        if self.latest == self.proven:
+            return [self.proven]
+        return [self.proven, self.latest]
+
+    def record_answer(self, endpoint: Endpoint) -> None:
+        """Record an answer at `endpoint`, which replaces `proven` once that has missed MAX_MISSED_VISITS visits."""
+        self.latest = endpoint
+        if self.is_visit_open:
+            self.missed_visits += 1
+        self.is_visit_open = False
+
+        if endpoint == self.proven or self.missed_visits >= MAX_MISSED_VISITS:
+            self.proven = endpoint
+            self.missed_visits = 0
 
 
 class RevocationSources:
@@ -73,44 +98,52 @@ class RevocationSources:
 
     @property
     def sources(self) -> tuple[RevocationSource, ...]:
-        return tuple(
-            RevocationSource(key, endpoint) for key, slot in self._slots.items() for endpoint in slot.endpoints
-        )
+        sources = []
+        for key, slot in self._slots.items():
+            for endpoint in slot.endpoints:
+                sources.append(RevocationSource(key, endpoint))
+        return tuple(sources)
 
     def record_answer(self, source: RevocationSource) -> bool:
         """Record an answered push/pull, and return whether the list is worth saving at once. Replacing one member with
         another is not: in a large mesh, nearly every push/pull does that."""
         key, endpoint = source
-        slot = self._slots.pop(key, None)
-        former = None if slot is None else slot.endpoints
+        slot = self._slots.pop(key, None)  # so that it moves to the end
         if slot is None:
-            slot = _Slot(endpoint, endpoint)
+            former_endpoints = None
+            slot = _Slot(proven=endpoint, latest=endpoint)
             self._queue.append(key)
+        else:
+            former_endpoints = slot.endpoints
         self._slots[key] = slot
-        slot.latest = endpoint
-        slot.missed_visits += slot.is_visit_open
-        slot.is_visit_open = False
-        if endpoint == slot.proven or slot.missed_visits >= MAX_MISSED_VISITS:
-            slot.proven, slot.missed_visits = endpoint, 0
+        slot.record_answer(endpoint)
+
         if len(self._slots) > MAX_SOURCES:
-            self.remove([next(iter(self._slots))])
+            oldest_key = next(iter(self._slots))
+            self.remove([oldest_key])
             return False
-        return former != slot.endpoints
+        return slot.endpoints != former_endpoints
 
     def record_knock(self, source: RevocationSource) -> None:
-        """Record that a knock was answered with this member's certificate. Anybody can, so it only keeps an address."""
+        """Record that a knock (swim/door.py) was answered with this member's certificate. Anybody can present that, so
+        it only keeps an address on the list, and never adds one."""
         slot = self._slots.get(source.public_key)
         if slot is not None and slot.proven == source.endpoint:
-            slot.is_visit_open, slot.missed_visits = False, 0
+            slot.is_visit_open = False
+            slot.missed_visits = 0
 
     def remove(self, keys: Collection[bytes]) -> None:
         self._slots = {key: slot for key, slot in self._slots.items() if key not in keys}
         self._queue = [key for key in self._queue if key not in keys]
 
     def take_next(self) -> list[Endpoint]:
-        """Return the sources that are next in turn."""
-        due = self._queue[:SOURCES_PER_VISIT]
-        self._queue = self._queue[SOURCES_PER_VISIT:] + due
-        for key in due:
-            self._slots[key].is_visit_open = True
-        return [endpoint for key in due for endpoint in self._slots[key].endpoints]
+        """Return the addresses of the members that are next in turn for a visit, and move those to the queue's end."""
+        due_keys = self._queue[:SOURCES_PER_VISIT]
+        self._queue = self._queue[SOURCES_PER_VISIT:] + due_keys
+
+        endpoints = []
+        for key in due_keys:
+            slot = self._slots[key]
+            slot.is_visit_open = True
+            endpoints += slot.endpoints
+        return endpoints
