@@ -53,7 +53,8 @@ class RetrySchedule(Generic[_Target]):
 
     def get_next_due_time(self, in_progress: Collection[_Target]) -> float:
         """Return when the next attempt is due, ignoring the members `in_progress`, or infinity if there is none."""
-        return min((at for target, at in self._due_at.items() if target not in in_progress), default=inf)
+        due_times = (due_at for target, due_at in self._due_at.items() if target not in in_progress)
+        return min(due_times, default=inf)
 
     def take_due(
         self, max_delays: Mapping[_Target, float], in_progress: Collection[_Target], limit: int, now: float
@@ -63,12 +64,16 @@ class RetrySchedule(Generic[_Target]):
         `max_delays` lists every absent member with its longest delay. One that is new since the last call starts with
         the shortest. An attempt that is still `in_progress` is not repeated."""
         for target in self._due_at.keys() - max_delays.keys():
-            del self._due_at[target], self._backoffs[target]
-        for target, longest in max_delays.items():
+            del self._due_at[target]
+            del self._backoffs[target]
+
+        for target, max_delay in max_delays.items():
             if target not in self._due_at:
-                self._backoffs[target] = Backoff(self._rng, longest)
+                self._backoffs[target] = Backoff(self._rng, max_delay)
                 self._due_at[target] = now + self._backoffs[target].take_next_delay()
-        due = [target for target in max_delays if target not in in_progress and self._due_at[target] <= now][:limit]
+
+        all_due = [target for target in max_delays if target not in in_progress and self._due_at[target] <= now]
+        due = all_due[:limit]
         for target in due:
             self._due_at[target] = now + self._backoffs[target].take_next_delay()
         return due

@@ -2,7 +2,7 @@
 
 Gossip isn't signed, so any member can say that another has left, or have it forgotten. When retention.py is done with
 such a peer, it is *doubted*: the agent keeps sending it packets that its kernel answers, and it stays until nothing has
-arrived for MAX_SILENCE_S. Only an owner's word removes a peer at once.
+arrived for MAX_SILENCE_S. A peer is removed immediately only if an owner has revoked it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ class _Doubt:
 
 
 class DoubtedPeers:
-    """`get_lag` returns the extra seconds for a peer on a slow link, by name. All times are on the monotonic clock."""
+    """Watches the tunnels of the doubted peers. `get_lag` returns the extra seconds for a peer on a slow link, by name.
+    All times are on the monotonic clock."""
 
     def __init__(self, get_lag: Callable[[str], float] = lambda _: 0.0) -> None:
         self._get_lag = get_lag
@@ -35,7 +36,7 @@ class DoubtedPeers:
 
     @property
     def names(self) -> Collection[str]:
-        """Those of all doubted peers, even if they have fallen silent."""
+        """The names of all doubted peers, even if they have fallen silent."""
         return self._by_name.keys()
 
     @property
@@ -44,16 +45,19 @@ class DoubtedPeers:
         return [doubt.peer for doubt in self._by_name.values() if not doubt.is_silent]
 
     def update(self, given_up: Collection[Peer]) -> None:
-        """`given_up` are all the active peers that gossip no longer vouches for."""
+        """Doubt exactly these peers, which are all the active ones that gossip no longer vouches for."""
         self._by_name = {peer.name: self._by_name.get(peer.name) or _Doubt(peer) for peer in given_up}
 
     def observe(self, statuses: Mapping[bytes, PeerStatus], now: float) -> bool:
         """Take WireGuard's counters, by public key, and return whether a peer has fallen silent."""
-        before = len(self.peers)
+        former_count = len(self.peers)
         for doubt in self._by_name.values():
             status = statuses.get(doubt.peer.public_key)
-            if status is not None and status.rx_bytes != doubt.rx_bytes:
-                doubt.rx_bytes, doubt.heard_at = status.rx_bytes, now
-            elif status is None or now >= doubt.heard_at + MAX_SILENCE_S + 2 * self._get_lag(doubt.peer.name):
+            if status is None:
                 doubt.is_silent = True
-        return len(self.peers) < before
+            elif status.rx_bytes != doubt.rx_bytes:
+                doubt.rx_bytes = status.rx_bytes
+                doubt.heard_at = now
+            elif now >= doubt.heard_at + MAX_SILENCE_S + 2 * self._get_lag(doubt.peer.name):
+                doubt.is_silent = True
+        return len(self.peers) < former_count

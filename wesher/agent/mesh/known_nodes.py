@@ -34,8 +34,8 @@ from wesher.common.wire.messages import NodeState
 from wesher.common.wire.timestamps import MIN_VALID_TIME_S
 
 MIN_SEARCH_S: Final = 3600
-"""A run searches this long before it forgets anybody. The time may have expired while this node was switched off, and
-its neighbours answer before its Internet connection is up."""
+"""How long the agent searches after it has started, before it forgets anybody. `--forget-after` may have run out while
+this node was switched off, and its neighbours answer before its Internet connection is up."""
 
 FORGET_TRANSIENT_AFTER_S: Final = 600
 """Longer than a reboot, and than the default of `--retain-failed`."""
@@ -59,16 +59,12 @@ class KnownNodes:
         self._forget_after = forget_after
         self._max_nodes = max_nodes
         self._started_at = now
-        known = {
-            node.name: node
-            for node in list(saved)[:max_nodes]
-            if node.name != own_name and is_valid_peer_name(node.name)
-        }
-        # The Go wesher saves no time at all.
-        self._nodes = {
-            name: replace(node, last_alive_at=_plausible_time_or_now(node.last_alive_at, now))
-            for name, node in known.items()
-        }
+
+        self._nodes: dict[str, SavedNode] = {}
+        for node in list(saved)[:max_nodes]:
+            if node.name != own_name and is_valid_peer_name(node.name):
+                last_alive_at = _plausible_time_or_now(node.last_alive_at, now)  # the Go wesher saves no time at all
+                self._nodes[node.name] = replace(node, last_alive_at=last_alive_at)
 
     @property
     def nodes(self) -> tuple[SavedNode, ...]:
@@ -85,7 +81,12 @@ class KnownNodes:
 
     def get_overlay_addrs(self) -> set[Address]:
         """Return the overlay address that each node last claimed."""
-        return {address for node in self._nodes.values() if (address := read_overlay_addr(node.meta)) is not None}
+        addresses = set()
+        for node in self._nodes.values():
+            address = read_overlay_addr(node.meta)
+            if address is not None:
+                addresses.add(address)
+        return addresses
 
     def observe(
         self,
@@ -99,30 +100,31 @@ class KnownNodes:
         `answered` maps each member that has answered a ping at its address to the cluster key of its last answer, or to
         an empty key (see Node.get_answered_keys). With `changed`, only those names are updated."""
         by_name = {member.name: member for member in members}
-        members = by_name.values()
-        news = members if changed is None else [member for name, member in by_name.items() if name in changed]
-        must_sort = changed is None
-        for member in filter(self._is_storable, news):
-            known, key = self._nodes.get(member.name), (answered or {}).get(member.name)
-            if known is not None or self._make_room(member.meta, has_answered=key is not None):
-                self._nodes[member.name] = _make_saved_node(member, known, now, key)
-                must_sort |= key is not None and (known is None or not known.has_answered)
-        if must_sort:
-            self._nodes = dict(sorted(self._nodes.items(), key=lambda known: not known[1].has_answered))
-        has_public = any(member.is_live and not is_hidden(member.endpoint.ip, member.meta) for member in members)
-        is_connected = has_public and any(member.is_live for member in filter(self._is_storable, members))
-        self._forget_expired(by_name, now, is_connected=is_connected)
+        if changed is None:
+            to_record = list(by_name.values())
+        else:
+            to_record = [member for name, member in by_name.items() if name in changed]
+
+        has_first_answer = self._record_members(to_record, answered or {}, now)
+        if has_first_answer or changed is None:
+            answered_first = sorted(self._nodes.values(), key=lambda node: not node.has_answered)
+            self._nodes = {node.name: node for node in answered_first}
+
+        self._forget_expired(by_name, now, is_connected=self._is_connected(by_name.values()))
 
     def record_addresses(self, working: Mapping[str, Address]) -> None:
         """Remember the addresses at which these nodes have answered, except those inside their tunnels."""
         for name, ip in working.items():
             node = self._nodes.get(name)
-            if node is not None and ip != read_overlay_addr(node.meta) and node.proven_addr != str(ip):
+            if node is None or ip == read_overlay_addr(node.meta):
+                continue
+            if node.proven_addr != str(ip):
                 self._nodes[name] = replace(node, proven_addr=str(ip))
 
     def record_leave(self, name: str) -> None:
         """Record that a missing node has left, which only other members have witnessed."""
-        if (node := self._nodes.get(name)) is not None:
+        node = self._nodes.get(name)
+        if node is not None:
             self._nodes[name] = replace(node, last_state=LastState.LEFT)
 
     def get(self, name: str) -> SavedNode | None:
@@ -138,7 +140,9 @@ class KnownNodes:
 
     def mark_revoked(self, revoked: Collection[bytes]) -> None:
         """Mark the nodes whose key or token is in `revoked` as REVOKED. They stay in the list."""
-        for name, node in self._nodes.items() if revoked else ():
+        if not revoked:
+            return
+        for name, node in self._nodes.items():
             if is_revoked(node.meta, revoked):
                 self._nodes[name] = replace(node, last_state=LastState.REVOKED)
 
@@ -148,52 +152,122 @@ class KnownNodes:
     def _is_storable(self, member: Member) -> bool:
         return member.name != self._own_name and is_valid_peer_name(member.name)
 
+    def _is_connected(self, members: Collection[Member]) -> bool:
+        """Return whether some live member is public, and this node isn't the only live one."""
+        if not any(member.is_live and not is_hidden(member.endpoint.ip, member.meta) for member in members):
+            return False
+        return any(member.is_live and self._is_storable(member) for member in members)
+
+    def _record_members(self, members: Iterable[Member], answered: Mapping[str, bytes], now: int) -> bool:
+        """Add or update the entries of `members`, and return whether any has answered a ping for the first time."""
+        has_first_answer = False
+        for member in members:
+            if not self._is_storable(member):
+                continue
+            known = self._nodes.get(member.name)
+            answered_key = answered.get(member.name)
+            has_answered = answered_key is not None
+
+            if known is not None:
+                self._nodes[member.name] = _update_saved_node(known, member, now, answered_key)
+                if has_answered and not known.has_answered:
+                    has_first_answer = True
+            elif self._make_room(member.meta, has_answered=has_answered):
+                self._nodes[member.name] = _make_saved_node(member, now, answered_key)
+                if has_answered:
+                    has_first_answer = True
+        return has_first_answer
+
     def _make_room(self, meta: bytes, *, has_answered: bool) -> bool:
-        """Return whether a new member fits. In a full list, a member that stays displaces a transient one, and among
-        equals, one that `has_answered` displaces one that never has."""
+        """Make room for a new member if possible, and return whether it fits. In a full list, a permanent member
+        displaces a transient one, and among equals, one that `has_answered` displaces one that never has."""
         if len(self._nodes) < self._max_nodes:
             return True
-        rank = is_transient(meta), not has_answered
-        if all(rank):  # whoever holds a token can announce any number of these
+
+        is_newcomer_transient = is_transient(meta)
+        if is_newcomer_transient and not has_answered:  # whoever holds a token can announce any number of these
             return False
-        last = max(reversed(self._nodes.values()), key=_rank)
-        if _rank(last) <= rank:
+
+        newcomer_rank = is_newcomer_transient, not has_answered
+        most_dispensable = max(reversed(self._nodes.values()), key=_rank_dispensability)  # the last among equals
+        if _rank_dispensability(most_dispensable) <= newcomer_rank:
             return False
-        del self._nodes[last.name]
+        del self._nodes[most_dispensable.name]
         return True
 
     def _forget_expired(self, in_gossip: Container[str], now: int, *, is_connected: bool) -> None:
         """Forget the nodes outside gossip that have been missing too long, and correct implausible times."""
         for node in self.list_except(in_gossip):
-            if is_transient(node.meta):
-                patience = min(self._forget_after, FORGET_TRANSIENT_AFTER_S if is_connected else inf)
+            patience_s = self._get_patience(node, is_connected=is_connected)
+            has_searched_enough = now >= self._started_at + min(patience_s, MIN_SEARCH_S)
+            if patience_s == inf or not has_searched_enough:
+                continue
+
+            last_alive_at = _plausible_time_or_now(node.last_alive_at, now)
+            if now - last_alive_at > patience_s:
+                del self._nodes[node.name]
             else:
-                patience = self._forget_after if is_connected else inf
-            if patience < inf and now >= self._started_at + min(patience, MIN_SEARCH_S):
-                seen = _plausible_time_or_now(node.last_alive_at, now)
-                self._nodes[node.name] = replace(node, last_alive_at=seen)
-                if now - seen > patience:
-                    del self._nodes[node.name]
+                self._nodes[node.name] = replace(node, last_alive_at=last_alive_at)
+
+    def _get_patience(self, node: SavedNode, *, is_connected: bool) -> float:
+        """Return how many seconds a node may be missing before it is forgotten, or infinity."""
+        if not is_transient(node.meta):
+            return self._forget_after if is_connected else inf
+        if is_connected:
+            return min(self._forget_after, FORGET_TRANSIENT_AFTER_S)
+        return self._forget_after
 
 
-def _rank(node: SavedNode) -> tuple[bool, bool]:
+def _rank_dispensability(node: SavedNode) -> tuple[bool, bool]:
+    """Return a sort key that is higher for the node that a full list gives up first."""
     return is_transient(node.meta), not node.has_answered
 
 
-def _make_saved_node(member: Member, known: SavedNode | None, now: int, key: bytes | None) -> SavedNode:
-    """Merge gossip's view of `member` with its `known` entry. `key` is that of its last answer to a ping, if any."""
-    # A member that was alive at the last call counts as alive until now.
-    seen = now if member.is_live or known is None or known.last_state is LastState.ALIVE else known.last_alive_at
-    meta = member.meta or (known.meta if known is not None else None)  # a Go node has none at first
-    answered = key is not None or (known is not None and known.has_answered)
-    name = fingerprint(key) if key else known.working_key if known is not None else b""
+def _make_saved_node(member: Member, now: int, answered_key: bytes | None) -> SavedNode:
+    """Return the entry for a new member. `answered_key` is the cluster key of its last answer to a ping, if any."""
+    return SavedNode(
+        name=member.name,
+        gossip_addr=str(member.endpoint.ip),
+        meta=member.meta or None,  # a Go node has none at first
+        last_alive_at=now,
+        last_state=_LAST_STATES[member.state],
+        has_answered=answered_key is not None,
+        working_key=fingerprint(answered_key) if answered_key else b"",
+    )
+
+
+def _update_saved_node(known: SavedNode, member: Member, now: int, answered_key: bytes | None) -> SavedNode:
+    """Return the `known` entry, updated with gossip's view of `member`. `answered_key` is the cluster key of its last
+    answer to a ping, if any."""
+    last_alive_at = known.last_alive_at
+    if member.is_live or known.last_state is LastState.ALIVE:  # one that was alive at the last call was so until now
+        last_alive_at = now
+
+    last_state = _LAST_STATES[member.state]
+    if member.state is NodeState.DEAD and known.last_state is LastState.LEFT:  # see `record_leave`
+        last_state = LastState.LEFT
+
     # `wesher join` saves a contact without metadata, at the address at which it has answered.
-    proven = "" if known is None else known.proven_addr or (known.gossip_addr if known.meta is None else "")
-    has_left = member.state is NodeState.DEAD and known is not None and known.last_state is LastState.LEFT
-    state = LastState.LEFT if has_left else _LAST_STATES[member.state]  # see `record_leave`
-    return SavedNode(member.name, str(member.endpoint.ip), meta, seen, state, answered, name, proven)
+    proven_addr = known.proven_addr
+    if not proven_addr and known.meta is None:
+        proven_addr = known.gossip_addr
+
+    return SavedNode(
+        name=member.name,
+        gossip_addr=str(member.endpoint.ip),
+        meta=member.meta or known.meta,  # a Go node has none at first
+        last_alive_at=last_alive_at,
+        last_state=last_state,
+        has_answered=answered_key is not None or known.has_answered,
+        working_key=fingerprint(answered_key) if answered_key else known.working_key,
+        proven_addr=proven_addr,
+    )
 
 
 def _plausible_time_or_now(seen: int | None, now: int) -> int:
     """Return `seen`, or `now` if it is unknown, in the future, or from before the clock was set."""
-    return now if seen is None or seen > now or seen < MIN_VALID_TIME_S <= now else seen
+    if seen is None or seen > now:
+        return now
+    if seen < MIN_VALID_TIME_S <= now:
+        return now
+    return seen

@@ -12,10 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from math import ceil
+from typing import NamedTuple
 
 from privhelper.protocol import Peer
 from wesher.common.config.timing import MAX_DEFERRAL_S
 from wesher.common.host.peer_status import PeerStatus
+
+
+class _Deferral(NamedTuple):
+    public_key: bytes
+    deadline: float
 
 
 class NewNames:
@@ -23,28 +29,40 @@ class NewNames:
 
     def __init__(self, known: Iterable[str]) -> None:
         self._known = set(known)
-        self._deferred: dict[str, tuple[bytes, float]] = {}  # each name's public key and deadline
+        self._deferred: dict[str, _Deferral] = {}
 
     def next_change(self) -> float | None:
         """Return when `defer` will stop waiting for a handshake, or None if no name is deferred."""
-        return min((deadline for _, deadline in self._deferred.values()), default=None)
+        return min((deferral.deadline for deferral in self._deferred.values()), default=None)
 
     def defer(self, peers: Mapping[str, Peer], is_remembered: Callable[[str], object], now: float) -> set[str]:
         """Return the deferred names among `peers`. A name without a peer stays known while it `is_remembered`."""
-        self._known |= {name for name, (_, deadline) in self._deferred.items() if now >= deadline}
-        self._known -= {name for name in self._known.difference(peers) if not is_remembered(name)}
-        before, self._deferred = self._deferred, {}
+        for name, deferral in self._deferred.items():
+            if now >= deferral.deadline:
+                self._known.add(name)
+        for name in self._known.difference(peers):
+            if not is_remembered(name):
+                self._known.remove(name)
+
+        # Rounded, so that many nodes that have appeared together cost the helper only one more update.
+        new_deadline = ceil(now + MAX_DEFERRAL_S)
+        deferred = {}
         for name in peers.keys() - self._known:
-            # Rounded, so that many nodes that have appeared together cost the helper only one more set.
-            _, deadline = before.get(name, (b"", ceil(now + MAX_DEFERRAL_S)))
-            self._deferred[name] = peers[name].public_key, deadline
-        return set(self._deferred)
+            deadline = self._deferred[name].deadline if name in self._deferred else new_deadline
+            deferred[name] = _Deferral(peers[name].public_key, deadline)
+        self._deferred = deferred
+        return set(deferred)
 
     def observe(self, statuses: Mapping[bytes, PeerStatus]) -> bool:
         """Stop deferring the names whose tunnels have had a handshake, and return whether there were any. `statuses` is
         keyed by public key."""
-        ready = {name for name, (key, _) in self._deferred.items() if key in statuses and statuses[key].last_handshake}
-        self._known |= ready
-        for name in ready:
+        ready_names = []
+        for name, deferral in self._deferred.items():
+            status = statuses.get(deferral.public_key)
+            if status is not None and status.last_handshake:
+                ready_names.append(name)
+
+        for name in ready_names:
+            self._known.add(name)
             del self._deferred[name]
-        return bool(ready)
+        return bool(ready_names)

@@ -53,9 +53,10 @@ class RetainedPeers:
     def __init__(self, retain_failed: float, is_takeover_pending: Callable[[str], bool]) -> None:
         self._retain_failed = retain_failed
         self._is_pending = is_takeover_pending
-        self._failed: dict[str, float] = {}
+
+        self._failed: dict[str, float] = {}  # when each peer expires, by name
+        self._leaving: dict[str, float] = {}  # likewise
         self._adopted: dict[str, Peer] = {}
-        self._leaving: dict[str, float] = {}
         self._forgotten: set[str] = set()
         self._confirm_until: float | None = None
 
@@ -84,10 +85,13 @@ class RetainedPeers:
         those that it already had."""
         known = {member.name: member for member in members}
         self._forgotten &= {name for name, member in known.items() if not member.is_live}
+
         self._update_failed(known, active_peers, now)
         self._update_adopted(known, active_peers, now)
         self._update_leaving(known, active_peers, now)
-        return (*(active_peers[name] for name in (*self._failed, *self._leaving)), *self._adopted.values())
+
+        failed_or_leaving = [active_peers[name] for name in (*self._failed, *self._leaving)]
+        return (*failed_or_leaving, *self._adopted.values())
 
     def next_change(self) -> float | None:
         """Return when the next retained peer expires, or None if none will."""
@@ -97,50 +101,67 @@ class RetainedPeers:
         return min(times, default=None)
 
     def _update_failed(self, known: Mapping[str, Member], active_peers: Mapping[str, Peer], now: float) -> None:
-        dead = {name: member.state_changed_at for name, member in known.items() if member.state is NodeState.DEAD}
-        # Count from the death, or the timer could restart while the helper is slow to remove the peer.
-        ends = self._failed | {name: since + self._retain_failed for name, since in dead.items()}
-        self._failed = {
-            name: end
-            for name, end in ends.items()
-            if now < end
-            and name in active_peers
-            and name not in self._forgotten
-            and (name in dead or name not in known)  # if gossip knows another state, the member is alive or has left
-        }
+        """Retain the active peers of the members that have died, until `--retain-failed` is over."""
+        expiry_by_name = dict(self._failed)
+        for name, member in known.items():
+            if member.state is NodeState.DEAD:
+                # Count from the death, or the timer could restart while the helper is slow to remove the peer.
+                expiry_by_name[name] = member.state_changed_at + self._retain_failed
+
+        self._failed = {}
+        for name, expires_at in expiry_by_name.items():
+            if name in known and known[name].state is not NodeState.DEAD:  # it is alive again, or has left
+                continue
+            if now < expires_at and name in active_peers and name not in self._forgotten:
+                self._failed[name] = expires_at
 
     def _update_leaving(self, known: Mapping[str, Member], active_peers: Mapping[str, Peer], now: float) -> None:
-        ends = {
-            name: member.state_changed_at + (TAKEOVER_TIMEOUT_S if self._is_pending(name) else LEFT_PEER_RETENTION_S)
-            for name, member in known.items()
-            if member.state is NodeState.LEFT and name in active_peers and name not in self._forgotten
-        }
-        self._leaving = {name: end for name, end in ends.items() if now < end}
+        """Retain the active peers of the members that have only just left, and may reappear at another address."""
+        self._leaving = {}
+        for name, member in known.items():
+            if member.state is not NodeState.LEFT or name not in active_peers or name in self._forgotten:
+                continue
+            retention_s = TAKEOVER_TIMEOUT_S if self._is_pending(name) else LEFT_PEER_RETENTION_S
+            expires_at = member.state_changed_at + retention_s
+            if now < expires_at:
+                self._leaving[name] = expires_at
 
     def _update_adopted(self, known: Mapping[str, Member], active_peers: Mapping[str, Peer], now: float) -> None:
+        """Release the adopted peers that gossip knows by now, and those whose key, address or name another active peer
+        has. Release all of them once gossip has had its time to mention them."""
         if not self._adopted:
             return
         if self._confirm_until is not None and self._confirm_until <= now:
             self._adopted.clear()
             return
-        holders = {value: name for name, peer in active_peers.items() for value in get_unique_attributes(peer)}
-        self._adopted = {
-            name: peer
-            for name, peer in self._adopted.items()
-            if name not in known and all(holders.get(value, name) == name for value in get_unique_attributes(peer))
-        }
+
+        holder_by_claim = {}
+        for name, peer in active_peers.items():
+            for claim in get_unique_attributes(peer):
+                holder_by_claim[claim] = name
+
+        for name, peer in list(self._adopted.items()):
+            if name in known or _is_displaced(peer, holder_by_claim):
+                del self._adopted[name]
+
+
+def _is_displaced(peer: Peer, holder_by_claim: Mapping[object, str]) -> bool:
+    """Return whether a peer with another name holds this one's key, address or lower-case name."""
+    return any(holder_by_claim.get(claim, peer.name) != peer.name for claim in get_unique_attributes(peer))
 
 
 def restore_saved_peers(nodes: Iterable[SavedNode], pinned: Pinned, *, alive_since: float) -> tuple[Peer, ...]:
     """Return the peers to adopt from the state file: those of `nodes` that were alive at the last save, or that failed
     after `alive_since` (in seconds since 2020)."""
-    recent = [
-        node
-        for node in nodes
-        if node.last_state is LastState.ALIVE
-        or (node.last_state is LastState.FAILED and node.last_alive_at is not None and node.last_alive_at > alive_since)
-    ]
-    return tuple(peer for node in recent if (peer := _restore_saved_peer(node, pinned)) is not None)
+    peers = []
+    for node in nodes:
+        was_alive_lately = node.last_alive_at is not None and node.last_alive_at > alive_since
+        has_failed_lately = node.last_state is LastState.FAILED and was_alive_lately
+        if node.last_state is LastState.ALIVE or has_failed_lately:
+            peer = _restore_saved_peer(node, pinned)
+            if peer is not None:
+                peers.append(peer)
+    return tuple(peers)
 
 
 def _restore_saved_peer(node: SavedNode, pinned: Pinned) -> Peer | None:
