@@ -1,7 +1,8 @@
 """The agent's picture of the helper's peers, and the requests that turn them into the wanted ones.
 
-The helper takes one peer at a time, and leaves everything that is merely useful to us: finding out what has changed,
-deciding whether an endpoint that WireGuard has learned should stay, and noticing missing, foreign and looping peers.
+The helper takes one peer at a time, and leaves all work that needs no privileges to the agent: detecting what has
+changed, deciding whether an endpoint that WireGuard has learned should stay, and noticing missing, foreign and looping
+peers.
 """
 
 from __future__ import annotations
@@ -31,12 +32,19 @@ class Audit:
     @property
     def labels(self) -> list[str]:
         """What was wrong, for the log. Roaming is routine."""
-        return ["peers"] * bool(self.foreign or self.damaged) + ["tunnel loop"] * bool(self.looping)
+        labels = []
+        if self.foreign or self.damaged:
+            labels.append("peers")
+        if self.looping:
+            labels.append("tunnel loop")
+        return labels
 
 
 class InstalledPeers:
-    """`active` are the peers that the helper has, and `on_device` the keys that WireGuard has. Any others among those
-    were left by the previous helper, and keep their endpoints when they are set for the first time."""
+    """Tracks the helper's peers, and which of them must be set again.
+
+    `active` are the peers that the helper has, and `on_device` the keys that WireGuard has. Keys that only WireGuard
+    has were left by the previous helper, and their peers keep their endpoints when they are set for the first time."""
 
     def __init__(self, pinned: Pinned, active: Iterable[Peer], on_device: Iterable[bytes]) -> None:
         self.active = {peer.public_key: peer for peer in active}
@@ -49,69 +57,98 @@ class InstalledPeers:
         self._lost_addresses: set[Address] = set()  # of the peers that have gone since the last audit, such as relays
 
     def list_unwanted(self, wanted: Sequence[Peer]) -> list[bytes]:
-        """Return the public keys to drop, which comes first because it makes room."""
-        return sorted((self.active.keys() | self._unconfirmed) - {peer.public_key for peer in wanted})
+        """Return the public keys to drop. The caller drops them before it sets any peer, because that makes room."""
+        installed_keys = self.active.keys() | self._unconfirmed
+        wanted_keys = {peer.public_key for peer in wanted}
+        return sorted(installed_keys - wanted_keys)
 
     def list_changed(self, wanted: Sequence[Peer]) -> list[Peer]:
-        """Return the peers to set. Those that change their overlay address come first, or the next holder of the old
-        one would cost them their session. A relay has to be there before its clients, and should outlast them."""
+        """Return the peers to set, in the order in which to set them."""
         changed = [
             peer
             for peer in wanted
             if peer.is_reset or peer.public_key in self._in_doubt or _differs(self.active.get(peer.public_key), peer)
         ]
-        held = {peer.overlay_addr for peer in self.active.values()} if len(changed) > 1 else set()
+        if len(changed) <= 1:
+            return changed
 
-        def makes_way(peer: Peer) -> bool:
-            is_renumbered = self.active.get(peer.public_key, peer).overlay_addr != peer.overlay_addr
-            return is_renumbered and peer.overlay_addr not in held and (not peer.relay_port or peer.endpoint in held)
+        held_addresses = {peer.overlay_addr for peer in self.active.values()}
+        return sorted(changed, key=lambda peer: self._rank_change(peer, held_addresses))
 
-        return sorted(changed, key=lambda peer: (not makes_way(peer), not can_relay(peer), not peer.relay_port))
+    def _rank_change(self, peer: Peer, held_addresses: Collection[Address]) -> tuple[bool, bool, bool]:
+        """Return a sort key that is lower for the peer to set first.
+
+        Peers that move to a free overlay address come first, or the next holder of the old one would cost them their
+        session. Possible relays are next, since a relay has to be there before its clients. Relayed peers follow, so
+        that they leave a former relay before that stops being one."""
+        active_peer = self.active.get(peer.public_key)
+        is_renumbered = active_peer is not None and active_peer.overlay_addr != peer.overlay_addr
+        can_move_at_once = False
+        if is_renumbered and peer.overlay_addr not in held_addresses:
+            can_move_at_once = not peer.relay_port or peer.endpoint in held_addresses  # its relay must be there
+        return not can_move_at_once, not can_relay(peer), not peer.relay_port
 
     def needs_statuses(self, wanted: Sequence[Peer]) -> bool:
         """Return whether the requests for `wanted` depend on the endpoints that WireGuard has now."""
-        is_unsure = bool(self._unconfirmed or self._in_doubt)
-        return is_unsure or bool(self.list_unwanted(wanted)) or any(map(self._has_moved, wanted))
+        if self._unconfirmed or self._in_doubt or self.list_unwanted(wanted):
+            return True
+        return any(map(self._has_moved, wanted))
 
     def review_endpoints(self, wanted: Sequence[Peer], statuses: Statuses) -> None:
         """Count a peer among the changed if WireGuard has no endpoint for it, or uses a relay that is about to go."""
-        unwanted = statuses.keys() & self.list_unwanted(wanted)
-        leaving = {address for key in unwanted for address, _ in statuses[key].allowed_ips}
-        leaving -= {peer.overlay_addr for peer in wanted}
-        stranded = {peer.public_key for peer in wanted if _is_stranded(peer, statuses.get(peer.public_key), leaving)}
-        stranded &= self.active.keys() | self._unconfirmed
-        self._in_doubt |= stranded
-        self._without_endpoint |= stranded
+        leaving_addresses = set()
+        for key in statuses.keys() & self.list_unwanted(wanted):
+            for address, _ in statuses[key].allowed_ips:
+                leaving_addresses.add(address)
+        leaving_addresses -= {peer.overlay_addr for peer in wanted}
+
+        for peer in wanted:
+            key = peer.public_key
+            is_installed = key in self.active or key in self._unconfirmed
+            if is_installed and _is_stranded(peer, statuses.get(key), leaving_addresses):
+                self._in_doubt.add(key)
+                self._without_endpoint.add(key)
 
     def prepare(self, peer: Peer, statuses: Statuses) -> Peer:
-        """Return `peer` with its one-off commands decided. If it has moved, and WireGuard uses the new address already,
-        the endpoint stays: only WireGuard knows which port the peer's router has chosen."""
-        key, before = peer.public_key, self.active.get(peer.public_key)
-        if key in self._to_reset:
+        """Return `peer` as it is to be sent to the helper: with `is_reset` or `keeps_endpoint` set if it needs that."""
+        if peer.public_key in self._to_reset:
             return replace(peer, is_reset=True)
+        if self._should_keep_endpoint(peer, statuses):
+            return replace(peer, keeps_endpoint=True)
+        return peer
+
+    def _should_keep_endpoint(self, peer: Peer, statuses: Statuses) -> bool:
+        """Return whether setting `peer` should leave the endpoint that WireGuard has for it alone."""
+        key = peer.public_key
         if self._has_moved(peer):
-            keeps = key in statuses and statuses[key].endpoint == peer.endpoint
-        elif key in self._without_endpoint:
-            keeps = False
-        elif before is None:
-            keeps = key in self._unconfirmed
-        else:
-            keeps = (before.endpoint, before.port) == (peer.endpoint, peer.port)
-        return replace(peer, keeps_endpoint=True) if keeps else peer
+            # If WireGuard uses the new address already, only it knows which port the peer's router has chosen.
+            return key in statuses and statuses[key].endpoint == peer.endpoint
+        if key in self._without_endpoint:
+            return False
+
+        active_peer = self.active.get(key)
+        if active_peer is None:
+            return key in self._unconfirmed
+        return (active_peer.endpoint, active_peer.port) == (peer.endpoint, peer.port)
 
     def on_set(self, peer: Peer) -> None:
-        key, before = peer.public_key, self.active.get(peer.public_key)
-        if before is not None and (before.endpoint, before.port) != (peer.endpoint, peer.port):
-            self._former_endpoints.pop(key, None)
-            if self._has_moved(peer):  # behind a relay or a NAT, WireGuard may roam to any path that works
-                self._former_endpoints[key] = before.endpoint
-        if before is not None and before.overlay_addr != peer.overlay_addr:
-            self._lost_addresses.add(before.overlay_addr)
+        """Record that the helper has set `peer`, and remember any endpoint or overlay address that it has left."""
+        key = peer.public_key
+        former_peer = self.active.get(key)
+        if former_peer is not None:
+            if (former_peer.endpoint, former_peer.port) != (peer.endpoint, peer.port):
+                self._former_endpoints.pop(key, None)
+                if self._has_moved(peer):  # behind a relay or a NAT, WireGuard may roam to any path that works
+                    self._former_endpoints[key] = former_peer.endpoint
+            if former_peer.overlay_addr != peer.overlay_addr:
+                self._lost_addresses.add(former_peer.overlay_addr)
+
         self.active[key] = replace(peer, is_reset=False) if peer.is_reset else peer
         self._clear_doubts(key)
 
     def on_dropped(self, key: bytes) -> None:
-        if (peer := self.active.pop(key, None)) is not None:
+        peer = self.active.pop(key, None)
+        if peer is not None:
             self._lost_addresses.add(peer.overlay_addr)
         self._former_endpoints.pop(key, None)
         self._clear_doubts(key)
@@ -131,53 +168,80 @@ class InstalledPeers:
         return bool(dropped)
 
     def audit(self, statuses: Statuses) -> Audit:
-        """Compare WireGuard's peers with ours. The caller drops the foreign ones, and the others are then among the
-        changed."""
-        found = Audit(foreign=statuses.keys() - self.active.keys() - self._unconfirmed)
-        # WireGuard roams to the source of any authentic packet, even one that came through a tunnel. Only removing a
-        # peer makes it forget the endpoint, and discards the keys of the packets that are circling.
-        key_at = {peer.overlay_addr: key for key, peer in self.active.items()}
-        found.looping = _find_cycles({key: key_at[s.endpoint] for key, s in statuses.items() if s.endpoint in key_at})
+        """Compare WireGuard's peers with ours, and return the differences. The caller drops the foreign peers, and
+        `list_changed` returns the others from now on."""
+        key_by_address = {peer.overlay_addr: key for key, peer in self.active.items()}
+        audit = Audit(
+            foreign=statuses.keys() - self.active.keys() - self._unconfirmed,
+            looping=_find_looping(statuses, key_by_address),
+        )
 
-        lost, self._lost_addresses = self._lost_addresses - key_at.keys(), set()
+        lost_addresses = self._lost_addresses - key_by_address.keys()
+        self._lost_addresses = set()
+        self._audit_active_peers(statuses, lost_addresses, audit)
+        audit.damaged -= self._in_doubt  # they are about to be set again anyway
+
+        self._in_doubt |= audit.damaged | audit.astray | audit.looping
+        self._without_endpoint |= audit.astray
+        # Only removing a peer makes WireGuard forget its endpoint, and discards the keys of the circling packets.
+        self._to_reset |= audit.looping
+        return audit
+
+    def _audit_active_peers(self, statuses: Statuses, lost_addresses: set[Address], audit: Audit) -> None:
+        """Add the damaged and the astray peers to `audit`, and mark those with surplus allowed IPs for a reset.
+        `lost_addresses` are the overlay addresses that no peer has any more."""
         for key, peer in self.active.items():
             status = statuses.get(key)
             allowed_ips = self._list_allowed_ips(peer)
-            if status is None or (status.allowed_ips, status.keepalive_s) != (allowed_ips, self._pinned.keepalive):
-                found.damaged.add(key)
+            if status is None or status.allowed_ips != allowed_ips or status.keepalive_s != self._pinned.keepalive:
+                audit.damaged.add(key)
             if status is not None and status.allowed_ips - allowed_ips:
                 self._to_reset.add(key)  # otherwise the helper only removes the allowed IPs that it knows of
-            former = self._former_endpoints.get(key)
-            if _is_stranded(peer, status, lost if former is None else {former, *lost}):
-                found.astray.add(key)
-        found.damaged -= self._in_doubt
-        self._in_doubt |= found.damaged | found.astray | found.looping
-        self._without_endpoint |= found.astray
-        self._to_reset |= found.looping
-        return found
+
+            dead_endpoints = lost_addresses
+            if key in self._former_endpoints:
+                dead_endpoints = lost_addresses | {self._former_endpoints[key]}
+            if _is_stranded(peer, status, dead_endpoints):
+                audit.astray.add(key)
 
     def _has_moved(self, peer: Peer) -> bool:
         """Return whether the peer is to be reached directly, at another address than the one it was last given."""
-        before = self.active.get(peer.public_key)
-        return before is not None and not peer.port and peer.endpoint not in (before.endpoint, LEARNED)
+        active_peer = self.active.get(peer.public_key)
+        if active_peer is None or peer.port:
+            return False
+        return peer.endpoint not in (active_peer.endpoint, LEARNED)
 
     def _clear_doubts(self, key: bytes) -> None:
         for keys in (self._unconfirmed, self._in_doubt, self._without_endpoint, self._to_reset):
             keys.discard(key)
 
     def _list_allowed_ips(self, peer: Peer) -> AllowedIps:
-        subnets = [subnet for bit, subnet in enumerate(self._pinned.accepted_subnets) if peer.subnets & (1 << bit)]
-        own = peer.overlay_addr, peer.overlay_addr.max_prefixlen
-        return frozenset([own, *((net.network_address, net.prefixlen) for net in subnets)])
+        """Return the allowed IPs that WireGuard should have for `peer`: its address, and the subnets that it serves."""
+        allowed_ips: list[tuple[Address, int]] = [(peer.overlay_addr, peer.overlay_addr.max_prefixlen)]
+        for bit, subnet in enumerate(self._pinned.accepted_subnets):
+            if peer.subnets & (1 << bit):
+                allowed_ips.append((subnet.network_address, subnet.prefixlen))
+        return frozenset(allowed_ips)
 
 
 def _differs(before: Peer | None, peer: Peer) -> bool:
     return before is not peer and before != peer  # an unchanged peer is usually the same object
 
 
-def _is_stranded(peer: Peer, status: PeerStatus | None, lost: Collection[Address]) -> bool:
-    """Return whether we know an endpoint for `peer`, while WireGuard has none or one of the `lost` addresses."""
-    return (status is None or status.endpoint is None or status.endpoint in lost) and peer.endpoint != LEARNED
+def _is_stranded(peer: Peer, status: PeerStatus | None, dead_endpoints: Collection[Address]) -> bool:
+    """Return whether we know an endpoint for `peer`, while WireGuard has none or one of the `dead_endpoints`."""
+    lacks_endpoint = status is None or status.endpoint is None or status.endpoint in dead_endpoints
+    return lacks_endpoint and peer.endpoint != LEARNED
+
+
+def _find_looping(statuses: Statuses, key_by_address: Mapping[Address, bytes]) -> set[bytes]:
+    """Return the peers whose endpoint routes back into their own tunnel, directly or through other tunnels. That can
+    happen because WireGuard roams to the source of any authentic packet, even one that came through a tunnel."""
+    next_hops = {}
+    for key, status in statuses.items():
+        if status.endpoint is not None and status.endpoint in key_by_address:
+            next_hops[key] = key_by_address[status.endpoint]
+    return _find_cycles(next_hops)
 
 
 def _find_cycles(successors: Mapping[bytes, bytes]) -> set[bytes]:

@@ -32,26 +32,41 @@ MIN_QUIET_S: Final = 30.0
 
 
 def make_bitmap(public_keys: Iterable[bytes]) -> int:
-    return sum({1 << key[0] % (8 * UNANSWERED_SIZE) for key in public_keys})
+    """Return the bitmap that lists these keys in the metadata. A key's first byte selects its bit."""
+    bitmap = 0
+    for key in public_keys:
+        bit = key[0] % (8 * UNANSWERED_SIZE)
+        bitmap |= 1 << bit
+    return bitmap
 
 
 class UnansweredPeers:
-    """`keys` are those of the live peers that this node has long been sending handshakes to in vain."""
+    """Tracks the live peers that have left this node's handshakes unanswered for long. `keys` are their public keys."""
 
     def __init__(self) -> None:
         self.keys: set[bytes] = set()
-        self._since: dict[bytes, float] = {}
-        self._live_at: dict[bytes, float] = {}
+        self._waiting_since: dict[bytes, float] = {}
+        self._live_at: dict[bytes, float] = {}  # when each peer without a handshake was last seen live
 
     def observe(self, statuses: Mapping[bytes, PeerStatus], is_live: Callable[[bytes], bool], now: float) -> None:
-        """A silent tunnel is reset for each path that it tries, which clears its last handshake and its counters."""
-        self._live_at = {
-            key: now if is_live(key) else self._live_at.get(key, -inf)
-            for key, status in statuses.items()
-            if not status.last_handshake and (status.tx_bytes or key in self._since)
-        }
-        self._since = {key: self._since.get(key, now) for key, at in self._live_at.items() if now < at + MAX_DEATH_S}
-        overdue = (key for key, since in self._since.items() if now >= since + UNANSWERED_AFTER_S)
+        """Update `keys` from WireGuard's `statuses`, which are keyed by public key."""
+        live_at = {}
+        waiting_since = {}
+        for key, status in statuses.items():
+            if status.last_handshake:
+                continue
+            # A silent tunnel is reset for each path that it tries, which clears its last handshake and its counters.
+            has_sent = status.tx_bytes or key in self._waiting_since
+            if not has_sent:
+                continue
+            live_at[key] = now if is_live(key) else self._live_at.get(key, -inf)
+            if now < live_at[key] + MAX_DEATH_S:
+                waiting_since[key] = self._waiting_since.get(key, now)
+        self._live_at = live_at
+        self._waiting_since = waiting_since
+
+        # A peer must be live to get on the list, but not to stay there.
+        overdue = [key for key, since in waiting_since.items() if now >= since + UNANSWERED_AFTER_S]
         self.keys = {key for key in overdue if key in self.keys or is_live(key)}
 
 
@@ -61,18 +76,23 @@ class RequestedResets:
 
     def __init__(self, get_quiet_since: Callable[[bytes], float]) -> None:
         self._get_quiet_since = get_quiet_since
-        self._granted: dict[bytes, int] = {}
+        self._granted: dict[bytes, int] = {}  # by public key, the incarnation for which a peer has had its reset
 
     def take_due(self, requests: Mapping[bytes, int], statuses: Mapping[bytes, PeerStatus], now: float) -> list[bytes]:
-        """Return the public keys to reset. `requests` has the incarnation of each such peer. One reset for each is
-        enough if a session follows. Otherwise a replayed handshake may have brought the old timestamp back."""
+        """Return the public keys to reset now. `requests` maps the key of each peer that lists this node to the
+        incarnation in which it does so."""
+        # A peer with a new incarnation has made a new request.
         self._granted = dict(self._granted.items() & requests.items())
-        due = [
-            key
-            for key in requests
-            if key in statuses and statuses[key].rx_bytes  # or else WireGuard has no timestamp
-            if not (key in self._granted and statuses[key].last_handshake)
-            if now >= self._get_quiet_since(key) + MIN_QUIET_S
-        ]
-        self._granted.update((key, requests[key]) for key in due)
+
+        due = []
+        for key, incarnation in requests.items():
+            status = statuses.get(key)
+            if status is None or not status.rx_bytes:  # WireGuard has no timestamp to forget
+                continue
+            # One reset is enough if a session follows. Otherwise a replay may have brought the old timestamp back.
+            if key in self._granted and status.last_handshake:
+                continue
+            if now >= self._get_quiet_since(key) + MIN_QUIET_S:
+                due.append(key)
+                self._granted[key] = incarnation
         return due
