@@ -77,114 +77,161 @@ class Decision(NamedTuple):
     needs_query: bool = False
 
 
-def recall_advertisement(saved: SavedLocalNode, own: Address, overlay_addr: Address) -> Advertisement | None:
-    """Return what the last run had learned, unless that was nothing or can't apply to a host with the address `own`."""
+def recall_advertisement(saved: SavedLocalNode, own_ip: Address, overlay_addr: Address) -> Advertisement | None:
+    """Return what the last run had learned, unless that was nothing or can't apply to a host at `own_ip`."""
     if saved.is_hidden:
-        return Advertisement(overlay_addr, own, is_hidden=True)
-    translated = ip_address(saved.translated_addr) if saved.translated_addr else None
-    if translated is not None and translated.version == own.version and is_private(own):
-        return Advertisement(translated, own)
+        return Advertisement(overlay_addr, own_ip, is_hidden=True)
+    if not saved.translated_addr:
+        return None
+
+    translated = ip_address(saved.translated_addr)
+    if translated.version == own_ip.version and is_private(own_ip):
+        return Advertisement(translated, own_ip)
     return None
 
 
 def judge_answers(identity: Identity, findings: Findings, answers: Sequence[AddressAnswer], facts: Facts) -> Decision:
-    """Decide what follows from the conclusive answers to one query."""
-    own = identity.own_ip
-    is_translated = identity.local_ip is not None and not identity.is_hidden
-    same_version = [answer for answer in answers if answer.asked.version == own.version]
-    other_version = [answer for answer in answers if answer.asked.version != own.version]
-    reached = (report.source for _, report in other_version if report.is_reached and not is_private(report.source))
-    alternate_ip = next(reached, None)
+    """Decide what follows from the conclusive answers to one query, by the table in this module's docstring."""
+    own_ip = identity.own_ip
+    same_version = [answer for answer in answers if answer.asked.version == own_ip.version]
+    other_version = [answer for answer in answers if answer.asked.version != own_ip.version]
+    alternate_ip = _find_reached_public_ip(other_version)
 
-    if not same_version:
-        if not other_version:
-            return Decision(findings)
-        findings = replace(findings, witness=findings.witness or other_version[0].asked)
-        if alternate_ip or is_translated or findings.is_dialled:
-            return Decision(findings, alternate_ip=alternate_ip)
-        return _hide(findings, own, facts)
+    if same_version:
+        answer = choose_answer(same_version, own_ip, facts.is_of_this_host)
+        decision = _judge_best_answer(identity, findings, answer, facts)
+        return decision._replace(alternate_ip=alternate_ip)
+    if not other_version:
+        return Decision(findings)
 
-    asked, report = choose_answer(same_version, own, facts.is_of_this_host)
-    findings = replace(findings, witness=asked)
-    if not is_private(asked):
-        findings = replace(findings, has_refusing_router=report.is_refused)
-    elif is_translated or (identity.is_hidden and facts.knows_member_on_internet()):
-        # A neighbour sees neither the public address, nor the router that keeps the Internet out.
+    # Answers over the other IP version only hide this node if there is no sign at all that it can be reached.
+    if findings.witness is None:
+        findings = replace(findings, witness=other_version[0].asked)
+    if alternate_ip or _is_translated(identity) or findings.is_dialled:
         return Decision(findings, alternate_ip=alternate_ip)
-    decision = _publish(findings, own, report.source, facts) if report.is_reached else _hide(findings, own, facts)
-    return decision._replace(alternate_ip=alternate_ip)
+    return _hide(findings, own_ip, facts)
+
+
+def _judge_best_answer(identity: Identity, findings: Findings, answer: AddressAnswer, facts: Facts) -> Decision:
+    """Decide what to advertise, given the answer that counts among those over this node's IP version."""
+    asked, report = answer
+    findings = replace(findings, witness=asked)
+    if is_private(asked):
+        # A neighbour sees neither the public address, nor the router that keeps the Internet out.
+        if _is_translated(identity) or (identity.is_hidden and facts.knows_member_on_internet()):
+            return Decision(findings)
+    else:
+        findings = replace(findings, has_refusing_router=report.is_refused)
+
+    if report.is_reached:
+        return _publish(findings, identity.own_ip, report.source, facts)
+    return _hide(findings, identity.own_ip, facts)
+
+
+def _find_reached_public_ip(answers: Iterable[AddressAnswer]) -> Address | None:
+    """Return the first public address at which a member has reached this node."""
+    for _, report in answers:
+        if report.is_reached and not is_private(report.source):
+            return report.source
+    return None
+
+
+def _is_translated(identity: Identity) -> bool:
+    """Return whether this node is public, and advertises an address that a NAT translates to its own."""
+    return identity.local_ip is not None and not identity.is_hidden
 
 
 def judge_neighbours(identity: Identity, findings: Findings, asked: Iterable[Address], facts: Facts) -> Decision:
     """Hide a private address if a member that was `asked` at a public one shares a private network with this node. The
     mesh then spans the Internet, even though a router without hairpin NAT keeps the two from detecting that."""
-    public = (ip for ip in asked if not is_private(ip))
-    if is_private(identity.endpoint.ip) and any(map(facts.is_reached_privately, public)):
-        return _hide(findings, identity.own_ip, facts)
+    if is_private(identity.endpoint.ip):
+        for ip in asked:
+            if not is_private(ip) and facts.is_reached_privately(ip):
+                return _hide(findings, identity.own_ip, facts)
     return Decision(findings)
 
 
 def judge_request(identity: Identity, findings: Findings, request: AddressRequest, facts: Facts) -> Decision:
-    """Decide what follows from a member's request. It may lie about the address that it has dialled, so that counts
-    only while no member on the Internet can be asked instead."""
-    own, dialled, witness = identity.own_ip, request.dialled, findings.witness
-    if dialled.version != own.version:  # if all members with that IP version are hidden, none can be asked
-        is_news = identity.alternate_ip is None and not identity.is_hidden and not is_private(dialled)
-        return Decision(findings, alternate_ip=dialled if is_news else None)
+    """Decide what follows from a member's request, which names the address at which it has dialled this node."""
+    own_ip = identity.own_ip
+    dialled = request.dialled
+    if dialled.version != own_ip.version:
+        # This may be the only way to learn the alternate address: if all members with that IP version are hidden, none
+        # can be asked.
+        if identity.alternate_ip is None and not identity.is_hidden and not is_private(dialled):
+            return Decision(findings, alternate_ip=dialled)
+        return Decision(findings)
 
-    is_from_internet = not is_private(dialled) and not is_same_link(request.source or dialled, own)
-    findings = replace(findings, is_dialled=findings.is_dialled or is_from_internet)
+    is_from_internet = not is_private(dialled) and not is_same_link(request.source or dialled, own_ip)
+    if is_from_internet:
+        findings = replace(findings, is_dialled=True)
     if dialled == identity.endpoint.ip:
         return Decision(findings)
-    if (
-        witness
-        and witness.version == own.version
-        and not is_private(witness)
-        and facts.is_advertised_by_member(witness)
-    ):
+
+    # The member may lie about the address, so that counts only while no member on the Internet can be asked instead.
+    if _can_ask_on_internet(findings.witness, own_ip, facts):
         return Decision(findings, needs_query=is_from_internet)
-    is_plausible = is_from_internet if facts.is_of_this_host(dialled) else is_private(own)
+
+    # An address that isn't this host's must have been translated, which is only plausible if its own is private.
+    is_plausible = is_from_internet if facts.is_of_this_host(dialled) else is_private(own_ip)
     if is_plausible and (is_from_internet or not identity.is_hidden):
-        return _publish(replace(findings, witness=None), own, dialled, facts)
+        return _publish(replace(findings, witness=None), own_ip, dialled, facts)
     return Decision(findings)
 
 
-def _publish(findings: Findings, own: Address, seen: Address, facts: Facts) -> Decision:
-    is_own = seen == own or facts.is_of_this_host(seen)
-    return Decision(findings, Advertisement(own) if is_own else Advertisement(seen, own))
+def _can_ask_on_internet(witness: Address | None, own_ip: Address, facts: Facts) -> bool:
+    """Return whether `witness` is a public address in this node's IP version, and a member still advertises it."""
+    if witness is None or witness.version != own_ip.version:
+        return False
+    return not is_private(witness) and facts.is_advertised_by_member(witness)
 
 
-def _hide(findings: Findings, own: Address, facts: Facts) -> Decision:
-    return Decision(replace(findings, is_dialled=False), Advertisement(facts.overlay_addr, own, is_hidden=True))
+def _publish(findings: Findings, own_ip: Address, reached_at: Address, facts: Facts) -> Decision:
+    """Return the decision that this node is public, because a member has reached it at this address."""
+    if reached_at == own_ip or facts.is_of_this_host(reached_at):
+        return Decision(findings, Advertisement(own_ip))
+    return Decision(findings, Advertisement(reached_at, local_ip=own_ip))
+
+
+def _hide(findings: Findings, own_ip: Address, facts: Facts) -> Decision:
+    """Return the decision that this node is hidden."""
+    advertisement = Advertisement(facts.overlay_addr, local_ip=own_ip, is_hidden=True)
+    return Decision(replace(findings, is_dialled=False), advertisement)
 
 
 def is_final(
-    answer: AddressAnswer, farthest: Distance, own: Address, is_of_this_host: Callable[[Address], bool]
+    answer: AddressAnswer, farthest: Distance, own_ip: Address, is_of_this_host: Callable[[Address], bool]
 ) -> bool:
     """Return whether the other answers aren't worth waiting for, because `choose_answer` can prefer none of them. A
     node that advertises IPv6 always waits, since only an answer reveals a translated IPv4 address."""
     asked, report = answer
-    if not (asked.version == own.version == 4 and report.is_reached and measure_distance(asked, own) is farthest):
+    is_ipv4 = asked.version == own_ip.version == 4
+    if not is_ipv4 or not report.is_reached:
         return False
-    return farthest is not Distance.ROUTED or not is_of_this_host(report.source)
+    if measure_distance(asked, own_ip) is not farthest:
+        return False
+    if farthest is Distance.ROUTED:  # among private networks, an answer with a translated address would win
+        return not is_of_this_host(report.source)
+    return True
 
 
-def outranks_all(answer: AddressAnswer, pending: Iterable[Address], own: Address) -> bool:
+def outranks_all(answer: AddressAnswer, pending: Iterable[Address], own_ip: Address) -> bool:
     """Return whether the members that have yet to answer are all nearer, so that even a failed callback is final. From
     outside a cloud, a server's private address would never answer."""
-    distance = measure_distance(answer.asked, own)
-    is_ipv4 = answer.asked.version == own.version == 4
-    return is_ipv4 and all(ip.version == 4 and measure_distance(ip, own) < distance for ip in pending)
+    distance = measure_distance(answer.asked, own_ip)
+    is_ipv4 = answer.asked.version == own_ip.version == 4
+    return is_ipv4 and all(ip.version == 4 and measure_distance(ip, own_ip) < distance for ip in pending)
 
 
 def is_conclusive(asked: Address, report: AddressReport, identity: Identity, *, has_other_port: bool = False) -> bool:
-    """Return whether the report from the member at `asked` shows how others reach this node. A failed callback to a
-    former address doesn't, because this node refuses to answer there.
-
-    If that member `has_other_port`, a proxy may serve it and hide the request's source. The node only resorts to that
-    port when the cluster port is silent (agent/dialler.py), which is reason enough to hide, unless members have reached
-    it at a public address: one lost packet must not cost the mesh a relay."""
+    """Return whether the report from the member at `asked` shows how others reach this node. `has_other_port` says
+    that the member has another port besides the cluster port, where a proxy may hide the request's source."""
     if has_other_port and is_proxied(asked, report, identity.own_ip):
+        # This node only resorts to that port when the cluster port is silent (agent/dialler.py). That is reason enough
+        # to hide, unless members have reached it at a public address: one lost packet must not cost the mesh a relay.
         return is_private(identity.endpoint.ip) or not identity.is_reached
-    is_refused = not report.is_reached and report.source != identity.own_ip and identity.is_former_ip(report.source)
-    return not (is_refused or is_private_path(asked, report))
+
+    # A failed callback to a former address shows nothing, because this node refuses to answer there.
+    if not report.is_reached and report.source != identity.own_ip and identity.is_former_ip(report.source):
+        return False
+    return not is_private_path(asked, report)
