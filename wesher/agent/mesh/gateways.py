@@ -47,25 +47,28 @@ def rank_gateways(
 
     A node that is a gateway itself uses no other gateway for a subnet that overlaps its `own_networks`. Its health
     check would pass through that gateway and succeed even while its own link to the subnet is down."""
-    return [
-        [] if any(one.network.overlaps(own) for own in own_networks) else _rank_for_subnet(one, bit, candidates)
-        for bit, one in enumerate(accepted)
-    ]
+    ranked: list[list[Gateway]] = []
+    for bit, subnet in enumerate(accepted):
+        if any(subnet.network.overlaps(own_network) for own_network in own_networks):
+            ranked.append([])
+        else:
+            ranked.append(_rank_for_subnet(subnet, bit, candidates))
+    return ranked
 
 
 def _rank_for_subnet(accepted: AcceptedSubnet, bit: int, candidates: Sequence[Gateway]) -> list[Gateway]:
     """Return the candidates that advertise this subnet and may route to it, best first. `bit` is the subnet's index."""
 
     def sort_key(gateway: Gateway) -> tuple[bool, ...]:
-        return not gateway.is_alive, gateway.is_silent(accepted.network), not gateway.networks_in_use >> bit & 1
+        is_in_use = gateway.networks_in_use & (1 << bit)
+        return not gateway.is_alive, gateway.is_silent(accepted.network), not is_in_use
 
-    found = [
-        candidate
-        for candidate in candidates
-        if accepted.network in [one.network for one in candidate.advertised]
-        and matches_name(accepted.gateways, candidate.name)
-    ]
-    return sorted(found, key=sort_key)
+    eligible = []
+    for candidate in candidates:
+        advertised_networks = [subnet.network for subnet in candidate.advertised]
+        if accepted.network in advertised_networks and matches_name(accepted.gateways, candidate.name):
+            eligible.append(candidate)
+    return sorted(eligible, key=sort_key)
 
 
 def get_network_bits(ranked: Sequence[Sequence[Gateway]]) -> Mapping[str, int]:
@@ -73,8 +76,18 @@ def get_network_bits(ranked: Sequence[Sequence[Gateway]]) -> Mapping[str, int]:
     bits: dict[str, int] = {}
     for bit, gateways in enumerate(ranked):
         if gateways:
-            bits[gateways[0].name] = bits.get(gateways[0].name, 0) | 1 << bit
+            name = gateways[0].name
+            bits[name] = bits.get(name, 0) | (1 << bit)
     return bits
+
+
+class _Opinion:
+    """Whether one gateway is alive, according to gossip and after debouncing."""
+
+    def __init__(self, now: float, *, is_alive: bool) -> None:
+        self.counts_as_alive = is_alive
+        self.is_alive_in_gossip = is_alive
+        self.since = now  # since when gossip has been saying so
 
 
 class GatewayLiveness:
@@ -83,7 +96,7 @@ class GatewayLiveness:
     outage."""
 
     def __init__(self) -> None:
-        self._seen: dict[str, tuple[bool, bool, float]] = {}  # what counts, what gossip says, and since when
+        self._opinions: dict[str, _Opinion] = {}
         self._was_connected = True
 
     def update(self, alive: Mapping[str, bool | None], now: float, *, is_connected: bool = True) -> Mapping[str, bool]:
@@ -92,22 +105,34 @@ class GatewayLiveness:
         `alive` is what gossip says now. None means that gossip doesn't know the member, which changes nothing; after a
         restart of the agent, such a gateway counts as alive. `is_connected`: this node has recently heard from another
         member."""
-        begins_again = not (is_connected and self._was_connected)
+        has_stayed_connected = is_connected and self._was_connected
         self._was_connected = is_connected
-        seen = {}
-        for name, said in alive.items():
-            first = said is not False
-            counting, latest, since = self._seen.get(name, (first, first, now))
-            latest, before = (latest if said is None else said), latest
-            if latest is not before or begins_again:
-                since = now
-            seen[name] = (latest if now >= since + SUSPICION_DELAY_S else counting), latest, since
-        self._seen = seen
-        return {name: counting for name, (counting, _, _) in seen.items()}
+
+        opinions = {}
+        for name, is_alive in alive.items():
+            opinion = self._opinions.get(name)
+            if opinion is None:
+                opinion = _Opinion(now, is_alive=is_alive is not False)
+            opinions[name] = opinion
+
+            if is_alive is not None and is_alive is not opinion.is_alive_in_gossip:
+                opinion.is_alive_in_gossip = is_alive
+                opinion.since = now
+            if not has_stayed_connected:
+                opinion.since = now
+            if now >= opinion.since + SUSPICION_DELAY_S:
+                opinion.counts_as_alive = opinion.is_alive_in_gossip
+
+        self._opinions = opinions
+        return {name: opinion.counts_as_alive for name, opinion in opinions.items()}
 
     def next_change(self) -> float | None:
         """Return when a pending change will take effect in `update`, or None if none is pending."""
-        times = [since + SUSPICION_DELAY_S for counting, latest, since in self._seen.values() if counting is not latest]
+        times = [
+            opinion.since + SUSPICION_DELAY_S
+            for opinion in self._opinions.values()
+            if opinion.counts_as_alive is not opinion.is_alive_in_gossip
+        ]
         return min(times, default=None)
 
 
@@ -123,10 +148,16 @@ class SubnetHealth:
     def on_result(self, *, is_answered: bool) -> bool:
         """Record the result of a probe, and return whether `is_silent` changed. The first result counts at once."""
         if self._count is None:
-            self._count, self.is_silent = 0, not is_answered
+            self._count = 0
+            self.is_silent = not is_answered
             return self.is_silent
-        self._count = self._count + 1 if is_answered is self.is_silent else 0
-        if self._count < (self._answers_until_good if self.is_silent else FAILURES_UNTIL_SILENT):
+
+        contradicts_state = is_answered is self.is_silent
+        self._count = self._count + 1 if contradicts_state else 0
+        needed_count = self._answers_until_good if self.is_silent else FAILURES_UNTIL_SILENT
+        if self._count < needed_count:
             return False
-        self.is_silent, self._count = not self.is_silent, 0
+
+        self.is_silent = not self.is_silent
+        self._count = 0
         return True

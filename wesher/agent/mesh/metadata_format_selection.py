@@ -53,14 +53,16 @@ class MetaFormatSelector:
     def observe(self, members: Iterable[Member], now: float) -> bool:
         """Hold a vote among `members`, which include this node, and return whether `current` has changed. It never does
         with `--meta-format`, or before this node has met another member."""
-        live = [member for member in members if member.is_live]
-        votes = Counter(form for member in live if (form := read_go_format(member)) is not None)
-        self.has_met_members = self.has_met_members or len(live) > 1
+        live_members = [member for member in members if member.is_live]
+        votes = _count_votes(live_members)
+        if len(live_members) > 1:
+            self.has_met_members = True
         if self._setting is not None or not self.has_met_members:
             return False
-        before = self.current
+
+        former_format = self.current
         self._apply_winning_format(self._get_winning_format(votes), now)
-        return self.current is not before
+        return self.current is not former_format
 
     def get_members_unable_to_read(self, members: Iterable[Member]) -> list[str]:
         """Return the names of the live Go members that cannot read the current format."""
@@ -73,23 +75,39 @@ class MetaFormatSelector:
         return None if self._outvoted_since is None else self._outvoted_since + HYSTERESIS_S
 
     def _get_winning_format(self, votes: Counter[MetaFormat]) -> MetaFormat | None:
-        most = max(votes.values(), default=0)
-        favourites = [form for form, count in votes.items() if count == most]
-        return self.current if self.current in favourites else next(iter(favourites), None)
+        """Return the format with the most votes, or None if nobody has voted. The current format wins a tie."""
+        if not votes:
+            return None
+        most_votes = max(votes.values())
+        favourites = [meta_format for meta_format, count in votes.items() if count == most_votes]
+        return self.current if self.current in favourites else favourites[0]
 
     def _apply_winning_format(self, favoured: MetaFormat | None, now: float) -> None:
         """Switch to `favoured`: at once if no format was needed, otherwise after being outvoted for HYSTERESIS_S."""
         if favoured is self.requested_format:
             self._outvoted_since = None
             return
-        since = now if self._outvoted_since is None else self._outvoted_since
-        if self.requested_format is None or now >= since + HYSTERESIS_S:
-            self.requested_format, self._outvoted_since = favoured, None
-        else:
-            self._outvoted_since = since
+
+        if self._outvoted_since is None:
+            self._outvoted_since = now
+        if self.requested_format is None or now >= self._outvoted_since + HYSTERESIS_S:
+            self.requested_format = favoured
+            self._outvoted_since = None
+
+
+def _count_votes(members: Iterable[Member]) -> Counter[MetaFormat]:
+    """Return how many Go members use each format."""
+    votes: Counter[MetaFormat] = Counter()
+    for member in members:
+        go_format = read_go_format(member)
+        if go_format is not None:
+            votes[go_format] += 1
+    return votes
 
 
 def read_go_format(member: Member) -> MetaFormat | None:
     """Return the format that a Go member uses, or None for a Python node or unreadable metadata."""
     meta = decode_or_none(member.meta)
-    return meta.meta_format if meta is not None and meta.claim is None else None
+    if meta is None or meta.claim is not None:
+        return None
+    return meta.meta_format

@@ -9,8 +9,10 @@ from wesher.common.wire.extensions import AcceptedRoute, RulesReport
 
 
 def make_rules_report(pinned: Pinned, guests: tuple[GuestAddress, ...]) -> RulesReport:
-    """Return the report of a node whose helper runs with these settings. A new setting that decides who holds a right
-    belongs here, or wesher-owner would call a member matching without having checked it."""
+    """Return the report of a node whose helper runs with these settings.
+
+    Any new setting that affects who has access belongs in it. Otherwise wesher-owner would say that a member matches
+    the mesh file without having checked that setting."""
     return RulesReport(
         digest=digest_rules(pinned.allow, guests),
         is_wide_open=is_wide_open(pinned.allow),
