@@ -1,10 +1,13 @@
 """Which carriers a relay keeps (agent/relay/carriers.py), and which of their handshakes it passes on.
 
-It takes the cluster key to open one, but revoked nodes have that too, and only WireGuard knows who is at the other end.
-So each standing has its own room, and a carrier only ever displaces another of the same standing. Without a peer's key,
-none gets beyond SILENT, which an honest carrier leaves as soon as its first packet has arrived. A member has only one
-CONFIRMED carrier for each of its keys. When there is no room, the network with the most carriers gives way, so whoever
-opens many connections only displaces their own.
+A *carrier* is a TCP connection that brings a hidden node's WireGuard packets to the relay. It takes the cluster key to
+open one, but revoked nodes have that too, and only WireGuard knows who is at the other end. So each carrier has a
+*standing*, which says how far WireGuard has vouched for it. Each standing has its own limit, and a carrier only ever
+displaces another of the same standing.
+
+Without a peer's key, no carrier gets beyond SILENT, which an honest one leaves as soon as its first packet has arrived.
+A member has only one CONFIRMED carrier for each of its keys. When there is no room, the network with the most carriers
+gives way, so whoever opens many connections only displaces their own.
 """
 
 from __future__ import annotations
@@ -39,7 +42,8 @@ UNCONFIRMED_INTERVAL_S: Final = 0.125
 HANDSHAKE_BURST: Final = 3  # neighbours that lose their sessions together also retry together
 
 _HANDSHAKE_TYPES: Final = (1, 2)
-_NO_MAC2: Final = bytes(16)
+_NO_MAC2: Final = bytes(16)  # the end of a handshake that answers no cookie
+_ALL_UNCONFIRMED: Final = None  # the key of the bucket that all unconfirmed carriers share
 
 _NETWORK_BYTES: Final = {4: 4, 6: 6}  # an IPv4 address, or the /48 that one customer may have
 
@@ -54,35 +58,51 @@ _Carrier = TypeVar("_Carrier", bound=Candidate)
 
 
 def find_surplus(carriers: Collection[_Carrier], standing: Standing) -> _Carrier | None:
-    """Return the carrier to close if too many have this `standing`. `carriers` is ordered oldest first."""
-    rivals = [one for one in carriers if one.standing is standing]
+    """Return the carrier to close if too many have this `standing`. `carriers` is ordered oldest first.
+
+    It comes from the network with the most of them. That is the newest if they are confirmed, because a tunnel that
+    works is left alone, and otherwise the oldest, because a carrier that has waited long is hopeless."""
+    rivals = [carrier for carrier in carriers if carrier.standing is standing]
     if len(rivals) <= MAX_CARRIERS[standing]:
         return None
+
     if standing is Standing.CONFIRMED:
-        rivals.reverse()  # a tunnel that works is left alone, whereas a carrier that has waited long is hopeless
-    sizes = Counter(map(_get_network, rivals))
-    return max(rivals, key=lambda one: sizes[_get_network(one)])
+        rivals.reverse()  # `max` returns the first among equals
+    count_by_network = Counter(_get_network(carrier) for carrier in rivals)
+    return max(rivals, key=lambda carrier: count_by_network[_get_network(carrier)])
 
 
 class HandshakeLimit:
-    """Under load, WireGuard takes only 20 handshakes per second from each address, and all carriers share 127.0.0.1.
-    This keeps one sender from using those up. It counts only handshakes that answer a cookie, as WireGuard does, so it
-    has no effect at other times."""
+    """Limits the rate of each sender's handshakes while WireGuard is under load.
+
+    WireGuard then takes only 20 handshakes per second from each address, and all carriers share 127.0.0.1, so one
+    sender could use them all up. Like WireGuard, this counts only handshakes that answer a cookie, so it has no effect
+    at other times."""
 
     def __init__(self) -> None:
         self._empty_at: dict[object, float] = {}  # leaky buckets, each as the time at which it has drained
 
     def admit(self, packet: bytes, carrier: Candidate, now: float) -> bool:
-        """Return whether to pass `packet` on. A sender is a confirmed carrier's peer, or else a network."""
+        """Return whether to pass `packet` on, and if so count it. A sender is a confirmed carrier's peer, or else a
+        network."""
         if packet[0] not in _HANDSHAKE_TYPES or packet.endswith(_NO_MAC2):
             return True
-        buckets: dict[object, float] = {carrier.peer_key: SENDER_INTERVAL_S}
-        if carrier.standing is not Standing.CONFIRMED:
-            buckets = {_get_network(carrier): SENDER_INTERVAL_S, None: UNCONFIRMED_INTERVAL_S}
-        filled = {key: max(now, self._empty_at.get(key, now)) + interval_s for key, interval_s in buckets.items()}
-        if any(filled[key] > now + HANDSHAKE_BURST * interval_s for key, interval_s in buckets.items()):
-            return False
-        self._empty_at = {key: at for key, at in self._empty_at.items() if at > now} | filled
+
+        interval_by_bucket: dict[object, float]
+        if carrier.standing is Standing.CONFIRMED:
+            interval_by_bucket = {carrier.peer_key: SENDER_INTERVAL_S}
+        else:
+            interval_by_bucket = {_get_network(carrier): SENDER_INTERVAL_S, _ALL_UNCONFIRMED: UNCONFIRMED_INTERVAL_S}
+
+        # The handshake must fit into each of its buckets before it is added to any.
+        new_empty_at = {}
+        for bucket, interval_s in interval_by_bucket.items():
+            new_empty_at[bucket] = max(now, self._empty_at.get(bucket, now)) + interval_s
+            if new_empty_at[bucket] > now + HANDSHAKE_BURST * interval_s:
+                return False
+
+        self._empty_at = {bucket: empty_at for bucket, empty_at in self._empty_at.items() if empty_at > now}
+        self._empty_at.update(new_empty_at)
         return True
 
 

@@ -58,15 +58,23 @@ class PacketReader:
         self._buffer += data
 
     def read(self, limit: int) -> list[bytes]:
-        """Remove and return up to `limit` complete packets. Raises WireError."""
-        buffer, packets, start = self._buffer, list[bytes](), 0
-        while len(packets) < limit and (body := start + _LENGTH_BYTES) <= len(buffer):
-            length = int.from_bytes(buffer[start:body])
+        """Remove and return up to `limit` complete packets. Raises WireError if one is too short to be WireGuard's."""
+        buffer = self._buffer
+        packets: list[bytes] = []
+        start = 0
+        while len(packets) < limit:
+            body_start = start + _LENGTH_BYTES
+            if body_start > len(buffer):
+                break
+            length = int.from_bytes(buffer[start:body_start])
             if length < MIN_PACKET_BYTES:
                 raise WireError(Reason.TRUNCATED, f"a packet of {length} bytes on a carrier")
-            if body + length > len(buffer):
+
+            end = body_start + length
+            if end > len(buffer):
                 break
-            start = body + length
-            packets.append(bytes(buffer[body:start]))
+            packets.append(bytes(buffer[body_start:end]))
+            start = end
+
         del buffer[:start]
         return packets
