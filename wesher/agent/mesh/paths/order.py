@@ -63,7 +63,7 @@ class Reach(NamedTuple):
     ip_versions     the IP versions that it is known to have
     is_go_node      it may not stay on a relay, because the Go wesher sets all endpoints again at every change
     tcp_addresses   those to which this node may open a carrier
-    prefers_tcp     it has some, and no public node answers this one over UDP
+    prefers_tcp     it has `tcp_addresses`, and no public node answers this node over UDP
     is_certified    an owner vouches for it, so a path that works counts for more than what other members say
     """
 
@@ -102,20 +102,29 @@ class Relays:
         return bool(self.by_address)
 
     def find_path(self, address: Address | None) -> Path | None:
+        """Return the path through the relay with this overlay address, or None if there is no such relay."""
         relay = None if address is None else self.by_address.get(address)
         return None if relay is None else relay.path
 
     def list_best(self, ip_versions: Collection[int], favourite: Path | None = None) -> list[Path]:
         """Return the paths that are worth a try. Relays that share an IP version with the peer come first, and among
         equals the `favourite`, and then the nearest."""
-        found = None if favourite is None else self.by_address.get(favourite.endpoint)
-        first, versions = [found] if found is not None and found.path == favourite else [], set(ip_versions)
+        versions = set(ip_versions)
+        # These are lazy, because every public node may be a relay, and only the first few are needed.
+        fitting = (relay for relay in self._yield_in_order(favourite) if not versions.isdisjoint(relay.ip_versions))
+        unfitting = (relay for relay in self._yield_in_order(favourite) if versions.isdisjoint(relay.ip_versions))
+        best_relays = islice(chain(fitting, unfitting), MAX_RELAYS_TRIED)
+        return [relay.path for relay in best_relays]
 
-        def select(*, is_fitting: bool) -> Iterator[Path]:
-            relays = chain(first, (relay for relay in self._ranked if relay not in first))
-            return (relay.path for relay in relays if versions.isdisjoint(relay.ip_versions) != is_fitting)
-
-        return list(islice(chain(select(is_fitting=True), select(is_fitting=False)), MAX_RELAYS_TRIED))
+    def _yield_in_order(self, favourite: Path | None) -> Iterator[RelayPeer]:
+        """Yield the relay of the `favourite` path, if there is one, and then the others, nearest first."""
+        favourite_relay = None
+        if favourite is not None and self.find_path(favourite.endpoint) == favourite:
+            favourite_relay = self.by_address[favourite.endpoint]
+            yield favourite_relay
+        for relay in self._ranked:
+            if relay != favourite_relay:
+                yield relay
 
     @cached_property
     def _ranked(self) -> list[RelayPeer]:
@@ -124,13 +133,32 @@ class Relays:
 
 def list_paths(reach: Reach, relays: Relays, favourite_relay: Path | None = None) -> list[Path]:
     """Return the paths to try, in order."""
-    fallback = None if reach.advertised is None else next(iter(reach.addresses), None)
-    likely = reach.advertised if reach.advertised in reach.addresses else fallback
-    direct = [Path(ip) for ip in dict.fromkeys((reach.working, likely)) if ip is not None]
+    unique_addresses = dict.fromkeys((reach.working, _find_likely_address(reach)))
+    direct = [Path(ip) for ip in unique_addresses if ip is not None]
     if reach.is_go_node:
         return direct
-    relayed, carried = relays.list_best(reach.ip_versions, favourite_relay), list_carriers(reach)
-    return [*direct, *carried, *relayed] if reach.prefers_tcp else [*direct, *relayed, *carried]
+
+    relayed = relays.list_best(reach.ip_versions, favourite_relay)
+    over_tcp = list_carriers(reach)
+    if reach.prefers_tcp:
+        return [*direct, *over_tcp, *relayed]
+    return [*direct, *relayed, *over_tcp]
+
+
+def _find_likely_address(reach: Reach) -> Address | None:
+    """Return the address that a public peer advertises, or its best other one if that isn't among those at which it
+    may be reached. Return None for a hidden peer, or one without any such address."""
+    if reach.advertised in reach.addresses:
+        return reach.advertised
+    if reach.advertised is None or not reach.addresses:
+        return None
+    return reach.addresses[0]
+
+
+def choose_best_path(reach: Reach, relays: Relays) -> Path:
+    """Return the first of the paths to try. If there is none, WireGuard has to learn the endpoint."""
+    paths = list_paths(reach, relays)
+    return paths[0] if paths else LEARNED_PATH
 
 
 def list_carriers(reach: Reach) -> list[Path]:
@@ -138,11 +166,16 @@ def list_carriers(reach: Reach) -> list[Path]:
 
 
 def choose_first_path(reach: Reach, relays: Relays, *, is_hidden: bool, is_opener: bool) -> Path:
-    """Return the path of a new tunnel. Of two hidden nodes, the one that doesn't open it sends to the other's local
-    address on spec. If they are neighbours with a firewall each, both must send before either can receive."""
-    if reach.working is None and reach.advertised is None:
-        if not is_hidden:
-            return LEARNED_PATH
-        if not (is_opener and relays):
-            return Path(next(iter(reach.addresses), LEARNED))
-    return next(iter(list_paths(reach, relays)), LEARNED_PATH)
+    """Return the path of a new tunnel. `is_hidden` and `is_opener` describe this node's end of it."""
+    if reach.working is not None or reach.advertised is not None:
+        return choose_best_path(reach, relays)
+
+    # The peer is hidden, and answers at none of its addresses.
+    if not is_hidden:
+        return LEARNED_PATH
+    if is_opener and relays:
+        return choose_best_path(reach, relays)
+
+    # Try its local address anyway. If the two are neighbours with a firewall each, both must send before either can
+    # receive.
+    return Path(reach.addresses[0]) if reach.addresses else LEARNED_PATH

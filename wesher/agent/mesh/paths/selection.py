@@ -41,6 +41,8 @@ HIGHER_KEY_PATH_DELAY_S: Final = 2.0
 
 
 class _Wanted(NamedTuple):
+    """What `choose` was last told about a peer. `relay` is None unless the peer relays."""
+
     peer: Peer
     reach: Reach
     relay: RelayPeer | None
@@ -68,14 +70,17 @@ class Paths:
         self._rank_relay = rank_relay
         self._get_lag = get_lag
         self._get_round_trip = get_round_trip
+
+        # By public key.
         self._wanted: dict[bytes, _Wanted] = {}
         self._tunnels: dict[bytes, Tunnel] = {}
         self._unsettled: set[bytes] = set()
         self._timed: set[bytes] = set()  # at least the tunnels that have a timer
-        self._unapplied: set[bytes] = set()
-        self._open_at: dict[bytes, float] = {}
+        self._unapplied: set[bytes] = set()  # chosen since the last `on_applied`
+        self._open_at: dict[bytes, float] = {}  # the tunnels that wait for OPENING_DELAY_S
+
         self._relays: dict[Address, RelayPeer] = {}  # those that can carry other tunnels, by overlay address
-        self._overlay: set[Address] = set()
+        self._overlay: set[Address] = set()  # the overlay addresses of all peers
         self._former_overlay: set[Address] = set()  # of removed peers, through which WireGuard may still try to relay
 
     @property
@@ -92,7 +97,8 @@ class Paths:
         for status in statuses:
             if status.endpoint is not None:
                 silence = self._make_silence(status.public_key)
-                self._tunnels[status.public_key] = Tunnel(Path(status.endpoint), silence, Reach(), status.endpoint)
+                tunnel = Tunnel(Path(status.endpoint), silence, Reach(), endpoint=status.endpoint)
+                self._tunnels[status.public_key] = tunnel
 
     def doubt(self, public_key: bytes) -> None:
         """Have `observe` test a tunnel, because gossip hints that it is broken. Go nodes are exempt, and so is a
@@ -110,29 +116,41 @@ class Paths:
 
     def reset(self, public_key: bytes) -> None:
         """Make the next `choose` end a tunnel's session."""
-        if (tunnel := self._tunnels.get(public_key)) is not None:
+        tunnel = self._tunnels.get(public_key)
+        if tunnel is not None:
             tunnel.move(tunnel.path, is_reset=True)
             self._unsettled.add(public_key)
 
     def start_over(self, public_key: bytes) -> None:
         """Have `choose` open a tunnel anew as soon as there is a path for it, unless it works by then."""
-        if (tunnel := self._tunnels.get(public_key)) is not None:
+        tunnel = self._tunnels.get(public_key)
+        if tunnel is not None:
             tunnel.forget_network()
             self._unsettled.add(public_key)
 
     def list_reopenable(self, peers: Collection[Peer], *, is_hidden: bool) -> list[Peer]:
         """Return the peers for which `start_over` is worth considering: first the relays in use, and then those heard
         from most recently. Go nodes are left out, and so are the tunnels that only the peer can open."""
-        reaches = ((peer, self.get_reach(peer.public_key)) for peer in peers)
-        found = [peer for peer, reach in reaches if not reach.is_go_node and (is_hidden or reach.advertised)]
-        in_use = {peer.endpoint for peer in peers if peer.relay_port}
-        found.sort(key=lambda peer: (peer.overlay_addr in in_use, self.get_quiet_since(peer.public_key)), reverse=True)
-        return found[:MAX_HURRIED_TUNNELS]
+        reopenable = []
+        for peer in peers:
+            reach = self.get_reach(peer.public_key)
+            if not reach.is_go_node and (is_hidden or reach.advertised):
+                reopenable.append(peer)
+
+        relays_in_use = {peer.endpoint for peer in peers if peer.relay_port}
+
+        def get_priority(peer: Peer) -> tuple[bool, float]:
+            return peer.overlay_addr in relays_in_use, self.get_quiet_since(peer.public_key)
+
+        reopenable.sort(key=get_priority, reverse=True)
+        return reopenable[:MAX_HURRIED_TUNNELS]
 
     def forget_timestamp(self, public_key: bytes) -> None:
         """Like `reset`, but even at the cost of an endpoint that WireGuard has learned (mesh/unanswered.py)."""
-        if (tunnel := self._tunnels.get(public_key)) is not None:
-            tunnel.endpoint, tunnel.is_reset = None, True
+        tunnel = self._tunnels.get(public_key)
+        if tunnel is not None:
+            tunnel.endpoint = None
+            tunnel.is_reset = True
             self.reset(public_key)
 
     def get_quiet_since(self, public_key: bytes) -> float:
@@ -144,7 +162,12 @@ class Paths:
     def list_carried(self) -> dict[bytes, Address]:
         """Return where the tunnels over TCP lead, by public key. `choose` leaves their carriers' ports to the
         caller."""
-        return {key: path.endpoint for key in self._unsettled if (path := self._tunnels[key].path).is_tcp}
+        endpoints = {}
+        for key in self._unsettled:  # a tunnel over TCP is never settled
+            path = self._tunnels[key].path
+            if path.is_tcp:
+                endpoints[key] = path.endpoint
+        return endpoints
 
     def is_testable(self, public_key: bytes) -> bool:
         """Return whether the peer may be able to answer a test of the path's width."""
@@ -153,7 +176,8 @@ class Paths:
 
     def on_measured(self, public_key: bytes, endpoint: Address, width: float, now: float) -> None:
         """Record the width of the path to `endpoint`, unless the tunnel has just left it."""
-        if (tunnel := self._tunnels.get(public_key)) is not None and tunnel.endpoint == endpoint:
+        tunnel = self._tunnels.get(public_key)
+        if tunnel is not None and tunnel.endpoint == endpoint:
             tunnel.narrow.on_measured(endpoint, width, now, self._get_key_order_delay(public_key))
             self._timed.add(public_key)
 
@@ -165,7 +189,9 @@ class Paths:
     def list_too_narrow(self, public_key: bytes) -> list[Address]:
         """Return the peer's own addresses that its tunnel avoids, because they drop full-sized packets."""
         tunnel = self._tunnels.get(public_key)
-        avoided = [] if tunnel is None else tunnel.narrow.list_avoided(tunnel.endpoint)
+        if tunnel is None:
+            return []
+        avoided = tunnel.narrow.list_avoided(tunnel.endpoint)
         return [endpoint for endpoint in avoided if endpoint not in self._overlay]
 
     def is_urgent(self, public_key: bytes) -> bool:
@@ -180,7 +206,8 @@ class Paths:
 
     def punch(self, public_key: bytes, address: Address, port: int) -> None:
         """Make the next `choose` move a relayed tunnel to the peer's public endpoint, with its session."""
-        if (tunnel := self._tunnels.get(public_key)) is not None:
+        tunnel = self._tunnels.get(public_key)
+        if tunnel is not None:
             tunnel.session_relay = tunnel.endpoint
             tunnel.move(Path(address, nat_port=port), is_reset=tunnel.is_reset)
             self._unsettled.add(public_key)
@@ -190,36 +217,47 @@ class Paths:
         carry on with the session only if no handshake has passed it by."""
         if self.is_punched(public_key):
             tunnel = self._tunnels[public_key]
-            tunnel.is_punch_over, tunnel.session_relay = True, tunnel.session_relay if keeps_session else None
+            tunnel.is_punch_over = True
+            if not keeps_session:
+                tunnel.session_relay = None
 
     def observe(self, statuses: Iterable[PeerStatus], now: float) -> tuple[bool, list[bytes]]:
         """Update each tunnel's verdict and endpoint from WireGuard's `statuses`. Return whether `choose` has work to
-        do, and the public keys of the peers that must be sent a test packet. An idle tunnel costs next to nothing if
-        its status is the same object as last time."""
-        found = {status.public_key: status for status in statuses}
+        do, and the public keys of the peers that must be sent a test packet."""
+        status_by_key = {status.public_key: status for status in statuses}
         if self._former_overlay:
-            self._former_overlay &= {status.endpoint for status in found.values()}
-        is_due, tested, busy, self._timed = False, [], self._timed | self._unsettled, set()
+            self._former_overlay &= {status.endpoint for status in status_by_key.values()}
+
+        busy_keys = self._timed | self._unsettled
+        self._timed = set()
+        has_work = False
+        keys_to_test = []
         for key, tunnel in self._tunnels.items():
-            status = found.get(key)
-            if status is not None and status is tunnel.idle_status and key not in busy:
+            # This runs for every tunnel at every reading, so an idle one whose status is the same object is skipped.
+            status = status_by_key.get(key)
+            if status is not None and status is tunnel.idle_status and key not in busy_keys:
                 continue
-            before = tunnel.endpoint, tunnel.port, tunnel.silence.verdict, tunnel.is_in_doubt
+
+            was_in_doubt = tunnel.is_in_doubt
+            former_state = tunnel.endpoint, tunnel.port, tunnel.silence.verdict, was_in_doubt
             if status is None:  # the helper has refused the peer
                 tunnel.silence.stop()
                 tunnel.leaves_at = tunnel.narrow.leaves_at = inf
             else:
-                has_moved, was_in_doubt = tunnel.endpoint != status.endpoint, tunnel.is_in_doubt
-                if tunnel.observe(status, self._former_overlay, now):
-                    tested.append(key)
+                has_moved = tunnel.endpoint != status.endpoint
+                needs_test = tunnel.observe(status, self._former_overlay, now)
+                if needs_test:
+                    keys_to_test.append(key)
                 # A tunnel that comes into doubt, or out of it, may be that of a relay.
-                is_due = is_due or has_moved or tunnel.is_in_doubt != was_in_doubt or tunnel.is_due(now)
-            if before != (tunnel.endpoint, tunnel.port, tunnel.silence.verdict, tunnel.is_in_doubt):
+                has_work = has_work or has_moved or tunnel.is_in_doubt != was_in_doubt or tunnel.is_due(now)
+
+            if former_state != (tunnel.endpoint, tunnel.port, tunnel.silence.verdict, tunnel.is_in_doubt):
                 self._unsettled.add(key)
             if tunnel.has_timer:
                 self._timed.add(key)
-            tunnel.idle_status = status if tunnel.silence.verdict is Verdict.WORKS and tunnel.narrow.is_empty else None
-        return is_due, tested
+            is_idle = tunnel.silence.verdict is Verdict.WORKS and tunnel.narrow.is_empty
+            tunnel.idle_status = status if is_idle else None
+        return has_work, keys_to_test
 
     def choose(
         self,
@@ -234,117 +272,188 @@ class Paths:
         """Update the paths, and return the peers whose tunnels have been looked at, with their endpoints. Those whose
         tunnel this node will open in a moment are left out.
 
-        peers     those that are new or have changed in any way, or all of them if `is_hidden` has changed
-        reach     theirs, by name
-        relays    those of them that relay
+        peers     the peers that are new or have changed in any way, or all of them if `is_hidden` has changed
+        reach     what gossip knows about the paths to each of `peers`, by name
+        relays    those of `peers` that relay
         gone      the public keys that no longer have a peer, unless it is among `peers`
         """
-        offered = {relay.public_key: relay for relay in relays}
-        changed = {peer.public_key: _Wanted(peer, reach[peer.name], offered.get(peer.public_key)) for peer in peers}
+        relay_by_key = {relay.public_key: relay for relay in relays}
+        changed = {}
+        for peer in peers:
+            changed[peer.public_key] = _Wanted(peer, reach[peer.name], relay_by_key.get(peer.public_key))
         former_addresses, new_addresses = self._update_wanted(changed, gone)
+
+        # Collect the tunnels to look at.
         keys = {*changed, *self._open_at, *self._unsettled, *self._list_due(now)}
         keys.update(self._list_sending_to(former_addresses ^ new_addresses))
-        waiting = [key for key in keys if is_hidden and key in self._wanted and self._must_wait(key)]
-        self._open_at = {key: self._open_at.get(key, now + OPENING_DELAY_S) for key in waiting}
-        keys = {key for key in keys if key in self._wanted and self._open_at.get(key, now) <= now}
+        keys = self._delay_openings(keys, now, is_hidden=is_hidden)
 
         # Relays are decided first, and only those on a direct path carry others, so no tunnel runs through itself.
-        addresses = former_addresses | {self._wanted[key].peer.overlay_addr for key in keys}
-        before = {self._relays.pop(address).path for address in addresses if address in self._relays}
+        former_relay_paths = self._withdraw_relays(keys, former_addresses)
         relay_keys = {key for key in keys if self._can_relay(key)}
-        after = self._update_relays(relay_keys, keys, now, is_hidden=is_hidden)
-        keys.update(self._list_sending_to({path.endpoint for path in before - after}))
-        if after - before:
-            for tunnel in self._tunnels.values():
-                tunnel.rests_until = -inf
-            keys.update(self._list_due(now))
-        around = Surroundings(Relays(self._relays, self._rank), self._overlay, is_hidden, self._may_punch)
-        if any(self._tunnels[self._relays[path.endpoint].public_key].path.is_tcp for path in after - before):
-            keys.update(key for key, tunnel in self._tunnels.items() if reopen_if_waiting(tunnel, around))
+        relay_paths = self._update_relays(relay_keys, keys, now, is_hidden=is_hidden)
+
+        usable_relays = Relays(self._relays, self._rank)
+        around = Surroundings(usable_relays, self._overlay, is_hidden=is_hidden, may_punch=self._may_punch)
+        keys.update(self._wake_for_relay_changes(former_relay_paths, relay_paths, around, now))
         for key in keys - relay_keys:
             self._update_tunnel(key, around, now)
 
         self._unsettled = {key for key in keys if not self._is_settled(key, around)}
         self._unapplied |= keys
         self._timed |= keys
-        return sorted((self._with_current_path(self._wanted[key].peer) for key in keys), key=lambda peer: peer.name)
+
+        updated_peers = [self._with_current_path(self._wanted[key].peer) for key in keys]
+        return sorted(updated_peers, key=lambda peer: peer.name)
 
     def list_relay_clients(self, peers: Iterable[Peer]) -> list[Peer]:
         """Return those of `peers` to which this node may relay. A packet that went through two relays could tie the
         receiver's tunnels to both into a loop."""
-        tunnels = ((peer, self._tunnels.get(peer.public_key)) for peer in peers)
-        return [peer for peer, tunnel in tunnels if tunnel is None or not self._may_take_a_relay(tunnel)]
+        clients = []
+        for peer in peers:
+            tunnel = self._tunnels.get(peer.public_key)
+            if tunnel is None or not self._may_take_a_relay(tunnel):
+                clients.append(peer)
+        return clients
 
     def on_applied(self, now: float) -> set[bytes]:
         """Mark pending resets as done, and start the clock for the paths that the helper has just set. Return the
         public keys of the peers that must be sent a packet at once, to start a handshake."""
-        tunnels, self._unapplied = {key: self._tunnels[key] for key in self._unapplied}, set()
-        urgent = {key for key, tunnel in tunnels.items() if tunnel.is_urgent}
-        for key, tunnel in tunnels.items():
+        urgent_keys = set()
+        for key in self._unapplied:
+            tunnel = self._tunnels[key]
             if tunnel.is_urgent:
+                urgent_keys.add(key)
                 tunnel.silence.on_handshake_started(now)
+
             tunnel.is_reset = tunnel.is_urgent = False
             tunnel.idle_status = None
             tunnel.silence.start(now)
             if not tunnel.has_timer:
                 self._timed.discard(key)
-        return urgent
+
+        self._unapplied = set()
+        return urgent_keys
 
     def _update_wanted(
         self, changed: Mapping[bytes, _Wanted], gone: Iterable[bytes]
     ) -> tuple[set[Address], set[Address]]:
-        """Return the overlay addresses that these peers had, and those that they have now."""
-        before = {self._wanted.pop(key).peer.overlay_addr for key in {*gone, *changed} if key in self._wanted}
-        after = {one.peer.overlay_addr for one in changed.values()}
+        """Record the `changed` peers, and forget those that are `gone`, along with their tunnels. Return the overlay
+        addresses that all these peers had, and those that they have now."""
+        former_addresses = set()
+        for key in {*gone, *changed}:
+            if key in self._wanted:
+                former_addresses.add(self._wanted.pop(key).peer.overlay_addr)
         self._wanted.update(changed)
-        self._overlay -= before
-        self._overlay |= after
-        self._former_overlay = (self._former_overlay | before) - self._overlay
+
+        new_addresses = {wanted.peer.overlay_addr for wanted in changed.values()}
+        self._overlay -= former_addresses
+        self._overlay |= new_addresses
+        self._former_overlay = (self._former_overlay | former_addresses) - self._overlay
+
         for key in self._tunnels.keys() - self._wanted.keys():  # which includes adopted ones that nobody wants
             del self._tunnels[key]
             for keys in (self._unsettled, self._timed, self._unapplied):
                 keys.discard(key)
-        return before, after
+        return former_addresses, new_addresses
+
+    def _delay_openings(self, keys: Collection[bytes], now: float, *, is_hidden: bool) -> set[bytes]:
+        """Hold back the new tunnels that must wait for OPENING_DELAY_S. Return those of `keys` that have a peer, and
+        needn't wait any longer."""
+        open_at = {}
+        for key in keys:
+            if is_hidden and key in self._wanted and self._must_wait(key):
+                open_at[key] = self._open_at.get(key, now + OPENING_DELAY_S)
+        self._open_at = open_at
+        return {key for key in keys if key in self._wanted and open_at.get(key, now) <= now}
+
+    def _withdraw_relays(self, keys: Iterable[bytes], former_addresses: set[Address]) -> set[Path]:
+        """Stop counting the peers with these `keys` or `former_addresses` as relays, until `_update_relays` has judged
+        them again. Return the paths through the relays that there were among them."""
+        addresses = former_addresses | {self._wanted[key].peer.overlay_addr for key in keys}
+        paths = set()
+        for address in addresses:
+            if address in self._relays:
+                paths.add(self._relays.pop(address).path)
+        return paths
 
     def _update_relays(
         self, relay_keys: Collection[bytes], keys: Iterable[bytes], now: float, *, is_hidden: bool
     ) -> set[Path]:
-        """Update the tunnels to these relays, and move those of `keys` off narrow paths. Record the relays that are
-        still on a direct path after that, and return their paths."""
-        relays = [relay for key in relay_keys if (relay := self._wanted[key].relay) is not None]
-        without_relays = Surroundings(Relays(), self._overlay, is_hidden, self._may_punch)
-        for relay in relays:
-            self._update_tunnel(relay.public_key, without_relays, now)
-            self._relays[relay.path.endpoint] = relay
-        for key in sorted(key for key in keys if key in self._tunnels and now >= self._tunnels[key].narrow.leaves_at):
-            leave_narrow_path(self._tunnels[key], self._find_wide_relays(key), now, is_hidden=is_hidden)
+        """Update the tunnels to the relays with `relay_keys`, and move any tunnel among `keys` off a narrow path.
+        Record the relays that are still on a direct path after that, and return the paths through them."""
+        without_relays = Surroundings(Relays(), self._overlay, is_hidden=is_hidden, may_punch=self._may_punch)
+        relays = []
+        for key in relay_keys:
+            relay = self._wanted[key].relay
+            if relay is not None:
+                self._update_tunnel(relay.public_key, without_relays, now)
+                self._relays[relay.path.endpoint] = relay
+                relays.append(relay)
+
+        self._leave_narrow_paths(keys, now, is_hidden=is_hidden)
+
         for relay in relays:
             if not self._tunnels[relay.public_key].path.is_direct:
                 del self._relays[relay.path.endpoint]
         return {relay.path for relay in relays if relay.path.endpoint in self._relays}
 
+    def _leave_narrow_paths(self, keys: Iterable[bytes], now: float, *, is_hidden: bool) -> None:
+        """Look for a wider path for each of these tunnels that is due to leave a narrow one."""
+        due_keys = [key for key in keys if key in self._tunnels and now >= self._tunnels[key].narrow.leaves_at]
+        for key in sorted(due_keys):
+            leave_narrow_path(self._tunnels[key], self._find_wide_relays(key), now, is_hidden=is_hidden)
+
+    def _wake_for_relay_changes(
+        self, former_paths: set[Path], paths: set[Path], around: Surroundings, now: float
+    ) -> list[bytes]:
+        """Return the keys of the tunnels that need a look because relays have come or gone. `former_paths` and `paths`
+        are the relayed paths before and after that change."""
+        lost_addresses = {path.endpoint for path in former_paths - paths}
+        keys = self._list_sending_to(lost_addresses)
+
+        # A new relay ends the rest of the tunnels that have run out of paths.
+        new_relays = [self._relays[path.endpoint] for path in paths - former_paths]
+        if new_relays:
+            for tunnel in self._tunnels.values():
+                tunnel.rests_until = -inf
+            keys += self._list_due(now)
+
+        # Handshakes may have been lost while a relay's carrier wasn't up yet.
+        if any(self._tunnels[relay.public_key].path.is_tcp for relay in new_relays):
+            for key, tunnel in self._tunnels.items():
+                is_reopened = reopen_if_waiting(tunnel, around)
+                if is_reopened:
+                    keys.append(key)
+        return keys
+
     def _list_due(self, now: float) -> list[bytes]:
         return [key for key in self._timed if self._tunnels[key].is_due(now)]
 
     def _list_sending_to(self, addresses: Collection[Address]) -> list[bytes]:
-        return [key for key, tunnel in self._tunnels.items() if tunnel.endpoint in addresses] if addresses else []
+        if not addresses:
+            return []
+        return [key for key, tunnel in self._tunnels.items() if tunnel.endpoint in addresses]
 
     def _update_tunnel(self, key: bytes, around: Surroundings, now: float) -> None:
-        reach, delay_s = self._wanted[key].reach, self._get_key_order_delay(key)
+        """Apply the rules to a peer's tunnel, or create it if there is none."""
+        reach = self._wanted[key].reach
+        delay_s = self._get_key_order_delay(key)
         if key in self._tunnels:
             update_tunnel(self._tunnels[key], reach, around, delay_s, now)
         else:
             self._tunnels[key] = create_tunnel(reach, around, self._make_silence(key), is_opener=not delay_s)
 
     def _make_silence(self, key: bytes) -> Silence:
-        get_lag, get_round_trip = (partial(self._look_up, get, key) for get in (self._get_lag, self._get_round_trip))
+        get_lag = partial(self._look_up, self._get_lag, key)
+        get_round_trip = partial(self._look_up, self._get_round_trip, key)
         return Silence(self._get_key_order_delay(key), get_lag, get_round_trip)
 
     def _look_up(self, get_seconds: Callable[[str], float], key: bytes) -> float:
         return get_seconds(self._wanted[key].peer.name) if key in self._wanted else 0.0
 
     def _is_settled(self, key: bytes, around: Surroundings) -> bool:
-        """A relay that has just become usable, or stopped being so, needs another look as well."""
+        """Return whether a tunnel is settled. A relay's isn't if the relay has just become usable or unusable."""
         peer, _, relay = self._wanted[key]
         is_miscounted = relay is not None and self._can_relay(key) != (peer.overlay_addr in self._relays)
         return not is_miscounted and is_settled(self._tunnels[key], around)
@@ -380,16 +489,25 @@ class Paths:
     def _find_wide_relays(self, key: bytes) -> Relays:
         """Return the relays that could widen a peer's tunnel. There are none while that tunnel carries others, which
         would lose their path."""
-        own = self._relays.get(self._wanted[key].peer.overlay_addr)
-        if own is not None and any(tunnel.path == own.path for tunnel in self._tunnels.values()):
+        peer_as_relay = self._relays.get(self._wanted[key].peer.overlay_addr)
+        if peer_as_relay is not None and any(tunnel.path == peer_as_relay.path for tunnel in self._tunnels.values()):
             return Relays()
-        legs = ((relay, self._tunnels[relay.public_key]) for relay in self._relays.values() if relay != own)
-        wide = (relay for relay, leg in legs if leg.path.is_direct and not leg.narrow.is_narrow(leg.endpoint))
-        return Relays({relay.path.endpoint: relay for relay in wide}, self._rank)
+
+        wide_relays = {}
+        for relay in self._relays.values():
+            if relay == peer_as_relay:
+                continue
+            relay_tunnel = self._tunnels[relay.public_key]
+            if relay_tunnel.path.is_direct and not relay_tunnel.narrow.is_narrow(relay_tunnel.endpoint):
+                wide_relays[relay.path.endpoint] = relay
+        return Relays(wide_relays, self._rank)
 
     def _with_current_path(self, peer: Peer) -> Peer:
+        """Return `peer` with its tunnel's endpoint and pending reset. It is the same object if it has both already."""
         tunnel = self._tunnels[peer.public_key]
-        endpoint, relay_port, nat_port, _ = path = Path(LOOPBACK) if tunnel.path.is_tcp else tunnel.path
-        if (Path.of(peer), peer.is_reset) == (path, tunnel.is_reset):
+        path = Path(LOOPBACK) if tunnel.path.is_tcp else tunnel.path
+        if Path.of(peer) == path and peer.is_reset == tunnel.is_reset:
             return peer
-        return replace(peer, endpoint=endpoint, relay_port=relay_port, nat_port=nat_port, is_reset=tunnel.is_reset)
+        return replace(
+            peer, endpoint=path.endpoint, relay_port=path.relay_port, nat_port=path.nat_port, is_reset=tunnel.is_reset
+        )

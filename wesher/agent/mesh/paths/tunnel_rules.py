@@ -30,6 +30,7 @@ from wesher.agent.mesh.paths.order import (
     Path,
     Reach,
     Relays,
+    choose_best_path,
     choose_first_path,
     list_carriers,
     list_paths,
@@ -58,9 +59,9 @@ PATH_REST_S: Final = 60.0
 class Surroundings(NamedTuple):
     """What the rules need to know besides the tunnel itself.
 
-    relays       those that may carry it
+    relays       the relays that may carry the tunnel
     overlay      the overlay addresses of all peers; an endpoint among them is a relay
-    is_hidden    whether this node is
+    is_hidden    whether this node is hidden
     may_punch    whether an address and a port are acceptable for a punched path
     """
 
@@ -72,12 +73,21 @@ class Surroundings(NamedTuple):
 
 @dataclass(slots=True)
 class Tunnel:
-    """`endpoint` and `port` are what WireGuard uses, as far as is known. `failed` has the paths tried since the last
-    packet arrived. `leaves_at` is when it gives up a path that can no longer be used. `session_relay` is the relay that
-    a punched path can return to without a new session. `has_moved_in_test` means that a test was still unanswered when
-    the peer last changed the endpoint. `is_urgent` marks a handshake that must start at once.
-    `is_stale` means that the path and the session date from before a suspend or another network.
-    `idle_status` is the last reading, if the same one again would change nothing."""
+    """The state of one tunnel.
+
+    endpoint, port       what WireGuard uses, as far as is known
+    session_relay        the relay that a punched path can return to without a new session
+    is_punch_over        its punched path has been given up, and is to be left
+    failed               the paths tried since the last packet arrived
+    retry_at             when it may try a better path again
+    rests_until          when it may try its paths again, after all of them have failed
+    leaves_at            when it gives up a path that can no longer be used
+    is_reset             the helper has yet to reset its session
+    has_moved_in_test    a test was still unanswered when the peer last changed the endpoint
+    is_urgent            its handshake must start at once
+    is_stale             its path and session date from before a suspend, or from another network
+    idle_status          the last reading, if the same one again would change nothing
+    """
 
     path: Path
     silence: Silence
@@ -85,7 +95,7 @@ class Tunnel:
     endpoint: Address | None = None
     port: int = 0
     session_relay: Address | None = None
-    left_path: Path | None = None  # while it tries a better one
+    left_path: Path | None = None  # the path that it has left to try a better one
     is_punch_over: bool = False
     has_needed_tcp: bool = False  # the last path that worked was a carrier
     has_tried_tcp: bool = False  # in vain, since a direct path last worked
@@ -111,14 +121,24 @@ class Tunnel:
         """Whether the peer answers gossip at an address that is preferable to the current path, or a carrier is."""
         if self.reach.prefers_tcp:
             return bool(self.path.relay_port)
-        working, addresses = self.reach.working, list(self.reach.addresses)
-        if working is None or (working in self.narrow.list_avoided(self.endpoint) and not self.path.is_tcp):
+
+        working = self.reach.working
+        if working is None:
             return False
+        if working in self.narrow.list_avoided(self.endpoint) and not self.path.is_tcp:
+            return False
+
+        # A liar can name an address of their own that passes on gossip, and nothing else. So a proven path is only left
+        # for a local address, or to get away from a relay or TCP.
         is_local = working != self.reach.advertised and is_private(working)
         if self.is_proven and not (is_local or self.path.relay_port or self.path.is_tcp):
-            return False  # a liar can have his own address pass gossip on, and nothing else
+            return False
+
+        addresses = self.reach.addresses  # the best first
         is_ranked = self.path.is_direct and self.path.first_hop in addresses
-        return not is_ranked or addresses.index(working) < addresses.index(self.path.endpoint)
+        if not is_ranked:
+            return True
+        return addresses.index(working) < addresses.index(self.path.endpoint)
 
     @property
     def is_in_doubt(self) -> bool:
@@ -162,16 +182,26 @@ class Tunnel:
     def on_working(self) -> None:
         """Forget the failed paths, and reset the retry backoff if this is the best path."""
         self.failed.clear()
-        self.rests_until, self.left_path, self.has_needed_tcp = -inf, None, self.path.is_tcp
+        self.rests_until = -inf
+        self.left_path = None
         self.is_stale = False
-        self.has_tried_tcp &= not self.path.is_direct
+
+        self.has_needed_tcp = self.path.is_tcp
+        if self.path.is_direct:
+            self.has_tried_tcp = False
+
         if (self.reach.working is not None or self.path.is_tcp) and not self.has_better_path:
-            self.retry_at, self.retry_delay_s = -inf, FIRST_RETRY_DELAY_S
+            self.retry_at = -inf
+            self.retry_delay_s = FIRST_RETRY_DELAY_S
 
     def forget_network(self) -> None:
         """Mark the tunnel as stale, and discard what has failed so far."""
-        self.is_stale, self.has_tried_tcp, self.left_path = True, False, None
-        self.retry_at, self.retry_delay_s, self.rests_until = -inf, FIRST_RETRY_DELAY_S, -inf
+        self.is_stale = True
+        self.has_tried_tcp = False
+        self.left_path = None
+        self.retry_at = -inf
+        self.retry_delay_s = FIRST_RETRY_DELAY_S
+        self.rests_until = -inf
         self.silence.stop()
 
     def needs_next_path(self, now: float) -> bool:
@@ -183,10 +213,14 @@ class Tunnel:
 
     def move(self, path: Path, *, is_reset: bool, patience_s: float = PATIENCE_S) -> None:
         """Switch to `path`. If that resets the session, a handshake is expected within `patience_s`."""
-        self.path, self.leaves_at, self.narrow.leaves_at = path, inf, inf
-        self.has_tried_tcp |= path.is_tcp
-        if path != LEARNED_PATH:  # which leaves WireGuard's endpoint alone, while a reset would lose it
-            self.endpoint, self.is_reset = path.first_hop, is_reset
+        self.path = path
+        self.leaves_at = self.narrow.leaves_at = inf
+        if path.is_tcp:
+            self.has_tried_tcp = True
+
+        if path != LEARNED_PATH:  # that one leaves WireGuard's endpoint alone, and a reset would lose it
+            self.endpoint = path.first_hop
+            self.is_reset = is_reset
         if self.is_reset:
             self.silence.restart(patience_s)
 
@@ -208,21 +242,27 @@ class Tunnel:
         """Update the verdict and the endpoint from a reading. Return whether the peer must be sent a test packet."""
         self.narrow.expire(now)
         if self.endpoint != status.endpoint:
-            self.has_moved_in_test, self.narrow.leaves_at = self.silence.is_testing, inf
+            self.has_moved_in_test = self.silence.is_testing
+            self.narrow.leaves_at = inf
+
         needs_test = self.silence.observe(status.rx_bytes, status.tx_bytes, status.last_handshake, now)
         if status.endpoint is None or (removed_relays and status.endpoint in removed_relays):
             self.silence.on_no_endpoint(now)
         if self.silence.verdict is Verdict.WORKS:
             self.on_working()
-        self.endpoint, self.port = status.endpoint, status.port
+
+        self.endpoint = status.endpoint
+        self.port = status.port
         return needs_test
 
 
 def create_tunnel(reach: Reach, around: Surroundings, silence: Silence, *, is_opener: bool) -> Tunnel:
-    """The end that `is_opener` acts first."""
+    """Return a new tunnel on its first path, waiting for a handshake. The end that `is_opener` acts first."""
     path = choose_first_path(reach, around.relays, is_hidden=around.is_hidden, is_opener=is_opener)
-    tunnel = Tunnel(path, silence, reach, path.endpoint)
-    tunnel.silence.restart(PATIENCE_S + floor(FIRST_PACKET_SPREAD_PER_PEER_S * len(around.overlay)))
+    tunnel = Tunnel(path, silence, reach, endpoint=path.endpoint)
+
+    first_packet_spread_s = floor(FIRST_PACKET_SPREAD_PER_PEER_S * len(around.overlay))
+    tunnel.silence.restart(PATIENCE_S + first_packet_spread_s)
     if reach.is_live:
         _hurry_if_sole_opener(tunnel, around)
     return tunnel
@@ -240,35 +280,54 @@ def is_settled(tunnel: Tunnel, around: Surroundings) -> bool:
         or tunnel.leaves_at < inf
         or tunnel.has_inherited_carrier
         or _has_peer_punched(tunnel, around)
-        or _find_actual_path(tunnel, around) != (tunnel.path, True)
+        or _find_actual_path(tunnel, around) != (tunnel.path, True)  # it has moved, or its path is unusable
     )
 
 
 def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: float, now: float) -> None:
     """Follow any move by the peer, and then switch paths or reset the session if the tunnel is silent, fails a test, or
-    has a better path or none."""
-    has_news = reach.is_live and (reach.working, reach.is_live) != (tunnel.reach.working, tunnel.reach.is_live)
-    is_back = reach.is_live and not tunnel.reach.is_live
+    has a better path or none. `reach` is what gossip knows now, and `delay_s` how long the peer gets to act first."""
+    is_peer_back = reach.is_live and not tunnel.reach.is_live
+    has_news = is_peer_back or (reach.is_live and reach.working != tunnel.reach.working)
     tunnel.reach = reach
     if has_news:
-        tunnel.retry_at = now + delay_s if tunnel.path.relay_port else -inf
-        tunnel.retry_delay_s, tunnel.rests_until = FIRST_RETRY_DELAY_S, -inf
+        _restart_retries(tunnel, delay_s, now)
+
     if tunnel.is_stale and list_paths(reach, around.relays):
         _start_over(tunnel, around)
         tunnel.is_stale = False
         tunnel.hurry()
         return
+
     _adopt_foreign_path(tunnel, around)
     if tunnel.path.nat_port and tunnel.endpoint not in around.overlay:
         _keep_or_leave_punched_path(tunnel, around.relays, now, is_hidden=around.is_hidden)
         return
-    watched = tunnel.path  # the verdict is about this path, even if the peer has just moved the tunnel
+
+    watched_path = tunnel.path  # the verdict is about this path, even if the peer has just moved the tunnel
     _follow_peer(tunnel, around, delay_s, now, has_news=has_news)
 
-    if tunnel.is_in_doubt and (is_back or (has_news and reach.working is not None)):
+    has_new_address = has_news and reach.working is not None
+    if tunnel.is_in_doubt and (is_peer_back or has_new_address):
         _start_over(tunnel, around)
-    elif tunnel.needs_next_path(now):
-        _try_next_path(tunnel, watched, around.relays, now)
+    else:
+        _change_path_or_session_if_due(tunnel, watched_path, around, now)
+
+    if is_peer_back and tunnel.silence.verdict is Verdict.UNKNOWN:
+        _reopen_to_returned_peer(tunnel, around, delay_s)
+
+
+def _restart_retries(tunnel: Tunnel, delay_s: float, now: float) -> None:
+    """End the tunnel's backoff and rest, because gossip has news. A relayed one still gives the peer `delay_s`."""
+    tunnel.retry_at = now + delay_s if tunnel.path.relay_port else -inf
+    tunnel.retry_delay_s = FIRST_RETRY_DELAY_S
+    tunnel.rests_until = -inf
+
+
+def _change_path_or_session_if_due(tunnel: Tunnel, watched_path: Path, around: Surroundings, now: float) -> None:
+    """Take the first step that is due, if any. `watched_path` is the path that the tunnel's verdict is about."""
+    if tunnel.needs_next_path(now):
+        _try_next_path(tunnel, watched_path, around.relays, now)
     elif tunnel.needs_better_path(now):
         _move_to_better_path(tunnel, now)
     elif now >= tunnel.leaves_at:
@@ -277,40 +336,71 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
         _reset_after_failed_test(tunnel)
     elif tunnel.needs_another_handshake:
         tunnel.repeat_handshake()
-    if is_back and tunnel.silence.verdict is Verdict.UNKNOWN and (reach.advertised or not delay_s):
-        if around.is_hidden and around.relays and not tunnel.path.relay_port:
-            reopen_if_waiting(tunnel, around)
-        _hurry_if_sole_opener(tunnel, around)
+
+
+def _reopen_to_returned_peer(tunnel: Tunnel, around: Surroundings, delay_s: float) -> None:
+    """Speed up the handshake with a peer that has just become live, unless it is hidden and gets to act first."""
+    if not tunnel.reach.advertised and delay_s:
+        return
+    if around.is_hidden and around.relays and not tunnel.path.relay_port:
+        reopen_if_waiting(tunnel, around)
+    _hurry_if_sole_opener(tunnel, around)
 
 
 def leave_narrow_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: bool) -> None:
-    """Move to a path that may be wider, if there is one. Gossip only tries the addresses that rank above the working
-    one, so those below it are worth a handshake. Of a public and a hidden node, only the latter has any to try."""
-    reach, current, tunnel.narrow.leaves_at = tunnel.reach, tunnel.endpoint, inf
+    """Move a tunnel whose path drops full-sized packets to one that may be wider, if there is one. Between a public and
+    a hidden node, that is left to the hidden one, because only it has addresses to try."""
+    tunnel.narrow.leaves_at = inf
+    reach = tunnel.reach
+    current = tunnel.endpoint
     if current is None or tunnel.is_in_doubt or (reach.advertised is None and not is_hidden):
         return
-    addresses = [] if reach.working is None else reach.addresses[reach.addresses.index(reach.working) :]
-    relayed = [path for path in list_paths(reach, relays) if path.relay_port]
-    paths = {path.endpoint: path for path in (*map(Path, addresses), *relayed)}
+
     # While a tunnel between public nodes tries a relay, it fails all the nodes that are relayed through it.
     may_carry_others = not is_hidden and reach.advertised is not None
-    if (best := tunnel.narrow.choose(current, paths, now, is_patient=may_carry_others)) != current:
-        is_likely = paths[best].relay_port or best == reach.working
-        tunnel.left_path = tunnel.path
-        tunnel.move(paths[best], is_reset=True, patience_s=PATIENCE_S if is_likely else BRIEF_PATIENCE_S)
+    path_by_endpoint = _find_alternative_paths(reach, relays)
+    best_endpoint = tunnel.narrow.choose(current, path_by_endpoint, now, is_patient=may_carry_others)
+    if best_endpoint == current:
+        return
+
+    path = path_by_endpoint[best_endpoint]
+    is_likely_to_work = path.relay_port or best_endpoint == reach.working
+    tunnel.left_path = tunnel.path
+    tunnel.move(path, is_reset=True, patience_s=PATIENCE_S if is_likely_to_work else BRIEF_PATIENCE_S)
+
+
+def _find_alternative_paths(reach: Reach, relays: Relays) -> dict[Address, Path]:
+    """Return the paths that a narrow tunnel may try, by endpoint: first the direct ones, and then the relayed ones."""
+    paths = {}
+    if reach.working is not None:
+        # Gossip only tries the addresses that rank above the working one, so those below it are worth a handshake.
+        working_rank = reach.addresses.index(reach.working)
+        for address in reach.addresses[working_rank:]:
+            paths[address] = Path(address)
+
+    for path in list_paths(reach, relays):
+        if path.relay_port:
+            paths[path.endpoint] = path
+    return paths
 
 
 def reopen_if_waiting(tunnel: Tunnel, around: Surroundings) -> bool:
-    """Call this once a carrier or a relay is up. A handshake with a hidden peer may have been lost without it, and
-    WireGuard would take 5 s to repeat it, so start another. Return whether this was such a tunnel."""
-    if not (tunnel.silence.is_awaiting_handshake and tunnel.reach.needs_traversal) or tunnel.path.nat_port:
+    """Start another handshake if the tunnel is still waiting for one with a hidden peer, and return whether it was.
+
+    Call this once a carrier or a relay is up. The first handshake may have been lost without it, and WireGuard would
+    take 5 s to repeat it."""
+    is_waiting = tunnel.silence.is_awaiting_handshake and tunnel.reach.needs_traversal
+    if not is_waiting or tunnel.path.nat_port:
         return False
-    tunnel.move(choose_first_path(tunnel.reach, around.relays, is_hidden=True, is_opener=True), is_reset=True)
+    path = choose_first_path(tunnel.reach, around.relays, is_hidden=True, is_opener=True)
+    tunnel.move(path, is_reset=True)
     return True
 
 
 def _hurry_if_sole_opener(tunnel: Tunnel, around: Surroundings) -> None:
-    """If this node is hidden, a public peer has nowhere to send a handshake of its own, and a hidden one leaves
+    """Start the handshake at once if the peer won't start one that could cross it.
+
+    That is so if this node is hidden: a public peer has nowhere to send a handshake of its own, and a hidden one leaves
     the relay to this end. Call this once the peer is live, since it may not know this node before that."""
     is_sole_opener = around.is_hidden and (tunnel.path.relay_port or tunnel.reach.advertised)
     if is_sole_opener and not tunnel.reach.is_go_node and len(around.overlay) <= MAX_HURRIED_TUNNELS:
@@ -323,6 +413,7 @@ def _adopt_foreign_path(tunnel: Tunnel, around: Surroundings) -> None:
         tunnel.move(Path(tunnel.reach.tcp_addresses[0], is_tcp=True), is_reset=False)
         tunnel.has_needed_tcp = True
         tunnel.silence.doubt()
+
     if tunnel.endpoint is not None and _has_peer_punched(tunnel, around):
         tunnel.session_relay = None
         tunnel.move(Path(tunnel.endpoint, nat_port=tunnel.port), is_reset=False)
@@ -331,7 +422,8 @@ def _adopt_foreign_path(tunnel: Tunnel, around: Surroundings) -> None:
 def _has_peer_punched(tunnel: Tunnel, around: Surroundings) -> bool:
     """Return whether this hidden node's WireGuard has a hidden peer at a public endpoint that is new to us: from an
     earlier agent, or because the peer's probes got through after this end had given up."""
-    endpoint, reach = tunnel.endpoint, tunnel.reach
+    endpoint = tunnel.endpoint
+    reach = tunnel.reach
     if not around.is_hidden or endpoint is None or tunnel.is_reset:
         return False
     is_news = reach.needs_traversal and not tunnel.path.nat_port and endpoint not in reach.addresses
@@ -339,52 +431,82 @@ def _has_peer_punched(tunnel: Tunnel, around: Surroundings) -> bool:
 
 
 def _keep_or_leave_punched_path(tunnel: Tunnel, relays: Relays, now: float, *, is_hidden: bool) -> None:
-    """Keep the path unless it is given up or no longer needed. Without a relay, one that has worked is still the best
-    hope, but an endpoint that has never answered may be a stranger's."""
-    is_over, tunnel.is_punch_over = tunnel.is_punch_over, False
+    """Keep a punched path, unless there is a better one, or it has been given up or is no longer needed."""
+    is_given_up = tunnel.is_punch_over
+    tunnel.is_punch_over = False
+
+    # A punched path is watched elsewhere (traversal/liveness.py), so silence doesn't count against it here.
     tunnel.failed.clear()
     tunnel.rests_until = -inf
     if tunnel.silence.verdict is not Verdict.WORKS:
         tunnel.silence.stop()
-    former = relays.find_path(tunnel.session_relay)
+
+    former_relay_path = relays.find_path(tunnel.session_relay)
+    is_needed = is_hidden and (tunnel.reach.needs_traversal or tunnel.is_proven)
     if tunnel.has_better_path:
         _move_to_better_path(tunnel, now)
-    elif is_over and former is not None:
-        tunnel.move(former, is_reset=tunnel.is_reset)
-    elif (is_over and relays) or not (is_hidden and (tunnel.reach.needs_traversal or tunnel.is_proven)):
-        tunnel.move(choose_first_path(tunnel.reach, relays, is_hidden=is_hidden, is_opener=True), is_reset=True)
-    elif is_over and tunnel.session_relay is not None:
-        tunnel.path, tunnel.endpoint, tunnel.is_reset = LEARNED_PATH, None, True
+    elif is_given_up and former_relay_path is not None:
+        tunnel.move(former_relay_path, is_reset=tunnel.is_reset)
+    elif (is_given_up and relays) or not is_needed:
+        path = choose_first_path(tunnel.reach, relays, is_hidden=is_hidden, is_opener=True)
+        tunnel.move(path, is_reset=True)
+    elif is_given_up and tunnel.session_relay is not None:
+        # There is no relay left. A path that has worked would still be the best hope, but this endpoint has never
+        # answered, and may be a stranger's.
+        tunnel.path = LEARNED_PATH
+        tunnel.endpoint = None
+        tunnel.is_reset = True
 
 
 def _follow_peer(tunnel: Tunnel, around: Surroundings, delay_s: float, now: float, *, has_news: bool) -> None:
     """Record the path that WireGuard really uses, and when to leave it if it can't be kept."""
-    was_direct, tunnel.is_punch_over = tunnel.path.is_direct, False
+    was_direct = tunnel.path.is_direct
+    tunnel.is_punch_over = False
     tunnel.path, is_usable = _find_actual_path(tunnel, around)
+
     if is_usable:
         tunnel.leaves_at = inf
-    else:  # both ends hear of a relay's death at the same moment
-        tunnel.leaves_at = min(tunnel.leaves_at, now + delay_s if tunnel.endpoint in around.overlay else now)
-    # A peer that moves to a relay has found the direct path dead, unless it has restarted and lost the endpoint of this
-    # hidden node. The handshake that would have followed the test tells the two apart.
-    is_untried = around.is_hidden and tunnel.has_moved_in_test
-    if was_direct and tunnel.path.relay_port and not has_news and not is_untried:
+    else:
+        # Both ends hear of a relay's death at the same moment, so one of them has to wait.
+        leaves_at = now + delay_s if tunnel.endpoint in around.overlay else now
+        tunnel.leaves_at = min(tunnel.leaves_at, leaves_at)
+
+    # A peer that moves to a relay has usually found the direct path dead, so that isn't retried for a while. But it may
+    # just have restarted, and lost the endpoint of this hidden node. If it moved during our test, the handshake that
+    # would have followed the test is still needed to tell the two cases apart.
+    has_moved_to_relay = was_direct and tunnel.path.relay_port
+    is_direct_path_untried = around.is_hidden and tunnel.has_moved_in_test
+    if has_moved_to_relay and not has_news and not is_direct_path_untried:
         tunnel.postpone_retry(now)
 
 
 def _find_actual_path(tunnel: Tunnel, around: Surroundings) -> tuple[Path, bool]:
     """Return the path to which the peer may have moved the tunnel, and whether it can still be used."""
-    endpoint, path, reach = tunnel.endpoint, tunnel.path, tunnel.reach
+    endpoint = tunnel.endpoint
+    path = tunnel.path
+    reach = tunnel.reach
+
+    # WireGuard sends to a relay, which may be gone by now.
     if endpoint in around.overlay or (path.relay_port and endpoint == path.endpoint):
-        relayed = around.relays.find_path(endpoint)
-        return relayed or LEARNED_PATH, relayed is not None
+        relayed_path = around.relays.find_path(endpoint)
+        if relayed_path is None:
+            return LEARNED_PATH, False
+        return relayed_path, True
+
+    # The tunnel is still on its carrier.
     if path.is_tcp and endpoint in (LOOPBACK, None):
-        return path, tunnel.is_proven or path.endpoint in reach.tcp_addresses
+        is_usable = tunnel.is_proven or path.endpoint in reach.tcp_addresses
+        return path, is_usable
+
+    # This node hasn't chosen a direct path over UDP, so any endpoint that WireGuard has comes from the peer.
     if path.is_tcp or not path.is_direct:
-        is_known = endpoint in (reach.working, reach.advertised)
-        path = Path(endpoint) if endpoint is not None and is_known else LEARNED_PATH
-        return path, reach.advertised is None or tunnel.silence.verdict is Verdict.WORKS
-    return path, tunnel.is_proven or path.endpoint in reach.addresses
+        is_usable = reach.advertised is None or tunnel.silence.verdict is Verdict.WORKS
+        if endpoint is not None and endpoint in (reach.working, reach.advertised):
+            return Path(endpoint), is_usable
+        return LEARNED_PATH, is_usable
+
+    is_usable = tunnel.is_proven or path.endpoint in reach.addresses
+    return path, is_usable
 
 
 def _start_over(tunnel: Tunnel, around: Surroundings) -> None:
@@ -392,51 +514,76 @@ def _start_over(tunnel: Tunnel, around: Surroundings) -> None:
     tunnel.failed.clear()
     tunnel.silence.stop()
     path = choose_first_path(tunnel.reach, around.relays, is_hidden=around.is_hidden, is_opener=True)
-    tunnel.move(next(iter(_list_favoured_carriers(tunnel)), path), is_reset=True)
+    carriers = _list_favoured_carriers(tunnel)
+    if carriers:
+        path = carriers[0]
+    tunnel.move(path, is_reset=True)
 
 
-def _try_next_path(tunnel: Tunnel, silent: Path, relays: Relays, now: float) -> None:
-    """Move a tunnel off the `silent` path. When all have failed, wait on the first one before starting over."""
-    # After a vain retry, a nearer relay that has already failed this peer would only prolong the interruption.
-    paths = list_paths(tunnel.reach, relays, tunnel.left_path)
-    if tunnel.reach.is_go_node and tunnel.endpoint != tunnel.path.endpoint:
-        paths = []  # it is behind NAT, and the endpoint that WireGuard has learned is the only one there is
+def _try_next_path(tunnel: Tunnel, silent_path: Path, relays: Relays, now: float) -> None:
+    """Move a tunnel off the `silent_path`. When all paths have failed, wait on the first one before starting over."""
     if tunnel.path.is_direct and not tunnel.failed:
         tunnel.postpone_retry(now)
-    tunnel.failed.add(silent)
-    paths[:0] = _list_favoured_carriers(tunnel)
-    if silent.is_tcp:  # in the same way, UDP has failed already
-        paths.sort(key=lambda path: path != tunnel.left_path)
-    untried = [path for path in paths if path not in tunnel.failed]
-    if paths:
-        tunnel.move((untried or paths)[0], is_reset=True)
+    tunnel.failed.add(silent_path)
+
+    paths = _list_fallback_paths(tunnel, silent_path, relays)
+    untried_paths = [path for path in paths if path not in tunnel.failed]
+    if untried_paths:
+        tunnel.move(untried_paths[0], is_reset=True)
         tunnel.failed.add(tunnel.path)  # already now, since a handshake from the peer may pull WireGuard off this path
-    if not untried:
-        tunnel.failed.clear()
-        # Gossip would notice that UDP works again, but not that a new network lets out only TCP.
-        may_need_tcp = tunnel.reach.tcp_addresses and tunnel.reach.working is None and not relays
-        tunnel.rests_until = now + (PATIENCE_S if may_need_tcp else PATH_REST_S)
-        tunnel.silence.give_up()
+        return
+
+    if paths:
+        tunnel.move(paths[0], is_reset=True)
+    tunnel.failed.clear()
+
+    # Gossip would notice that UDP works again, but not that a new network lets out only TCP.
+    may_need_tcp = tunnel.reach.tcp_addresses and tunnel.reach.working is None and not relays
+    rest_s = PATIENCE_S if may_need_tcp else PATH_REST_S
+    tunnel.rests_until = now + rest_s
+    tunnel.silence.give_up()
+
+
+def _list_fallback_paths(tunnel: Tunnel, silent_path: Path, relays: Relays) -> list[Path]:
+    """Return all the paths of a tunnel that has fallen silent on `silent_path`, in the order in which to try them."""
+    # If the tunnel has left a relay to try a better path, that relay is preferred. A nearer one that has already failed
+    # this peer would only prolong the interruption.
+    paths = list_paths(tunnel.reach, relays, favourite_relay=tunnel.left_path)
+    if tunnel.reach.is_go_node and tunnel.endpoint != tunnel.path.endpoint:
+        paths = []  # the peer is behind NAT, and the endpoint that WireGuard has learned is the only one there is
+    paths = [*_list_favoured_carriers(tunnel), *paths]
+
+    # Likewise, if it was TCP that it tried, direct UDP has failed already. So the path that it has left comes first.
+    if silent_path.is_tcp:
+        paths.sort(key=lambda path: path != tunnel.left_path)
+    return paths
 
 
 def _move_to_better_path(tunnel: Tunnel, now: float) -> None:
-    """Move to the path of `has_better_path`, test it, and back off the next attempt. A working direct session is kept,
-    but one through a relay or a carrier is reset, because a late packet would pull WireGuard back."""
-    working, is_indirect = tunnel.reach.working, bool(tunnel.path.relay_port) or tunnel.path.is_tcp
-    path = list_carriers(tunnel.reach)[0] if working is None else Path(working)
-    works = tunnel.silence.verdict is Verdict.WORKS
+    """Move to the path of `has_better_path`, test it, and back off the next attempt."""
+    working_address = tunnel.reach.working
+    better_path = list_carriers(tunnel.reach)[0] if working_address is None else Path(working_address)
+    was_indirect = bool(tunnel.path.relay_port) or tunnel.path.is_tcp
+    was_working = tunnel.silence.verdict is Verdict.WORKS
+
     tunnel.postpone_retry(now)
     tunnel.left_path = tunnel.path
-    if is_indirect:
-        tunnel.failed.add(path)  # until it has proven otherwise
-    tunnel.move(path, is_reset=is_indirect or not works, patience_s=BRIEF_PATIENCE_S if works else PATIENCE_S)
+    if was_indirect:
+        tunnel.failed.add(better_path)  # until it has proven otherwise
+
+    # A working direct session is kept. One through a relay or a carrier is reset, because a late packet from there
+    # would pull WireGuard back.
+    is_reset = was_indirect or not was_working
+    patience_s = BRIEF_PATIENCE_S if was_working else PATIENCE_S
+    tunnel.move(better_path, is_reset=is_reset, patience_s=patience_s)
     tunnel.silence.doubt()
 
 
 def _leave_unusable_path(tunnel: Tunnel, around: Surroundings) -> None:
     """Move to the first path, because the current one's relay or address is gone."""
-    path = next(iter(list_paths(tunnel.reach, around.relays)), LEARNED_PATH)
+    path = choose_best_path(tunnel.reach, around.relays)
     was_relayed = tunnel.endpoint in around.overlay
+
     # A public node lets a peer that has no address to try open the tunnel, unless they already needed a relay.
     if not (path.is_direct or around.is_hidden or was_relayed):
         path = LEARNED_PATH
@@ -445,12 +592,14 @@ def _leave_unusable_path(tunnel: Tunnel, around: Surroundings) -> None:
 
 def _reset_after_failed_test(tunnel: Tunnel) -> None:
     """Give the path one more chance with a new session, since the peer may only have lost the old one."""
-    is_likely = tunnel.path.relay_port or tunnel.path.is_tcp or tunnel.path.endpoint == tunnel.reach.working
+    is_likely_to_work = tunnel.path.relay_port or tunnel.path.is_tcp or tunnel.path.endpoint == tunnel.reach.working
     tunnel.silence.stop()
-    tunnel.move(tunnel.path, is_reset=True, patience_s=PATIENCE_S if is_likely else BRIEF_PATIENCE_S)
+    tunnel.move(tunnel.path, is_reset=True, patience_s=PATIENCE_S if is_likely_to_work else BRIEF_PATIENCE_S)
 
 
 def _list_favoured_carriers(tunnel: Tunnel) -> list[Path]:
     """Return the paths over TCP if they are to come first, because nothing suggests that UDP works again."""
     is_udp_untried = tunnel.reach.working is not None and Path(tunnel.reach.working) not in tunnel.failed
-    return list_carriers(tunnel.reach) if tunnel.has_needed_tcp and not is_udp_untried else []
+    if tunnel.has_needed_tcp and not is_udp_untried:
+        return list_carriers(tunnel.reach)
+    return []
