@@ -14,7 +14,7 @@ Sizes are those of IP packets inside the tunnel, and times are on the node's mon
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final, NamedTuple
@@ -41,7 +41,8 @@ RETEST_S: Final = 10.0
 """The time between two tests of a tunnel that carries large packets."""
 
 MIN_RETEST_S: Final = 0.5
-"""The same if the peer has found a wide path in doubt, so that both ends see it narrow before either of them leaves."""
+"""The time between two tests if the peer doubts a path that this end has found wide. Both ends should see that it is
+narrow before either of them leaves it."""
 
 MAX_RETEST_S: Final = 300.0
 """An idle narrow path is tested at growing intervals up to this, to notice a repair. An idle wide one never is."""
@@ -74,8 +75,10 @@ class Measurement:
         """The result, or None while there is none. Silence is no evidence: the peer may be unable to answer."""
         if self.largest_echo >= self.mtu:
             return WIDE
-        is_confirmed = self._confirmations >= (1 if self.largest_echo == self.last_width else CONFIRMATIONS)
-        return self.largest_echo if is_confirmed and self.largest_echo >= MIN_WIDTH_BYTES else None
+        needed_confirmations = 1 if self.largest_echo == self.last_width else CONFIRMATIONS
+        if self._confirmations >= needed_confirmations and self.largest_echo >= MIN_WIDTH_BYTES:
+            return self.largest_echo
+        return None
 
     @property
     def is_in_doubt(self) -> bool:
@@ -84,22 +87,38 @@ class Measurement:
 
     def begin_round(self) -> list[int]:
         """Return the sizes to send now, largest first, or none if the test is over."""
-        if self.width is not None or self._rounds >= (MAX_ROUNDS if self.largest_echo else MAX_UNANSWERED_ROUNDS):
+        max_rounds = MAX_ROUNDS if self.largest_echo else MAX_UNANSWERED_ROUNDS
+        if self.width is not None or self._rounds >= max_rounds:
             return []
-        self._rounds, self.is_round_answered = self._rounds + 1, False
+        self._rounds += 1
+        self.is_round_answered = False
+
         if not self.largest_echo:
-            return [self.mtu, SMALL_BYTES] if self.last_width == WIDE else [self.mtu, int(self.last_width), SMALL_BYTES]
-        # Each round settles one more binary digit of the width.
-        larger = (self.largest_echo + (STEP_BYTES << shift) for shift in reversed(range(self.mtu.bit_length())))
-        return [self.mtu, *(size for size in larger if size < self.mtu), self.largest_echo]
+            if self.last_width == WIDE:
+                return [self.mtu, SMALL_BYTES]
+            return [self.mtu, int(self.last_width), SMALL_BYTES]
+
+        # The sizes exceed the largest echo by powers of two, so each round settles one more binary digit of the width.
+        sizes = [self.mtu]
+        for shift in reversed(range(self.mtu.bit_length())):
+            size = self.largest_echo + (STEP_BYTES << shift)
+            if size < self.mtu:
+                sizes.append(size)
+        sizes.append(self.largest_echo)
+        return sizes
 
     def on_echo(self, size: int, peer_mtu: int) -> None:
+        """Record the echo of a packet of this `size`. The first echo raises the test's MTU to the peer's."""
         if not self.largest_echo:
             self.mtu = max(self.mtu, min(peer_mtu, MAX_PEER_MTU_BYTES))
+
         if size > self.largest_echo:
-            self.largest_echo, self._confirmations, self.is_round_answered = size, 0, True
+            self.largest_echo = size
+            self._confirmations = 0
+            self.is_round_answered = True
         elif size == self.largest_echo and not self.is_round_answered:
-            self._confirmations, self.is_round_answered = self._confirmations + 1, True
+            self._confirmations += 1
+            self.is_round_answered = True
 
 
 @dataclass(slots=True)
@@ -120,43 +139,66 @@ class Watch:
     _tx_bytes: int = 0
 
     def observe(self, tx_bytes: int, gossip_bytes: int, mtu: int) -> None:
-        """Take WireGuard's counter, and the agent's own share of it since the last reading. If the rest adds up to a
-        full-sized packet, then it may have been one."""
-        self.is_urgent |= tx_bytes - self._tx_bytes - gossip_bytes >= mtu
+        """Ask for a test if other programs may have sent a full-sized packet since the last reading. `tx_bytes` is
+        WireGuard's counter, and `gossip_bytes` what the agent itself has sent since then."""
+        foreign_bytes = tx_bytes - self._tx_bytes - gossip_bytes
+        if foreign_bytes >= mtu:
+            self.is_urgent = True
         self._tx_bytes = tx_bytes
 
     def on_peer_testing(self, now: float, *, is_in_doubt: bool) -> bool:
-        """Return whether the peer's test calls for one from this end right away."""
+        """Note that the peer is testing the path, and return whether that calls for a test from this end right away.
+        `is_in_doubt` says that the peer is missing the echo of a full-sized packet."""
         is_wide = self.width == WIDE
-        is_wanted = is_in_doubt or not is_wide
-        if is_wanted and now >= self.tested_at + (MIN_RETEST_S if is_wide and self._has_evidence else RETEST_S):
-            self.is_urgent, self.tested_at = True, -inf
-            return True
-        return False
+        if is_wide and not is_in_doubt:
+            return False
+
+        interval_s = MIN_RETEST_S if is_wide and self._has_evidence else RETEST_S
+        if now < self.tested_at + interval_s:
+            return False
+        self.is_urgent = True
+        self.tested_at = -inf
+        return True
 
     def is_due(self, endpoint: Address, now: float) -> bool:
+        """Return whether it is time to test the tunnel, whose endpoint is now this one."""
         if self.endpoint is None or endpoint != self.endpoint:
             return True
         if self.is_urgent:
             return now >= self.tested_at + RETEST_S
-        interval_s = min(max(RETEST_S, (now - self._narrow_since) / 4), MAX_RETEST_S)
-        return self.width != WIDE and now >= self.tested_at + interval_s
+        if self.width == WIDE:
+            return False
+
+        narrow_for_s = now - self._narrow_since
+        interval_s = min(max(RETEST_S, narrow_for_s / 4), MAX_RETEST_S)
+        return now >= self.tested_at + interval_s
 
     def begin(self, endpoint: Address, mtu: int, now: float) -> Measurement:
+        """Start a test of the path to `endpoint`. A new path counts as wide until the result is in."""
         if endpoint != self.endpoint:
-            self.endpoint, self.width, self._narrow_since = endpoint, WIDE, inf
-        self.tested_at, self.is_urgent = now, False
+            self.endpoint = endpoint
+            self.width = WIDE
+            self._narrow_since = inf
+        self.tested_at = now
+        self.is_urgent = False
         return Measurement(mtu, self.width)
 
     def finish(self, width: float | None, endpoint: Address | None, now: float) -> bool:
-        """Take the result of a test that has ended at `endpoint`, and return whether it says something about that."""
+        """Record the result of a test, and return whether it says something about the tunnel's current `endpoint`. It
+        doesn't if the tunnel has moved during the test, or if `width` is None because the test had no result."""
         if endpoint != self.endpoint:
             self.endpoint = None
             return False
-        self._has_evidence, self.width = width is not None, width or WIDE
-        self._narrow_since = inf if self.width == WIDE else min(self._narrow_since, now)
-        if self.width == WIDE or now >= self._narrow_since + SETTLED_S:
-            self.settled = self.width
+
+        self._has_evidence = width is not None
+        self.width = width or WIDE
+        if self.width == WIDE:
+            self._narrow_since = inf
+            self.settled = WIDE
+        else:
+            self._narrow_since = min(self._narrow_since, now)
+            if now >= self._narrow_since + SETTLED_S:
+                self.settled = self.width
         return self._has_evidence
 
 
@@ -181,9 +223,11 @@ class NarrowPaths:
         """Record a verdict about the current path. With a `delay_s`, this end lets the peer act first."""
         if width == WIDE:
             self._marks.pop(endpoint, None)
-            self.leaves_at, self._search_delay_s = inf, FIRST_SEARCH_DELAY_S
+            self.leaves_at = inf
+            self._search_delay_s = FIRST_SEARCH_DELAY_S
         else:
-            self._marks[endpoint], self.leaves_at = _Mark(width, now), now + LEAVE_DELAY_S + delay_s
+            self._marks[endpoint] = _Mark(width, now)
+            self.leaves_at = now + LEAVE_DELAY_S + delay_s
 
     def expire(self, now: float) -> None:
         if self._marks:
@@ -197,20 +241,36 @@ class NarrowPaths:
         limit = self._get_width(current)
         return [endpoint for endpoint, mark in self._marks.items() if endpoint != current and 0 < mark.width <= limit]
 
-    def choose(self, current: Address, others: Iterable[Address], now: float, *, is_patient: bool = False) -> Address:
-        """Return the first of `others` that is worth a try, or else the widest path. A tie keeps the `current` one.
-        A tunnel that `is_patient` tries each only once in AVOID_S."""
-        candidates = [current, *others]
-        stale = [one for one, mark in self._marks.items() if now >= mark.made_at + self._search_delay_s]
-        if not is_patient and all(one in self._marks for one in candidates) and any(one in stale for one in candidates):
+    def choose(
+        self, current: Address, alternatives: Iterable[Address], now: float, *, is_patient: bool = False
+    ) -> Address:
+        """Return the first of the `alternatives` that is worth a try, or else the widest path. A tie keeps the
+        `current` one. A tunnel that `is_patient` tries each only once in AVOID_S."""
+        candidates = [current, *alternatives]
+        if not is_patient and self._is_new_search_due(candidates, now):
             self._marks = {current: self._marks[current]}
             self._search_delay_s = min(2 * self._search_delay_s, AVOID_S)
-        best = max(candidates, key=lambda one: self._marks[one].width if one in self._marks else WIDE)
+
+        best = max(candidates, key=self._get_expected_width)
         if best != current:
             self._marks[best] = _Mark(0, now)  # in case it turns out to be silent
         return best
 
+    def _is_new_search_due(self, candidates: Collection[Address], now: float) -> bool:
+        """Return whether all the candidates have been tried, and one of them long enough ago to try them again."""
+        if not all(endpoint in self._marks for endpoint in candidates):
+            return False
+        return any(now >= self._marks[endpoint].made_at + self._search_delay_s for endpoint in candidates)
+
+    def _get_expected_width(self, endpoint: Address) -> float:
+        """Return the width to hope for: WIDE for an untried path, and 0 for one that was tried without a result."""
+        if endpoint not in self._marks:
+            return WIDE
+        return self._marks[endpoint].width
+
     def _get_width(self, endpoint: Address | None) -> float:
-        """A path counts as wide until a test has shown otherwise."""
+        """Return the width of a path, which counts as wide until a test has shown otherwise."""
         mark = None if endpoint is None else self._marks.get(endpoint)
-        return WIDE if mark is None else mark.width or WIDE
+        if mark is None or not mark.width:
+            return WIDE
+        return mark.width

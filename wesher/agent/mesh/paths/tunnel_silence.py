@@ -68,19 +68,28 @@ class Silence:
     ) -> None:
         self.verdict = Verdict.UNKNOWN
         self.quiet_since = -inf  # the last reply, or the start of the wait for a handshake
+
         self._delay_s = delay_s
         self._get_lag = get_lag
         self._get_round_trip = get_round_trip
-        self._counters = 0, 0
+
+        # The last reading.
+        self._counters = 0, 0  # the bytes received and sent
         self._last_handshake = 0
-        self._patience_s: float | None = None
+        self._observed_at = -inf
+
+        # The reply that is expected.
+        self._patience_s: float | None = None  # from `restart` until `start`
         self._handshake_due_at = -inf
         self._deadline = inf
         self._verdict_at_deadline = Verdict.SILENT
+
+        # Test packets.
         self._is_doubted = False
         self._tested_at = -inf
-        self._observed_at = -inf
-        self._confirmation_due_at = inf
+
+        # A first handshake that may be stuck.
+        self._confirmation_due_at = inf  # when a session must have followed the peer's initiation
         self._repeat_delays_s: tuple[float, ...] = ()
         self._repeat_at = inf
 
@@ -96,7 +105,7 @@ class Silence:
         """Whether the last reading showed that the first handshake is stuck, and only a reset will start another."""
         if not self.is_awaiting_handshake:
             return False
-        if self._confirmation_due_at < inf:
+        if self._confirmation_due_at < inf:  # something has arrived, so the two ends' handshakes may have crossed
             return self._observed_at >= self._confirmation_due_at
         return self._repeat_at < inf and self._observed_at >= self._repeat_at + self._get_round_trip()
 
@@ -116,7 +125,9 @@ class Silence:
 
     def restart(self, patience_s: float) -> None:
         """Expect a handshake within `patience_s` of `start`, on a tunnel that is new or has been reset."""
-        self.verdict, self._patience_s, self._deadline = Verdict.UNKNOWN, patience_s, inf
+        self.verdict = Verdict.UNKNOWN
+        self._patience_s = patience_s
+        self._deadline = inf
         self._repeat_delays_s = ()
         self.on_reset()
 
@@ -125,13 +136,17 @@ class Silence:
         self._repeat_delays_s = REPEAT_DELAYS_S
 
     def on_handshake_started(self, now: float) -> None:
+        """Schedule the repeat of a handshake that has just started, if `allow_repeats` has left any."""
         if self._repeat_delays_s:
-            self._repeat_at, self._repeat_delays_s = now + self._repeat_delays_s[0], self._repeat_delays_s[1:]
+            self._repeat_at = now + self._repeat_delays_s[0]
+            self._repeat_delays_s = self._repeat_delays_s[1:]
 
     def on_reset(self) -> None:
         """Note that WireGuard's counters begin at zero again. The deadline stays, so a path that only lets the peer's
         initiations through is still given up in time."""
-        self._counters, self._last_handshake, self._confirmation_due_at = (0, 0), 0, inf
+        self._counters = 0, 0
+        self._last_handshake = 0
+        self._confirmation_due_at = inf
         self._repeat_at = inf
 
     def start(self, now: float) -> None:
@@ -139,11 +154,16 @@ class Silence:
         if self._patience_s is not None:
             self._handshake_due_at = now + self._patience_s
             self._expect(self._handshake_due_at, Verdict.SILENT)
-            self._patience_s, self._observed_at, self.quiet_since = None, now, now
+            self._patience_s = None
+            self._observed_at = now
+            self.quiet_since = now
 
     def stop(self) -> None:
         """Reset the verdict to UNKNOWN, and expect nothing until the tunnel sends again."""
-        self.verdict, self._patience_s, self._deadline, self._is_doubted = Verdict.UNKNOWN, None, inf, False
+        self.verdict = Verdict.UNKNOWN
+        self._patience_s = None
+        self._deadline = inf
+        self._is_doubted = False
 
     def give_up(self) -> None:
         """Count the tunnel as silent until something arrives."""
@@ -157,8 +177,10 @@ class Silence:
 
     def on_no_endpoint(self, now: float) -> None:
         """Make sure that a deadline is running. With nowhere to send, WireGuard would never miss a reply."""
-        works = self.verdict is Verdict.WORKS
-        deadline = now + BRIEF_PATIENCE_S if works else max(now + PATIENCE_S, self._handshake_due_at)
+        if self.verdict is Verdict.WORKS:
+            deadline = now + BRIEF_PATIENCE_S
+        else:
+            deadline = max(now + PATIENCE_S, self._handshake_due_at)
         if self.verdict is not Verdict.SILENT and deadline + self._grace_s < self._deadline:
             self._expect(deadline, Verdict.SILENT)
 
@@ -167,22 +189,45 @@ class Silence:
         self._is_doubted = True
 
     def observe(self, rx_bytes: int, tx_bytes: int, last_handshake: int, now: float) -> bool:
-        """Update the verdict. Return whether the caller must send a test packet."""
-        received_bytes, sent_bytes = rx_bytes - self._counters[0], tx_bytes - self._counters[1]
-        has_shaken_hands = last_handshake not in (0, self._last_handshake)
-        self._counters, self._last_handshake, self._observed_at = (rx_bytes, tx_bytes), last_handshake, now
-        if received_bytes and not last_handshake:
-            lag = self._get_lag()
-            wait_s = SECOND_CONFIRMATION_S + 2 * lag if self._delay_s else CONFIRMATION_S + lag
-            self._confirmation_due_at = now + wait_s
-        if rx_bytes and received_bytes and (has_shaken_hands or received_bytes not in _INITIATIONS_BYTES):
-            self.verdict, self._deadline, self.quiet_since = Verdict.WORKS, inf, now
+        """Update the verdict from a reading of WireGuard's counters. Return whether the caller must send a test
+        packet."""
+        former_rx_bytes, former_tx_bytes = self._counters
+        received_bytes = rx_bytes - former_rx_bytes
+        sent_bytes = tx_bytes - former_tx_bytes
+        has_new_handshake = last_handshake not in (0, self._last_handshake)
+        self._counters = rx_bytes, tx_bytes
+        self._last_handshake = last_handshake
+        self._observed_at = now
+
+        if received_bytes and not last_handshake:  # the peer's initiation has arrived, so a session must follow
+            self._confirmation_due_at = now + self._get_confirmation_wait()
+
+        has_received = rx_bytes and received_bytes  # a counter that has dropped to 0 has only been reset
+        has_reply = has_received and (has_new_handshake or received_bytes not in _INITIATIONS_BYTES)
+        if has_reply:
+            self.verdict = Verdict.WORKS
+            self._deadline = inf
+            self.quiet_since = now
         elif now >= self._deadline:
-            self.verdict, self._deadline = self._verdict_at_deadline, inf
+            self.verdict = self._verdict_at_deadline
+            self._deadline = inf
         elif sent_bytes > _KEEPALIVE_BYTES and self._deadline == inf and self.verdict is not Verdict.SILENT:
             self._expect(now + KEEPALIVE_PATIENCE_S, Verdict.SILENT)
+
         if not self._is_doubted or now < self._tested_at + MIN_TEST_INTERVAL_S:
             return False
+        return self._start_test(now)
+
+    def _get_confirmation_wait(self) -> float:
+        """Return how many seconds a session may take once this end has answered an initiation."""
+        lag_s = self._get_lag()
+        if self._delay_s:
+            return SECOND_CONFIRMATION_S + 2 * lag_s
+        return CONFIRMATION_S + lag_s
+
+    def _start_test(self, now: float) -> bool:
+        """Start a test of a doubted tunnel, and return True. Return False instead if the tunnel doesn't count as
+        working anyway, or if a running deadline will decide at least as soon."""
         self._is_doubted = False
         if self.verdict is not Verdict.WORKS or self._deadline <= now + BRIEF_PATIENCE_S + self._grace_s:
             return False
@@ -192,4 +237,5 @@ class Silence:
 
     def _expect(self, deadline: float, verdict: Verdict) -> None:
         """Arrange for `verdict` to apply unless something arrives by `deadline` plus the grace period."""
-        self._deadline, self._verdict_at_deadline = deadline + self._grace_s, verdict
+        self._deadline = deadline + self._grace_s
+        self._verdict_at_deadline = verdict
