@@ -58,7 +58,7 @@ class RelayReason(StrEnum):
     FAILED = auto()
     LOST = auto()  # a direct path has stopped working
     DISABLED = auto()  # this node has --no-direct
-    DECLINED = auto()  # the peer has
+    DECLINED = auto()  # the peer has --no-direct
     PEER_OVER_TCP = auto()  # the peer reaches the relay over TCP
     NO_ADDRESS = auto()  # the two have no usable public endpoints in the same IP version
     UNANSWERED = auto()  # the relay or the peer hasn't taken part
@@ -70,6 +70,13 @@ class Attempt(NamedTuple):
     endpoint: Endpoint
     delay_s: float
     pause_s: float
+
+
+class _Option(NamedTuple):
+    """One attempt of the series, before it is timed."""
+
+    endpoint: Endpoint  # the peer's
+    first_sender: Offer | None  # the offer of the end that gets a head start, if either does
 
 
 @dataclass(slots=True)
@@ -91,63 +98,99 @@ class Schedule:
     def complete(self, offer: Offer, now: float) -> Offer:
         """Return this end's `offer` with its record, which starts over if its endpoints have changed."""
         if self._own_endpoints != (offer.ipv4, offer.ipv6):
-            self._own_endpoints, self.retry_at = (offer.ipv4, offer.ipv6), -inf
+            self._own_endpoints = offer.ipv4, offer.ipv6
+            self.retry_at = -inf
             self._failures = self._early_deaths = 0
-        return replace(offer, failures=self._failures, wait_s=ceil(max(0.0, self.retry_at - now)))
 
-    def plan(self, own: Offer, theirs: Offer, now: float) -> Attempt | RelayReason | None:
+        wait_s = ceil(max(0.0, self.retry_at - now))
+        return replace(offer, failures=self._failures, wait_s=wait_s)
+
+    def plan(self, own_offer: Offer, peer_offer: Offer, now: float) -> Attempt | RelayReason | None:
         """Return the next attempt, or why there can be none, or None if it isn't due before `retry_at`."""
-        if theirs.is_over_tcp:
+        if peer_offer.is_over_tcp:
             return RelayReason.PEER_OVER_TCP
-        if own.declines or theirs.declines:
-            return RelayReason.DISABLED if own.declines else RelayReason.DECLINED
-        options = self._list_options(own, theirs)
+        if own_offer.declines:
+            return RelayReason.DISABLED
+        if peer_offer.declines:
+            return RelayReason.DECLINED
+        options = self._list_options(own_offer, peer_offer)
         if not options:
             return RelayReason.NO_ADDRESS
-        failures, wait_s = min((own.failures, own.wait_s), (theirs.failures, theirs.wait_s))
+
+        # The more hopeful record counts: the one with fewer failures, or else with the shorter wait.
+        failures, wait_s = min((own_offer.failures, own_offer.wait_s), (peer_offer.failures, peer_offer.wait_s))
         if wait_s:
-            self._failures, self.retry_at = failures, now + min(wait_s, PUNCH_REST_S)
+            self._failures = failures
+            self.retry_at = now + min(wait_s, PUNCH_REST_S)
             return None
+
+        # Each failure moves on to the next option, and the series starts over after the last.
         self._failures = failures % len(options)
-        endpoint, first = options[self._failures]
-        if self._failures == len(options) - 1:
+        option = options[self._failures]
+        is_last_option = self._failures == len(options) - 1
+        if is_last_option:
             self._delay_after_failure_s = PUNCH_REST_S
+        elif option.endpoint.ip.version == 6:
+            self._delay_after_failure_s = MIN_INTERVAL_S
         else:
-            self._delay_after_failure_s = MIN_INTERVAL_S if endpoint.ip.version == 6 else RETRY_DELAY_S
-        return _time_attempt(endpoint, own, theirs, first)
+            self._delay_after_failure_s = RETRY_DELAY_S
+        return _time_attempt(option, own_offer, peer_offer)
 
     def on_failed(self, now: float, *, is_own_fault: bool = False) -> None:
         """Record a failed attempt. If this host stalled and missed its turn, it is repeated soon."""
-        self._missed_turns = self._missed_turns + 1 if is_own_fault and self._missed_turns < MAX_MISSED_TURNS else 0
-        if self._missed_turns:
+        if is_own_fault and self._missed_turns < MAX_MISSED_TURNS:
+            self._missed_turns += 1
             self.retry_at = now + MIN_INTERVAL_S
         else:
-            self._failures, self.retry_at = min(self._failures + 1, 0xFF), now + self._delay_after_failure_s
+            self._missed_turns = 0
+            self._failures = min(self._failures + 1, 0xFF)  # an offer has one byte for it
+            self.retry_at = now + self._delay_after_failure_s
 
     def on_lost(self, lasted_s: float, now: float) -> None:
         """Record the end of a direct path. An attempt right away would most likely add a second interruption."""
         self._early_deaths = self._early_deaths + 1 if lasted_s < STABLE_S else 0
         self._failures = 0
-        self.retry_at = now + (RETRY_DELAY_S if self._early_deaths < MAX_EARLY_DEATHS else PUNCH_REST_S)
+        delay_s = RETRY_DELAY_S if self._early_deaths < MAX_EARLY_DEATHS else PUNCH_REST_S
+        self.retry_at = now + delay_s
 
-    def _list_options(self, own: Offer, theirs: Offer) -> list[tuple[Endpoint, Offer | None]]:
-        """Return each attempt's endpoint, and the offer of the end that sends first, by the module's table."""
-        options: list[tuple[Endpoint, Offer | None]] = []
-        if own.ipv6 and theirs.ipv6:
-            options.append((Endpoint(*theirs.ipv6), None))
-        if own.ipv4 and theirs.ipv4:
-            lower, higher = (own, theirs) if self.is_lower_key else (theirs, own)
-            eager = own if own.sends_first else theirs
-            order = (eager, eager, None) if own.sends_first != theirs.sends_first else (None, lower, higher)
-            return options + [(Endpoint(*theirs.ipv4), first) for first in order]
-        return options * 3
+    def _list_options(self, own_offer: Offer, peer_offer: Offer) -> list[_Option]:
+        """Return the series of attempts: one over IPv6 and three over IPv4, as far as both ends have those. If they
+        only share IPv6, that is tried three times."""
+        options = []
+        if own_offer.ipv6 and peer_offer.ipv6:
+            options.append(_Option(Endpoint(*peer_offer.ipv6), first_sender=None))
+        if not own_offer.ipv4 or not peer_offer.ipv4:
+            return options * 3
+
+        for first_sender in self._list_first_senders(own_offer, peer_offer):
+            options.append(_Option(Endpoint(*peer_offer.ipv4), first_sender))
+        return options
+
+    def _list_first_senders(self, own_offer: Offer, peer_offer: Offer) -> list[Offer | None]:
+        """Return the offer of the end that gets the head start in each attempt over IPv4, by the module's table."""
+        if own_offer.sends_first != peer_offer.sends_first:
+            eager_offer = own_offer if own_offer.sends_first else peer_offer
+            return [eager_offer, eager_offer, None]
+        if self.is_lower_key:
+            return [None, own_offer, peer_offer]
+        return [None, peer_offer, own_offer]
 
 
-def _time_attempt(endpoint: Endpoint, own: Offer, theirs: Offer, first: Offer | None) -> Attempt:
-    """The end that is nearer to the relay gets the signal sooner, and waits for half the difference of the round trips.
-    A helper's setup time is allowed twice, because it varies most on a busy host."""
-    head_start_s = 0.0 if first is None else HEAD_START_S + 2 * first.setup_ms / 1000
-    delay_s = max(0, theirs.round_trip_ms - own.round_trip_ms) / 2000 + (head_start_s if first is theirs else 0.0)
-    waiting_ms = own.round_trip_ms + theirs.round_trip_ms + 2 * max(own.setup_ms, theirs.setup_ms)
+def _time_attempt(option: _Option, own_offer: Offer, peer_offer: Offer) -> Attempt:
+    """Return this end's part in an attempt: how long after the relay's signal it starts to send, and when it stops."""
+    # A helper's setup time is allowed twice, here and below, because it varies most on a busy host.
+    head_start_s = 0.0
+    if option.first_sender is not None:
+        head_start_s = HEAD_START_S + 2 * option.first_sender.setup_ms / 1000
+
+    # The end that is nearer to the relay gets the signal sooner, and waits for half the difference of the round trips.
+    delay_s = max(0, peer_offer.round_trip_ms - own_offer.round_trip_ms) / 2000
+    if option.first_sender is peer_offer:
+        delay_s += head_start_s
+
+    slower_setup_ms = max(own_offer.setup_ms, peer_offer.setup_ms)
+    waiting_ms = own_offer.round_trip_ms + peer_offer.round_trip_ms + 2 * slower_setup_ms
     pause_s = min(DRAIN_S + head_start_s + PROBING_S + waiting_ms / 1000, MAX_PAUSE_S)
-    return Attempt(endpoint, min(DRAIN_S + delay_s, pause_s - PROBING_S), pause_s)
+
+    latest_start_s = pause_s - PROBING_S
+    return Attempt(option.endpoint, delay_s=min(DRAIN_S + delay_s, latest_start_s), pause_s=pause_s)

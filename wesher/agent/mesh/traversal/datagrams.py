@@ -69,7 +69,7 @@ class Offer:
     failures        how many attempts in a row it has seen fail
     wait_s          how long it wants to wait before the next one
     sends_first     its router may remember a packet that arrives too early
-    declines        it has --no-direct, or
+    declines        it has --no-direct, or `is_over_tcp`
     is_over_tcp     it reaches the relay over TCP, so it has no UDP endpoint to offer
     wants_answer    it hasn't received the other end's offer yet
     """
@@ -124,34 +124,38 @@ TraversalMessage: TypeAlias = Locate | Located | Offer | Ready | Go | Probe | Si
 
 
 def encode_traversal(message: TraversalMessage) -> bytes:
+    """Return the datagram for `message`, as laid out in this module's docstring."""
     match message:
         case Locate():
-            kind, body = 1, b""
+            return _add_header(1, b"")
         case Located(endpoint):
-            kind, body = 2, _encode_endpoint(endpoint)
+            return _add_header(2, _encode_endpoint(endpoint))
         case Offer():
-            kind, body = 3, _encode_offer(message)
+            return _add_header(3, _encode_offer(message))
         case Ready(peer, pause_ms):
-            kind, body = 4, _READY.pack(encode_ip(peer), pause_ms)
+            return _add_header(4, _READY.pack(encode_ip(peer), pause_ms))
         case Go(peer):
-            kind, body = 5, encode_ip(peer)
+            return _add_header(5, encode_ip(peer))
         case Probe(wants_answer):
-            kind, body = 6, bytes([wants_answer])
-        case SizeProbe(length, token, mtu, is_echo, is_in_doubt):
-            flags = _IS_ECHO * is_echo | _IS_IN_DOUBT * is_in_doubt
-            kind, body = 7, _SIZE_PROBE.pack(flags, token, mtu).ljust(length - _HEADER_BYTES, b"\0")
-    return MAGIC + bytes([kind]) + body
+            return _add_header(6, bytes([wants_answer]))
+        case SizeProbe():
+            return _add_header(7, _encode_size_probe(message))
 
 
 def decode_traversal(data: bytes) -> TraversalMessage:
-    """Decode a datagram that starts with MAGIC. Raises WireError."""
-    kind, body = int.from_bytes(data[1:2]), data[_HEADER_BYTES:]
+    """Decode a datagram that starts with MAGIC. Raises WireError if it is truncated, of an unknown kind, or a Located
+    without an endpoint."""
+    kind = int.from_bytes(data[1:2])
+    body = data[_HEADER_BYTES:]
+
     try:
         match kind:
             case 1:
                 return Locate()
-            case 2 if endpoint := _decode_endpoint(body):
-                return Located(endpoint)
+            case 2:
+                endpoint = _decode_endpoint(body)
+                if endpoint is not None:
+                    return Located(endpoint)
             case 3:
                 return _decode_offer(body)
             case 4:
@@ -160,20 +164,49 @@ def decode_traversal(data: bytes) -> TraversalMessage:
             case 5:
                 return Go(decode_ip(body[:16]))
             case 6:
-                return Probe(*struct.unpack_from("?", body))
+                (wants_answer,) = struct.unpack_from("?", body)
+                return Probe(wants_answer)
             case 7:
-                flags, token, mtu = _SIZE_PROBE.unpack_from(body)
-                return SizeProbe(len(data), token, mtu, bool(flags & _IS_ECHO), bool(flags & _IS_IN_DOUBT))
+                return _decode_size_probe(body, length=len(data))
     except struct.error:
         raise WireError(Reason.TRUNCATED, f"{len(body)} bytes in a traversal message of kind {kind}") from None
     raise WireError(Reason.UNSUPPORTED_TYPE, f"a traversal message of kind {kind}")
 
 
+def _add_header(kind: int, body: bytes) -> bytes:
+    return MAGIC + bytes([kind]) + body
+
+
+def _encode_size_probe(probe: SizeProbe) -> bytes:
+    flags = 0
+    if probe.is_echo:
+        flags |= _IS_ECHO
+    if probe.is_in_doubt:
+        flags |= _IS_IN_DOUBT
+
+    body = _SIZE_PROBE.pack(flags, probe.token, probe.mtu)
+    return body.ljust(probe.length - _HEADER_BYTES, b"\0")
+
+
+def _decode_size_probe(body: bytes, length: int) -> SizeProbe:
+    flags, token, mtu = _SIZE_PROBE.unpack_from(body)
+    return SizeProbe(length, token, mtu, is_echo=bool(flags & _IS_ECHO), is_in_doubt=bool(flags & _IS_IN_DOUBT))
+
+
 def _encode_offer(offer: Offer) -> bytes:
-    flags = _WANTS_ANSWER * offer.wants_answer | _DECLINES * offer.declines | _SENDS_FIRST * offer.sends_first
-    flags |= _IS_OVER_TCP * offer.is_over_tcp
-    endpoints = _encode_endpoint(offer.ipv4), _encode_endpoint(offer.ipv6)
-    return _OFFER.pack(flags, *endpoints, offer.round_trip_ms, offer.setup_ms, offer.failures, offer.wait_s)
+    flags = 0
+    if offer.wants_answer:
+        flags |= _WANTS_ANSWER
+    if offer.declines:
+        flags |= _DECLINES
+    if offer.sends_first:
+        flags |= _SENDS_FIRST
+    if offer.is_over_tcp:
+        flags |= _IS_OVER_TCP
+
+    ipv4 = _encode_endpoint(offer.ipv4)
+    ipv6 = _encode_endpoint(offer.ipv6)
+    return _OFFER.pack(flags, ipv4, ipv6, offer.round_trip_ms, offer.setup_ms, offer.failures, offer.wait_s)
 
 
 def _decode_offer(body: bytes) -> Offer:
@@ -193,7 +226,10 @@ def _decode_offer(body: bytes) -> Offer:
 
 
 def _encode_endpoint(endpoint: _Endpoint | None) -> bytes:
-    return bytes(_ENDPOINT.size) if endpoint is None else _ENDPOINT.pack(encode_ip(endpoint[0]), endpoint[1])
+    if endpoint is None:
+        return bytes(_ENDPOINT.size)
+    ip, port = endpoint
+    return _ENDPOINT.pack(encode_ip(ip), port)
 
 
 def _decode_endpoint(data: bytes) -> _Endpoint | None:

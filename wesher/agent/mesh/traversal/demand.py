@@ -28,15 +28,17 @@ class Demand:
     """Watches what is sent into one tunnel. All times are on the node's monotonic clock."""
 
     def __init__(self) -> None:
-        self._level = 0.0
-        self._own_bytes = 0
+        self._level = 0.0  # of the leaky bucket, in bytes
+        self._own_bytes = 0  # what the agent has sent since the last reading
         self._stream_ends_at = -inf
         self._observed_at = -inf
         self._tx_bytes = self._last_handshake = 0
 
     def on_own_datagram(self, payload_bytes: int, ip_version: int) -> None:
+        """Note that the agent has sent a datagram into the tunnel, and count it as WireGuard does."""
         packet_bytes = _UDP_HEADER_BYTES[ip_version] + payload_bytes
-        self._own_bytes += _WIREGUARD_HEADER_BYTES + packet_bytes + -packet_bytes % _PADDING_BYTES
+        padding_bytes = -packet_bytes % _PADDING_BYTES
+        self._own_bytes += _WIREGUARD_HEADER_BYTES + packet_bytes + padding_bytes
 
     def on_own_stream(self, now: float) -> None:
         """Note that one of gossip's connections is open, or has just been closed."""
@@ -46,10 +48,16 @@ class Demand:
         """Take WireGuard's counter, and return whether other programs have used the tunnel lately. A reading after a
         handshake doesn't count, because it includes whatever gossip had been queued before. Nor does one of a tunnel
         that `has_relayed` the packets of another."""
-        if self._observed_at > self._stream_ends_at and last_handshake == self._last_handshake and not has_relayed:
+        is_free_of_streams = self._observed_at > self._stream_ends_at
+        is_same_session = last_handshake == self._last_handshake
+        if is_free_of_streams and is_same_session and not has_relayed:
             foreign_bytes = tx_bytes - self._tx_bytes - self._own_bytes
-            level = self._level + foreign_bytes - LEAK_BYTES_PER_S * (now - self._observed_at)
+            leaked_bytes = LEAK_BYTES_PER_S * (now - self._observed_at)
+            level = self._level + foreign_bytes - leaked_bytes
             self._level = min(max(0.0, level), 2 * BUSY_BYTES)
-        self._tx_bytes, self._own_bytes, self._observed_at = tx_bytes, 0, now
+
+        self._tx_bytes = tx_bytes
+        self._own_bytes = 0
+        self._observed_at = now
         self._last_handshake = last_handshake
         return self._level >= BUSY_BYTES

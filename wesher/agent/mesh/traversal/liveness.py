@@ -32,8 +32,11 @@ class Liveness:
 
     def needs_test(self, rx_bytes: int, tx_bytes: int, now: float) -> bool:
         """Take the counters, and return whether the path has left data unanswered, or has been idle for too long."""
-        has_received, has_sent = rx_bytes != self._rx_bytes, tx_bytes > self._tx_bytes + _KEEPALIVE_BYTES
-        self._rx_bytes, self._tx_bytes = rx_bytes, tx_bytes
+        has_received = rx_bytes != self._rx_bytes
+        has_sent = tx_bytes > self._tx_bytes + _KEEPALIVE_BYTES
+        self._rx_bytes = rx_bytes
+        self._tx_bytes = tx_bytes
+
         if has_received:
             self._received_at = now
             return False
