@@ -138,7 +138,9 @@ class InstalledPeers:
         if former_peer is not None:
             if (former_peer.endpoint, former_peer.port) != (peer.endpoint, peer.port):
                 self._former_endpoints.pop(key, None)
-                if self._has_moved(peer):  # behind a relay or a NAT, WireGuard may roam to any path that works
+                # Only a move to a direct address rules out the former endpoint. Behind a relay or a NAT, WireGuard may
+                # roam to any path that works.
+                if self._has_moved(peer):
                     self._former_endpoints[key] = former_peer.endpoint
             if former_peer.overlay_addr != peer.overlay_addr:
                 self._lost_addresses.add(former_peer.overlay_addr)

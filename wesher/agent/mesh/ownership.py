@@ -257,7 +257,7 @@ class Ownership:
         return certificate.gossip_key
 
     def _record_expired_caller(self, certificate: Certificate) -> None:
-        """Remember that this node was turned away just now. Only the latest MAX_EXPIRED_CALLERS are kept."""
+        """Remember that the certificate's holder was just turned away. Only the latest MAX_EXPIRED_CALLERS are kept."""
         self._expired_callers.pop(certificate.name, None)  # so that it moves to the end
         self._expired_callers[certificate.name] = certificate.expires_at, self._today
         callers = list(self._expired_callers.items())

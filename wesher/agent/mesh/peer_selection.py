@@ -244,6 +244,7 @@ class _Contest:
     def _resolve_conflicts(self, reserved: Mapping[object, str]) -> tuple[list[Peer], list[Refusal]]:
         """Return the candidates that get their address, key and name, and refusals for the others. None of them gets
         an address that is `reserved` for a retained peer."""
+        # Only the candidates that get their key and name compete for addresses.
         by_precedence = _sort_by_precedence(self._candidate_peers, self._active_peers)
         with_key_and_name, _ = _remove_duplicates(by_precedence, {}, _get_key_and_name)
 
@@ -252,7 +253,8 @@ class _Contest:
         winner_by_address = {peer.overlay_addr: peer for peer in worst_claim_first}
         winner_names = {peer.name for peer in winner_by_address.values()}
 
-        # The sort is stable: the other peers keep their order for what the winners leave.
+        # Hand out all three claims, to those winners first. The sort is stable, so the other peers keep their order for
+        # what the winners leave.
         winners_first = sorted(by_precedence, key=lambda peer: peer.name not in winner_names)
         return _remove_duplicates(winners_first, reserved, get_unique_attributes)
 

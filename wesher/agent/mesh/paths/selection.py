@@ -407,12 +407,12 @@ class Paths:
     def _wake_for_relay_changes(
         self, former_paths: set[Path], paths: set[Path], around: Surroundings, now: float
     ) -> list[bytes]:
-        """Return the keys of the tunnels that need a look because relays have come or gone. `former_paths` and `paths`
-        are the relayed paths before and after that change."""
+        """Let waiting tunnels try any new relays, and return the keys of the tunnels that need a look because relays
+        have come or gone. `former_paths` and `paths` are the relayed paths before and after that change."""
         lost_addresses = {path.endpoint for path in former_paths - paths}
         keys = self._list_sending_to(lost_addresses)
 
-        # A new relay ends the rest of the tunnels that have run out of paths.
+        # Tunnels that have run out of paths needn't wait any longer once there is a new relay.
         new_relays = [self._relays[path.endpoint] for path in paths - former_paths]
         if new_relays:
             for tunnel in self._tunnels.values():

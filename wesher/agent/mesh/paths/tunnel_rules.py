@@ -318,7 +318,7 @@ def update_tunnel(tunnel: Tunnel, reach: Reach, around: Surroundings, delay_s: f
 
 
 def _restart_retries(tunnel: Tunnel, delay_s: float, now: float) -> None:
-    """End the tunnel's backoff and rest, because gossip has news. A relayed one still gives the peer `delay_s`."""
+    """Let the tunnel try its paths again, because gossip has news. A relayed one still gives the peer `delay_s`."""
     tunnel.retry_at = now + delay_s if tunnel.path.relay_port else -inf
     tunnel.retry_delay_s = FIRST_RETRY_DELAY_S
     tunnel.rests_until = -inf
@@ -553,7 +553,7 @@ def _list_fallback_paths(tunnel: Tunnel, silent_path: Path, relays: Relays) -> l
         paths = []  # the peer is behind NAT, and the endpoint that WireGuard has learned is the only one there is
     paths = [*_list_favoured_carriers(tunnel), *paths]
 
-    # Likewise, if it was TCP that it tried, direct UDP has failed already. So the path that it has left comes first.
+    # If TCP has fallen silent, direct UDP has failed before it. So go back to the path that the tunnel left, if any.
     if silent_path.is_tcp:
         paths.sort(key=lambda path: path != tunnel.left_path)
     return paths
