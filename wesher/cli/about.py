@@ -13,6 +13,7 @@ from wesher.version import VERSION
 @click.argument("words", nargs=-1, metavar="[COMMAND]")
 @click.pass_context
 def help(ctx: click.Context, words: Sequence[str]) -> None:
+    # Walk down to the context of the command that the words name, such as `guest add`.
     subject = ctx.find_root()
     for word in words:
         if not isinstance(subject.command, click.Group):

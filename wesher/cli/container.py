@@ -30,16 +30,24 @@ _REFUSALS: Final = {
 
 def refuse_host_command(command: str, arguments: Sequence[str]) -> None:
     """Raise CommandError if `command` can't do its job in this container."""
-    names = [argument.partition("=")[0] for argument in arguments]
-    if command not in _REFUSALS or "--help" in names or "-h" in names:
+    if command not in _REFUSALS:
         return
-    if (command == "join" and {"--files", "--pod"} & {*names}) or (command == "gateway" and find_program("nft")):
+
+    options = {argument.partition("=")[0] for argument in arguments}
+    if "--help" in options or "-h" in options:
+        return
+    if command == "join" and ("--files" in options or "--pod" in options):
+        return
+    if command == "gateway" and find_program("nft"):
         return
     raise NotPossibleInContainer(_REFUSALS[command])
 
 
 def refuse_to_leave_while_running(daemon: Daemon) -> None:
-    """Raise CommandError if this container belongs to a running node. Any other may still unblock the addresses."""
+    """Refuse `wesher leave` with a CommandError if this container belongs to a running node.
+
+    This raises nothing in any other container, where the command can still unblock the nodes' addresses.
+    """
     if find_helper(daemon.interface) is not None or _is_listening(daemon):
         raise CommandError(f"the container engine would restart this node, and it would rejoin; to leave, {_LEAVE}")
 

@@ -35,7 +35,7 @@ _OWNER_COMMANDS: Final = ("approve", "revoke")
 _OWNER_INVITE_OPTIONS: Final = ("--for", "--range", "--expires", "--list", "--owner-key")
 
 _COMMANDS_THAT_KEEP_ROOT: Final = ("guest", "join", "leave", "service", "set", "uninstall")
-"""These change the host after the agent has answered. All others drop root before they read."""
+"""These change the host after the agent has answered. All others drop root before they read its answer."""
 
 _LATE_IMPORTS: Final = (
     "encodings.idna",
@@ -119,18 +119,14 @@ class DefaultAgentGroup(click.Group):
     """A command group that runs `agent` if no command is named, as the Go wesher does."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Insert `agent` if no command is named. The daemon takes no arguments, so a first word that isn't an option
-        must be a command. As in the Go wesher, --log-level may come before `agent`."""
-        if ctx.resilient_parsing and not args:  # shell completion: the first word may still become a command
+        """Parse `args`, with `agent` inserted if they name no command. Raises UsageError if they are meant for
+        wesher-owner."""
+        is_completing = ctx.resilient_parsing
+        if is_completing and not args:  # the first word may still become a command
             return super().parse_args(ctx, args)
-        if not ctx.resilient_parsing:
-            _refuse_owner_command(args[1:] if args[:1] == ["help"] else args)
-        length = _count_log_level_words(args)
-        if args[length : length + 1] == ["agent"]:
-            args = ["agent", *args[:length], *args[length + 1 :]]
-        if not args or (args[0].startswith("-") and args[0] not in _GROUP_OPTIONS):
-            args = ["agent", *args]
-        return super().parse_args(ctx, args)
+        if not is_completing:
+            _refuse_owner_command(args)
+        return super().parse_args(ctx, _put_command_first(args))
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands from the table, without importing any of them."""
@@ -142,24 +138,54 @@ class DefaultAgentGroup(click.Group):
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the first word, which may be a command or one of the daemon's options."""
         agent = self.commands["agent"]
-        own = super().shell_complete(ctx, incomplete)
-        agents = agent.shell_complete(click.Context(agent, parent=ctx), incomplete)
-        return [*{item.value: item for item in [*agents, *own]}.values()]
+        group_items = super().shell_complete(ctx, incomplete)
+        agent_items = agent.shell_complete(click.Context(agent, parent=ctx), incomplete)
+        items_by_word = {item.value: item for item in agent_items + group_items}  # both offer --help, for example
+        return list(items_by_word.values())
 
 
 def _refuse_owner_command(args: Sequence[str]) -> None:
     """Raise UsageError, naming the right program, if `args` are meant for wesher-owner."""
-    command, *options = [word.partition("=")[0] for word in args] or [""]
-    if command in _OWNER_COMMANDS or (command == "invite" and any(one in _OWNER_INVITE_OPTIONS for one in options)):
+    if args and args[0] == "help":
+        args = args[1:]
+    if not args:
+        return
+
+    command, *options = [word.partition("=")[0] for word in args]
+    is_owners_invite = command == "invite" and any(option in _OWNER_INVITE_OPTIONS for option in options)
+    if command in _OWNER_COMMANDS or is_owners_invite:
         raise click.UsageError(
             f"only wesher-owner does this, on the computer that has the owner's key; see: wesher-owner {command} --help"
         )
 
 
-def _count_log_level_words(args: Sequence[str]) -> int:
+def _put_command_first(args: list[str]) -> list[str]:
+    """Return `args` so that they start with a command, or with an option such as --help.
+
+    The daemon takes no arguments, so a first word that isn't an option must be a command. As in the Go wesher,
+    --log-level may come before `agent`.
+    """
+    if not args:
+        return ["agent"]
+
+    length = _count_log_level_words(args[0])
+    log_level_words = args[:length]
+    later_words = args[length:]
+    if later_words and later_words[0] == "agent":
+        return ["agent", *log_level_words, *later_words[1:]]
+
+    if args[0].startswith("-") and args[0] not in _GROUP_OPTIONS:
+        return ["agent", *args]
+    return args
+
+
+def _count_log_level_words(first_word: str) -> int:
     """Return how many words a leading --log-level takes up with its value, or 0."""
-    first = args[0] if args else ""
-    return 2 if first == "--log-level" else int(first.startswith("--log-level="))
+    if first_word == "--log-level":
+        return 2
+    if first_word.startswith("--log-level="):
+        return 1
+    return 0
 
 
 @click.group(
@@ -179,7 +205,10 @@ def cli() -> None:
 
 
 def main() -> NoReturn:
-    """Run the command and exit, printing an error as one line. A cluster key first causes `restart_without_key`."""
+    """Run the command and exit, printing any error as one line.
+
+    If `agent` or `check` was passed a cluster key, the program first restarts itself; see `restart_without_key`.
+    """
     fill_standard_descriptors()  # before anything opens a file
     _reopen_closed_streams()
     with read_without_root(_LATE_IMPORTS):
@@ -187,20 +216,19 @@ def main() -> NoReturn:
 
 
 def _run_command() -> NoReturn:
+    """Run the command in sys.argv and exit, turning an exception into a message and an exit status."""
     update_setup(needs_sudo=os.geteuid() != 0 or _is_sudo_installed())
     try:
         os.environ.update(unquote_variables(os.environ))
     except ValueError as error:
         _exit_with_error(str(error), 2)
+
     command = _get_command_name(sys.argv[1:])
     if command in _COMMANDS_THAT_KEEP_ROOT:
         keep_root()
+
     try:
-        if command in _COMMANDS_WITH_CLUSTER_KEY:
-            restart_without_key()
-        obey_stop_signals(is_daemon=command in _DAEMON_COMMANDS)  # after the exec, which would drop a handled signal
-        if is_in_container():
-            _adapt_to_container(command)
+        _prepare_process(command)
         cli.main(prog_name="wesher", standalone_mode=False)
     except getattr(click.exceptions, "NoArgsIsHelpError", ()) as error:  # click 8.1 prints the help itself
         click.echo(error.format_message(), err=True)
@@ -220,6 +248,15 @@ def _run_command() -> NoReturn:
     sys.exit(0)
 
 
+def _prepare_process(command: str) -> None:
+    """Hide any cluster key from other users, set up the stop signals, and adapt to a container if this is one."""
+    if command in _COMMANDS_WITH_CLUSTER_KEY:
+        restart_without_key()
+    obey_stop_signals(is_daemon=command in _DAEMON_COMMANDS)  # after the exec, which would drop a handled signal
+    if is_in_container():
+        _adapt_to_container(command)
+
+
 def _adapt_to_container(command: str) -> None:
     """Word all fixes for containers, and raise CommandError if the command only works on a host."""
     from wesher.cli.container import refuse_host_command  # noqa: PLC0415 - a host never needs it
@@ -228,16 +265,42 @@ def _adapt_to_container(command: str) -> None:
     refuse_host_command(command, sys.argv[2:])
 
 
-def extract_cluster_key(
-    argv: Sequence[str], environment: Mapping[str, str]
-) -> tuple[str | None, list[str], dict[str, str]] | None:
+class ExtractedKey(NamedTuple):
+    """A cluster key, and the arguments and the environment from which it has been removed."""
+
+    key: str | None  # None if only an empty or overridden variable was removed
+    argv: list[str]
+    environment: dict[str, str]
+
+
+def extract_cluster_key(argv: Sequence[str], environment: Mapping[str, str]) -> ExtractedKey | None:
     """Return the cluster key, and `argv` and `environment` without it; or None if there is nothing to remove.
 
     As with every option, the command line wins, so a key file there discards a key in the environment. A key and a key
     file on the same command line are left for the parser to refuse, as is an empty option. An empty variable counts as
     unset.
     """
-    rest, key = [], None
+    option_key, clean_argv = _split_off_key_option(argv)
+    has_key_file = any(argument.partition("=")[0] == "--cluster-key-file" for argument in clean_argv)
+    clean_environment = dict(environment)
+    variable_key = clean_environment.pop("WESHER_CLUSTER_KEY", None)
+
+    if option_key is not None:
+        if has_key_file:
+            return None
+        return ExtractedKey(option_key, clean_argv, clean_environment)
+
+    if variable_key is None:
+        return None
+    if has_key_file or not variable_key:
+        return ExtractedKey(None, clean_argv, clean_environment)
+    return ExtractedKey(variable_key, clean_argv, clean_environment)
+
+
+def _split_off_key_option(argv: Sequence[str]) -> tuple[str | None, list[str]]:
+    """Return the value of the last --cluster-key, or None, and the other arguments."""
+    key = None
+    other_arguments = []
     remaining = iter(argv)
     for argument in remaining:
         if argument == "--cluster-key":
@@ -245,13 +308,8 @@ def extract_cluster_key(
         elif argument.startswith("--cluster-key="):
             key = argument.partition("=")[2]
         else:
-            rest.append(argument)
-    clean = {name: value for name, value in environment.items() if name != "WESHER_CLUSTER_KEY"}
-    has_key_file = any(argument.partition("=")[0] == "--cluster-key-file" for argument in rest)
-    from_environment = None if has_key_file else environment.get("WESHER_CLUSTER_KEY") or None
-    if (key is None and len(clean) == len(environment)) or (key is not None and has_key_file):
-        return None
-    return from_environment if key is None else key, rest, clean
+            other_arguments.append(argument)
+    return key, other_arguments
 
 
 def restart_without_key() -> None:
@@ -260,18 +318,21 @@ def restart_without_key() -> None:
     extracted = extract_cluster_key(sys.argv[1:], os.environ)
     if extracted is None:
         return
+
     key, argv, environment = extracted
     if key is not None:
         try:
             parse_cluster_key(key)
         except ValueError as error:
             raise click.UsageError(f"--cluster-key: {error}") from None
+
         from wesher.common.host.syscalls import make_memfd  # noqa: PLC0415 - most commands don't need ctypes
 
         fd = make_memfd("cluster-key", key.encode("utf-8", "surrogateescape"))
         os.fchmod(fd, 0o600)
         os.set_inheritable(fd, True)
         argv = [*argv, f"--cluster-key-file=/proc/self/fd/{fd}"]
+
     os.execve(sys.executable, [sys.executable, "-I", "-m", "wesher", *argv], environment)  # noqa: S606 - this program
 
 
@@ -288,7 +349,9 @@ def _handle_system_error(error: OSError) -> str:
 
 def _get_command_name(words: Sequence[str]) -> str:
     """Return the first word if it is a command, or an option such as --help. Otherwise return `agent`."""
-    return words[0] if words and words[0] in (*_COMMANDS, *_GROUP_OPTIONS) else "agent"
+    if words and words[0] in (*_COMMANDS, *_GROUP_OPTIONS):
+        return words[0]
+    return "agent"
 
 
 def _is_sudo_installed() -> bool:
@@ -298,14 +361,17 @@ def _is_sudo_installed() -> bool:
 def _reopen_closed_streams() -> None:
     """Give sys.stdout and sys.stderr a file if they are None, as Python leaves them when their file descriptor was
     closed at startup. By now, such a file descriptor is open on /dev/null."""
-    sys.stdout = sys.stdout or open(1, "w", closefd=False)  # noqa: SIM115 - open until the end
-    sys.stderr = sys.stderr or open(2, "w", closefd=False)  # noqa: SIM115
+    if not sys.stdout:
+        sys.stdout = open(1, "w", closefd=False)  # noqa: SIM115 - open until the end
+    if not sys.stderr:
+        sys.stderr = open(2, "w", closefd=False)  # noqa: SIM115
 
 
 def _add_help_hint(error: click.UsageError) -> str:
     """Return the error's message, pointing to --help unless it already suggests a fix. Few of click's own do."""
     text = error.format_message()
-    if "; " in text or text.endswith("?") or error.ctx is None:
+    suggests_fix = "; " in text or text.endswith("?")
+    if suggests_fix or error.ctx is None:
         return text
     return f"{text.removesuffix('.')}; see {error.ctx.command_path} --help"
 

@@ -46,7 +46,8 @@ _AGENT_SERVICE: Final = re.compile(r".*/(wesher(?:@.+)?)\.service")
 
 
 def complete_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    return _list_safe_completions(_read_peer_names(ctx, ("alive", "suspect", "failed", "left", "revoked")), incomplete)
+    names = _read_peer_names(ctx, ("alive", "suspect", "failed", "left", "revoked"))
+    return _list_safe_completions(names, incomplete)
 
 
 def complete_missing_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
@@ -56,15 +57,19 @@ def complete_missing_member(ctx: click.Context, _param: click.Parameter, incompl
 
 def complete_interface(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Complete the interfaces of the daemons running on this host."""
-    return _list_safe_completions(
-        (path.rpartition("/")[2].removesuffix(".sock") for path in glob("/run/wesher*/*.sock")), incomplete
-    )
+    interfaces = [path.rpartition("/")[2].removesuffix(".sock") for path in glob("/run/wesher*/*.sock")]
+    return _list_safe_completions(interfaces, incomplete)
 
 
 def complete_service(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Complete the installed services that run an agent."""
-    paths = (path for pattern in _SERVICE_FILES for path in glob(pattern))
-    return _list_safe_completions((match[1] for path in paths if (match := _AGENT_SERVICE.fullmatch(path))), incomplete)
+    services = []
+    for pattern in _SERVICE_FILES:
+        for path in glob(pattern):
+            match = _AGENT_SERVICE.fullmatch(path)
+            if match:
+                services.append(match[1])
+    return _list_safe_completions(services, incomplete)
 
 
 def complete_guest(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
@@ -119,6 +124,7 @@ class OptionType(click.ParamType):  # type: ignore[type-arg, unused-ignore]  # g
 
 
 def make_click_option(option: Option) -> click.Option:
+    """Return the click option for one of the daemon's. One without a metavar is a flag."""
     if option.metavar is None:
         return click.Option(
             [f"--{option.name}"], is_flag=True, envvar=option.env_var, help=option.help_text, hidden=option.hidden
@@ -149,11 +155,14 @@ class GroupedCommand(click.Command):
     """A command whose help lists the daemon's options under their headings, after its own."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        lists: dict[str, list[tuple[str, str]]] = {heading: [] for heading in ("Options", *OptionGroup)}
+        rows_by_heading: dict[str, list[tuple[str, str]]] = {heading: [] for heading in ("Options", *OptionGroup)}
         for parameter in self.get_params(ctx):
-            if (row := parameter.get_help_record(ctx)) is not None:
-                lists[_GROUPS.get(parameter.opts[0], "Options")].append(row)
-        for heading, rows in lists.items():
+            row = parameter.get_help_record(ctx)
+            if row is not None:
+                heading = _GROUPS.get(parameter.opts[0], "Options")
+                rows_by_heading[heading].append(row)
+
+        for heading, rows in rows_by_heading.items():
             if rows:
                 with formatter.section(heading):
                     formatter.write_dl(rows)
@@ -163,11 +172,12 @@ def pass_daemon(command: Callable[..., None]) -> Callable[..., None]:
     """Add --runtime-dir and --interface to `command`, which receives the Daemon they select as `daemon`."""
 
     @wraps(command)
-    def wrapper(runtime_dir: str, interface: str, **others: Any) -> None:
+    def wrapper(runtime_dir: str, interface: str, **other_options: Any) -> None:
         from wesher.admin.control.daemon import Daemon  # noqa: PLC0415
 
-        command(daemon=Daemon(runtime_dir, interface), **others)
+        command(daemon=Daemon(runtime_dir, interface), **other_options)
 
     for name, complete in (("runtime-dir", None), ("interface", complete_interface)):
-        click.option(f"--{name}", **get_click_settings(OPTIONS_BY_NAME[name]), shell_complete=complete)(wrapper)
+        add_option = click.option(f"--{name}", **get_click_settings(OPTIONS_BY_NAME[name]), shell_complete=complete)
+        add_option(wrapper)
     return wrapper

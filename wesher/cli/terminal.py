@@ -39,7 +39,7 @@ def show_text(text: str) -> None:
 
 
 def show_table(rows: Sequence[Sequence[str]]) -> None:
-    """The first row holds the headings."""
+    """Print a table whose first row holds the headings."""
     heading, *lines = format_table(rows)
     show_text("\n".join([paint(heading, Colour.HEADING), *lines]))
 
@@ -51,7 +51,7 @@ def show(prose: str) -> None:
 
 
 def say(prose: str) -> None:
-    """Print anything else, on standard error."""
+    """Print a remark that isn't the command's result, on standard error."""
     with making_room():
         click.echo(format_prose(prose, sys.stderr), err=True)
 
@@ -59,7 +59,10 @@ def say(prose: str) -> None:
 @delegate
 def _get_width() -> int | None:
     """Return the terminal's width in characters, or None if the output isn't a terminal."""
-    return measure_width(sys.stdout) or (80 if sys.stdout.isatty() else None)
+    width = measure_width(sys.stdout)
+    if width:
+        return width
+    return 80 if sys.stdout.isatty() else None
 
 
 def wait_for_nodes(
@@ -78,10 +81,13 @@ def wait_for_nodes(
         """Yield a progress line per poll, and keep `missing` current, until it is empty or time is up."""
         nonlocal missing
         while True:
-            count, late = find_late()
-            missing = [member for member in late if member.raw not in ignored]
-            names = f", waiting for {abbreviate_list(missing, MAX_NAMES)}" if missing else ""
-            yield f"[{count - len(late)}/{count}] {what}{names}"
+            total, late = find_late()
+            missing = [name for name in late if name.raw not in ignored]
+            line = f"[{total - len(late)}/{total}] {what}"
+            if missing:
+                line += f", waiting for {abbreviate_list(missing, MAX_NAMES)}"
+            yield line
+
             if not missing or time.monotonic() >= deadline:
                 return
             time.sleep(POLL_INTERVAL_S)
@@ -94,8 +100,8 @@ def _show_progress(texts: Iterable[str], *, is_terminal: bool) -> None:
     """Print each text that differs from the previous one, overwriting it on a terminal."""
     for text, _ in groupby(texts):
         if is_terminal:  # a line that wraps cannot be replaced
-            fits = text[: (_get_width() or 80) - 1]
-            click.echo(ERASE_LINE + fits, nl=False, color=True)
+            width = _get_width() or 80
+            click.echo(ERASE_LINE + text[: width - 1], nl=False, color=True)
         else:
             click.echo(text)
     if is_terminal:
