@@ -40,7 +40,7 @@ from wesher.gateway.system import VERSIONS, is_forwarding
 )
 @click.option("--remove", is_flag=True, help="Stop forwarding, and remove the rules.")
 @click.option("--watch", is_flag=True, help="Keep running, and restore the rules if another program removes them.")
-def gateway(routes: Sequence[Route] | None, interface: str | None, remove: bool, watch: bool) -> None:
+def gateway(*, routes: Sequence[Route] | None, interface: str | None, remove: bool, watch: bool) -> None:
     """Turns IP forwarding on, replaces the nftables table `wesher`, and reports anything else that keeps packets from
     being forwarded, such as another firewall. If there is nothing to forward, the table is removed. Needs root.
 
@@ -48,28 +48,38 @@ def gateway(routes: Sequence[Route] | None, interface: str | None, remove: bool,
     and `wesher guest` does the same after each change. wesher-gateway-watch.service runs it with only --watch, which
     maintains whatever the latest run has set up.
     """
-    mistakes: list[UserError] = []  # one mesh's typo must not leave the others without their rules
-    if not watch or remove or routes is not None or interface is not None or not os.path.exists(PLAN_FILE):
-        forwarding = read_forwarding(interface, routes, None if watch else mistakes)
-        if remove:
-            forwarding = Forwarding([one._replace(subnets=()) for one in forwarding.overlays])
-        outcome = upkeep.apply(forwarding)
-        if not mistakes:
-            show("\n".join(_describe_forwarding(forwarding, outcome)))
-        if not watch and not has_systemd() and any(one.subnets for one in forwarding.overlays):
-            show(
-                "this host has no systemd, so keep `sudo wesher gateway --watch` running; without it, the gateway "
-                f"counts as unhealthy after {VERDICT_LIFETIME_S:.0f} s"
-            )
+    has_changes = remove or routes is not None or interface is not None
+    if watch and not has_changes and os.path.exists(PLAN_FILE):  # an earlier run has set up what is to be maintained
+        watcher.watch()
+        return
+
+    mistakes: list[UserError] = []  # raised last, because one mesh's typo must not leave the others without their rules
+    forwarding = read_forwarding(interface, routes, None if watch else mistakes)
+    if remove:
+        forwarding = Forwarding([overlay._replace(subnets=()) for overlay in forwarding.overlays])
+    outcome = upkeep.apply(forwarding)
+    if not mistakes:
+        show("\n".join(_describe_forwarding(forwarding, outcome)))
+
     if watch:
         watcher.watch()
     else:
+        _remind_to_watch_without_systemd(forwarding)
         upkeep.warn_and_start_services(outcome)
     if mistakes:
         raise mistakes[0]
 
 
+def _remind_to_watch_without_systemd(forwarding: Forwarding) -> None:
+    if not has_systemd() and any(overlay.subnets for overlay in forwarding.overlays):
+        show(
+            "this host has no systemd, so keep `sudo wesher gateway --watch` running; without it, the gateway "
+            f"counts as unhealthy after {VERDICT_LIFETIME_S:.0f} s"
+        )
+
+
 def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Iterator[str]:
+    """Yield the lines that say who can now reach what through this host."""
     if forwarding.is_empty() and not outcome.is_still_needed and any(map(is_forwarding, VERSIONS)):
         yield (
             "this host is a router even without wesher, so other nodes can reach its networks; to prevent that, "
@@ -77,13 +87,19 @@ def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Ite
         )
     elif forwarding.is_empty():
         yield "nothing is forwarded for other nodes or guests"
-    for interface, _, subnets, _ in forwarding.overlays:
-        for_guests = [subnet for subnet in subnets if subnet == forwarding.guests_net]
-        if others := [subnet for subnet in subnets if subnet not in for_guests]:
-            yield f"nodes on {interface} may reach {', '.join(map(str, others))}"
-        yield from (f"nodes on {interface} may reply to the guests in {subnet}" for subnet in for_guests)
+
+    for overlay in forwarding.overlays:
+        reachable = [str(subnet) for subnet in overlay.subnets if subnet != forwarding.guests_net]
+        if reachable:
+            yield f"nodes on {overlay.interface} may reach {', '.join(reachable)}"
+        for subnet in overlay.subnets:
+            if subnet == forwarding.guests_net:
+                yield f"nodes on {overlay.interface} may reply to the guests in {subnet}"
+
     for guest in forwarding.guests:
-        yield f"guest {guest.name} may reach {describe_reach(guest, clock.wall()) or 'nothing'}"
+        reach = describe_reach(guest, clock.wall()) or "nothing"
+        yield f"guest {guest.name} may reach {reach}"
+
     if outcome.is_still_needed:
         yield (
             "forwarding stays on until the next reboot, because another program may need it; until then, the nftables "

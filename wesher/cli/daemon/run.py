@@ -57,7 +57,7 @@ agent = click.version_option(VERSION, message="v%(version)s", help="Show the ver
     GroupedCommand(
         "agent",
         callback=_run_agent,
-        params=[*map(make_click_option, DAEMON_OPTIONS)],
+        params=[make_click_option(option) for option in DAEMON_OPTIONS],
         help=_run_agent.__doc__,
         context_settings=HELP_SETTINGS,
     )

@@ -32,8 +32,11 @@ def leave(daemon: Daemon) -> None:
         from wesher.cli.container import refuse_to_leave_while_running  # noqa: PLC0415
 
         refuse_to_leave_while_running(daemon)
+
+    # Read these first, while the daemon is still running.
     next_boot = NextBoot.read(daemon)
     reminders = remind_of_own_approval(daemon, next_boot.key_dir)
+
     failure = None
     try:
         daemon.post(Left, {})
@@ -43,13 +46,18 @@ def leave(daemon: Daemon) -> None:
     except UserError as error:
         failure = error
         done = "the daemon was not running; the tunnels are removed, and the nodes' overlay addresses are unblocked"
+
+    # Clean up the host even if the request has failed.
     was_enabled = next_boot.disable_service()
     was_blocked = unblock_as_root(daemon.interface)
     next_boot.forget_addresses()
     delete_table_after_agent(daemon.interface, daemon.settings.recall("confined-uid") or "")
     about_guests = _dismiss_guests(daemon.interface)
-    if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
+
+    has_left_without_daemon = isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)
+    if failure is not None and not has_left_without_daemon:
         raise failure
+
     for line in (done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):
         show(adapt_commands(line))
     if about_guests:
@@ -58,8 +66,10 @@ def leave(daemon: Daemon) -> None:
 
 def _dismiss_guests(interface: str) -> str:
     """Cut off the mesh file's guests, whom its owner could no longer revoke here. Return what to tell the user."""
-    if not (text := read_guests_file()):
+    text = read_guests_file()
+    if not text:
         return ""
+
     from wesher.admin import guest_link  # noqa: PLC0415 - most nodes have no guests
 
     if guest_link.is_dormant(text):

@@ -37,43 +37,69 @@ def release_name(names: Sequence[str], daemon: Daemon) -> None:
     Releasing needs root, and works whether or not the daemon is running.
     """
     hosts_files = dict.fromkeys((*list_hosts_files(daemon.interface), daemon.settings.get_text("hosts-file")))
-    written = list_written_names(daemon.interface, hosts_files)
+    entries = list_written_names(daemon.interface, hosts_files)
     if not names:
-        held = sorted(f"{Name(one.name)}  {one.address}" for one in written if not one.has_tunnel)
-        show("\n".join(held) or "no names are held")
+        _show_held_names(entries)
         return
-    chosen = [one for name in names for one in _find_held(Name(name), written)]
-    for name in (name for name in names if any(one.has_tunnel for one in _find_held(Name(name), written))):
-        _remove_tunnel(daemon, Name(name), hosts_files)
-    remaining = {(one.name, one.path) for one in list_written_names(daemon.interface, hosts_files)}
+
+    entries_to_release = []
+    for name in names:  # this refuses an unknown name before anything changes
+        entries_to_release += _require_entries(Name(name), entries)
+
+    for name in names:
+        if _has_tunnel(Name(name), entries):
+            _remove_tunnel(daemon, Name(name), hosts_files)
+
+    remaining = {(entry.name, entry.path) for entry in list_written_names(daemon.interface, hosts_files)}
     key_dir = NextBoot.read(daemon).key_dir
-    for one in chosen:
-        if (one.name, one.path) in remaining:  # without an owner, a forgotten node takes its name with it
-            _release(one, daemon.interface, key_dir)
-        show(f"released {Name(one.name)}; until its tunnel is back, connections to that name are not encrypted")
+    for entry in entries_to_release:
+        if (entry.name, entry.path) in remaining:  # without an owner, a forgotten node takes its name with it
+            _release(entry, daemon.interface, key_dir)
+        show(f"released {Name(entry.name)}; until its tunnel is back, connections to that name are not encrypted")
 
 
-def _find(name: Name, written: Sequence[WrittenName]) -> list[WrittenName]:
-    """Return the lines for `name`, which may lack the hosts suffix."""
+def _show_held_names(entries: Sequence[WrittenName]) -> None:
+    """Print the names that are in the hosts file although their nodes have no tunnel."""
+    lines = sorted(f"{Name(entry.name)}  {entry.address}" for entry in entries if not entry.has_tunnel)
+    show("\n".join(lines) or "no names are held")
+
+
+def _find_entries(name: Name, entries: Sequence[WrittenName]) -> list[WrittenName]:
+    """Return the hosts file's entries for `name`, which may lack the hosts suffix."""
     wanted = name.raw.lower()
-    return [one for one in written if one.name == wanted] or [
-        one for one in written if one.name.partition(".")[0] == wanted
-    ]
+    exact_matches = [entry for entry in entries if entry.name == wanted]
+    if exact_matches:
+        return exact_matches
+    return [entry for entry in entries if entry.name.partition(".")[0] == wanted]
 
 
-def _find_held(name: Name, written: Sequence[WrittenName]) -> list[WrittenName]:
-    if not (found := _find(name, written)):
+def _require_entries(name: Name, entries: Sequence[WrittenName]) -> list[WrittenName]:
+    """Like `_find_entries`, but raise CommandError if there are none."""
+    matches = _find_entries(name, entries)
+    if not matches:
         raise CommandError(f"{name} is not held; to list the names that are, run: wesher release-name")
-    return found
+    return matches
+
+
+def _has_tunnel(name: Name, entries: Sequence[WrittenName]) -> bool:
+    return any(entry.has_tunnel for entry in _find_entries(name, entries))
 
 
 def _remove_tunnel(daemon: Daemon, name: Name, hosts_files: Collection[str]) -> None:
-    """Another process talks to the agent, because that costs it root. Raises CommandError if the node is alive."""
-    node = name.raw.removesuffix(f".{daemon.settings.get_text('hosts-suffix')}")
+    """Make the mesh forget the node, and wait until its tunnel is gone. Raises CommandError if the tunnel stays, as
+    that of a live node does.
+
+    `wesher forget` runs as a process of its own, because a process that talks to the agent gives up root.
+    """
+    suffix = daemon.settings.get_text("hosts-suffix")
+    node = name.raw.removesuffix(f".{suffix}")
     options = f"--runtime-dir={daemon.runtime_dir}", f"--interface={daemon.interface}"
-    is_forgotten = not run_program(sys.executable, "-I", "-m", "wesher", "forget", *options, "--", node).returncode
-    deadline = time.monotonic() + _TUNNEL_REMOVAL_TIMEOUT_S * is_forgotten
-    while any(one.has_tunnel for one in _find(name, list_written_names(daemon.interface, hosts_files))):
+    result = run_program(sys.executable, "-I", "-m", "wesher", "forget", *options, "--", node)
+
+    deadline = time.monotonic()
+    if result.returncode == 0:  # otherwise, there is nothing to wait for
+        deadline += _TUNNEL_REMOVAL_TIMEOUT_S
+    while _has_tunnel(name, list_written_names(daemon.interface, hosts_files)):
         if time.monotonic() > deadline:
             raise CommandError(
                 f"{name} still has a tunnel, and has not failed; connect to its host's own address instead, or see: "
@@ -82,15 +108,22 @@ def _remove_tunnel(daemon: Daemon, name: Name, hosts_files: Collection[str]) -> 
         time.sleep(_POLL_INTERVAL_S)
 
 
-def _release(written: WrittenName, interface: str, key_dir: str) -> None:
-    """The record comes first, or the helper could write the line again. Raises CommandError."""
+def _release(entry: WrittenName, interface: str, key_dir: str) -> None:
+    """Erase a name from the helper's record, and then disable its line in the hosts file.
+
+    The record comes first, or the helper could write the line again. Raises CommandError if a file can't be changed, or
+    if the helper is running and its record lacks the name.
+    """
     try:
-        if not erase_from_record(key_dir, interface, written.address) and find_helper(interface) is not None:
+        was_recorded = erase_from_record(key_dir, interface, entry.address)
+        if not was_recorded and find_helper(interface) is not None:
             raise CommandError(
-                f"the helper has not recorded {Name(written.name)} in {key_dir}, and would write it again; add a line "
-                f"of your own for the name to {written.path}, which wins over wesher's"
+                f"the helper has not recorded {Name(entry.name)} in {key_dir}, and would write it again; add a line "
+                f"of your own for the name to {entry.path}, which wins over wesher's"
             )
-        disable_line(interface, written)
+        disable_line(interface, entry)
     except OSError as error:
-        fix = "use sudo" if isinstance(error, PermissionError) and os.geteuid() != 0 else "fix that, and try again"
-        raise CommandError(f"cannot change {error.filename or written.path}: {error.strerror}; {fix}") from None
+        path = error.filename or entry.path
+        needs_root = isinstance(error, PermissionError) and os.geteuid() != 0
+        fix = "use sudo" if needs_root else "fix that, and try again"
+        raise CommandError(f"cannot change {path}: {error.strerror}; {fix}") from None

@@ -13,14 +13,20 @@ from wesher.common.host.signals import ignore_signals
 
 @click.command()
 @click.option("--purge", is_flag=True, help="Also delete the state, keys, settings and users.")
-def uninstall(purge: bool) -> None:
+def uninstall(*, purge: bool) -> None:
     """Without --purge, the state, keys, settings and users stay, so that the node can rejoin its mesh if you install
     wesher again. If wesher has replaced a Go wesher, that is restored. Needs root.
     """
-    release, reminders = require_release(), remind_of_installed_approvals()
+    release = require_release()
+    reminders = remind_of_installed_approvals()
+
     show("Removing wesher. If you are logged in through the mesh, you will be cut off, but the removal finishes.")
     ignore_signals()
     remove_installation(release, purge=purge)
-    show("wesher is removed." if purge else "wesher has been removed. Its state, keys, settings and users were kept.")
+
+    if purge:
+        show("wesher is removed.")
+    else:
+        show("wesher has been removed. Its state, keys, settings and users were kept.")
     for line in reminders:
         show(line)
