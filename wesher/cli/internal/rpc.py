@@ -6,7 +6,7 @@ Each process takes one request, so that those which only read can drop root befo
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
@@ -39,7 +39,7 @@ from wesher.admin.settings.planning import (
 from wesher.admin.settings.service import undo_abandoned_trial
 from wesher.cli.setup.set import update_forwarding
 from wesher.cli.troubleshooting.status import check_health
-from wesher.common.config.changes import BY_VARIABLE, add_resets, check_changes, check_value, list_differences
+from wesher.common.config.changes import BY_VARIABLE, Change, add_resets, check_changes, check_value, list_differences
 from wesher.common.host.reader import keep_root
 from wesher.common.host.release import is_in_container
 from wesher.common.output.messages import CommandError, NeedsForce, NotPossibleInContainer, UserError
@@ -60,11 +60,14 @@ def rpc(unit: str) -> None:
         request = protocol.decode(sys.stdin.buffer.read(protocol.MAX_BYTES), *_HANDLERS)
     except ValueError:
         raise click.UsageError("this version does not understand the request; upgrade it") from None
-    if instance := Instance.of_unit(unit).name:
+
+    instance = Instance.of_unit(unit).name
+    if instance:
         update_setup(interface=instance)
     handle, needs_root = _HANDLERS[type(request)]
     if needs_root:
         keep_root()
+
     try:
         answer = handle(unit, request)
     except CutsConnections as error:
@@ -74,18 +77,21 @@ def rpc(unit: str) -> None:
     except (UserError, ValueError, NoUnit) as error:
         answer = Refusal(text=str(error), is_container=isinstance(error, NotPossibleInContainer))
     except OSError as error:
-        answer = Refusal(text=f"cannot change {error.filename or 'the settings'}: {error.strerror}; fix that")
-    click.echo(f"\n{protocol.encode(answer).decode('ascii')}", nl=False)  # a greeting may lack its last newline
+        subject = error.filename or "the settings"
+        answer = Refusal(text=f"cannot change {subject}: {error.strerror}; fix that")
+
+    encoded = protocol.encode(answer).decode("ascii")
+    click.echo(f"\n{encoded}", nl=False)  # a login's greeting may precede this, and lack its last newline
 
 
 def _check_health(unit: str, _request: GetHealth) -> Health:
-    problems, warnings, is_firewalled, subjects, broken = check_health(get_daemon(read_own_settings(unit)))
+    report = check_health(get_daemon(read_own_settings(unit)))
     return Health(
-        problems=tuple(problems),
-        warnings=tuple(warnings),
-        is_firewalled=is_firewalled,
-        subjects=subjects,
-        broken=broken,
+        problems=tuple(report.problems),
+        warnings=tuple(report.warnings),
+        is_firewalled=report.is_firewalled,
+        subjects=report.subjects,
+        broken=report.broken,
     )
 
 
@@ -103,21 +109,27 @@ def _serve_guests(unit: str, request: protocol.ServeGuests) -> Done:
 
 
 def _plan(unit: str, request: GetPlan) -> protocol.Plan:
+    """Return the present value of each setting that the request would change, without applying it."""
     if is_in_container():
-        present, values = read_own_settings(unit).variables, add_resets(_read_values(request.values))
-        check_changes(present, values)
-        differences = list_differences(present, values)
-        return protocol.Plan(present=tuple((one.option.env_var, one.old) for one in differences), digest=None)
-    with _locked(unit) as file:
+        variables = read_own_settings(unit).variables
+        values = add_resets(_read_values(request.values))
+        check_changes(variables, values)
+        differences = list_differences(variables, values)
+        return protocol.Plan(present=_list_present_values(differences), digest=None)
+
+    with _lock_settings(unit) as file:
         plan = plan_changes(unit, file, {}, _read_values(request.values))
         warnings = _review(plan, request)
-    return protocol.Plan(
-        present=tuple((one.option.env_var, one.old) for one in plan.changes), warnings=warnings, digest=plan.digest
-    )
+    return protocol.Plan(present=_list_present_values(plan.changes), warnings=warnings, digest=plan.digest)
+
+
+def _list_present_values(changes: Iterable[Change]) -> protocol.Values:
+    return tuple((change.option.env_var, change.old) for change in changes)
 
 
 def _apply(unit: str, request: Apply) -> Done:
-    with _locked(unit) as file:
+    """Apply the plan that the owner has seen. Raises CommandError if the settings have changed since then."""
+    with _lock_settings(unit) as file:
         plan = plan_changes(unit, file, {}, _read_values(request.values))
         if plan.digest != request.digest:
             raise CommandError("its settings have changed since you saw the plan; run the command again")
@@ -128,17 +140,25 @@ def _apply(unit: str, request: Apply) -> Done:
 
 
 def _enrol(unit: str, request: Enrol) -> Done:
-    values, own = _read_values(request.values), _read_values(request.identity)
+    """Give this host its identity and its settings, even if they cut off a connection.
+
+    A container can't change its settings, so there this raises NotPossibleInContainer unless it has them already.
+    """
+    values = _read_values(request.values)
+    identity_values = _read_values(request.identity)
     if is_in_container():
-        require_settings(read_own_settings(unit), values | own)
+        require_settings(read_own_settings(unit), values | identity_values)
         return Done()
-    with _locked(unit) as file:
-        plan = plan_changes(unit, file, own, values)
+
+    with _lock_settings(unit) as file:
+        plan = plan_changes(unit, file, identity_values, values)
         done = _change(unit, file, plan, may_open=request.may_open, force=True)
     return Done(warnings=(*done.warnings, *review_first_rules(plan)))
 
 
 def _review(plan: SettingsPlan, request: GetPlan) -> tuple[str, ...]:
+    """Return the warnings about a plan. Raises CommandError if it would cut off a node, or a connection that the
+    request doesn't name in `cut_off`."""
     if is_closing(plan):
         return tuple(review_closing(plan, request.cut_off))
     non_relays = {name.raw for name in request.non_relays}
@@ -146,18 +166,25 @@ def _review(plan: SettingsPlan, request: GetPlan) -> tuple[str, ...]:
 
 
 def _change(unit: str, file: SettingsFile, plan: SettingsPlan, *, may_open: bool, force: bool) -> Done:
+    """Apply the plan. Raises CommandError if it turns filtering off without `may_open`."""
     if plan.turns_filtering_off and not may_open:
         raise CommandError("the file would let every node reach every port; if you want that, name this one in --open")
     return _conclude(plan, apply_plan(unit, file, plan, _ignore, force=force))
 
 
 def _conclude(plan: SettingsPlan, outcome: Outcome) -> Done:
+    """Update the forwarding rules if the applied plan affects them, and return the answer with its warnings."""
     if outcome.affects_forwarding:
         update_forwarding()
-    return Done(warnings=(*outcome.warnings, *[outcome.text] * (plan.service is None and bool(plan.changed))))
+
+    warnings = list(outcome.warnings)
+    if plan.service is None and plan.changed:  # wesher runs by hand here, and the text says to restart it
+        warnings.append(outcome.text)
+    return Done(warnings=tuple(warnings))
 
 
 def _read_values(values: protocol.Values) -> dict[str, str]:
+    """Return a request's settings by variable. Raises CommandError or ValueError if one is unknown or invalid."""
     for variable, value in values:
         if variable not in BY_VARIABLE:
             raise CommandError(f"this version has no setting {variable}; upgrade it")
@@ -166,7 +193,8 @@ def _read_values(values: protocol.Values) -> dict[str, str]:
 
 
 @contextmanager
-def _locked(unit: str) -> Iterator[SettingsFile]:
+def _lock_settings(unit: str) -> Iterator[SettingsFile]:
+    """Lock the service's settings file, undo any change whose trial was abandoned, and yield the file."""
     file = SettingsFile.of_service(unit)
     with file.locked(on_wait=lambda: None):
         undo_abandoned_trial(unit, file, _ignore)
@@ -179,7 +207,7 @@ def _ignore(_note: str) -> None:
 
 class _Handler(NamedTuple):
     handle: Callable[[str, Any], object]
-    needs_root: bool = False  # once the agent has answered
+    needs_root: bool = False  # whether it still needs root once the agent has answered
 
 
 _HANDLERS: Final[Mapping[type, _Handler]] = {

@@ -85,14 +85,15 @@ def guard(unit: str) -> None:
 @click.option("--package", is_flag=True, help="The release was unpacked by dpkg or rpm.")
 @click.option("--take-over", is_flag=True, help="Replace an installed Go wesher.")
 @click.option("--no-hints", is_flag=True, help="Do not print the commands to run next.")
-def install(package: bool, take_over: bool, no_hints: bool) -> None:
+def install(*, package: bool, take_over: bool, no_hints: bool) -> None:
     """Make this release the installed one."""
     from wesher.admin.installer.install import install, list_next_steps  # noqa: PLC0415
 
     ignore_signals()
     install(require_release(), is_packaged=package, take_over=take_over, say=_echo_if_possible)
-    for line in () if no_hints else list_next_steps():
-        click.echo(adapt_commands(line))
+    if not no_hints:
+        for line in list_next_steps():
+            click.echo(adapt_commands(line))
 
 
 @service.command()
@@ -114,7 +115,8 @@ def _echo_if_possible(line: str) -> None:
 
 
 def require_release() -> str:
-    """Return the directory of this release. Raises UserError unless there is one, and this is root."""
+    """Return the directory of this release. Raises UserError if wesher wasn't installed from a release file, or if the
+    user isn't root."""
     release = find_release()
     if release is None:
         raise UserError("this wesher was not installed from a release file; remove it with the tool that installed it")

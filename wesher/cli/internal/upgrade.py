@@ -59,12 +59,15 @@ upgrade.command_class = _Step
 @_release_argument
 def plan(release: str) -> None:
     """Name the file that this node needs, and its role."""
-    if other_way := steps.find_other_way():
+    other_way = steps.find_other_way()
+    if other_way:
         click.echo(other_way, err=True)
         click.echo("upgrade skip")
         return
+
     need = "current" if steps.is_current(release) else release_file.get_suffix()
-    click.echo(f"upgrade {need} {'public' if steps.is_public() else 'hidden'}")
+    role = "public" if steps.is_public() else "hidden"
+    click.echo(f"upgrade {need} {role}")
 
 
 @upgrade.command()
@@ -77,7 +80,7 @@ def start(release: str) -> None:
 @upgrade.command()
 def wait() -> None:
     """Wait a while for the trial to pass or to end."""
-    _show(steps.await_stage([Stage.READY]))
+    _show_stage(steps.await_stage([Stage.READY]))
 
 
 @upgrade.command()
@@ -85,7 +88,7 @@ def keep() -> None:
     """Confirm a trial that has passed, and wait a while."""
     if progress.read().stage is Stage.READY:
         progress.give_answer(Answer.KEEP)
-    _show(steps.await_stage([]))
+    _show_stage(steps.await_stage([]))
 
 
 @upgrade.command()
@@ -96,7 +99,7 @@ def undo() -> None:
         return
     if supervisor.is_trial_open():
         progress.give_answer(Answer.UNDO)
-    _show(steps.await_stage([]))
+    _show_stage(steps.await_stage([]))
 
 
 @upgrade.command()
@@ -145,13 +148,15 @@ def finish() -> None:
     supervisor.finish()
 
 
-def _show(now: Progress) -> None:
-    if now.remark and now.stage in (Stage.DONE, Stage.FAILED):
-        click.echo(now.remark, err=True)
-    click.echo(f"upgrade {now.stage}")
+def _show_stage(trial: Progress) -> None:
+    """Print the trial's stage. Once it is over, its remark comes first."""
+    if trial.remark and trial.stage in (Stage.DONE, Stage.FAILED):
+        click.echo(trial.remark, err=True)
+    click.echo(f"upgrade {trial.stage}")
 
 
 def _get_release() -> str:
-    if release := find_release():
-        return release
-    raise UserError(steps.find_other_way())
+    release = find_release()
+    if not release:
+        raise UserError(steps.find_other_way())
+    return release
