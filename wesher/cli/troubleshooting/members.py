@@ -13,7 +13,7 @@ from wesher.admin.control.daemon import Daemon
 from wesher.admin.control.public_answers import PublicMember, PublicView
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import render, show_text
-from wesher.cli.troubleshooting.tables import URGENCY, format_ranked_table
+from wesher.cli.troubleshooting.tables import URGENCY, format_age, format_ranked_table
 from wesher.common.parsing.bounded_json import to_json
 from wesher.common.wording.text import (
     Line,
@@ -30,25 +30,34 @@ _SHOWN_KEY_CHARS: Final = 8
 @click.command()
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @pass_daemon
-def members(as_json: bool, daemon: Daemon) -> None:
+def members(*, as_json: bool, daemon: Daemon) -> None:
     """Lists this node and every node it remembers. `kept` means that the tunnel to a failed node is still in place.
 
     Any user can run this, but only root and the agent's group see keys and gossip addresses.
     """
     answer = daemon.get_or_public_view(MemberList)
-    show_text(json.dumps({"members": to_json(answer.members)}, indent=2) if as_json else render(answer, format_members))
+    if as_json:
+        show_text(json.dumps({"members": to_json(answer.members)}, indent=2))
+    else:
+        show_text(render(answer, format_members))
 
 
 def format_members(answer: MemberList | PublicView, max_width: int | None = None) -> Iterator[Line]:
     """Yield the lines of `wesher members`. `max_width` is the terminal's width, if there is one."""
+    columns = list(_MEMBERS_COLUMNS)
     has_owner = any(member.approved is not None for member in answer.members)
-    is_shown = {"OWNER": has_owner} | dict.fromkeys(("GOSSIP", "KEY"), isinstance(answer, MemberList))
-    columns = [column for column in _MEMBERS_COLUMNS if is_shown.get(column, True)]
+    if not has_owner:
+        columns.remove("OWNER")
+    if not isinstance(answer, MemberList):  # the public view lacks these
+        columns.remove("GOSSIP")
+        columns.remove("KEY")
+
     rows = [(URGENCY[member.state], _make_member_row(member, columns)) for member in answer.members]
     return format_ranked_table(columns, _MEMBERS_PRIORITY, rows, max_width)
 
 
 def _make_member_row(member: ListedMember | PublicMember, columns: Iterable[str]) -> tuple[str, ...]:
+    """Return the member's cells for these `columns`."""
     cells = {
         "NODE": str(member.name),
         "STATE": f"{member.state}, kept" if member.retained else member.state,
@@ -76,4 +85,4 @@ def _format_last_seen(member: ListedMember | PublicMember) -> str:
     """Return when the member was last alive, such as `now` or `5m ago`, or `-` if that is unknown."""
     if member.state in ("alive", "suspect"):
         return "now"
-    return "-" if member.last_seen_s is None else f"{format_duration(member.last_seen_s)} ago"
+    return format_age(member.last_seen_s)

@@ -7,11 +7,11 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
 
@@ -23,7 +23,7 @@ from wesher.admin.diagnosis.health import find_admission_fault, is_peer_degraded
 from wesher.admin.diagnosis.paths import summarize_path
 from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import render, show_text
-from wesher.cli.troubleshooting.tables import DEGRADED_URGENCY, URGENCY, format_ranked_table
+from wesher.cli.troubleshooting.tables import DEGRADED_URGENCY, URGENCY, format_age, format_ranked_table
 from wesher.common.config.guests import list_admitted, parse_guests
 from wesher.common.config.options import GUESTS_FILE, NO_RULES, parse_access_rules
 from wesher.common.host.reader import delegate
@@ -43,6 +43,10 @@ from wesher.common.wording.text import (
     format_size,
     wrap,
 )
+
+if TYPE_CHECKING:
+    from wesher.admin.diagnosis.examiner import TunnelExaminer
+    from wesher.common.access.ingress import Ingress
 
 REDRAW_INTERVAL_S: Final = 2.0  # for `status --watch`
 
@@ -70,7 +74,7 @@ _GUESTS_PRIORITY: Final = ("GUEST", "HANDSHAKE", "ADDRESS", "MAY REACH", "ENDPOI
 )
 @click.option("--watch", is_flag=True, help="Refresh every two seconds until you press Ctrl-C.")
 @pass_daemon
-def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
+def status(*, as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     """Problems and refused nodes are listed first, followed by subnet routes, peers, nodes that wait for
     approval and, for root, guests.
 
@@ -106,64 +110,98 @@ def read_guests_file() -> str:
 
 @delegate
 def _describe_guests() -> dict[str, list[dict[str, Any]]]:
-    if text := read_guests_file():
-        from wesher.cli.setup.guest import describe_guests  # noqa: PLC0415 - most nodes have no guests
-        from wesher.gateway.guests import read_guests  # noqa: PLC0415
+    """Return the guests' part of `status --json`, which is empty if their file is missing, unreadable or damaged."""
+    text = read_guests_file()
+    if not text:
+        return {}
 
-        with suppress(UserError, ValueError):  # `status --check` reports it
-            return {"guests": describe_guests(read_guests(text))}
+    from wesher.cli.setup.guest import describe_guests  # noqa: PLC0415 - most nodes have no guests
+    from wesher.gateway.guests import read_guests  # noqa: PLC0415
+
+    with suppress(UserError, ValueError):  # `status --check` reports it
+        return {"guests": describe_guests(read_guests(text))}
     return {}
 
 
 def list_served_guests() -> list[dict[str, Any]]:
-    return [*_describe_guests().get("guests", ())]
+    """Return this node's guests as `wesher guest list --json` has them, or none if they can't be read."""
+    return list(_describe_guests().get("guests", ()))
 
 
 def _render_status(status: NodeStatus | PublicStatus, daemon: Daemon) -> str:
-    """The access rules come from the helper, which enforces them. Only a mesh with an owner can have any."""
-    rules = None if status.node.approved is None else daemon.settings.find("allow")
-    if not isinstance(status, NodeStatus):
-        return render(status, partial(format_status, access_rules=rules or ""))
+    """Return the output of `wesher status`, laid out for the terminal."""
+    # The access rules come from the helper, which enforces them. Only a mesh with an owner can have any.
+    access_rules = ""
+    has_owner = status.node.approved is not None
+    if has_owner:
+        access_rules = daemon.settings.find("allow") or ""
+    if not isinstance(status, NodeStatus):  # the public view
+        return render(status, partial(format_status, access_rules=access_rules))
+
     approval = _describe_approval(status, daemon)
-    guests = list_admitted(
-        parse_access_rules(rules) if rules else (), parse_guests(daemon.settings.find("guests") or "")
-    )
-    admitted = abbreviate_list([one.name for one in guests])
-    return render(
-        status, partial(_format_status_with_guests, access_rules=rules or "", admitted=admitted, approval=approval)
-    )
+    admitted = _describe_admitted_guests(access_rules, daemon)
+    formatter = partial(_format_full_status, access_rules=access_rules, admitted=admitted, approval=approval)
+    return render(status, formatter)
+
+
+def _describe_admitted_guests(access_rules: str, daemon: Daemon) -> str:
+    """Return the names of the mesh file's guests to which `access_rules` open a port, as an abbreviated list."""
+    rules = parse_access_rules(access_rules) if access_rules else ()
+    guests = parse_guests(daemon.settings.find("guests") or "")
+    return abbreviate_list([guest.name for guest in list_admitted(rules, guests)])
 
 
 def _describe_approval(status: NodeStatus, daemon: Daemon) -> str:
-    """A node needs a second approval to outlast the owner who has approved it."""
-    if (
-        not status.node.approved
-        or "," not in (daemon.settings.find("owner") or "")
-        or daemon.settings.find("address-range")
-    ):
+    """Return the arguments of wesher-owner with which a second owner can approve this node, or "" if none applies.
+
+    A node needs a second approval to outlast the owner who has approved it.
+    """
+    if not status.node.approved:
         return ""
+    owners = daemon.settings.find("owner") or ""
+    if "," not in owners:  # there is only one
+        return ""
+    if daemon.settings.find("address-range"):  # a token has signed this node
+        return ""
+
     from wesher.admin.diagnosis.remedies import explain_approval  # noqa: PLC0415 - most meshes have at most one owner
 
     return str(explain_approval(status, daemon).values.get("approval", ""))
 
 
 def _find_local_overlaps(status: NodeStatus) -> Iterator[Diagnosis]:
-    """These are not among the problems, because a laptop that is at home is meant to reach its home directly."""
-    for accepted in status.subnets:
-        from wesher.gateway.exits import find_local_overlaps  # noqa: PLC0415 - most nodes accept no subnet
+    """Yield a warning for each accepted subnet that overlaps a local network, unless this node advertises it too.
 
-        if not any(route.subnet.overlaps(accepted.subnet) for route in status.routes):
+    These are not among the problems, because a laptop that is at home is meant to reach its home directly.
+    """
+    if not status.subnets:
+        return
+    from wesher.gateway.exits import find_local_overlaps  # noqa: PLC0415 - most nodes accept no subnet
+
+    for accepted in status.subnets:
+        if not _is_advertised_here(accepted, status):
             endpoints = [peer.endpoint for peer in status.peers if peer.name == accepted.gateway and peer.endpoint]
             yield from find_local_overlaps([accepted.subnet], endpoints)
 
 
+def _is_advertised_here(accepted: ListedSubnet, status: NodeStatus | PublicStatus) -> bool:
+    return any(route.subnet.overlaps(accepted.subnet) for route in status.routes)
+
+
 def _format_waiting(status: NodeStatus, max_width: int | None) -> Iterator[Line]:
-    """The fingerprints are left out on purpose. One that was copied from here would approve whoever has asked."""
+    """Yield the table of the nodes that wait for approval, and how to approve one.
+
+    The fingerprints are left out on purpose. One that was copied from here would approve whoever has asked.
+    """
     if not status.waiting:
         return
-    cells = ((str(one.name), str(one.source), format_duration(one.since_s)) for one in status.waiting)
-    rows = [(URGENCY["alive"], row) for row in cells]
+
+    rows = []
+    for node in status.waiting:
+        cells = (str(node.name), str(node.source), format_duration(node.since_s))
+        rows.append((URGENCY["alive"], cells))
     yield from format_ranked_table(_WAITING_COLUMNS, _WAITING_COLUMNS, rows, max_width)
+
     hint = (
         "anyone with the cluster key can ask; to approve a node, get its fingerprint from `wesher join` or `wesher "
         "status` on that node, and run: wesher-owner approve NAME FINGERPRINT"
@@ -171,19 +209,23 @@ def _format_waiting(status: NodeStatus, max_width: int | None) -> Iterator[Line]
     yield from wrap(hint, max_width)
 
 
-def _format_status_with_guests(
+def _format_full_status(
     status: NodeStatus, max_width: int | None, *, access_rules: str, admitted: str, approval: str
 ) -> Iterator[Line]:
+    """Yield the lines of `format_status`, followed by what the public view lacks: approvals, warnings about subnets,
+    and this node's guests."""
     yield from format_status(status, max_width, access_rules=access_rules, admitted=admitted)
     if approval:
         yield from wrap(f"another owner can approve this node too, with: wesher-owner {approval}", max_width)
     yield from _format_waiting(status, max_width)
     for overlap in _find_local_overlaps(status):
         yield from colour_lines(wrap(f"warning: {overlap}", max_width), Colour.DOUBTFUL)
+
     table, problem = _tabulate_guests()
     if table:
-        rows = [(URGENCY["alive"], row) for row in table[1:]]
-        yield from format_ranked_table(table[0], _GUESTS_PRIORITY, rows, max_width)
+        headings, *rows = table
+        ranked_rows = [(URGENCY["alive"], row) for row in rows]
+        yield from format_ranked_table(headings, _GUESTS_PRIORITY, ranked_rows, max_width)
     if problem:
         yield from _format_problem(f"problem: {adapt_commands(problem)}", max_width)
 
@@ -191,16 +233,20 @@ def _format_status_with_guests(
 @delegate
 def _tabulate_guests() -> tuple[list[tuple[str, ...]], str]:
     """Return the guests' table with its headings, and what is wrong with their link. Either may be empty."""
-    if "[peer]" not in (text := read_guests_file()).lower():
+    text = read_guests_file()
+    if "[peer]" not in text.lower():
         return [], ""
+
     from wesher.admin import guest_link  # noqa: PLC0415
     from wesher.cli.setup.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
     from wesher.gateway.guests import read_guests  # noqa: PLC0415
 
     try:
-        return tabulate_guests(read_guests(text)), "" if guest_link.is_up() else guest_link.describe_link_down()
+        table = tabulate_guests(read_guests(text))
+        problem = "" if guest_link.is_up() else guest_link.describe_link_down()
     except (UserError, ValueError) as error:
         return [], str(error)
+    return table, problem
 
 
 def _read_status(daemon: Daemon) -> NodeStatus | PublicStatus:
@@ -217,9 +263,12 @@ def _read_status(daemon: Daemon) -> NodeStatus | PublicStatus:
 def _drop_stale_paths(status: _Status) -> _Status:
     """Return `status` without the paths to nodes that have failed or left. WireGuard still has their last endpoints,
     which `wesher why` tests, but nothing says that packets get there."""
-    peers = (
-        peer if peer.state in _LIVE else replace(peer, path=None, path_reason=None, relay=None) for peer in status.peers
-    )
+    peers = []
+    for peer in status.peers:
+        if peer.state in _LIVE:
+            peers.append(peer)
+        else:
+            peers.append(replace(peer, path=None, path_reason=None, relay=None))
     return replace(status, peers=tuple(peers))
 
 
@@ -243,20 +292,33 @@ def _find_host_problems(interface: str) -> list[str]:
 
     service = find_helper_service(interface)
     update_setup(service=service)
-    findings = [*map(str, find_read_only_disk(interface)), *_find_damaged_retirements(service)]
-    if text := read_guests_file():
-        from wesher.admin.diagnosis.host.firewall import find_closed_guest_port  # noqa: PLC0415
-        from wesher.admin.guest_link import find_problems  # noqa: PLC0415
-        from wesher.gateway.guests import read_link  # noqa: PLC0415
 
-        findings += map(adapt_commands, find_problems(text))
-        with suppress(ValueError):  # a damaged file is among those problems
-            findings += map(adapt_commands, find_closed_guest_port(read_link(text).port))
-    checks = find_saved_access_rules, find_blocking_failure, find_lost_egress_table, find_repeated_removals
-    return [*findings, *(str(fault) for check in checks for fault in check(interface))]
+    problems = [str(fault) for fault in find_read_only_disk(interface)]
+    problems += _find_damaged_retirements(service)
+    problems += _find_guest_problems()
+    for find_faults in (find_saved_access_rules, find_blocking_failure, find_lost_egress_table, find_repeated_removals):
+        problems += map(str, find_faults(interface))
+    return problems
+
+
+def _find_guest_problems() -> list[str]:
+    """Return what is wrong with the guests' file, their interface or their port, if this node has any guests."""
+    text = read_guests_file()
+    if not text:
+        return []
+
+    from wesher.admin.diagnosis.host.firewall import find_closed_guest_port  # noqa: PLC0415 - most nodes have no guests
+    from wesher.admin.guest_link import find_problems  # noqa: PLC0415
+    from wesher.gateway.guests import read_link  # noqa: PLC0415
+
+    problems = [adapt_commands(problem) for problem in find_problems(text)]
+    with suppress(ValueError):  # a damaged file is among those problems
+        problems += map(adapt_commands, find_closed_guest_port(read_link(text).port))
+    return problems
 
 
 def _find_damaged_retirements(service: str) -> list[str]:
+    """Return the problem with the service's record of retired guests, if it is readable and has one."""
     from wesher.common.service.instance import Instance  # noqa: PLC0415 - would slow down every other status
 
     instance = Instance(service.partition("@")[2])
@@ -285,45 +347,101 @@ def check_health(daemon: Daemon) -> HealthReport:
     from wesher.admin.diagnosis.host.ingress_rules import find_unforwarded_guests, read_configured_ingress  # noqa: PLC0415
     from wesher.admin.diagnosis.host.stale_mounts import find_stale_mounts, list_stale_containers  # noqa: PLC0415
     from wesher.admin.diagnosis.host.swarm import find_swarm_conflict, is_in_swarm  # noqa: PLC0415
-    from wesher.common.access.ingress import Severity  # noqa: PLC0415
     from wesher.common.service.running_helper import find_helper_service  # noqa: PLC0415
 
+    # These checks need root, so they must be delegated before the first query to the daemon drops it.
     find_host_problems = delegate(_find_host_problems, daemon.interface)
     list_containers = delegate(list_stale_containers, daemon.interface)
     has_swarm = delegate(is_in_swarm)
     find_unforwarded = delegate(find_unforwarded_guests, daemon.settings)
     read_ingress = delegate(read_configured_ingress, daemon.settings)
-    answer = _complete_status(daemon.get(NodeStatus), daemon)
-    examiner = TunnelExaminer(daemon, answer)
+
+    status = _complete_status(daemon.get(NodeStatus), daemon)
+    examiner = TunnelExaminer(daemon, status)
     with progress("testing the tunnels"):
-        findings = [*map(str, find_full_table()), *examiner.explain_status()]
-    if (closed := examiner.find_closed_ports()) and not any(closed.cause in line for line in findings):
-        findings = [str(closed), *(line for line in findings if not line.endswith(closed.remedy))]  # its symptoms
-    rules = parse_access_rules(text) if (text := daemon.settings.get_text("allow")) else ()
-    ingress = read_ingress()
-    judged = [*ingress.judge(rules, has_owner=answer.node.approved is not None, is_gateway=bool(answer.routes))]
-    dropped = [text for severity, text in judged if severity is Severity.PROBLEM]
-    findings += dropped
-    warnings = [text for severity, text in judged if severity is Severity.WARNING] + find_unforwarded()
-    if unreached := examiner.find_firewall_behind_nat():
-        warnings.append(str(unreached))
-    elif answer.node.hidden:
-        warnings += ingress.find_closed_gossip(int(daemon.settings.get_text("cluster-port")))
-    mute = [] if dropped else examiner.list_mute_peers()  # this host may be dropping their answers
-    warnings += [str(Fault.TUNNELLED_DROPPED(name=name, interface=daemon.interface)) for name in mute]
+        problems = [str(fault) for fault in find_full_table()]
+        problems += examiner.explain_status()
+
+    closed_ports = examiner.find_closed_ports()
+    if closed_ports:
+        problems = _replace_symptoms(problems, closed_ports)
+    firewall = _check_firewall(daemon, status, examiner, read_ingress, find_unforwarded)
+    problems += firewall.problems
+
     # This is not among the node's problems, or `wesher set` would undo it while a mesh is getting its owner.
     if daemon.settings.find("unsigned") == "all":
         update_setup(service=find_helper_service(daemon.interface))
-        findings.append(str(Fault.ACCEPTS_UNSIGNED()))
-    findings += find_host_problems()
+        problems.append(str(Fault.ACCEPTS_UNSIGNED()))
+
+    problems += find_host_problems()
     if has_swarm():
-        findings += map(str, find_swarm_conflict(answer.node.gossip_addr.port))
-    findings += map(str, find_stale_mounts(answer, list_containers()))
-    subjects = tuple(examiner.subjects.get(line, ()) for line in findings)
-    return HealthReport(findings, warnings, bool(closed or dropped or unreached), subjects, examiner.unreached)
+        problems += map(str, find_swarm_conflict(status.node.gossip_addr.port))
+    problems += map(str, find_stale_mounts(status, list_containers()))
+
+    return HealthReport(
+        problems=problems,
+        warnings=firewall.warnings,
+        is_firewalled=bool(closed_ports) or firewall.keeps_nodes_out,
+        subjects=tuple(examiner.subjects.get(problem, ()) for problem in problems),
+        broken=examiner.unreached,
+    )
+
+
+def _replace_symptoms(problems: list[str], fault: Diagnosis) -> list[str]:
+    """Return `problems` with `fault` first, and without those that have the same fix. If one of them already names the
+    fault's cause, return them unchanged."""
+    if any(fault.cause in problem for problem in problems):
+        return problems
+    unrelated = [problem for problem in problems if not problem.endswith(fault.remedy)]
+    return [str(fault), *unrelated]
+
+
+class _FirewallReport(NamedTuple):
+    problems: list[str]
+    warnings: list[str]
+    keeps_nodes_out: bool
+
+
+def _check_firewall(
+    daemon: Daemon,
+    status: NodeStatus,
+    examiner: TunnelExaminer,
+    read_ingress: Callable[[], Ingress],
+    find_unforwarded: Callable[[], list[str]],
+) -> _FirewallReport:
+    """Return what this host's firewall does to the mesh's traffic, and which peers seem to drop ours. The `examiner`
+    must have tested the tunnels."""
+    # `check_health` has loaded this module along with ingress_rules, while it still had root.
+    from wesher.common.access.ingress import Severity  # noqa: PLC0415
+
+    access_rules = daemon.settings.get_text("allow")
+    rules = parse_access_rules(access_rules) if access_rules else ()
+    ingress = read_ingress()
+
+    problems = []
+    warnings = []
+    has_owner = status.node.approved is not None
+    for severity, text in ingress.judge(rules, has_owner=has_owner, is_gateway=bool(status.routes)):
+        if severity is Severity.PROBLEM:
+            problems.append(text)
+        elif severity is Severity.WARNING:
+            warnings.append(text)
+    warnings += find_unforwarded()
+
+    closed_behind_nat = examiner.find_firewall_behind_nat()
+    if closed_behind_nat:
+        warnings.append(str(closed_behind_nat))
+    elif status.node.hidden:
+        warnings += ingress.find_closed_gossip(int(daemon.settings.get_text("cluster-port")))
+
+    if not problems:  # otherwise, it may be this host that drops the peers' answers
+        for name in examiner.list_mute_peers():
+            warnings.append(str(Fault.TUNNELLED_DROPPED(name=name, interface=daemon.interface)))
+    return _FirewallReport(problems, warnings, keeps_nodes_out=bool(problems or closed_behind_nat))
 
 
 def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
+    """Print the findings of `status --check`, and exit with status 4 if any of them is a problem."""
     findings, warnings, *_ = check_health(daemon)
     if as_json:
         click.echo(json.dumps({"degraded": findings, "warnings": warnings}))
@@ -362,65 +480,91 @@ def format_status(
     """Yield the lines of `wesher status`: this node, the mesh, problems, refused nodes, subnets and peers. `max_width`
     is the terminal's width, or None if there is no terminal. `access_rules` is the value of --allow, and
     `admitted` names the guests to which it opens a port."""
-    node, mesh = status.node, status.mesh
-    gossip = [f" gossip {status.node.gossip_addr}"] if isinstance(status, NodeStatus) else []
-    yield from fold(
-        [
-            f"{node.name}  {node.overlay_addr} on {node.interface}",
-            f"({node.backend}, port {node.wireguard_port})",
-            *([" behind NAT or a firewall"] if node.hidden else gossip),
-            f" up {format_duration(node.uptime_s)}",
-        ],
-        max_width,
-    )
+    yield from fold(_describe_own_node(status), max_width)
+    mesh = status.mesh
     total = mesh.alive + mesh.suspect + mesh.failed + mesh.left
     yield f"mesh of {total}: {mesh.alive} alive, {mesh.suspect} suspect, {mesh.failed} failed, {mesh.left} left"
+
     if access_rules:
-        text = "no port is open" if access_rules == NO_RULES else access_rules
-        yield from fold(re.split("(?<=,)", f"access rules: {text}"), max_width, separator="")
+        yield from _format_access_rules(access_rules, max_width)
     if admitted:
         yield from wrap(f"admitted guests: {admitted}", max_width)
+
     for problem in _list_problems(status):
         yield from _format_problem(f"problem: {problem}", max_width)
-    for text in _describe_refusals(status, max_names=None if max_width is None else 8):
+    max_names = None if max_width is None else 8
+    for text in _describe_refusals(status, max_names):
         yield from _format_problem(text, max_width)
+
     if status.routes:
         routes = [_make_route_row(route) for route in status.routes]
         yield from format_ranked_table(_ROUTES_COLUMNS, _ROUTES_COLUMNS, routes, max_width)
     if status.subnets:
         subnets = [_make_subnet_row(accepted, status) for accepted in status.subnets]
         yield from format_ranked_table(_SUBNETS_COLUMNS, _SUBNETS_COLUMNS, subnets, max_width)
+    yield from _format_peers(status, max_width)
+
+
+def _describe_own_node(status: NodeStatus | PublicStatus) -> list[str]:
+    """Return the status's first line, in the parts between which it may be folded."""
+    node = status.node
+    parts = [f"{node.name}  {node.overlay_addr} on {node.interface}", f"({node.backend}, port {node.wireguard_port})"]
+    if node.hidden:
+        parts.append(" behind NAT or a firewall")
+    elif isinstance(status, NodeStatus):
+        parts.append(f" gossip {status.node.gossip_addr}")
+    parts.append(f" up {format_duration(node.uptime_s)}")
+    return parts
+
+
+def _format_access_rules(access_rules: str, max_width: int | None) -> Iterator[Line]:
+    text = "no port is open" if access_rules == NO_RULES else access_rules
+    parts = re.split("(?<=,)", f"access rules: {text}")  # a line may end after any comma
+    return fold(parts, max_width, separator="")
+
+
+def _format_peers(status: NodeStatus | PublicStatus, max_width: int | None) -> Iterator[Line]:
     if isinstance(status, NodeStatus):
         rows = [(_rank_peer(peer, status), _make_peer_row(peer, status)) for peer in status.peers]
-        yield from format_ranked_table(_STATUS_COLUMNS, _STATUS_PRIORITY, rows, max_width)
-    else:
-        rows = [(URGENCY[peer.state], _make_public_peer_row(peer)) for peer in status.peers]
-        yield from format_ranked_table(_PUBLIC_STATUS_COLUMNS, _PUBLIC_STATUS_PRIORITY, rows, max_width)
+        return format_ranked_table(_STATUS_COLUMNS, _STATUS_PRIORITY, rows, max_width)
+    rows = [(URGENCY[peer.state], _make_public_peer_row(peer)) for peer in status.peers]
+    return format_ranked_table(_PUBLIC_STATUS_COLUMNS, _PUBLIC_STATUS_PRIORITY, rows, max_width)
 
 
 def _list_problems(status: NodeStatus | PublicStatus) -> list[Diagnosis]:
+    """Return the daemon's problems, and one more if any tunnels lack a recent handshake."""
     if not isinstance(status, NodeStatus):  # one line stands for all the problems that are withheld
-        return [*{problem.fault: problem for problem in status.problems}.values()]
-    stale = [] if find_admission_fault(status) else list_stale_tunnels(status)
-    return [*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])]
+        problem_by_fault = {problem.fault: problem for problem in status.problems}
+        return list(problem_by_fault.values())
+
+    problems = list(status.problems)
+    if not find_admission_fault(status):
+        stale_tunnels = list_stale_tunnels(status)
+        if stale_tunnels:
+            problems.append(Fault.NO_HANDSHAKE(names=abbreviate_list(stale_tunnels)))
+    return problems
 
 
 def _rank_peer(peer: ListedPeer, status: NodeStatus) -> int:
     """Return a peer's urgency. A live one is degraded if `status --check` would name it, or if its tunnel was tried and
     never completed a handshake."""
     has_problem = is_peer_degraded(peer) or _format_handshake(peer, status) == "never"
-    return DEGRADED_URGENCY if peer.state == "alive" and has_problem else URGENCY[peer.state]
+    if peer.state == "alive" and has_problem:
+        return DEGRADED_URGENCY
+    return URGENCY[peer.state]
 
 
 def _describe_refusals(status: NodeStatus | PublicStatus, max_names: int | None) -> Iterator[str]:
     """Yield a line per reason for denying nodes a tunnel or a hosts entry."""
-    names: dict[tuple[str, str], list[Name]] = {}
+    names_by_reason: dict[tuple[str, str], list[Name]] = {}
     for refusal in status.refused:
         what = "tunnel to" if refusal.peer_reason else "hosts line for"
         reason = str(refusal.peer_reason or refusal.hosts_reason)
-        names.setdefault((what, reason), []).append(refusal.name)
-    for (what, reason), found in names.items():
-        yield f"no {what} {abbreviate_list(found, max_names or len(found))}: {reason}"
+        names_by_reason.setdefault((what, reason), []).append(refusal.name)
+
+    for (what, reason), names in names_by_reason.items():
+        limit = max_names or len(names)
+        yield f"no {what} {abbreviate_list(names, limit)}: {reason}"
 
 
 def _make_route_row(route: ListedRoute) -> tuple[int, tuple[str, ...]]:
@@ -429,29 +573,37 @@ def _make_route_row(route: ListedRoute) -> tuple[int, tuple[str, ...]]:
         return URGENCY["alive"], (str(route.subnet), "-", "-")
     if route.failing_for_s is None:
         return URGENCY["alive"], (str(route.subnet), str(route.health_check), "ok")
-    return 0, (str(route.subnet), str(route.health_check), f"failing for {format_duration(route.failing_for_s)}")
+    result = f"failing for {format_duration(route.failing_for_s)}"
+    return URGENCY["failed"], (str(route.subnet), str(route.health_check), result)
 
 
 def _make_subnet_row(accepted: ListedSubnet, status: NodeStatus | PublicStatus) -> tuple[int, tuple[str, ...]]:
     """Return the urgency and the row of an accepted subnet."""
-    states = {peer.name: peer.state for peer in status.peers}
-
-    def describe(name: Name, *, is_unhealthy: bool) -> str:
-        state = states.get(name, "alive")
-        faults = ["unhealthy"] if is_unhealthy else []
-        if state != "alive":
-            faults.append(state)
-        return f"{name} ({', '.join(faults)})" if faults else str(name)
-
+    subnet = str(accepted.subnet)
     if accepted.gateway is None:
-        is_own = any(route.subnet.overlaps(accepted.subnet) for route in status.routes)
+        if _is_advertised_here(accepted, status):
+            return URGENCY["alive"], (subnet, "this node", "-")
         absence = "-" if accepted.absent_gateway is None else f"{accepted.absent_gateway} (down)"
-        urgency, cells = (URGENCY["alive"], ("this node", "-")) if is_own else (0, ("none", absence))
-        return urgency, (str(accepted.subnet), *cells)
-    others = abbreviate_list([describe(other.name, is_unhealthy=other.unhealthy) for other in accepted.others])
-    gateway = describe(accepted.gateway, is_unhealthy=accepted.unhealthy)
-    is_good = gateway == str(accepted.gateway)
-    return URGENCY["alive"] if is_good else 1, (str(accepted.subnet), gateway, others or "-")
+        return URGENCY["failed"], (subnet, "none", absence)
+
+    states = {peer.name: peer.state for peer in status.peers}
+    gateway = _describe_gateway(accepted.gateway, states, is_unhealthy=accepted.unhealthy)
+    other_gateways = [_describe_gateway(other.name, states, is_unhealthy=other.unhealthy) for other in accepted.others]
+
+    has_fault = gateway != str(accepted.gateway)
+    urgency = URGENCY["suspect"] if has_fault else URGENCY["alive"]
+    return urgency, (subnet, gateway, abbreviate_list(other_gateways) or "-")
+
+
+def _describe_gateway(name: Name, states: Mapping[Name, str], *, is_unhealthy: bool) -> str:
+    """Return a gateway's name, followed by any faults, as in `gw1 (unhealthy, suspect)`."""
+    faults = []
+    if is_unhealthy:
+        faults.append("unhealthy")
+    state = states.get(name, "alive")
+    if state != "alive":
+        faults.append(state)
+    return f"{name} ({', '.join(faults)})" if faults else str(name)
 
 
 def _make_peer_row(peer: ListedPeer, status: NodeStatus) -> tuple[str, ...]:
@@ -468,13 +620,16 @@ def _make_peer_row(peer: ListedPeer, status: NodeStatus) -> tuple[str, ...]:
 
 
 def _make_public_peer_row(peer: PublicPeer) -> tuple[str, ...]:
-    """Without the traffic counters, an idle tunnel can't be told from one whose peer has never answered."""
+    """Return a peer's row for a user who only gets the public view.
+
+    That has no traffic counters, so an idle tunnel can't be told from one whose peer has never answered.
+    """
     return (
         str(peer.name),
         peer.state,
         str(peer.overlay_addr or "-"),
         summarize_path(peer),
-        "-" if peer.last_handshake_s is None else f"{format_duration(peer.last_handshake_s)} ago",
+        format_age(peer.last_handshake_s),
         _format_round_trip(peer.rtt_ms),
     )
 
@@ -491,7 +646,7 @@ def _format_handshake(peer: ListedPeer, status: NodeStatus) -> str:
     -        there is no tunnel
     """
     if peer.last_handshake_s is not None:
-        return f"{format_duration(peer.last_handshake_s)} ago"
+        return format_age(peer.last_handshake_s)
     if peer.endpoint is None:
         return "-"
     is_unused = peer.state == "alive" and peer.tx_bytes == 0 and status.node.keepalive_s == 0

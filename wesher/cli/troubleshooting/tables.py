@@ -15,6 +15,7 @@ from wesher.common.wording.text import (
     Span,
     colour_lines,
     drop_columns,
+    format_duration,
     format_table,
     shorten,
 )
@@ -35,13 +36,23 @@ def format_ranked_table(
     ranked_rows: Iterable[tuple[int, tuple[str, ...]]],
     max_width: int | None,
 ) -> Iterator[Line]:
-    """Yield a table from pairs of urgency and row, sorted and coloured by urgency."""
+    """Yield a table from pairs of urgency and row, sorted and coloured by urgency.
+
+    If there is a `max_width`, columns are dropped until the table fits. `by_priority` lists them, most useful first.
+    """
     ordered = sorted(ranked_rows)
     rows: Sequence[Sequence[str]] = [columns, *(row for _, row in ordered)]
     if max_width is not None:
         by_priority = [column for column in by_priority if column in columns]
-        rows = drop_columns([(shorten(row[0], _MAX_NAME_CHARS), *row[1:]) for row in rows], by_priority, max_width)
+        shortened = [(shorten(name, _MAX_NAME_CHARS), *cells) for name, *cells in rows]
+        rows = drop_columns(shortened, by_priority, max_width)
+
     heading, *lines = format_table(rows)
     yield [Span(heading, Colour.HEADING)]
     for line, (urgency, _) in zip(lines, ordered, strict=True):
         yield from colour_lines([line], _COLOURS.get(urgency))
+
+
+def format_age(age_s: float | None) -> str:
+    """Return a cell such as `5m ago`, or `-` for None."""
+    return "-" if age_s is None else f"{format_duration(age_s)} ago"
