@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -31,34 +32,48 @@ class CheckCommand(GroupedCommand):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Replace --unit with the unit's options, and this shell's WESHER_ variables, which a service never sees, with
         the unit's. Raises UsageError if the unit can't be read."""
-        name, rest = extract_option("--unit", args)
-        if {*args} <= {"--json"} and not ctx.resilient_parsing and _is_service_meant():
-            name = "wesher"
-        if name is None or ctx.resilient_parsing:  # shell completion doesn't need the service's options
+        if ctx.resilient_parsing:  # shell completion doesn't need the service's options
             return super().parse_args(ctx, args)
+
+        unit, other_args = extract_option("--unit", args)
+        has_options = any(argument != "--json" for argument in args)
+        if not has_options and _is_service_meant():
+            unit = "wesher"
+        if unit is None:
+            return super().parse_args(ctx, args)
+
         try:
-            service = read_service(name)
+            service = read_service(unit)
         except NoUnit as error:
             raise click.UsageError(str(error), ctx) from None
-        for variable in [variable for variable in os.environ if variable.startswith("WESHER_")]:
-            del os.environ[variable]
-        os.environ.update(service.variables)
+        _replace_wesher_variables(service.variables)
         ctx.obj = service
-        update_setup(service=(service.helper or service.settings)["Id"].removesuffix(".service"))
-        return super().parse_args(ctx, [*service.words, *rest])
+        helper_unit = service.helper or service.settings  # without a separate helper, the service runs its own
+        update_setup(service=helper_unit["Id"].removesuffix(".service"))
+        return super().parse_args(ctx, [*service.words, *other_args])
+
+
+def _replace_wesher_variables(variables: Mapping[str, str]) -> None:
+    """Remove all WESHER_ variables from this process's environment, and set `variables` instead."""
+    for variable in list(os.environ):
+        if variable.startswith("WESHER_"):
+            del os.environ[variable]
+    os.environ.update(variables)
 
 
 def _is_service_meant() -> bool:
     """Return whether the service is installed, and nothing shows that this user starts wesher by hand instead."""
     helper = find_helper(OPTIONS_BY_NAME["interface"].default)
-    if any(os.environ.get(one.env_var) for one in DAEMON_OPTIONS) or (helper and not helper.settings.get("service")):
+    if any(os.environ.get(option.env_var) for option in DAEMON_OPTIONS):
+        return False
+    if helper and not helper.settings.get("service"):  # it was started by hand
         return False
     with suppress(NoUnit):
         return can_run_services() and is_installed("wesher")
     return False
 
 
-def _run_check(as_json: bool, **values: Any) -> None:
+def _run_check(*, as_json: bool, **values: Any) -> None:
     """Without options or WESHER_ variables, it checks the installed service, if there is one. Otherwise, pass the
     options you would start the daemon with, or --unit. With --listen, it checks wesher-privhelper instead. Nothing is
     changed, and each warning or error comes with a fix.
@@ -74,6 +89,7 @@ def _run_check(as_json: bool, **values: Any) -> None:
         raise click.UsageError(str(error)) from None
     if service is not None:
         findings += [Finding(level, "unit", text) for level, text in check_service(service, options.hosts_file)]
+
     if as_json:
         click.echo(json.dumps({"findings": [finding._asdict() for finding in findings]}, indent=2))
     else:

@@ -35,7 +35,8 @@ def ip(name: str | None, daemon: Daemon) -> None:
     answer = daemon.get_or_public_view(NodeStatus)
     status = answer if isinstance(answer, NodeStatus) else answer.status
     node = status.node.name if name is None else Name(name)
-    address = status.node.overlay_addr if node == status.node.name else _find_address(node, status, daemon)
+    address = _find_address(node, status, daemon)
+
     if not _is_tunnelled_or_blocked(address, daemon.interface):
         hint = f"to see why, run: sudo wesher why {node.argument}"
         raise CommandError(adapt_commands(f"the address of {node} is not routed through {daemon.interface}; {hint}"))
@@ -43,10 +44,19 @@ def ip(name: str | None, daemon: Daemon) -> None:
 
 
 def _find_address(name: Name, status: NodeStatus | PublicStatus, daemon: Daemon) -> Address:
-    """Return another node's address. Raises CommandError, also for a refused node, which may claim another's."""
-    member = next((one for one in daemon.get_or_public_view(MemberList).members if one.name == name), None)
+    """Return a node's overlay address.
+
+    Raises CommandError if the node is unknown, revoked or without an address, or if this node has refused it a tunnel,
+    since it may then be claiming another node's address.
+    """
+    if name == status.node.name:
+        return status.node.overlay_addr
+
+    members = daemon.get_or_public_view(MemberList).members
+    member = next((member for member in members if member.name == name), None)
     if member is None:
         raise CommandError(str(Fault.NOT_KNOWN(name=name)))
+
     is_refused = any(refusal.name == name and refusal.peer_reason for refusal in status.refused)
     if is_refused or member.state == "revoked" or member.overlay_addr is None:
         hint = f"to see why, run: sudo wesher why {name.argument}"
@@ -55,6 +65,9 @@ def _find_address(name: Name, status: NodeStatus | PublicStatus, daemon: Daemon)
 
 
 def _is_tunnelled_or_blocked(address: Address, interface: str) -> bool:
+    """Return whether the kernel can't route to `address`, or would send to it from an address of `interface`."""
     source = find_source_address(address)
     with closing(InterfaceReader({}, overlay="")) as interfaces:
-        return source is None or any(one.address == source and one.interface == interface for one in interfaces.read())
+        if source is None:
+            return True
+        return any(local.address == source and local.interface == interface for local in interfaces.read())
