@@ -26,7 +26,7 @@ from wesher.common.parsing.bounded_json import to_json
     help="Print text, or input for Graphviz: wesher graph --format dot | dot -Tsvg.",
 )
 @pass_daemon
-def graph(as_json: bool, form: str, daemon: Daemon) -> None:
+def graph(*, as_json: bool, form: str, daemon: Daemon) -> None:
     """Asks every node which others it sees in gossip, and when each of its tunnels last had a handshake. This takes a
     few seconds. Needs root or the agent's group."""
     if as_json and form != "text":

@@ -29,6 +29,7 @@ _COLOURS: Final = {
 
 
 def format_graph_as_dot(answer: GraphReport) -> Iterator[str]:
+    """Yield the lines of `wesher graph --format dot`."""
     graph = Graph(answer)
     reporting = set(graph.reporting_names)
     yield "digraph wesher {"
@@ -36,10 +37,14 @@ def format_graph_as_dot(answer: GraphReport) -> Iterator[str]:
     for colour, meaning in _COLOURS.items():
         yield f"  // {colour}: {meaning}"
     yield "  layout=circo; node [shape=box];"
+
     for number, name in enumerate(graph.names):
         style = "" if name in reporting else ", style=dashed"
-        yield f"  n{number} [label={quote_dot(shorten(str(name), _MAX_LABEL_CHARS))}{style}];"
-    yield from sorted(_format_edges(graph), key=lambda edge: "penwidth=3" in edge)  # missing links are on top
+        label = quote_dot(shorten(str(name), _MAX_LABEL_CHARS))
+        yield f"  n{number} [label={label}{style}];"
+
+    # The thick edges of missing links come last, so that they are drawn on top.
+    yield from sorted(_format_edges(graph), key=lambda edge: "penwidth=3" in edge)
     yield "}"
 
 
@@ -50,24 +55,44 @@ def quote_dot(text: str) -> str:
 
 def _format_edges(graph: Graph) -> Iterator[str]:
     """Yield an edge for each pair in the same partition, provided that both have reported or one sees the other."""
-    column = {name: number for number, name in enumerate(graph.names)}
-    group = {name: number for number, names in enumerate(graph.find_partitions()) for name in names}
+    partition_by_name = {}
+    for number, names in enumerate(graph.find_partitions()):
+        for name in names:
+            partition_by_name[name] = number
+
     for pair in graph.pairs():
-        is_known = pair.other_sees is not None
-        if group[pair.one] != group[pair.other] or not (pair.one_sees or is_known):
+        if partition_by_name[pair.first] != partition_by_name[pair.second]:
             continue
-        has_arrow = is_known and pair.one_sees != pair.other_sees
-        start, end = (pair.other, pair.one) if has_arrow and pair.other_sees else (pair.one, pair.other)
-        colour = RED if has_arrow or not pair.one_sees else _choose_handshake_colour(pair)
-        look = (
-            f"dir={'forward' if has_arrow else 'none'}, style={'solid' if is_known else 'dashed'}, "
-            f'color="{colour}", penwidth={3 if colour in (RED, ORANGE) else 1}'
-        )
-        yield f"  n{column[start]} -> n{column[end]} [{look}, label={quote_dot(_format_handshake_age(pair))}];"
+        if pair.first_sees_second or pair.second_sees_first is not None:
+            yield _format_edge(graph, pair)
 
 
-def _choose_handshake_colour(pair: Pair) -> str:
-    return ORANGE if pair.has_no_handshake else GREEN if pair.has_recent_handshake else GREY
+def _format_edge(graph: Graph, pair: Pair) -> str:
+    """Return a pair's edge, drawn as the top of this module describes."""
+    have_both_reported = pair.second_sees_first is not None
+    is_one_way = have_both_reported and pair.first_sees_second != pair.second_sees_first
+
+    tail = graph.column_by_name[pair.first]
+    head = graph.column_by_name[pair.second]
+    if is_one_way and pair.second_sees_first:
+        tail, head = head, tail
+
+    colour = _choose_colour(pair)
+    direction = "forward" if is_one_way else "none"
+    style = "solid" if have_both_reported else "dashed"
+    width = 3 if colour in (RED, ORANGE) else 1
+    label = quote_dot(_format_handshake_age(pair))
+    return f'  n{tail} -> n{head} [dir={direction}, style={style}, color="{colour}", penwidth={width}, label={label}];'
+
+
+def _choose_colour(pair: Pair) -> str:
+    if not pair.first_sees_second or pair.second_sees_first is False:
+        return RED
+    if pair.has_no_handshake:
+        return ORANGE
+    if pair.has_recent_handshake:
+        return GREEN
+    return GREY
 
 
 def _format_handshake_age(pair: Pair) -> str:

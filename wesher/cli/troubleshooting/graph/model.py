@@ -21,12 +21,12 @@ _LIVE: Final = (ALIVE, SUSPECT)
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """Two nodes, of which at least `one` has reported its view."""
+    """Two nodes, of which at least the first has reported its view."""
 
-    one: Name
-    other: Name
-    one_sees: bool
-    other_sees: bool | None  # None if `other` has not reported
+    first: Name
+    second: Name
+    first_sees_second: bool
+    second_sees_first: bool | None  # None if the second has not reported
     has_handshake_report: bool  # at least one of the two has reported its handshakes
     handshake_age_s: float | None  # None if there was no handshake
 
@@ -40,55 +40,79 @@ class Pair:
         """Whether the two see each other but have never had a handshake. wesher sends a packet into every new tunnel,
         so after a few seconds this means that the tunnel is broken."""
         return (
-            self.one_sees
-            and self.other_sees is not False
+            self.first_sees_second
+            and self.second_sees_first is not False
             and self.has_handshake_report
             and self.handshake_age_s is None
         )
 
 
 class Graph:
-    """`names` lists all nodes in order, `views` those that were asked, and `reporting_names` those that answered."""
+    """The nodes' reports of each other.
+
+    `names` lists all nodes in order, `views` has those that were asked, and `reporting_names` those that answered. A
+    view has one entry for each of `names`, and a node's position in it is called its column.
+    """
 
     def __init__(self, report: GraphReport) -> None:
         self.names = report.names
         self.views = {observer.name: observer for observer in report.observers}
         self.reporting_names = [name for name in self.names if name in self.views and self.views[name].sees is not None]
+        self.column_by_name = {name: column for column, name in enumerate(self.names)}
+        self._reporting = set(self.reporting_names)
 
     def pairs(self) -> Iterator[Pair]:
         """Yield, once, each pair in which at least one node has reported."""
-        column = {name: number for number, name in enumerate(self.names)}
-        reporting = self.reporting_names
-        reporting_set = set(reporting)
-        for one in reporting:
-            for other in self.names:
-                if other == one or (other in reporting_set and other < one):
-                    continue
-                here, there = column[one], column[other]
-                ages = [
-                    row.handshakes[at]
-                    for row, at in ((self.views[one], there), (self.views.get(other), here))
-                    if row is not None and row.handshakes is not None
-                ]
-                yield Pair(
-                    one,
-                    other,
-                    self.get_reported_state(one, there) in _LIVE,
-                    self.get_reported_state(other, here) in _LIVE if other in reporting_set else None,
-                    bool(ages),
-                    min((age for age in ages if age is not None), default=None),
-                )
+        for first in self.reporting_names:
+            for second in self.names:
+                has_been_yielded = second in self._reporting and second < first
+                if second != first and not has_been_yielded:
+                    yield self._make_pair(first, second)
+
+    def _make_pair(self, first: Name, second: Name) -> Pair:
+        """Combine what two nodes say about each other. The first must have reported."""
+        first_column = self.column_by_name[first]
+        second_column = self.column_by_name[second]
+        first_sees_second = self.get_reported_state(first, second_column) in _LIVE
+        second_sees_first = None
+        if second in self._reporting:
+            second_sees_first = self.get_reported_state(second, first_column) in _LIVE
+
+        reported_ages_s = []
+        for name, peer_column in ((first, second_column), (second, first_column)):
+            view = self.views.get(name)
+            if view is not None and view.handshakes is not None:
+                reported_ages_s.append(view.handshakes[peer_column])
+        known_ages_s = [age_s for age_s in reported_ages_s if age_s is not None]
+
+        return Pair(
+            first=first,
+            second=second,
+            first_sees_second=first_sees_second,
+            second_sees_first=second_sees_first,
+            has_handshake_report=bool(reported_ages_s),
+            handshake_age_s=min(known_ages_s, default=None),
+        )
 
     def find_partitions(self) -> list[set[Name]]:
         """Group the nodes so that none sees a node in another group. The last group, which may be empty, collects all
         the isolated nodes."""
-        groups = {name: {name} for name in self.names}
+        group_by_name = {name: {name} for name in self.names}
         for pair in self.pairs():
-            if (pair.one_sees or pair.other_sees) and groups[pair.one] is not groups[pair.other]:
-                merged = groups[pair.one] | groups[pair.other]
-                groups.update(dict.fromkeys(merged, merged))
-        found = {id(group): group for group in groups.values()}.values()
-        return [group for group in found if len(group) > 1] + [{name for name in self.names if len(groups[name]) == 1}]
+            is_linked = pair.first_sees_second or pair.second_sees_first
+            if is_linked and group_by_name[pair.first] is not group_by_name[pair.second]:
+                merged = group_by_name[pair.first] | group_by_name[pair.second]
+                for name in merged:
+                    group_by_name[name] = merged
+
+        partitions = []
+        isolated: set[Name] = set()
+        for group in group_by_name.values():
+            if len(group) == 1:
+                isolated |= group
+            elif group not in partitions:
+                partitions.append(group)
+        return [*partitions, isolated]
 
     def get_reported_state(self, name: Name, column: int) -> str | None:
         """Return the state in which `name`, a key of `views`, sees the node `names[column]`, or None."""

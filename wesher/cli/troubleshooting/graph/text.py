@@ -8,6 +8,7 @@ has split in two takes one line instead of one per pair.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import product
 from typing import Final, NamedTuple
 
 from wesher.admin.control.command_answers import GraphReport
@@ -63,14 +64,26 @@ class _Difference(NamedTuple):
     colour: Colour
 
 
-_UNSEEN: Final = _Difference("do not see each other", True, Colour.WRONG)
-_ONE_WAY: Final = _Difference("sees the other, but is not seen by it", False, Colour.WRONG)
-_NO_HANDSHAKE: Final = _Difference("no handshake yet", True, Colour.WRONG)
-_UNCONFIRMED: Final = _Difference("does not see the other, which has not answered", False, Colour.WRONG)
-_SUSPECTS: Final = _Difference("suspects the other", False, Colour.DOUBTFUL)
-_OLD_HANDSHAKE: Final = _Difference(f"no handshake for more than {_RECENT_HANDSHAKE_LIMIT}", True, Colour.DOUBTFUL)
+_UNSEEN: Final = _Difference("do not see each other", is_mutual=True, colour=Colour.WRONG)
+_ONE_WAY: Final = _Difference("sees the other, but is not seen by it", is_mutual=False, colour=Colour.WRONG)
+_NO_HANDSHAKE: Final = _Difference("no handshake yet", is_mutual=True, colour=Colour.WRONG)
+_UNCONFIRMED: Final = _Difference(
+    "does not see the other, which has not answered", is_mutual=False, colour=Colour.WRONG
+)
+_SUSPECTS: Final = _Difference("suspects the other", is_mutual=False, colour=Colour.DOUBTFUL)
+_OLD_HANDSHAKE: Final = _Difference(
+    f"no handshake for more than {_RECENT_HANDSHAKE_LIMIT}", is_mutual=True, colour=Colour.DOUBTFUL
+)
 _DIFFERENCES: Final = (_UNSEEN, _ONE_WAY, _NO_HANDSHAKE, _UNCONFIRMED, _SUSPECTS, _OLD_HANDSHAKE)
 """All kinds, in the order of the output."""
+
+
+class _Finding(NamedTuple):
+    """A difference between two nodes. Unless it is mutual, its text describes `source`, and "the other" is `target`."""
+
+    kind: _Difference
+    source: Name
+    target: Name
 
 
 def format_graph_as_text(answer: GraphReport, max_width: int | None = None) -> Iterator[Line]:
@@ -79,59 +92,95 @@ def format_graph_as_text(answer: GraphReport, max_width: int | None = None) -> I
     if len(graph.names) < 2:
         yield "this node knows no other nodes"
         return
+
     pairs = list(graph.pairs())
-    old = [pair for pair in pairs if pair.handshake_age_s is not None and not pair.has_recent_handshake]
-    is_idle = len(old) > min(_MAX_OLD_HANDSHAKES, sum(pair.handshake_age_s is not None for pair in pairs) // 10)
-    unseen = graph.views.keys() - {pair.other for pair in pairs if pair.one_sees} - {*graph.reporting_names}
-    differences = [
-        *_describe_unanswered_nodes(graph, unseen),
-        *_describe_differences(graph, [pair for pair in pairs if pair.other not in unseen], [] if is_idle else old),
-    ]
-    for text, colour in differences[:_MAX_DIFFERENCES]:
-        yield from colour_lines(wrap(text, max_width), colour)
-    if len(differences) > _MAX_DIFFERENCES:
-        yield f"and {len(differences) - _MAX_DIFFERENCES} more lines; --json shows them all"
-    mutual = sum(pair.one_sees and pair.other_sees is True for pair in pairs)
-    known = sum(pair.other_sees is not None for pair in pairs)
-    yield (f"{len(graph.names)} nodes, {len(graph.reporting_names)} answered; {mutual} of {known} pairs see each other")
+    pairs_with_handshake = [pair for pair in pairs if pair.handshake_age_s is not None]
+    old_pairs = [pair for pair in pairs_with_handshake if not pair.has_recent_handshake]
+    idle_count = 0
+    if len(old_pairs) > min(_MAX_OLD_HANDSHAKES, len(pairs_with_handshake) // 10):
+        # So many old handshakes mean that the mesh is idle, so they are only counted.
+        idle_count = len(old_pairs)
+        old_pairs = []
+
+    yield from _format_differences(graph, pairs, old_pairs, max_width)
+    yield _summarise(graph, pairs)
     if len(graph.names) <= MAX_MATRIX_MEMBERS:
         yield from _draw_matrix(graph, pairs, max_width)
-    for text in _describe_caveats(answer, graph, len(old) if is_idle else 0):
+    for text in _describe_caveats(answer, graph, idle_count):
         yield from wrap(text, max_width)
 
 
+def _format_differences(
+    graph: Graph, pairs: Sequence[Pair], old_pairs: Iterable[Pair], max_width: int | None
+) -> Iterator[Line]:
+    """Yield the lines about nodes that haven't answered and about links that don't work, up to a limit."""
+    # A node that neither answers nor is seen gets one line, and its missing links aren't listed as well.
+    seen = {pair.second for pair in pairs if pair.first_sees_second}
+    unseen = graph.views.keys() - seen - set(graph.reporting_names)
+    listed_pairs = [pair for pair in pairs if pair.second not in unseen]
+
+    lines = [*_describe_unanswered_nodes(graph, unseen), *_describe_differences(graph, listed_pairs, old_pairs)]
+    for text, colour in lines[:_MAX_DIFFERENCES]:
+        yield from colour_lines(wrap(text, max_width), colour)
+    if len(lines) > _MAX_DIFFERENCES:
+        yield f"and {len(lines) - _MAX_DIFFERENCES} more lines; --json shows them all"
+
+
+def _summarise(graph: Graph, pairs: Sequence[Pair]) -> str:
+    mutual = sum(pair.first_sees_second and pair.second_sees_first is True for pair in pairs)
+    known = sum(pair.second_sees_first is not None for pair in pairs)
+    return f"{len(graph.names)} nodes, {len(graph.reporting_names)} answered; {mutual} of {known} pairs see each other"
+
+
 def _draw_matrix(graph: Graph, pairs: Iterable[Pair], max_width: int | None) -> Iterator[Line]:
-    pair_by_names = {frozenset((pair.one, pair.other)): pair for pair in pairs}
-    reporting = set(graph.reporting_names)
-
-    def choose_symbol(one: Name, other: Name, column: int) -> str:
-        if one == other:
-            return "\\"
-        state, pair = graph.get_reported_state(one, column), pair_by_names[frozenset((one, other))]
-        if state != ALIVE:
-            return _SYMBOL_BY_STATE.get(state, "-")
-        if not pair.has_handshake_report:
-            return "+"
-        return "!" if pair.handshake_age_s is None else "." if pair.has_recent_handshake else ":"
-
+    """Yield the matrix of who sees whom: the columns' numbers, a row for each node, and a legend."""
     size = len(graph.names)
     digits = len(str(size))
-    labels = [f"{n:>{digits}}  {shorten(str(name), _MAX_NAME_CHARS)}" for n, name in enumerate(graph.names, 1)]
+    labels = []
+    for number, name in enumerate(graph.names, 1):
+        labels.append(f"{number:>{digits}}  {shorten(str(name), _MAX_NAME_CHARS)}")
+
     margin = max(map(len, labels)) + 2
-    gap = " " if max_width is None or margin + 2 * size <= max_width + 1 else ""
-    for digit in range(digits):
-        yield " " * margin + gap.join(f"{number:>{digits}}"[digit] for number in range(1, size + 1))
-    used = set()
-    for label, one in zip(labels, graph.names, strict=True):
-        if one not in reporting:
+    has_room_for_gaps = max_width is None or margin + 2 * size <= max_width + 1
+    gap = " " if has_room_for_gaps else ""
+    for position in range(digits):  # each label starts with its number, which is written downwards above its column
+        yield " " * margin + gap.join(label[position] for label in labels)
+
+    pair_by_names = {frozenset((pair.first, pair.second)): pair for pair in pairs}
+    used_symbols: set[str] = set()
+    for label, observer in zip(labels, graph.names, strict=True):
+        if observer not in graph.reporting_names:
             yield label
             continue
-        symbols = [choose_symbol(one, other, column) for column, other in enumerate(graph.names)]
-        used |= {*symbols}
+        symbols = [_choose_symbol(graph, pair_by_names, observer, observed) for observed in graph.names]
+        used_symbols.update(symbols)
         cells = [Span(gap + symbol, _SYMBOL_COLOURS.get(symbol)) for symbol in symbols]
         yield [Span(label.ljust(margin - len(gap))), *cells]
-    legend = [f"{symbol} {meaning}" for symbol, meaning in _SYMBOL_MEANINGS.items() if symbol in used]
-    yield from fold(["each row shows how one node sees the others:", *legend], max_width, "   ")
+
+    yield from _format_legend(used_symbols, max_width)
+
+
+def _choose_symbol(graph: Graph, pair_by_names: Mapping[frozenset[Name], Pair], observer: Name, observed: Name) -> str:
+    """Return the key of _SYMBOL_MEANINGS that says how `observer` sees `observed`."""
+    if observer == observed:
+        return "\\"
+    state = graph.get_reported_state(observer, graph.column_by_name[observed])
+    if state != ALIVE:
+        return _SYMBOL_BY_STATE.get(state, "-")
+
+    pair = pair_by_names[frozenset((observer, observed))]
+    if not pair.has_handshake_report:
+        return "+"
+    if pair.handshake_age_s is None:
+        return "!"
+    if pair.has_recent_handshake:
+        return "."
+    return ":"
+
+
+def _format_legend(symbols: Collection[str], max_width: int | None) -> Iterator[Line]:
+    entries = [f"{symbol} {meaning}" for symbol, meaning in _SYMBOL_MEANINGS.items() if symbol in symbols]
+    return fold(["each row shows how one node sees the others:", *entries], max_width, "   ")
 
 
 def _describe_unanswered_nodes(graph: Graph, unseen: Collection[Name]) -> Iterator[tuple[str, Colour]]:
@@ -145,54 +194,77 @@ def _describe_unanswered_nodes(graph: Graph, unseen: Collection[Name]) -> Iterat
         yield f"{what}: {abbreviate_list(names)} ({failure})", Colour.WRONG
 
 
-def _describe_differences(graph: Graph, pairs: Iterable[Pair], old: Iterable[Pair]) -> Iterator[tuple[str, Colour]]:
-    """Yield a line for each difference from a full mesh. `old` are the pairs whose handshake is too old."""
-    found: dict[_Difference, dict[Name, set[Name]]] = {kind: {} for kind in _DIFFERENCES}
-
-    def add_difference(kind: _Difference, one: Name, other: Name) -> None:
-        found[kind].setdefault(one, set()).add(other)
+def _describe_differences(
+    graph: Graph, pairs: Iterable[Pair], old_pairs: Iterable[Pair]
+) -> Iterator[tuple[str, Colour]]:
+    """Yield a line for each difference from a full mesh. `old_pairs` are those whose handshake is too old."""
+    # For each kind of difference, this maps a node to the nodes with which it has that difference.
+    affected: dict[_Difference, dict[Name, set[Name]]] = {kind: {} for kind in _DIFFERENCES}
+    for kind, source, target in _find_differences(graph, pairs, old_pairs):
+        affected[kind].setdefault(source, set()).add(target)
         if kind.is_mutual:
-            found[kind].setdefault(other, set()).add(one)
+            affected[kind].setdefault(target, set()).add(source)
 
+    for kind, targets_by_source in affected.items():
+        arrow = "<->" if kind.is_mutual else "->"
+        for sources, targets in _group_by_same_targets(targets_by_source, is_mutual=kind.is_mutual):
+            yield f"{kind.text}: {abbreviate_list(sources)} {arrow} {abbreviate_list(targets)}", kind.colour
+
+
+def _find_differences(graph: Graph, pairs: Iterable[Pair], old_pairs: Iterable[Pair]) -> Iterator[_Finding]:
+    """Yield each way in which a link differs from a working one."""
     for pair in pairs:
-        if pair.one_sees != pair.other_sees:
-            if pair.other_sees is not None:
-                add_difference(_ONE_WAY, *((pair.one, pair.other) if pair.one_sees else (pair.other, pair.one)))
-            elif not pair.one_sees:
-                add_difference(_UNCONFIRMED, pair.one, pair.other)
-        elif not pair.one_sees:
-            add_difference(_UNSEEN, pair.one, pair.other)
-        if pair.has_no_handshake:
-            add_difference(_NO_HANDSHAKE, pair.one, pair.other)
-    for pair in old:
-        add_difference(_OLD_HANDSHAKE, pair.one, pair.other)
-    for name in graph.reporting_names:
-        for column, other in enumerate(graph.names):
-            if graph.get_reported_state(name, column) == SUSPECT:
-                add_difference(_SUSPECTS, name, other)
-    for kind, others_by_name in found.items():
-        for ones, others in _group_by_same_others(others_by_name, is_mutual=kind.is_mutual):
-            left, right = (abbreviate_list(names) for names in (ones, others))
-            yield f"{kind.text}: {left} {'<->' if kind.is_mutual else '->'} {right}", kind.colour
+        yield from _find_pair_differences(pair)
+    for pair in old_pairs:
+        yield _Finding(_OLD_HANDSHAKE, pair.first, pair.second)
+    for observer in graph.reporting_names:
+        for column, observed in enumerate(graph.names):
+            if graph.get_reported_state(observer, column) == SUSPECT:
+                yield _Finding(_SUSPECTS, observer, observed)
 
 
-def _group_by_same_others(
-    others_by_name: Mapping[Name, set[Name]], *, is_mutual: bool
+def _find_pair_differences(pair: Pair) -> Iterator[_Finding]:
+    """Yield a finding if either node doesn't see the other, or if they lack a handshake."""
+    if pair.first_sees_second:
+        if pair.second_sees_first is False:
+            yield _Finding(_ONE_WAY, pair.first, pair.second)
+    elif pair.second_sees_first is None:
+        yield _Finding(_UNCONFIRMED, pair.first, pair.second)
+    elif pair.second_sees_first:
+        yield _Finding(_ONE_WAY, pair.second, pair.first)
+    else:
+        yield _Finding(_UNSEEN, pair.first, pair.second)
+
+    if pair.has_no_handshake:
+        yield _Finding(_NO_HANDSHAKE, pair.first, pair.second)
+
+
+def _group_by_same_targets(
+    targets_by_source: Mapping[Name, set[Name]], *, is_mutual: bool
 ) -> Iterator[tuple[Sequence[Name], Sequence[Name]]]:
-    """Group the nodes that map to the same set, and yield each group with that set, largest first. In a mutual
-    relation, a group is skipped if earlier ones have covered all its pairs."""
-    groups: dict[frozenset[Name], list[Name]] = {}
-    for name, others in sorted(others_by_name.items()):
-        groups.setdefault(frozenset(others), []).append(name)
-    named: set[tuple[Name, Name]] = set()
-    for them, ones in sorted(groups.items(), key=lambda group: (-len(group[0]) * len(group[1]), len(group[1]))):
-        if not (is_mutual and all((other, one) in named for one in ones for other in them)):
-            named |= {(one, other) for one in ones for other in them}
-            yield ones, sorted(them)
+    """Group the sources that have the same targets, and yield each group with its targets, largest first. In a mutual
+    relation, a group is skipped if earlier ones have covered all its pairs in the opposite direction."""
+    sources_by_targets: dict[frozenset[Name], list[Name]] = {}
+    for source, its_targets in sorted(targets_by_source.items()):
+        sources_by_targets.setdefault(frozenset(its_targets), []).append(source)
+
+    covered_pairs: set[tuple[Name, Name]] = set()
+    for targets, sources in sorted(sources_by_targets.items(), key=_rank_group):
+        if is_mutual and covered_pairs.issuperset(product(targets, sources)):
+            continue
+        covered_pairs.update(product(sources, targets))
+        yield sources, sorted(targets)
+
+
+def _rank_group(group: tuple[frozenset[Name], list[Name]]) -> tuple[int, int]:
+    """Return a sort key that puts the group with the most pairs first and, of equal ones, that with fewer sources."""
+    targets, sources = group
+    return -len(targets) * len(sources), len(sources)
 
 
 def _describe_caveats(answer: GraphReport, graph: Graph, old_count: int) -> Iterator[str]:
-    """Yield a line for each reason why the graph may be incomplete or misleading."""
+    """Yield a line for each reason why the graph may be incomplete or misleading. `old_count` is the number of pairs
+    whose old handshake hasn't been listed."""
     if old_count:
         yield (
             f"last handshake more than {_RECENT_HANDSHAKE_LIMIT} ago: {old_count} pairs; their tunnels are idle or "

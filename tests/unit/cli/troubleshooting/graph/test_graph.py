@@ -246,16 +246,16 @@ def test_a_handshake_is_recent_as_long_as_wireguard_uses_its_keys():
 
 def test_a_suspected_member_is_seen_but_a_failed_or_unknown_one_is_not():
     """For gossip, a suspected member is also live."""
-    found = [make_pair(sees, A, None, None).one_sees for sees in (A, S, F, "left", None)]
+    found = [make_pair(sees, A, None, None).first_sees_second for sees in (A, S, F, "left", None)]
     assert found == [True, True, False, False, False]
-    assert [make_pair(A, seen, None, None).other_sees for seen in (A, S, F)] == [True, True, False]
+    assert [make_pair(A, seen, None, None).second_sees_first for seen in (A, S, F)] == [True, True, False]
 
 
 def test_two_members_are_one_pair():
     """At least one of them has reported what it sees. If it is only one, it comes first."""
     names = ["a", "b", "c"]
     pairs = Graph(read(GraphReport, graph(names, row("b", [A] * 3), row("c", [A] * 3)))).pairs()
-    assert [(str(pair.one), str(pair.other), pair.other_sees) for pair in pairs] == [
+    assert [(str(pair.first), str(pair.second), pair.second_sees_first) for pair in pairs] == [
         ("b", "a", None),
         ("b", "c", True),
         ("c", "a", None),
