@@ -15,14 +15,14 @@ from __future__ import annotations
 import os
 import shlex
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import click
 
-from wesher.admin.control.answers import NodeStatus
+from wesher.admin.control.answers import ListedPeer, NodeStatus
 from wesher.admin.control.client import ControlSocketError, DaemonNotRunning
 from wesher.admin.diagnosis.examiner import TunnelExaminer
 from wesher.admin.diagnosis.host.ingress_rules import read_configured_ingress
@@ -38,6 +38,7 @@ from wesher.admin.joining.identity import (
     make_set_command,
     read_settled_status,
 )
+from wesher.admin.joining.mesh_view import MeshView
 from wesher.admin.joining.pod import admit_pod, write_pod_files
 from wesher.admin.joining.preflight import (
     MeshContacts,
@@ -84,6 +85,33 @@ class _ForeignKey(CommandError):
     """The daemon has found that its key is another node's."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Mesh:
+    """The mesh to join, as far as the token or the command line describes it."""
+
+    contacts: MeshContacts
+    cluster_key: bytes = field(repr=False)
+    variables: Mapping[str, str]  # its settings, as WESHER_ variables
+    invitation: Invitation | None  # None if the user has entered the cluster key instead of a token
+
+
+@dataclass(frozen=True, slots=True)
+class _Candidate:
+    """This host as it is before the join, and the node that it is to become."""
+
+    service: InstalledService
+    saved_state: SavedState
+    former_settings: str  # the text of the service's settings file
+    has_own_contacts: bool  # whether the administrator has set --join
+    is_same_mesh: bool  # whether the saved state belongs to the mesh that it is to join
+    status: NodeStatus | None  # None unless its daemon is running in that mesh
+
+    name: str
+    needs_new_key: bool  # whether its node key is another node's
+    variables: Mapping[str, str]  # the settings to write; an empty value removes what an earlier join wrote
+    signing: SelfSigning | None  # None unless the token can sign the node in the owner's place
+
+
 @click.command()
 @click.argument("target", metavar="[HOST[:PORT]]", required=False)
 @click.option(
@@ -97,7 +125,7 @@ class _ForeignKey(CommandError):
 @click.option("--files", metavar="DIR", help="Only write the settings for containers to this directory.")
 @click.option("--pod", is_flag=True, help="Run as an init container of a Kubernetes pod.")
 @click.option("--owner", metavar="KEY,...", default="", help="Refuse a token unless it comes from these owners.")
-def join(target: str | None, unit: str, files: str | None, pod: bool, owner: str) -> None:
+def join(*, target: str | None, unit: str, files: str | None, pod: bool, owner: str) -> None:
     """Prompts for the token that `wesher invite` prints on an existing node. If you pass HOST, the name or address of
     such a node, it prompts for the cluster key instead. The input is hidden, and can also be piped in. A token works as
     the argument too, but then other users and your shell's history can see it.
@@ -129,13 +157,21 @@ def join(target: str | None, unit: str, files: str | None, pod: bool, owner: str
     """
     if os.geteuid() != 0 and not pod:
         raise CommandError("only root can start the service; use sudo")
-    host, token = (None, target) if target and is_token(target) else (target, None)
+
+    host = None
+    token = None
+    if target and is_token(target):
+        token = target
+    else:
+        host = target
+
     try:
         owners = parse_owners(owner) if owner else ()  # first, because half of a pasted key looks like a HOST
         if owners and (host or files):
             raise click.UsageError("--owner cannot be used with HOST or --files; leave it out")
         if pod and (host or owners):
             raise click.UsageError("--pod cannot be used with HOST or --owner; set WESHER_JOIN or WESHER_OWNER instead")
+
         if pod:
             _join_pod(files, _read_invitation(token))
         elif files is None:
@@ -151,7 +187,8 @@ def join(target: str | None, unit: str, files: str | None, pod: bool, owner: str
 
 
 def _read_invitation(token: str | None) -> Invitation:
-    """Prompt for a token, or decode the one from the command line and warn that it is exposed. Raises ValueError."""
+    """Prompt for a token, or decode the one from the command line and warn that it is exposed. Raises ValueError if it
+    is invalid."""
     if token is None:
         return read_secret("Token: ", decode_token)
     warn("other users and your shell's history can see a token on the command line; next time, paste it at the prompt")
@@ -159,6 +196,7 @@ def _read_invitation(token: str | None) -> Invitation:
 
 
 def _join_pod(directory: str | None, invitation: Invitation) -> None:
+    """Write a pod's files to `directory` or, without one, sign its node and wait for the tunnels."""
     if directory is None:
         _report_success(admit_pod(invitation, os.environ))
     else:
@@ -167,121 +205,231 @@ def _join_pod(directory: str | None, invitation: Invitation) -> None:
 
 
 def _join(service: InstalledService, host: str | None, token: str | None, owners: tuple[bytes, ...]) -> None:
-    """Run the steps above, with `token` or a secret from the prompt. Raises UserError or ValueError."""
+    """Join the mesh of `host` or of a token, prompting for the secret unless there is a `token`.
+
+    Raises UserError or ValueError if the input is invalid, or if one of the steps at the top of this module fails.
+    """
     update_setup(interface=service.interface)
-    invitation = None
     if host:
         contacts = MeshContacts(parse_join(host), service.unit.options.parse("cluster-port"))
-        key, variables = read_secret("Cluster key: ", parse_cluster_key), {"WESHER_JOIN": host}
+        cluster_key = read_secret("Cluster key: ", parse_cluster_key)
+        mesh = _Mesh(contacts, cluster_key, variables={"WESHER_JOIN": host}, invitation=None)
     else:
-        original = _read_invitation(token)
-        invitation = _add_configured_owners(service, settle_owners(original, owners))
-        _require_access_rules(service, invitation)
-        if invitation.node_name:
-            check_invited_name(service, invitation.node_name)
-        if not {*invitation.owners} <= {*original.owners}:
-            warn("this host has an owner that the token lacks; if they have left the mesh, its mesh file is too old")
+        invitation = _accept_invitation(service, _read_invitation(token), owners)
         contacts = MeshContacts.from_token(invitation)
-        key, variables = invitation.cluster_key, list_mesh_settings(invitation)
+        mesh = _Mesh(contacts, invitation.cluster_key, list_mesh_settings(invitation), invitation)
+
     try:
-        _join_mesh(service, contacts, key, variables, invitation)
-    except _ForeignKey:  # only a running daemon can tell, and now there is one
-        _join_mesh(service, contacts, key, variables, invitation)
+        _join_mesh(service, mesh)
+    except _ForeignKey:  # only a running daemon can tell, and now there is one, so a second attempt replaces the key
+        _join_mesh(service, mesh)
+
+
+def _accept_invitation(service: InstalledService, original: Invitation, pinned_owners: tuple[bytes, ...]) -> Invitation:
+    """Return the invitation with the owners that this host is to obey. Raises CommandError if it doesn't fit --owner,
+    or if this host's name or its lack of access rules stands in the way."""
+    invitation = settle_owners(original, pinned_owners)
+    invitation = _add_configured_owners(service, invitation)
+
+    _require_access_rules(service, invitation)
+    if invitation.node_name:
+        check_invited_name(service, invitation.node_name)
+    if not set(invitation.owners).issubset(original.owners):
+        warn("this host has an owner that the token lacks; if they have left the mesh, its mesh file is too old")
+    return invitation
 
 
 def _add_configured_owners(service: InstalledService, invitation: Invitation) -> Invitation:
-    """A signed token vouches only for its signer, who may be one of several owners that a mesh file has set."""
-    configured = parse_owners(text) if (text := service.get_option("WESHER_OWNER")) else ()
-    is_among = invitation.grant is not None and {*invitation.owners} <= {*configured}
-    return replace(invitation, owners=configured) if is_among else invitation
+    """Return `invitation` with all of this host's configured owners, if it is signed and its owners are among them.
+
+    A signed token vouches only for its signer, who may be one of several owners that a mesh file has set.
+    """
+    owner_option = service.get_option("WESHER_OWNER")
+    configured_owners = parse_owners(owner_option) if owner_option else ()
+    is_signed = invitation.grant is not None
+    if is_signed and set(invitation.owners).issubset(configured_owners):
+        return replace(invitation, owners=configured_owners)
+    return invitation
 
 
 def _require_access_rules(service: InstalledService, invitation: Invitation) -> None:
-    """An empty variable says that the node is meant to be open. Rules can't be set without an owner."""
-    if invitation.needs_rules and "WESHER_ALLOW" not in service.unit.options.variables:
-        command = make_set_command(service)
-        naming = f"`{command} node-name={invitation.node_name}`, and then " if invitation.node_name else ""
-        raise CommandError(
-            f"this mesh uses access rules, and this host has none, so nothing was changed; first run {naming}"
-            f"`{command} --file mesh.toml` with the mesh file, or `{command} owner={describe_value(invitation.owners)} "
-            f"allow=none` to accept no connections, or `{command} allow=` to accept all"
-        )
+    """Raise CommandError if the mesh uses access rules, and this host has no WESHER_ALLOW.
+
+    An empty variable will do, because it says that the node is meant to be open.
+    """
+    if not invitation.needs_rules or "WESHER_ALLOW" in service.unit.options.variables:
+        return
+
+    command = make_set_command(service)
+    naming = f"`{command} node-name={invitation.node_name}`, and then " if invitation.node_name else ""
+    owners = describe_value(invitation.owners)  # rules can't be set without an owner
+    raise CommandError(
+        f"this mesh uses access rules, and this host has none, so nothing was changed; first run {naming}"
+        f"`{command} --file mesh.toml` with the mesh file, or `{command} owner={owners} "
+        f"allow=none` to accept no connections, or `{command} allow=` to accept all"
+    )
 
 
-def _join_mesh(
-    service: InstalledService,
-    contacts: MeshContacts,
-    key: bytes,
-    variables: Mapping[str, str],
-    invitation: Invitation | None,
-) -> None:
-    """`variables` are the mesh's settings, and `invitation` is None if the user has entered the cluster key."""
-    saved, former = service.load_state(), read_text(service.settings_file)
-    has_own_contacts = _check_own_contacts(service, former, contacts)
-    if invitation is not None:
-        binding = strip_join_settings(former) if _has_left_for_good(service, saved) else former
-        check_owner(service.settings_file, service.find_setting("WESHER_OWNER", binding), variables["WESHER_OWNER"])
+def _join_mesh(service: InstalledService, mesh: _Mesh) -> None:
+    """Take this host through those of the steps at the top of this module that it still needs."""
+    candidate = _examine_host(service, mesh)
+    is_manual = isinstance(service, ManualService)  # if so, only the administrator can restart the daemon
+    if candidate.needs_new_key and candidate.status is not None and is_manual:
+        delete_node_key(service)
+        name = candidate.name
+        show(f"deleted the other node's key; restart wesher and repeat this join, and this host will be {name}")
+        return
+    if candidate.needs_new_key or not candidate.is_same_mesh:
+        # The status and an earlier token's address range belong to the node that this host used to be.
+        candidate = replace(candidate, status=None, variables={"WESHER_ADDRESS_RANGE": "", **candidate.variables})
+
+    has_new_contacts = _offers_new_contacts(mesh, candidate)
+    has_new_range = False
+    if candidate.signing is not None:
+        has_new_range = candidate.signing.is_other_range()
+        is_signed = candidate.signing.sign(candidate.status)
+        if is_signed and is_manual:
+            _wait_for_tunnel(service, WAIT_S)
+            return
+
+    # A host that has already joined is left alone, unless it is cut off or the token has something new to offer.
+    needs_restart = _is_cut_off(mesh, candidate) or has_new_range
+    needs_changes = needs_restart or has_new_contacts or candidate.needs_new_key
+    if candidate.is_same_mesh and not needs_changes and _report_if_joined(candidate):
+        _warn_of_closed_ingress(candidate)
+        return
+
+    settings = _make_settings_text(candidate)
+    if settings == candidate.former_settings and not needs_restart and _wait_for_running_daemon(candidate):
+        return
+
+    view = _check_mesh_and_host(mesh, candidate)
+    _warn_of_closed_ingress(candidate)
+    _start_service(mesh, candidate, view, settings)
+    _finish_join(service, candidate.name, candidate.signing)
+
+
+def _examine_host(service: InstalledService, mesh: _Mesh) -> _Candidate:
+    """Read this host's state and settings, and choose the node that it is to become. This changes nothing.
+
+    Raises CommandError if the host obeys other owners than the token's, or can't join under its name.
+    """
+    saved_state = service.load_state()
+    former_settings = read_text(service.settings_file)
+    has_own_contacts = _check_own_contacts(service, former_settings, mesh.contacts)
+
+    variables = mesh.variables
+    if mesh.invitation is not None:
+        _require_same_owners(service, saved_state, former_settings, variables["WESHER_OWNER"])
         if has_own_contacts:
             variables = {**variables, "WESHER_JOIN": ""}  # the administrator's own contacts take precedence
 
-    is_same_mesh = has_held_key(saved, key)
+    is_same_mesh = has_held_key(saved_state, mesh.cluster_key)
     status = read_settled_status(service) if is_same_mesh else None
-    name, needs_new_key = choose_node(service, former, status, invitation, has_joined=is_same_mesh)
-    signing = None if invitation is None else SelfSigning.prepare(service, invitation, name)
-    if needs_new_key and status is not None and isinstance(service, ManualService):
-        delete_node_key(service)
-        show(f"deleted the other node's key; restart wesher and repeat this join, and this host will be {name}")
-        return
-    if needs_new_key or not is_same_mesh:  # the status and an earlier token's range belong to the node that it was
-        status, variables = None, {"WESHER_ADDRESS_RANGE": "", **variables}
+    name, needs_new_key = choose_node(service, former_settings, status, mesh.invitation, has_joined=is_same_mesh)
+    signing = None if mesh.invitation is None else SelfSigning.prepare(service, mesh.invitation, name)
 
-    # A host that has already joined is left alone, unless the token has something new to offer.
-    can_add_contacts = not has_own_contacts and bool(invitation or contacts.with_other_port)
-    has_new_contacts = can_add_contacts and _offers_new_contacts(former, variables)
-    has_new_range = signing is not None and signing.is_other_range()
-    if signing is not None and signing.sign(status) and isinstance(service, ManualService):
-        _wait_for_tunnel(service, WAIT_S)
-        return
-    is_split = status is not None and is_partitioned(service, status, contacts, key)
-    if (
-        is_same_mesh
-        and not (has_new_contacts or has_new_range or is_split or needs_new_key)
-        and ((signing is None and _report_if_awaiting_approval(service)) or _test_tunnels_and_report_success(service))
-    ):
-        _warn_of_closed_ingress(service, name, variables)
-        return
+    return _Candidate(
+        service=service,
+        saved_state=saved_state,
+        former_settings=former_settings,
+        has_own_contacts=has_own_contacts,
+        is_same_mesh=is_same_mesh,
+        status=status,
+        name=name,
+        needs_new_key=needs_new_key,
+        variables=variables,
+        signing=signing,
+    )
 
-    others = {name: service.get_option(name) for name in variables}
-    settings = merge_settings(service.settings_file, former, variables, others)
-    if status is not None and status.node.name.raw == name and settings == former and not (is_split or has_new_range):
-        # A daemon that has only just started may need a few more seconds, especially if it has to fall back to TCP.
-        wait_s = max(0.0, WAIT_S - status.node.uptime_s)
-        if status.mesh.size != 1 or (wait_s and saved.nodes and isinstance(service, ManualService)):
-            _wait_for_tunnel(service, wait_s)  # a restart wouldn't help, or is up to the administrator
-            return
 
-    with progress("contacting the mesh, and checking this host", is_logged=True):
-        view = probe_mesh(service, contacts, key, name, status, signing)
-        if not is_same_mesh:
-            check_previous_mesh(service, saved, view)
-        check_configured_key(service, key)
-        assert view.cluster_key is not None  # noqa: S101 - a member has answered
-        checked = {**variables, "WESHER_JOIN": contacts.list_for_check(view)}
-        _print_findings_and_fail_on_error(service.check_start(checked, view.cluster_key))
-    _warn_of_closed_ingress(service, name, variables)
-
-    record = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
-    keys = None if is_same_mesh else merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
-    if needs_new_key:
-        delete_node_key(service)
-        say(f"deleted the node key of another name, so {name} joins as a new node")
-    service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
-    _finish_join(service, name, signing)
+def _require_same_owners(service: InstalledService, saved: SavedState, settings: str, invited_owners: str) -> None:
+    """Raise CommandError if this host obeys other owners than the token's. Those that an earlier join has written to
+    `settings` count too, unless the host has left that mesh."""
+    if _has_left_for_good(service, saved):
+        settings = strip_join_settings(settings)
+    check_owner(service.settings_file, service.find_setting("WESHER_OWNER", settings), invited_owners)
 
 
 def _has_left_for_good(service: InstalledService, saved: SavedState) -> bool:
-    """That releases the owner. The agent could empty its state file, but only `wesher leave` deletes the record."""
+    """Return whether this host is in no mesh, and so is no longer bound to the owner of an earlier one.
+
+    The agent could empty its state file, but only `wesher leave` deletes the helper's record of addresses.
+    """
     return saved.cluster_key is None and not has_record(service.unit.options.get_text("key-dir"), service.interface)
+
+
+def _is_cut_off(mesh: _Mesh, candidate: _Candidate) -> bool:
+    """Return whether the daemon is running, but in another partition of the mesh than the contacts."""
+    if candidate.status is None:
+        return False
+    return is_partitioned(candidate.service, candidate.status, mesh.contacts, mesh.cluster_key)
+
+
+def _report_if_joined(candidate: _Candidate) -> bool:
+    """If a tunnel works, or the node only lacks an approval that the token can't give, say so and return True."""
+    if candidate.signing is None and _report_if_awaiting_approval(candidate.service):
+        return True
+    return _test_tunnels_and_report_success(candidate.service)
+
+
+def _make_settings_text(candidate: _Candidate) -> str:
+    """Return the text of the settings file with the mesh's settings added. Raises CommandError if one conflicts with
+    the administrator's, or is too risky to accept from a token."""
+    service = candidate.service
+    configured = {variable: service.get_option(variable) for variable in candidate.variables}
+    return merge_settings(service.settings_file, candidate.former_settings, candidate.variables, configured)
+
+
+def _wait_for_running_daemon(candidate: _Candidate) -> bool:
+    """If the daemon already runs under the right name, and a restart wouldn't help or is up to the administrator, wait
+    for its first tunnel and return True."""
+    status = candidate.status
+    if status is None or status.node.name.raw != candidate.name:
+        return False
+
+    # A daemon that has only just started may need a few more seconds, especially if it has to fall back to TCP.
+    wait_s = max(0.0, WAIT_S - status.node.uptime_s)
+    has_found_mesh = status.mesh.size != 1
+    may_still_find_mesh = wait_s > 0 and bool(candidate.saved_state.nodes)
+    is_manual = isinstance(candidate.service, ManualService)
+    if has_found_mesh or (may_still_find_mesh and is_manual):
+        _wait_for_tunnel(candidate.service, wait_s)
+        return True
+    return False
+
+
+def _check_mesh_and_host(mesh: _Mesh, candidate: _Candidate) -> MeshView:
+    """Return the mesh as a contact sees it, after running `wesher check` with its settings. This changes nothing, and
+    raises CommandError if the host can't join."""
+    service = candidate.service
+    with progress("contacting the mesh, and checking this host", is_logged=True):
+        view = probe_mesh(service, mesh.contacts, mesh.cluster_key, candidate.name, candidate.status, candidate.signing)
+        if not candidate.is_same_mesh:
+            check_previous_mesh(service, candidate.saved_state, view)
+        check_configured_key(service, mesh.cluster_key)
+
+        assert view.cluster_key is not None  # noqa: S101 - a member has answered
+        variables = {**candidate.variables, "WESHER_JOIN": mesh.contacts.list_for_check(view)}
+        _print_findings_and_fail_on_error(service.check_start(variables, view.cluster_key))
+    return view
+
+
+def _start_service(mesh: _Mesh, candidate: _Candidate, view: MeshView, settings: str) -> None:
+    """Write the `settings` and the state file, and start the service, after deleting a node key that is another's."""
+    assert view.cluster_key is not None  # noqa: S101 - a member has answered
+    key_in_use = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
+    if candidate.is_same_mesh:
+        cluster_keys = None  # the saved ones stay
+    else:
+        cluster_keys = merge_record(ClusterKeys.from_key(mesh.cluster_key), key_in_use, seconds_since_2020())
+
+    if candidate.needs_new_key:
+        delete_node_key(candidate.service)
+        say(f"deleted the node key of another name, so {candidate.name} joins as a new node")
+
+    members = tuple(SavedNode(contact.name.raw, str(contact.addr), None) for contact in view.contacts)
+    candidate.service.start(settings, members, cluster_keys)
 
 
 def _finish_join(service: InstalledService, name: str, signing: SelfSigning | None) -> None:
@@ -304,16 +452,23 @@ def _finish_join(service: InstalledService, name: str, signing: SelfSigning | No
 
 def _check_own_contacts(service: InstalledService, settings: str, contacts: MeshContacts) -> bool:
     """Return whether the administrator has set --join. If so, warn of each port in `contacts` that it lacks."""
-    own = parse_join(service.find_setting("WESHER_JOIN", strip_join_settings(settings)))
+    own_contacts = parse_join(service.find_setting("WESHER_JOIN", strip_join_settings(settings)))
     for contact in contacts.with_other_port:
-        if own and contact not in own:
-            command = adapt_commands(f"sudo wesher set {shlex.quote(f'join+={contact}')}")
+        if own_contacts and contact not in own_contacts:
+            change = shlex.quote(f"join+={contact}")
+            command = adapt_commands(f"sudo wesher set {change}")
             warn(f"this host has its own join setting, which lacks {contact}; to use that port, run: {command}")
-    return bool(own)
+    return bool(own_contacts)
 
 
-def _offers_new_contacts(settings: str, variables: Mapping[str, str]) -> bool:
-    return variables["WESHER_JOIN"] not in ("", read_variables(settings).get("WESHER_JOIN"))
+def _offers_new_contacts(mesh: _Mesh, candidate: _Candidate) -> bool:
+    """Return whether a token, or a HOST with a port of its own, would give this host another WESHER_JOIN."""
+    if candidate.has_own_contacts:
+        return False
+    if mesh.invitation is None and not mesh.contacts.with_other_port:
+        return False
+    former_contacts = read_variables(candidate.former_settings).get("WESHER_JOIN")
+    return candidate.variables["WESHER_JOIN"] not in ("", former_contacts)
 
 
 def _print_findings_and_fail_on_error(findings: Sequence[Finding]) -> None:
@@ -324,28 +479,35 @@ def _print_findings_and_fail_on_error(findings: Sequence[Finding]) -> None:
         raise CommandError("this host cannot join yet, and nothing was changed; fix the errors above and try again")
 
 
-def _warn_of_closed_ingress(service: InstalledService, name: str, variables: Mapping[str, str]) -> None:
-    """Any open connection may be the user's login, from a computer that is a node or will become one."""
-    settings = Settings({**service.unit.options.variables, **{key: text for key, text in variables.items() if text}})
-    ingress, rules = read_configured_ingress(settings), settings.parse("allow") or ()
-    for _, text in ingress.judge(
-        rules, has_owner=bool(settings.parse("owner")), is_gateway=bool(settings.parse("routes"))
-    ):
+def _warn_of_closed_ingress(candidate: _Candidate) -> None:
+    """Warn about what this host's own firewall will drop when it arrives through the tunnels."""
+    new_variables = {variable: text for variable, text in candidate.variables.items() if text}
+    settings = Settings({**candidate.service.unit.options.variables, **new_variables})
+    ingress = read_configured_ingress(settings)
+    rules = settings.parse("allow") or ()
+
+    has_owner = bool(settings.parse("owner"))
+    is_gateway = bool(settings.parse("routes"))
+    for _, text in ingress.judge(rules, has_owner=has_owner, is_gateway=is_gateway):
         warn(text)
-    if rules:  # with allow=none, that has said nothing
+    if rules:  # with allow=none, `judge` has said nothing
         for text in ingress.find_closed_gossip(settings.parse("cluster-port")):
             warn(text)
-    for port in sorted({one.port for one in list_clients()} - {settings.parse("cluster-port")}):
+
+    # Any open connection may be the user's login, from a computer that is a node or will become one.
+    ports_in_use = {client.port for client in list_clients()}
+    ports_in_use.discard(settings.parse("cluster-port"))
+    for port in sorted(ports_in_use):
         if ingress.list_dropping(port) and not settings.get_text("hosts-suffix"):
             warn(
-                f"port {port} is in use, perhaps for your login, but other nodes will not reach it by the name {name}, "
-                "which points into the mesh, until the firewall accepts it from there"
+                f"port {port} is in use, perhaps for your login, but other nodes will not reach it by the name "
+                f"{candidate.name}, which points into the mesh, until the firewall accepts it from there"
             )
 
 
 def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
     """Wait until a node answers through its tunnel or only the owner's approval is missing, and print which. After
-    `wait_s`, print why no tunnel works and raise CommandError."""
+    `wait_s`, print why no tunnel works and raise CommandError. Raises _ForeignKey if the node key is another node's."""
     deadline = time.monotonic() + wait_s
     with progress("waiting for the first tunnel", is_logged=True):
         while time.monotonic() < deadline:
@@ -354,9 +516,9 @@ def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
             if FOREIGN_KEY_FAULTS & list_faults(service.read_status()):
                 raise _ForeignKey("this host still has another node's key; see: sudo wesher status")
             time.sleep(_STATUS_INTERVAL_S)
+
     try:
-        examiner = TunnelExaminer(service.daemon)
-        for line in examiner.explain_status() or _explain_missing_tunnel(service, examiner):
+        for line in _explain_missing_tunnel(service):
             say(line)
     except (DaemonNotRunning, ControlSocketError):
         raise CommandError(
@@ -367,12 +529,29 @@ def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
     )
 
 
-def _explain_missing_tunnel(service: InstalledService, examiner: TunnelExaminer) -> Iterator[str]:
-    """Test the tunnel to the first live peer, and yield its first fault, if any."""
+def _explain_missing_tunnel(service: InstalledService) -> list[str]:
+    """Return the faults in the daemon's status or, failing that, the first one in the tunnel to the first live peer."""
+    examiner = TunnelExaminer(service.daemon)
+    faults = examiner.explain_status()
+    if faults:
+        return faults
+
+    live_peers = _list_live_peers(service)
+    if not live_peers:
+        return []
+    steps = examiner.examine_tunnel(examiner.own_name, live_peers[0].name)
+    for step in steps.values():
+        if step.fault is not None:
+            return [f"{step.text}; {step.fault.remedy}"]
+    return []
+
+
+def _list_live_peers(service: InstalledService) -> list[ListedPeer]:
+    """Return the peers that the daemon considers alive, or none if it doesn't answer."""
     status = service.read_status()
-    names = [peer.name for peer in status.peers if peer.state == "alive"] if status else []
-    steps = examiner.examine_tunnel(examiner.own_name, names[0]) if names else {}
-    yield from [f"{step.text}; {step.fault.remedy}" for step in steps.values() if step.fault is not None][:1]
+    if status is None:
+        return []
+    return [peer for peer in status.peers if peer.state == "alive"]
 
 
 def _report_if_awaiting_approval(service: InstalledService) -> bool:
@@ -380,10 +559,13 @@ def _report_if_awaiting_approval(service: InstalledService) -> bool:
     status = service.read_status()
     if status is None or any(problem.fault in _NO_CONTACT for problem in status.problems):
         return False  # a contact may yet hand this node a certificate that it was given earlier
+
     status = complete_remedies(status, service.daemon)
-    values = next((one.values for one in status.problems if "command" in one.values), None)
-    if values is None:
+    approval_problems = [problem for problem in status.problems if "command" in problem.values]
+    if not approval_problems:
         return False
+
+    values = approval_problems[0].values
     if "approval" in values:
         how = f"this:\n    wesher-owner {values['approval']}"
     else:
@@ -394,19 +576,24 @@ def _report_if_awaiting_approval(service: InstalledService) -> bool:
 
 def _test_tunnels_and_report_success(service: InstalledService) -> bool:
     """If a peer answers, print that we have joined, with any warning about our firewall, and return True."""
-    status = service.read_status()
-    alive = [peer for peer in status.peers if peer.state == "alive"] if status else []
+    live_peers = _list_live_peers(service)
     try:
-        proofs = prove_tunnels(alive[:_MAX_TESTED_TUNNELS], service.daemon)
+        proofs = prove_tunnels(live_peers[:_MAX_TESTED_TUNNELS], service.daemon)
     except UserError:  # the daemon has just stopped, or is restarting
         return False
     answering = [name for name, proof in proofs.items() if proof.works]
-    # The new status only comes once the names of the working tunnels resolve, which the next command may rely on.
-    if not answering or (status := service.read_status()) is None:
+    if not answering:
         return False
+
+    # The new status only comes once the names of the working tunnels resolve, which the next command may rely on.
+    status = service.read_status()
+    if status is None:
+        return False
+
     _report_success(status)
-    for name in (one for one in answering if proofs[one].is_mute):
-        warn(str(Fault.TUNNELLED_DROPPED(name=name, interface=service.interface)))
+    for name in answering:
+        if proofs[name].is_mute:
+            warn(str(Fault.TUNNELLED_DROPPED(name=name, interface=service.interface)))
     if status.node.hidden:
         _warn_of_own_firewall(service, answering[0])
     return True

@@ -30,19 +30,34 @@ def read_secret(prompt: str, parse: Callable[[str], _T]) -> _T:
     A paste may span several lines and carry other text, which the shell would run as commands and keep in its history.
     So on a terminal, the input ends only with Enter followed by a pause, and nothing is left for the shell.
     """
-    text, is_terminal = b"", os.isatty(0)
+    is_terminal = os.isatty(0)
     with _prompt_without_echo(prompt) if is_terminal else nullcontext():
-        while len(text) < _MAX_INPUT_BYTES and (piece := os.read(0, 1 << 16)):
-            text += piece
-            is_found = _can_parse(text, parse)
-            if is_terminal:
-                pause_s = _PAUSE_S if is_found else _LONG_PAUSE_S
-                has_ended = piece.endswith(_FINAL_BYTES) and not select.select([0], [], [], pause_s)[0]
-            else:
-                has_ended = is_found
-            if has_ended:
-                break
+        text = _read_input(parse, is_terminal=is_terminal)
     return parse(text.decode("utf-8", "replace"))
+
+
+def _read_input(parse: Callable[[str], object], *, is_terminal: bool) -> bytes:
+    """Read standard input until it ends, a pipe has delivered a complete secret, or Enter is followed by a pause."""
+    text = b""
+    while len(text) < _MAX_INPUT_BYTES:
+        piece = os.read(0, 1 << 16)
+        if not piece:
+            break
+        text += piece
+
+        is_complete = _can_parse(text, parse)
+        if is_terminal:
+            pause_s = _PAUSE_S if is_complete else _LONG_PAUSE_S
+            if piece.endswith(_FINAL_BYTES) and not _has_input_within(pause_s):
+                break
+        elif is_complete:
+            break
+    return text
+
+
+def _has_input_within(timeout_s: float) -> bool:
+    readable, _, _ = select.select([0], [], [], timeout_s)
+    return bool(readable)
 
 
 def _can_parse(text: bytes, parse: Callable[[str], object]) -> bool:
