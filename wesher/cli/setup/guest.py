@@ -16,12 +16,14 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
+from privhelper.options import AccessRule
 from wesher.admin import guest_link
 from wesher.admin.control.daemon import Daemon
 from wesher.admin.diagnosis.host.firewall import find_closed_guest_port
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.cli.terminal import say, show, show_table
+from wesher.cli.troubleshooting.tables import format_age
 from wesher.common.config.expiry import format_expiry, has_expired
 from wesher.common.config.guests import DOMAIN
 from wesher.common.config.options import describe_value, parse_overlay_net, parse_port, parse_subnet
@@ -39,7 +41,7 @@ from wesher.common.output.messages import CommandError
 from wesher.common.service.running_helper import find_helper, list_hosts_files
 from wesher.common.service.systemd import has_systemd
 from wesher.common.wording.advice import adapt_commands
-from wesher.common.wording.text import Name, escape_name, format_duration
+from wesher.common.wording.text import Name, escape_name
 from wesher.gateway.exits import read_exits
 from wesher.gateway.guests import (
     Guest,
@@ -76,23 +78,29 @@ def _validate_guest_name(_ctx: click.Context, _param: click.Parameter, text: str
 
 
 def _parse_endpoint(_ctx: click.Context, _param: click.Parameter, text: str | None) -> tuple[str, int] | None:
-    """Return the host and the port, which is 0 if it is left out."""
+    """Return the host and the port, which is 0 if it is left out. Raises BadParameter if either is invalid."""
     if text is None:
         return None
-    found = _ENDPOINT.fullmatch(text)
-    if found is None:
+    match = _ENDPOINT.fullmatch(text)
+    if match is None:
         raise click.BadParameter(
             f"{text!r} is not a valid endpoint; use HOST or HOST:PORT, with an IPv6 address in brackets"
         )
+
+    host, port_text = match.groups()
+    if not port_text:
+        return host, 0
     try:
-        return found[1], parse_port(found[2]) if found[2] else 0
+        return host, parse_port(port_text)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
 
 def _parse_networks(_ctx: click.Context, _param: click.Parameter, text: str | None) -> tuple[Network, ...]:
+    if text is None:
+        return ()
     try:
-        return () if text is None else tuple(parse_subnet(part.strip()) for part in text.split(","))
+        return tuple(parse_subnet(part.strip()) for part in text.split(","))
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -100,10 +108,10 @@ def _parse_networks(_ctx: click.Context, _param: click.Parameter, text: str | No
 def _parse_guest_address_pool(ctx: click.Context, param: click.Parameter, text: str | None) -> Network | None:
     if text is None:
         return None
-    (net, *others) = _parse_networks(ctx, param, text)
-    if others or net.num_addresses < _MIN_ADDRESSES:
+    networks = _parse_networks(ctx, param, text)
+    if len(networks) > 1 or networks[0].num_addresses < _MIN_ADDRESSES:
         raise click.BadParameter("pass a single network with room for several guests, such as 192.168.201.0/24")
-    return net
+    return networks[0]
 
 
 @click.group()
@@ -138,6 +146,7 @@ def guest() -> None:
 )
 @pass_daemon
 def guest_add(
+    *,
     name: str,
     endpoint: tuple[str, int] | None,
     reach: tuple[Network, ...],
@@ -154,50 +163,104 @@ def guest_add(
     In an IPv4 mesh with an owner, use `wesher-owner guest add` instead.
     """
     _refuse_if_owned(name, daemon)
-    with guest_link.lock_file() as before:
-        guest_link.require_unclaimed(before)
+    with guest_link.lock_file() as old_text:
+        guest_link.require_unclaimed(old_text)
         guest_link.require_programs()
-        guests = _parse_file(read_guests, before)
-        if any(one.name == name for one in guests):
-            raise CommandError(
-                f"guest {name} already exists; for a new key, first run: sudo wesher guest remove {name}"
-            )
+        guests = _parse_file(read_guests, old_text)
+        _require_unused_name(name, guests)
+
         host, port = endpoint or (guest_link.find_public_host(daemon), 0)
-        networks = guest_link.list_mesh_networks(daemon)
-        unrouted = _find_unrouted(reach, networks)
-        reach = reach or networks
-        text = "" if guest_link.is_dormant(before) else before
-        if not text:
-            first_net = guest_link.choose_net(net, reach[0].version, networks)
-            _require_free_udp_port(port or _DEFAULT_PORT)
-            text = guest_link.make_initial_text(first_net, port or _DEFAULT_PORT)
+        mesh_networks = guest_link.list_mesh_networks(daemon)
+        unrouted = _find_unrouted(reach, mesh_networks)
+        reach = reach or mesh_networks
+
+        # The first guest sets up the link, which is the WireGuard interface that all guests share.
+        text = old_text
+        if guest_link.is_dormant(old_text) or not old_text:
+            text = _make_link_text(net, reach[0].version, mesh_networks, port or _DEFAULT_PORT)
         link = _parse_file(read_link, text)
         guest_link.check_networks(link, net, reach)
-        if has_exit and link.address.version != 4:
-            raise CommandError("--exit needs guests with IPv4 addresses, but these have IPv6 ones; leave it out")
-        if names and not has_exit:
-            _require_hosts_file(daemon.interface)
-        address = choose_address(link, guests, secrets.choice)
-        if address is None:
-            raise CommandError(f"{link.address.network} has no free address left; remove another guest first")
+        _check_exit_and_names(link, daemon.interface, has_exit=has_exit, has_names=names)
+
+        address = _choose_free_address(link, guests)
         private_key = guest_link.generate_private_key()
-        new = Guest(name, guest_link.derive_public_key(private_key), address, reach)
+        new_guest = Guest(name, guest_link.derive_public_key(private_key), address, reach)
         if names or has_exit:
-            new = new._replace(names=daemon.interface)
+            new_guest = new_guest._replace(names=daemon.interface)
         if has_exit:
-            new = new._replace(has_exit=True, excepted=guest_link.list_outer_addresses(daemon, host))
+            new_guest = new_guest._replace(has_exit=True, excepted=guest_link.list_outer_addresses(daemon, host))
+
         port = port or link.port
-        link_key = guest_link.derive_public_key(link.private_key)
-        name_server = link.address.ip if new.names else None
-        settings = AppSettings(private_key, address, link_key, f"{host}:{port}", reach, name_server, has_exit).format()
+        settings = _format_app_settings(new_guest, private_key, link, f"{host}:{port}")
         picture = draw_qr_code_for_terminal(settings) if sys.stdout.isatty() else ""
-        after = add_guest(text, new)
-        guest_link.replace_file_and_apply(before, after)
-        if new.names:
-            guest_link.await_name_server(link.address.ip, before if guests else "", after)
+
+        new_text = add_guest(text, new_guest)
+        guest_link.replace_file_and_apply(old_text, new_text)
+        if new_guest.names:
+            text_to_restore = old_text if guests else ""
+            guest_link.await_name_server(link.address.ip, text_to_restore, new_text)
+
     click.echo(f"{settings}{picture}")
-    hints = (*_list_next_steps(new, link, port, has_picture=bool(picture)), *_describe_rights(new, networks))
-    say("\n".join(hints))
+    next_steps = _list_next_steps(new_guest, link, port, has_picture=bool(picture))
+    say("\n".join([*next_steps, *_describe_rights(new_guest, mesh_networks)]))
+    _warn_of_obstacles(link, unrouted)
+
+
+def _refuse_if_owned(name: str, daemon: Daemon) -> None:
+    """Raise CommandError in an IPv4 mesh with an owner, whose guests belong in the mesh file."""
+    settings = daemon.settings
+    if settings.get_text("owner") and parse_overlay_net(settings.get_text("overlay-net")).version == 4:
+        node = Name(settings.recall("node-name") or "NODE")
+        name_in_file = name.lower().replace("@", "-")
+        raise CommandError(
+            "this mesh has an owner, so its guests belong in the mesh file; on the owner's computer, run: "
+            f"wesher-owner guest add {name_in_file} --via {node.argument}"
+        )
+
+
+def _require_unused_name(name: str, guests: Sequence[Guest]) -> None:
+    if any(guest.name == name for guest in guests):
+        raise CommandError(f"guest {name} already exists; for a new key, first run: sudo wesher guest remove {name}")
+
+
+def _make_link_text(wanted_net: Network | None, ip_version: int, mesh_networks: Sequence[Network], port: int) -> str:
+    """Return a new guests' file, with a link but no guests. Raises CommandError if its network or port is taken."""
+    net = guest_link.choose_net(wanted_net, ip_version, mesh_networks)
+    _require_free_udp_port(port)
+    return guest_link.make_initial_text(net, port)
+
+
+def _check_exit_and_names(link: GuestsLink, interface: str, *, has_exit: bool, has_names: bool) -> None:
+    """Raise CommandError if the user has passed --exit or --names, and this node can't offer that."""
+    if has_exit and link.address.version != 4:
+        raise CommandError("--exit needs guests with IPv4 addresses, but these have IPv6 ones; leave it out")
+    if has_names and not has_exit:
+        _require_hosts_file(interface)
+
+
+def _choose_free_address(link: GuestsLink, guests: Sequence[Guest]) -> Address:
+    address = choose_address(link, guests, secrets.choice)
+    if address is None:
+        raise CommandError(f"{link.address.network} has no free address left; remove another guest first")
+    return address
+
+
+def _format_app_settings(guest: Guest, private_key: str, link: GuestsLink, endpoint: str) -> str:
+    """Return the configuration for the guest's WireGuard app."""
+    settings = AppSettings(
+        private_key=private_key,
+        address=guest.address,
+        peer_key=guest_link.derive_public_key(link.private_key),
+        endpoint=endpoint,
+        reach=guest.reach,
+        name_server=link.address.ip if guest.names else None,
+        has_exit=guest.has_exit,
+    )
+    return settings.format()
+
+
+def _warn_of_obstacles(link: GuestsLink, unrouted: Sequence[Network]) -> None:
+    """Warn if the host's firewall closes the guests' port, and about each network that has no route of its own."""
     for problem in find_closed_guest_port(link.port):
         messages.warn(problem)
     for network in unrouted:
@@ -207,40 +270,45 @@ def guest_add(
         )
 
 
-def _refuse_if_owned(name: str, daemon: Daemon) -> None:
-    settings = daemon.settings
-    if settings.get_text("owner") and parse_overlay_net(settings.get_text("overlay-net")).version == 4:
-        node = Name(settings.recall("node-name") or "NODE")
-        raise CommandError(
-            "this mesh has an owner, so its guests belong in the mesh file; on the owner's computer, run: "
-            f"wesher-owner guest add {name.lower().replace('@', '-')} --via {node.argument}"
-        )
+def _describe_rights(guest: Guest, mesh_networks: Sequence[Network]) -> Iterator[str]:
+    """Yield what access rules mean for a new guest, on this node and on the others. The first of `mesh_networks` is the
+    overlay net."""
+    local_subnets: list[Network] = []
+    for overlay in read_forwarding(None, None).overlays:
+        local_subnets += overlay.subnets
+        if overlay.access_rules:
+            yield _describe_local_rights(guest, overlay.access_rules)
+
+    remote_networks = [network for network in mesh_networks if network not in local_subnets]
+    if any(_overlaps_any(network, remote_networks) for network in guest.reach):
+        rights = f"Other nodes take {guest.name} for this node, so it reaches every port that they open to this node."
+        if mesh_networks[0] in guest.reach:
+            rights += " To limit that, remove it and add it again with --reach ADDRESS,..."
+        yield rights
 
 
-def _describe_rights(new: Guest, mesh_networks: Sequence[Network]) -> Iterator[str]:
-    """Yield what access rules mean for a new guest, on this node and on the others."""
-    overlays = read_forwarding(None, None).overlays
-    for rules in filter(None, (one.access_rules for one in overlays)):
-        if own := select_rules(new, rules):
-            yield f"On this node, {new.name} may reach what these access rules allow: {describe_value(tuple(own))}"
-        else:
-            yield adapt_commands(
-                f"None of this node's access rules names {new.name}, so it reaches no port on this node or in its "
-                f"subnets. To open one, add a rule to your mesh file or, if you have none, run: "
-                f"sudo wesher set allow+={Name(new.name).argument}:PORT"
-            )
-    served = [subnet for one in overlays for subnet in one.subnets]
-    remote = [network for network in mesh_networks if network not in served]
-    if any(one.overlaps(network) for one in new.reach for network in remote):
-        rights = f"Other nodes take {new.name} for this node, so it reaches every port that they open to this node."
-        is_limited = mesh_networks[0] not in new.reach
-        yield rights if is_limited else f"{rights} To limit that, remove it and add it again with --reach ADDRESS,..."
+def _describe_local_rights(guest: Guest, rules: Sequence[AccessRule]) -> str:
+    """Return which of this node's access `rules` name the guest, or how to add one."""
+    guest_rules = tuple(select_rules(guest, rules))
+    if guest_rules:
+        return f"On this node, {guest.name} may reach what these access rules allow: {describe_value(guest_rules)}"
+    return adapt_commands(
+        f"None of this node's access rules names {guest.name}, so it reaches no port on this node or in its "
+        f"subnets. To open one, add a rule to your mesh file or, if you have none, run: "
+        f"sudo wesher set allow+={Name(guest.name).argument}:PORT"
+    )
 
 
 def _find_unrouted(reach: Sequence[Network], mesh_networks: Sequence[Network]) -> list[Network]:
-    """Return the private networks in `reach` that neither the mesh nor a route of this host leads to."""
-    private = [one for one in reach if one.is_private and not any(map(one.overlaps, mesh_networks))]
-    return [network for network, exits in read_exits(private, ()).items() if not exits]
+    """Return the private networks in `reach` that are outside the mesh, and for which this host has no route other than
+    its default route."""
+    outside_mesh = [network for network in reach if network.is_private and not _overlaps_any(network, mesh_networks)]
+    exits_by_network = read_exits(outside_mesh, ())
+    return [network for network, exits in exits_by_network.items() if not exits]
+
+
+def _overlaps_any(network: Network, networks: Sequence[Network]) -> bool:
+    return any(map(network.overlaps, networks))
 
 
 def _parse_file(parse: Callable[[str], _T], text: str) -> _T:
@@ -267,7 +335,7 @@ def _require_free_udp_port(port: int) -> None:
         ) from None
 
 
-def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bool) -> Iterator[str]:
+def _list_next_steps(guest: Guest, link: GuestsLink, port: int, *, has_picture: bool) -> Iterator[str]:
     """Yield the hints that follow a new guest's configuration. `port` is the one that the guest connects to."""
     if has_picture:
         yield "Scan this with the WireGuard app. It is shown only once."
@@ -275,66 +343,74 @@ def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bo
         yield "Other users can read this file, which contains the guest's private key. Run `chmod 600` on it."
     output = find_output_file()
     if output and not is_importable(output):
-        yield f"Rename the file to {suggest_file_name(new.name)}, because some apps only import {FILE_NAME_RULE}."
-    yield f"Open UDP port {link.port} on this host" + (
-        "." if port == link.port else f", and have the router forward its port {port} to it."
-    )
-    if new.names:
+        yield f"Rename the file to {suggest_file_name(guest.name)}, because some apps only import {FILE_NAME_RULE}."
+
+    if port == link.port:
+        yield f"Open UDP port {link.port} on this host."
+    else:
+        yield f"Open UDP port {link.port} on this host, and have the router forward its port {port} to it."
+
+    if guest.names:
         yield f"The guest knows each node as NAME.{DOMAIN}, and asks this node for all other names too."
-    if new.has_exit:
+    if guest.has_exit:
+        web_ports = " and ".join(map(str, WEB_PORTS))
         yield (
-            f"At this node's own public address, the exit leads only to ports {' and '.join(map(str, WEB_PORTS))}, "
+            f"At this node's own public address, the exit leads only to ports {web_ports}, "
             "because a node can't see which ports its cloud's firewall keeps closed."
         )
+
     if not has_systemd():
         yield f"This host has no systemd, so run this after each boot: {guest_link.describe_manual_start()}"
-    yield adapt_commands(f"To remove this guest: sudo wesher guest remove {new.name}")
+    yield adapt_commands(f"To remove this guest: sudo wesher guest remove {guest.name}")
 
 
 @guest.command("list")
 @click.option("--json", "as_json", is_flag=True, help="Print the guests as JSON.")
-def guest_list(as_json: bool) -> None:
+def guest_list(*, as_json: bool) -> None:
     """List this node's guests and their last handshakes."""
     with guest_link.lock_file() as text:
         guests = _parse_file(read_guests, text)
+
     if as_json:
         click.echo(json.dumps({"guests": describe_guests(guests)}, indent=2))
-        return
-    if guests:
-        show_table(tabulate_guests(guests))
-    else:
+    elif not guests:
         show("this node has no guests")
-    if guests and not guest_link.is_up():
-        messages.warn(guest_link.describe_link_down())
+    else:
+        show_table(tabulate_guests(guests))
+        if not guest_link.is_up():
+            messages.warn(guest_link.describe_link_down())
 
 
 def describe_guests(guests: Sequence[Guest]) -> list[dict[str, Any]]:
-    """Return the guests with the state of their tunnels, for JSON. Raises CommandError."""
+    """Return the guests with the state of their tunnels, for JSON. Raises CommandError if `wg` fails."""
     tunnels = guest_link.read_tunnels()
-    return [
-        {
-            "name": one.name,
-            "address": str(one.address),
-            "reach": list(map(str, one.reach)),
-            "names": bool(one.names),
-            "exit": one.has_exit,
-            "expires": None if one.expires_at is None else format_expiry(one.expires_at),
-            "expired": has_expired(one.expires_at, clock.wall()),
-            "public_key": one.public_key,
-            **tunnels.get(one.public_key, guest_link.GuestTunnel(None, None))._asdict(),
+    entries = []
+    for guest in guests:
+        tunnel = tunnels.get(guest.public_key, guest_link.GuestTunnel(None, None))
+        entry = {
+            "name": guest.name,
+            "address": str(guest.address),
+            "reach": [str(network) for network in guest.reach],
+            "names": bool(guest.names),
+            "exit": guest.has_exit,
+            "expires": None if guest.expires_at is None else format_expiry(guest.expires_at),
+            "expired": has_expired(guest.expires_at, clock.wall()),
+            "public_key": guest.public_key,
+            **tunnel._asdict(),
         }
-        for one in guests
-    ]
+        entries.append(entry)
+    return entries
 
 
 def tabulate_guests(guests: Sequence[Guest]) -> list[tuple[str, ...]]:
-    """Return the rows of the guests' table, whose first column has this heading. Raises CommandError."""
+    """Return the rows of the guests' table, starting with its headings. Raises CommandError if `wg` fails."""
     rows: list[tuple[str, ...]] = [("GUEST", "ADDRESS", "HANDSHAKE", "ENDPOINT", "MAY REACH")]
-    for one, entry in zip(guests, describe_guests(guests), strict=True):
-        seen = entry["last_handshake_s"]
-        age = "-" if seen is None else f"{format_duration(seen)} ago"
-        name = f"{one.name} (expired)" if entry["expired"] else one.name
-        rows.append((name, entry["address"], age, entry["endpoint"] or "-", describe_reach(one, clock.wall()) or "-"))
+    for guest, entry in zip(guests, describe_guests(guests), strict=True):
+        handshake = format_age(entry["last_handshake_s"])
+        name = f"{guest.name} (expired)" if entry["expired"] else guest.name
+        endpoint = entry["endpoint"] or "-"
+        reach = describe_reach(guest, clock.wall()) or "-"
+        rows.append((name, entry["address"], handshake, endpoint, reach))
     return rows
 
 
@@ -348,18 +424,21 @@ def guest_remove(name: str) -> None:
     """
     with guest_link.lock_file() as text:
         guests = _parse_file(read_guests, text)
-        if not (named := [one for one in guests if one.name == name]):
+        leaving = [guest for guest in guests if guest.name == name]
+        if not leaving:
             raise CommandError(f"there is no guest {escape_name(name)}; see: sudo wesher guest list")
-        if read_claim(text):
-            guest_link.disconnect([one.public_key for one in named])
+
+        if read_claim(text):  # a mesh file manages the guests' interface, so that stays
+            guest_link.disconnect([guest.public_key for guest in leaving])
             guest_link.save_file(remove_guest(text, name))
             guest_link.follow_removal()
-        elif named == guests:
+        elif leaving == guests:  # no guest remains
             guest_link.tear_down()
         else:
             guest_link.replace_file_and_apply(text, remove_guest(text, name))
+
     show(f"{name} no longer has access")
-    if any(one.is_from_file for one in named):
+    if any(guest.is_from_file for guest in leaving):
         messages.warn(
             f"{name} is in the mesh file, so the next `wesher-owner apply` lets it back in; to prevent that, run on "
             f"the owner's computer: wesher-owner revoke {name}"

@@ -48,7 +48,7 @@ from wesher.common.wording.advice import adapt_commands, update_setup
 )
 @click.option("--installer", is_flag=True, help="Print wesher with the token, to pipe into `ssh HOST sudo sh`.")
 @pass_daemon
-def invite(daemon: Daemon, at: str, installer: bool) -> None:
+def invite(*, daemon: Daemon, at: str, installer: bool) -> None:
     """The token contains the cluster key, a few nodes to contact, and the settings that all nodes must share, such as
     the owners. It can be used any number of times until the cluster key is rotated. Needs root or the agent's group.
 
@@ -68,6 +68,7 @@ def invite(daemon: Daemon, at: str, installer: bool) -> None:
     if not installer:
         _invite(daemon, at, None)
         return
+
     if os.isatty(1):
         raise click.UsageError("the installer is binary; send it to the new host by adding: | ssh HOST sudo sh")
     try:
@@ -78,64 +79,95 @@ def invite(daemon: Daemon, at: str, installer: bool) -> None:
 
 
 def _invite(daemon: Daemon, at: str, release: str | None) -> None:
-    if release is not None:  # to write a binary
+    """Print a token or, if the directory of a `release` is passed, an installer that contains one."""
+    if release is not None:  # only root's own process can write binary output
         keep_root()
-    can_ask, ask_for_address = os.isatty(0) and os.isatty(1), delegate(_ask_for_address, daemon)
+    # These come first, because root's command goes on in a process without a terminal once it contacts the daemon.
+    can_ask = os.isatty(0) and os.isatty(1)
+    ask_for_address = delegate(_ask_for_address, daemon)
+
     answer = daemon.get(InvitationData)
     update_setup(service=find_helper_service(daemon.interface))
     configured = daemon.settings
     overlay_net = configured.get("overlay-net", answer.overlay_net)
-    contacts = [TokenContact(one.name.raw, str(one.addr)) for one in answer.contacts]
-    inherited = [
-        *_select_configured(answer.port_contacts, configured),
-        *(Contact(name, 0) for name in answer.dns_names),
-    ]
+
+    contacts = [TokenContact(contact.name.raw, str(contact.addr)) for contact in answer.contacts]
+    inherited = _list_inherited_contacts(answer, configured)
     public_addr = _parse_address(at, overlay_net)
-    lacks_address = not (public_addr or answer.hidden or inherited) and _are_private(contacts)
-    if lacks_address and can_ask:
+    needs_public_addr = public_addr is None and not answer.hidden and not inherited
+    if needs_public_addr and _are_private(contacts) and can_ask:
         show(f"Other nodes reach this host at {contacts[0].address}, which is a private address.")
         public_addr = ask_for_address()
+
     if public_addr is not None:
-        contacts = [TokenContact(answer.name.raw, *public_addr), *contacts]
-    # A name in --join may be any member's, but `wesher join` ignores whose it is said to be.
-    contacts = [*contacts, *(TokenContact(contacts[0].name, *contact) for contact in inherited)]
-    invitation = Invitation(
+        contacts.insert(0, TokenContact(answer.name.raw, public_addr.host, public_addr.port))
+    for contact in inherited:
+        # A name in --join may be any member's, but `wesher join` ignores whose it is said to be.
+        contacts.append(TokenContact(contacts[0].name, contact.host, contact.port))
+
+    invitation = _make_invitation(answer, configured, overlay_net, contacts)
+    if release is None:
+        _print_token(invitation)
+    if _are_private(contacts):
+        say(_explain_private_token(answer, contacts[0].address))
+    if release is not None:
+        write_installer(release, encode_token(invitation), sys.stdout.buffer)
+
+
+def _make_invitation(
+    answer: InvitationData, configured: ConfiguredSettings, overlay_net: Network, contacts: Sequence[TokenContact]
+) -> Invitation:
+    """Return the token's contents. Raises CommandError if a setting in the `answer` isn't the `configured` one."""
+    reported_owners = parse_owners(answer.owner) if answer.owner else ""
+    return Invitation(
         cluster_key=answer.cluster_key,
         contacts=_merge_contacts(contacts, answer.cluster_port),
         overlay_net=str(overlay_net),
         cluster_port=configured.get("cluster-port", answer.cluster_port),
         wireguard_port=configured.get("wireguard-port", answer.wireguard_port),
         hosts_suffix=configured.get("hosts-suffix", answer.hosts_suffix.raw),
-        owners=tuple(configured.get("owner", answer.owner and parse_owners(answer.owner))),
+        owners=tuple(configured.get("owner", reported_owners)),
     )
-    if release is None:
-        _print_token(invitation)
-    if _are_private(contacts):
+
+
+def _explain_private_token(answer: InvitationData, private_address: str) -> str:
+    """Return where a token with only private contacts works, and what to do for hosts elsewhere."""
+    scope = f"This token works only in the network of {private_address}"
+    if any(not is_private(contact.addr) for contact in answer.contacts):
+        scope += " and over IPv6"
+
+    if answer.hidden:
+        fix = "first add a node that they can reach"
+    else:
         fix = (
             "run this again with --at ADDRESS, this host's public address. If it is behind NAT, start the mesh on a "
             "server with a public address instead"
         )
-        if answer.hidden:
-            fix = "first add a node that they can reach"
-        network = f"This token works only in the network of {contacts[0].address}"
-        if any(not is_private(one.addr) for one in answer.contacts):
-            network += " and over IPv6"
-        say(f"{network}. For hosts elsewhere, {fix}.")
-    if release is not None:
-        write_installer(release, encode_token(invitation), sys.stdout.buffer)
+    return f"{scope}. For hosts elsewhere, {fix}."
+
+
+def _list_inherited_contacts(answer: InvitationData, configured: ConfiguredSettings) -> list[Contact]:
+    """Return the contacts that this node passes on: those with a port, followed by the DNS names."""
+    port_contacts = _select_configured(answer.port_contacts, configured)
+    return port_contacts + [Contact(name, 0) for name in answer.dns_names]
 
 
 def _select_configured(reported: Sequence[Contact], configured: ConfiguredSettings) -> list[Contact]:
-    """Return the `reported` contacts that are really in --join, because the new node's sandbox opens their ports."""
+    """Return those of the agent's `reported` contacts that are really in --join, and warn about the others.
+
+    The agent isn't trusted with this, because the new node's sandbox opens the ports of these contacts.
+    """
     published = parse_join(configured.recall("port-contacts") or "")
-    shared = list_shared_contacts([*published, *(Settings(os.environ).parse_if_valid("join") or ())])
-    for contact in (one for one in reported if one not in shared):
-        warn(f"the token leaves out {contact}, which is not in the helper's WESHER_JOIN; if it is right, use --at")
+    from_environment = Settings(os.environ).parse_if_valid("join") or ()
+    shared = list_shared_contacts([*published, *from_environment])
+    for contact in reported:
+        if contact not in shared:
+            warn(f"the token leaves out {contact}, which is not in the helper's WESHER_JOIN; if it is right, use --at")
     return [contact for contact in reported if contact in shared]
 
 
 def _merge_contacts(contacts: Sequence[TokenContact], cluster_port: int) -> tuple[TokenContact, ...]:
-    """Return one contact for each address, with the first other port that any of `contacts` has for it."""
+    """Return one contact per address, with the first port other than `cluster_port` that `contacts` have for it."""
     merged: dict[str, TokenContact] = {}
     for name, address, port in contacts:
         first = merged.setdefault(address, TokenContact(name, address))
@@ -152,10 +184,14 @@ def _get_release() -> str:
 
 
 def _print_token(invitation: Invitation) -> None:
-    """The advice comes last, and doesn't say where the token is, because ssh may reorder the two streams."""
+    """Print the token, followed by advice on standard error.
+
+    The advice doesn't say where the token is, because ssh may reorder the two streams.
+    """
     click.echo(encode_token(invitation))
     hint = "\nOn the new host, install wesher, run `sudo wesher join`, and paste the token."
     say(adapt_commands(hint))
+
     risk = "can join the mesh and impersonate any node"
     if invitation.owners:
         risk = "can see which nodes are revoked, but needs an owner's approval to join"
@@ -165,28 +201,33 @@ def _print_token(invitation: Invitation) -> None:
 def _are_private(contacts: Sequence[TokenContact]) -> bool:
     """Return whether all contacts are private addresses; a DNS name counts as public. If there are IPv4 addresses, the
     IPv6 ones are ignored, because many hosts have no IPv6."""
-    addresses = [ip_address(one.address) for one in contacts if not is_dns_name(one.address)]
-    versions = {addr.version for addr in addresses}
-    return len(addresses) == len(contacts) and all(is_private(one) for one in addresses if one.version == min(versions))
+    addresses = [ip_address(contact.address) for contact in contacts if not is_dns_name(contact.address)]
+    has_dns_name = len(addresses) < len(contacts)
+    if has_dns_name:
+        return False
+    ipv4_addresses = [address for address in addresses if address.version == 4]
+    return all(map(is_private, ipv4_addresses or addresses))
 
 
 def _ask_for_address(daemon: Daemon) -> Contact | None:
     """Prompt for this host's public address or DNS name. Return None if the user just presses Enter."""
-    parse = partial(_parse_address, overlay_net=parse_overlay_net(daemon.settings.get_text("overlay-net")))
-    found: Contact | None = click.prompt(
-        format_prose(
-            "In a cloud, enter its public address (the one you use for ssh). Otherwise, press Enter", sys.stdout
-        ),
+    overlay_net = parse_overlay_net(daemon.settings.get_text("overlay-net"))
+    question = "In a cloud, enter its public address (the one you use for ssh). Otherwise, press Enter"
+    contact: Contact | None = click.prompt(
+        format_prose(question, sys.stdout),
         default="",
         show_default=False,
-        value_proc=parse,
+        value_proc=partial(_parse_address, overlay_net=overlay_net),
     )
-    return found
+    return contact
 
 
 def _parse_address(text: str, overlay_net: Network) -> Contact | None:
-    """Return a DNS name or an address outside the overlay with an optional port, or None for empty text. Raises
-    BadParameter, on which `click.prompt` asks again."""
+    """Parse HOST[:PORT], and return None for empty text.
+
+    Raises BadParameter, on which `click.prompt` asks again, unless HOST is a DNS name or an address outside the
+    overlay.
+    """
     if not text.strip():
         return None
     try:
@@ -195,6 +236,7 @@ def _parse_address(text: str, overlay_net: Network) -> Contact | None:
         raise click.BadParameter(str(error), param_hint="--at") from None
     if is_dns_name(host):
         return Contact(host, port)
+
     try:
         address = parse_advertise_addr(host)
     except ValueError:
