@@ -17,7 +17,7 @@ from typing import Final, Literal
 import click
 from click.core import ParameterSource
 
-from wesher.admin.control.command_answers import Key, Keys, ReplacedKey, Rotation, UsedKey
+from wesher.admin.control.command_answers import Key, Keys, ListedKey, ReplacedKey, Rotation, UsedKey
 from wesher.admin.control.daemon import Daemon
 from wesher.cli.options import OptionType, pass_daemon
 from wesher.cli.terminal import MAX_NAMES, POLL_INTERVAL_S, show, show_text, wait_for_nodes
@@ -50,19 +50,22 @@ def key() -> None:
 @key.command("show")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @pass_daemon
-def key_show(as_json: bool, daemon: Daemon) -> None:
+def key_show(*, as_json: bool, daemon: Daemon) -> None:
     """Print the cluster key.
 
     Needs root or the agent's group.
     """
     answer = to_json(daemon.get(Key))
-    click.echo(json.dumps(answer) if as_json else answer["cluster_key"])
+    if as_json:
+        click.echo(json.dumps(answer))
+    else:
+        click.echo(answer["cluster_key"])
 
 
 @key.command("list")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @pass_daemon
-def key_list(as_json: bool, daemon: Daemon) -> None:
+def key_list(*, as_json: bool, daemon: Daemon) -> None:
     """Show which nodes have which key.
 
     Keys appear as fingerprints, which don't reveal them. Needs root or the agent's group.
@@ -70,38 +73,50 @@ def key_list(as_json: bool, daemon: Daemon) -> None:
     answer = daemon.get(Keys)
     if as_json:
         click.echo(json.dumps(to_json(answer), indent=2))
-    else:
-        heading, *lines = format_key_list(answer)
-        show_text("\n".join([paint(heading, Colour.HEADING), *lines[: len(answer.keys)]]))
-        for line in lines[len(answer.keys) :]:
-            show(line)
+        return
+
+    heading, *lines = format_key_list(answer)
+    rows = lines[: len(answer.keys)]
+    remarks = lines[len(answer.keys) :]
+    show_text("\n".join([paint(heading, Colour.HEADING), *rows]))
+    for remark in remarks:
+        show(remark)
 
 
 def format_key_list(answer: Keys) -> Iterator[str]:
     """Yield the lines of `wesher key list`: a table of keys, the nodes that lack one, and any Go nodes."""
-    rows = [("KEY", "STATE", "SINCE", "HAVE IT", "USE IT", "EXPIRES IN")]
-    for entry in answer.keys:
-        users = answer.size - len(entry.not_using) - len(answer.go_nodes)
-        holders = "?" if entry.unknown else answer.size - len(entry.without) - len(answer.go_nodes)
-        rows.append(
-            (
-                entry.fingerprint,
-                entry.state.replace("_", " "),
-                "the start"
-                if entry.epoch is None
-                else f"{datetime.fromtimestamp(EPOCH_2020 + entry.epoch, UTC):%Y-%m-%d %H:%M} UTC",
-                f"[{holders}/{answer.size}]",
-                f"[{users}/{answer.size}]",
-                "-" if entry.seconds_left is None else format_duration(entry.seconds_left),
-            )
-        )
-    yield from format_table(rows)
+    headings = ("KEY", "STATE", "SINCE", "HAVE IT", "USE IT", "EXPIRES IN")
+    rows = [_make_key_row(entry, answer) for entry in answer.keys]
+    yield from format_table([headings, *rows])
+
     for entry in answer.keys:
         if entry.without and entry.state != "replaced":
             yield f"nodes without key {entry.fingerprint}: {abbreviate_list(entry.without, MAX_NAMES)}"
     if answer.go_nodes:
         names = abbreviate_list(answer.go_nodes, MAX_NAMES)
         yield f"Go nodes (alive or remembered), which cannot change their key: {names}"
+
+
+def _make_key_row(entry: ListedKey, answer: Keys) -> tuple[str, ...]:
+    """Return a key's row in `wesher key list`. Go nodes count neither as having nor as using it."""
+    nodes_that_rotate = answer.size - len(answer.go_nodes)
+    users = nodes_that_rotate - len(entry.not_using)
+    holders = "?" if entry.unknown else nodes_that_rotate - len(entry.without)
+
+    if entry.epoch is None:
+        since = "the start"
+    else:
+        created_at = datetime.fromtimestamp(EPOCH_2020 + entry.epoch, UTC)
+        since = f"{created_at:%Y-%m-%d %H:%M} UTC"
+
+    return (
+        entry.fingerprint,
+        entry.state.replace("_", " "),
+        since,
+        f"[{holders}/{answer.size}]",
+        f"[{users}/{answer.size}]",
+        "-" if entry.seconds_left is None else format_duration(entry.seconds_left),
+    )
 
 
 @key.command("rotate")
@@ -136,6 +151,7 @@ def format_key_list(answer: Keys) -> Iterator[str]:
 )
 @pass_daemon
 def key_rotate(
+    *,
     grace: float,
     dry_run: bool,
     without: tuple[str, ...],
@@ -157,27 +173,15 @@ def key_rotate(
     """
     if key_file is not None:
         _refuse_rotation_options()
-        text = base64.b64encode(read_key_file(key_file)).decode("ascii")
-        name = str(daemon.post(ReplacedKey, {"cluster_key": text}).fingerprint)
-        show(f"this node now has only cluster key {name}, and cannot talk to nodes that lack it")
+        _switch_to_key_file(key_file, daemon)
         return
-    arguments = {"grace": int(grace), "dry_run": dry_run}
+
     try:
-        for attempts_left in reversed(range(_MAX_ATTEMPTS)):
-            rotation = daemon.post(Rotation, arguments)
-            for line in _format_rotation_start(rotation, dry_run=dry_run):
-                show(line)
-            if dry_run:
-                return
-            name = str(rotation.fingerprint)
-            try:
-                _wait_for_key(name, "without", "have the new key", without, wait, daemon)
-                _activate_key(name, without, wait, daemon)
-                break
-            except _KeyReplacedError:
-                if not attempts_left:
-                    raise
-        _wait_for_key(name, "not_using", "use the new key", without, wait, daemon)
+        if dry_run:
+            _start_rotation(grace, daemon, dry_run=True)
+            return
+        rotation = _distribute_and_activate_key(grace, without, wait, daemon)
+        _wait_for_key(str(rotation.fingerprint), "not_using", "use the new key", without, wait, daemon)
     except KeyboardInterrupt:
         raise click.ClickException("interrupted; to continue, run the command again on any node") from None
     show(f"done: the old key stays valid for {format_duration(rotation.grace)}")
@@ -191,13 +195,51 @@ def _refuse_rotation_options() -> None:
             raise click.UsageError(f"--key-file cannot be used with --{name.replace('_', '-')}; pass only one of them")
 
 
+def _switch_to_key_file(key_file: str, daemon: Daemon) -> None:
+    """Replace all of this node's cluster keys with the one in `key_file`."""
+    encoded_key = base64.b64encode(read_key_file(key_file)).decode("ascii")
+    answer = daemon.post(ReplacedKey, {"cluster_key": encoded_key})
+    show(f"this node now has only cluster key {answer.fingerprint}, and cannot talk to nodes that lack it")
+
+
+def _distribute_and_activate_key(grace: float, without: tuple[str, ...], wait: float, daemon: Daemon) -> Rotation:
+    """Start a rotation, wait until the nodes have its key, and tell them to use it.
+
+    If another key supersedes it, start over. Raises CommandError after _MAX_ATTEMPTS, or if a node takes too long.
+    """
+    attempts_left = _MAX_ATTEMPTS
+    while True:
+        rotation = _start_rotation(grace, daemon, dry_run=False)
+        fingerprint = str(rotation.fingerprint)
+        try:
+            _wait_for_key(fingerprint, "without", "have the new key", without, wait, daemon)
+            _activate_key(fingerprint, without, wait, daemon)
+            return rotation
+        except _KeyReplacedError:
+            attempts_left -= 1
+            if attempts_left == 0:
+                raise
+
+
+def _start_rotation(grace: float, daemon: Daemon, *, dry_run: bool) -> Rotation:
+    """Have the daemon start a rotation, or continue an unfinished one, and print which."""
+    rotation = daemon.post(Rotation, {"grace": int(grace), "dry_run": dry_run})
+    for line in _format_rotation_start(rotation, dry_run=dry_run):
+        show(line)
+    return rotation
+
+
 def _format_rotation_start(answer: Rotation, *, dry_run: bool) -> Iterator[str]:
-    name, grace = answer.fingerprint, format_duration(answer.grace)
-    if answer.new:
-        yield f"would generate a new key; the old key stays valid for {grace}" if dry_run else f"new key {name}"
+    """Yield the lines that name the rotation's key, and the failed nodes that can't receive it yet."""
+    grace = format_duration(answer.grace)
+    if not answer.new:
+        verb = "would continue" if dry_run else "continuing"
+        yield f"{verb} with key {answer.fingerprint} from an unfinished rotation; the old key stays valid for {grace}"
+    elif dry_run:
+        yield f"would generate a new key; the old key stays valid for {grace}"
     else:
-        would = "would continue" if dry_run else "continuing"
-        yield f"{would} with key {name} from an unfinished rotation; the old key stays valid for {grace}"
+        yield f"new key {answer.fingerprint}"
+
     if answer.failed:
         names = abbreviate_list(answer.failed, MAX_NAMES)
         yield f"failed nodes: {names}; they will get the key if they return within {grace}"
@@ -214,7 +256,7 @@ def _activate_key(fingerprint: str, without: tuple[str, ...], wait: float, daemo
         except CommandError:
             if time.monotonic() >= deadline:
                 raise
-            _find_lagging_nodes(fingerprint, "without", daemon)
+            _find_lagging_nodes(fingerprint, "without", daemon)  # only to raise if the key is superseded
             time.sleep(POLL_INTERVAL_S)
 
 
@@ -224,7 +266,8 @@ def _wait_for_key(
     """Show progress until no node outside `without` is `lacking` this key. Raises CommandError after `wait` seconds, or
     if the key is superseded."""
     find_late = partial(_find_lagging_nodes, fingerprint, lacking, daemon)
-    if missing := wait_for_nodes(find_late, what, wait, without):
+    missing = wait_for_nodes(find_late, what, wait, without)
+    if missing:
         names = abbreviate_list(missing, MAX_NAMES)
         raise CommandError(
             f"not all nodes {what} after {format_duration(wait)}: {names}; run the command again to continue, or skip "
@@ -233,9 +276,11 @@ def _wait_for_key(
 
 
 def _find_lagging_nodes(fingerprint: str, lacking: _Lacking, daemon: Daemon) -> tuple[int, tuple[Name, ...]]:
-    """Return the size of the mesh and the nodes that are `lacking` this key. Raises _KeyReplacedError."""
+    """Return the size of the mesh and the nodes that are `lacking` this key. Raises _KeyReplacedError if the key is
+    superseded."""
     answer = daemon.get(Keys)
     for key in answer.keys:
         if key.fingerprint == fingerprint and key.state != "replaced":  # a replaced key is never used again
-            return answer.size, key.without if lacking == "without" else key.not_using
+            lagging = key.without if lacking == "without" else key.not_using
+            return answer.size, lagging
     raise _KeyReplacedError(f"another rotation has replaced key {fingerprint}; see: sudo wesher key list")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import BinaryIO, Final
@@ -13,7 +13,7 @@ import click
 
 from wesher.admin.control.command_answers import MemberList
 from wesher.admin.diagnosis.host.ingress_rules import judge_planned_ingress
-from wesher.admin.settings.applying import apply_plan
+from wesher.admin.settings.applying import Outcome, apply_plan
 from wesher.admin.settings.container import read_container_settings, require_settings
 from wesher.admin.settings.file import SettingsFile
 from wesher.admin.settings.planning import (
@@ -75,7 +75,7 @@ def _complete_setting(_ctx: click.Context, _param: click.Parameter, incomplete: 
     help="The installed service to change.",
     shell_complete=complete_service,
 )
-def set(words: Sequence[str], source: BinaryIO | None, check: bool, force: bool, may_open: bool, unit: str) -> None:
+def set(*, words: Sequence[str], source: BinaryIO | None, check: bool, force: bool, may_open: bool, unit: str) -> None:
     """NAME is one of the daemon's options without its dashes, and an empty VALUE restores its default. NAME+=VALUE
     adds to a list, and NAME-=VALUE removes from it. Without arguments, prints the settings that differ from the
     defaults.
@@ -92,49 +92,81 @@ def set(words: Sequence[str], source: BinaryIO | None, check: bool, force: bool,
         raise click.UsageError("pass either --file or NAME=VALUE")
     unit = unit.removesuffix(".service")
     file = SettingsFile.of_service(unit)
+
     try:
         mesh = None if source is None else _read_mesh_file(source)
         if mesh is None and not words:
-            settings = read_container_settings() if is_in_container() else read_settings(find_service(unit), file)
-            for word in list_settings(settings.variables):
-                click.echo(word)
+            _print_settings(unit, file)
         elif is_in_container():
-            settings = read_container_settings()
-            changes = parse_changes(words, settings.variables) if mesh is None else add_resets(_select(mesh, settings))
-            check_changes(settings.variables, changes)
-            require_settings(settings, changes)
-            show(_UNCHANGED)
-        elif os.geteuid() != 0:
-            raise CommandError("only root can change the settings; use sudo")
+            _require_container_settings(words, mesh)
         else:
-            with file.locked(partial(say, "waiting for another `wesher set` to finish")):
-                undo_abandoned_trial(unit, file, say)
-                settings = read_settings(find_service(unit), file)
-                if mesh is None:
-                    plan = plan_changes(unit, file, parse_changes(words, settings.variables))
-                else:
-                    plan = _plan_mesh_file(unit, file, settings, mesh, may_open=may_open or check)
-                may_relay = (lambda _: True) if mesh is None else mesh.may_relay
-                _carry_out(unit, file, plan, may_relay, check=check, force=force)
+            _change_settings(unit, file, words, mesh, check=check, force=force, may_open=may_open)
     except (ValueError, NoUnit) as error:
         raise CommandError(str(error)) from None
     except OSError as error:
         raise CommandError(f"cannot change {file.path}: {error.strerror}; fix that and try again") from None
 
 
+def _print_settings(unit: str, file: SettingsFile) -> None:
+    settings = read_container_settings() if is_in_container() else read_settings(find_service(unit), file)
+    for word in list_settings(settings.variables):
+        click.echo(word)
+
+
+def _require_container_settings(words: Sequence[str], mesh: MeshFile | None) -> None:
+    """Check that this container already has the settings in `words` or the `mesh` file, since it can't change its own.
+    Raises NotPossibleInContainer, with the variables to set, if it doesn't."""
+    settings = read_container_settings()
+    if mesh is None:
+        changes = parse_changes(words, settings.variables)
+    else:
+        changes = add_resets(_select_own_values(mesh, settings))
+    check_changes(settings.variables, changes)
+    require_settings(settings, changes)
+    show(_UNCHANGED)
+
+
+def _change_settings(
+    unit: str,
+    file: SettingsFile,
+    words: Sequence[str],
+    mesh: MeshFile | None,
+    *,
+    check: bool,
+    force: bool,
+    may_open: bool,
+) -> None:
+    """Lock the settings file, plan the changes in `words` or the `mesh` file, and carry them out."""
+    if os.geteuid() != 0:
+        raise CommandError("only root can change the settings; use sudo")
+
+    with file.locked(partial(say, "waiting for another `wesher set` to finish")):
+        undo_abandoned_trial(unit, file, say)
+        settings = read_settings(find_service(unit), file)
+        if mesh is None:
+            plan = plan_changes(unit, file, parse_changes(words, settings.variables))
+            _carry_out(unit, file, plan, may_relay=lambda _: True, check=check, force=force)
+        else:
+            plan = _plan_mesh_file(unit, file, settings, mesh, may_open=may_open or check)
+            _carry_out(unit, file, plan, may_relay=mesh.may_relay, check=check, force=force)
+
+
 def _read_mesh_file(source: BinaryIO) -> MeshFile:
     try:
         return parse_mesh_file(source.read(MAX_FILE_BYTES + 1))
     except ValueError as error:
-        raise CommandError(str(error) if source.name == "<stdin>" else f"{source.name}: {error}") from None
+        if source.name == "<stdin>":
+            raise CommandError(str(error)) from None
+        raise CommandError(f"{source.name}: {error}") from None
 
 
-def _select(mesh: MeshFile, settings: Settings) -> dict[str, str]:
+def _select_own_values(mesh: MeshFile, settings: Settings) -> dict[str, str]:
     """Return this node's part of a mesh file, and warn about sections that are probably misspelled."""
     name = find_own_name(settings)
     with suppress(UserError):
         members = get_daemon(settings).get(MemberList).members
-        for doubt in mesh.list_doubts([name, *(str(member.name) for member in members)]):
+        member_names = [str(member.name) for member in members]
+        for doubt in mesh.list_doubts([name, *member_names]):
             warn(doubt)
     return mesh.select(name)
 
@@ -142,54 +174,105 @@ def _select(mesh: MeshFile, settings: Settings) -> dict[str, str]:
 def _plan_mesh_file(
     unit: str, file: SettingsFile, settings: Settings, mesh: MeshFile, *, may_open: bool
 ) -> SettingsPlan:
-    inventory, name, is_new = mesh.inventory, find_own_name(settings), not is_member(settings)
+    """Plan the changes that give this node its settings from a mesh file.
+
+    Only a host that is in no mesh yet also takes its identity from the file. Without `may_open`, raises CommandError if
+    the plan turns filtering off, or leaves a new host without access rules because the file overlooks it.
+    """
+    name = find_own_name(settings)
+    is_new = not is_member(settings)
+    identity = _select_identity(mesh, name)
+    if not is_new:
+        _warn_of_other_identity(settings, identity)
+        identity = {}
+
+    values = _select_own_values(mesh, settings)
+    if may_open and not settings.get_explicit("allow"):
+        values.setdefault(ALLOW, "")  # an empty variable records that the node is open on purpose
+    plan = plan_changes(unit, file, identity, values)
+    if may_open:
+        return plan
+
+    if plan.turns_filtering_off:
+        raise CommandError(f"the file would let every node reach every port of {name}; if you want that, add --open")
+    if is_new and not plan.options.allow and mesh.overlooks(name):
+        raise CommandError(f"the file has access rules, but none for {name}; check its name, or add --open")
+    return plan
+
+
+def _select_identity(mesh: MeshFile, name: str) -> dict[str, str]:
+    """Return the owners, the overlay net and the address of the node `name` as variables, if the file has them."""
+    inventory = mesh.inventory
     identity = {
         "WESHER_OWNER": describe_value(inventory.owner_keys),
         "WESHER_OVERLAY_NET": describe_value(inventory.net),
         "WESHER_ADDRESS": describe_value(inventory.addresses.get(name.lower())),
     }
-    identity = {variable: value for variable, value in identity.items() if value}
-    for option, old, new in () if is_new else list_differences(settings.variables, identity):
+    return {variable: value for variable, value in identity.items() if value}
+
+
+def _warn_of_other_identity(settings: Settings, identity: Mapping[str, str]) -> None:
+    for option, old, new in list_differences(settings.variables, identity):
         if sorted(old.split(",")) != sorted(new.split(",")):  # each node may list its owners in its own order
             warn(f"this node's {option.name} differs from the file's, and stays as it is; see: wesher-owner status")
-    values = _select(mesh, settings)
-    if may_open and not settings.get_explicit("allow"):
-        values.setdefault(ALLOW, "")
-    plan = plan_changes(unit, file, identity if is_new else {}, values)
-    if not may_open and plan.turns_filtering_off:
-        raise CommandError(f"the file would let every node reach every port of {name}; if you want that, add --open")
-    if not may_open and is_new and not plan.options.allow and mesh.overlooks(name):
-        raise CommandError(f"the file has access rules, but none for {name}; check its name, or add --open")
-    return plan
 
 
 def _carry_out(
     unit: str, file: SettingsFile, plan: SettingsPlan, may_relay: Callable[[str], bool], *, check: bool, force: bool
 ) -> None:
-    lines = [*_describe(plan)]
-    if not check and ALLOW not in plan.settings.variables and read_variables(plan.text).get(ALLOW) == "":
+    """Review the plan, apply it, and print what has changed.
+
+    With `check`, only print the plan, and exit with status 4 if it would change anything.
+    """
+    lines = list(_describe_changes(plan))
+    if not check and _adds_empty_allow(plan):
         lines.append("allow: stays empty on purpose, so every node can reach every port")
-    if check or not lines:
-        show("\n".join(lines) or _UNCHANGED)
+    if not lines:
+        show(_UNCHANGED)
+    elif check:
+        show("\n".join(lines))
+
     for warning in review(plan, may_relay, force=force):
         warn(warning)
-    if lines and check:
+    if not lines:
+        return
+    if check:
         sys.exit(4)
-    if lines:
-        activity = f"restarting {unit}.service" + ("" if force else ", and testing its tunnels")
-        with progress(activity, is_logged=True) if plan.changed and plan.is_running else nullcontext():
-            outcome = apply_plan(unit, file, plan, say, force=force)
-        show("\n".join([*lines, outcome.text]))
-        for warning in outcome.warnings:
-            warn(warning)
-        for severity, text in judge_planned_ingress(plan.options) if ALLOW in plan.changed else ():
-            if severity is not Severity.NOTE:
-                warn(text)
-        if outcome.affects_forwarding:
-            update_forwarding()
+
+    outcome = _apply_with_progress(unit, file, plan, force=force)
+    show("\n".join([*lines, outcome.text]))
+    for warning in outcome.warnings:
+        warn(warning)
+    if ALLOW in plan.changed:
+        _warn_of_host_firewall(plan)
+    if outcome.affects_forwarding:
+        update_forwarding()
 
 
-def _describe(plan: SettingsPlan) -> Iterator[str]:
+def _adds_empty_allow(plan: SettingsPlan) -> bool:
+    """Return whether the plan writes an empty WESHER_ALLOW where there was none, which marks the node as open."""
+    return ALLOW not in plan.settings.variables and read_variables(plan.text).get(ALLOW) == ""
+
+
+def _apply_with_progress(unit: str, file: SettingsFile, plan: SettingsPlan, *, force: bool) -> Outcome:
+    """Apply the plan, and show progress if that restarts the service."""
+    activity = f"restarting {unit}.service"
+    if not force:
+        activity += ", and testing its tunnels"
+    needs_restart = plan.changed and plan.is_running
+    with progress(activity, is_logged=True) if needs_restart else nullcontext():
+        return apply_plan(unit, file, plan, say, force=force)
+
+
+def _warn_of_host_firewall(plan: SettingsPlan) -> None:
+    """Warn if the host's own firewall is at odds with the plan's access rules."""
+    for severity, text in judge_planned_ingress(plan.options):
+        if severity is not Severity.NOTE:
+            warn(text)
+
+
+def _describe_changes(plan: SettingsPlan) -> Iterator[str]:
+    """Yield a line for each setting that gets another value, or that starts or stops coming from the mesh file."""
     for change in plan.changes:
         if change.old != change.new:
             yield f"{change.option.name}: {change.describe(change.old)} -> {change.describe(change.new)}"
@@ -201,4 +284,5 @@ def _describe(plan: SettingsPlan) -> Iterator[str]:
 
 
 def update_forwarding() -> None:
+    """Run `wesher gateway` in this process, so that the forwarding rules follow the new settings."""
     click.get_current_context().invoke(gateway, routes=None, interface=None, remove=False, watch=False)
