@@ -118,7 +118,7 @@ def _make_invitation(
     answer: InvitationData, configured: ConfiguredSettings, overlay_net: Network, contacts: Sequence[TokenContact]
 ) -> Invitation:
     """Return the token's contents. Raises CommandError if a setting in the `answer` isn't the `configured` one."""
-    reported_owners = parse_owners(answer.owner) if answer.owner else ""
+    reported_owners = parse_owners(answer.owner) if answer.owner else ""  # `configured` has "" if it is unset
     return Invitation(
         cluster_key=answer.cluster_key,
         contacts=_merge_contacts(contacts, answer.cluster_port),

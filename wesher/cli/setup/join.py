@@ -416,7 +416,8 @@ def _check_mesh_and_host(mesh: _Mesh, candidate: _Candidate) -> MeshView:
 
 
 def _start_service(mesh: _Mesh, candidate: _Candidate, view: MeshView, settings: str) -> None:
-    """Write the `settings` and the state file, and start the service, after deleting a node key that is another's."""
+    """Delete the node key if it is another node's, write the `settings` and the state file, and start the service if
+    systemd can run it."""
     assert view.cluster_key is not None  # noqa: S101 - a member has answered
     key_in_use = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
     if candidate.is_same_mesh:

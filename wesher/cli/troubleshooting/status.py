@@ -411,7 +411,8 @@ def _check_firewall(
 ) -> _FirewallReport:
     """Return what this host's firewall does to the mesh's traffic, and which peers seem to drop ours. The `examiner`
     must have tested the tunnels."""
-    # `check_health` has loaded this module along with ingress_rules, while it still had root.
+    # Root is gone by now, and the installation may be unreadable. This import needs no file, because the module also
+    # defines Ingress, so `check_health` has loaded it with ingress_rules.
     from wesher.common.access.ingress import Severity  # noqa: PLC0415
 
     access_rules = daemon.settings.get_text("allow")
