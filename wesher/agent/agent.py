@@ -82,24 +82,28 @@ class Agent:
         self._helper = helper
         self._signals = signals
         self._service_manager = service_manager
-        self._saved_own = saved.get_local_node(session.pinned.node_name)
+        self._saved_local_node = saved.get_local_node(session.pinned.node_name)
 
         log_limit = LogRateLimit()
-        self.history = history = EventHistory(self.list_problems)
-        self.member_log = MemberLog(history)
-        self.core = core = Core(config, file, saved, session, sockets, self._on_event)
+        self.history = EventHistory(self.list_problems)
+        self.member_log = MemberLog(self.history)
+        core = Core(config, file, saved, session, sockets, self._on_event)
+        self.core = core
         self.monitor = ProblemMonitor(core, saved, log_limit)
-        self.subnets = Subnets(core, history)
+
+        self.subnets = Subnets(core, self.history)
         self.tunnels = Tunnels(core, helper, saved.nodes, self.subnets.gateways, self._explain_absence)
         self.keys = Keys(core, helper, self.member_log, log_limit, self._on_statements_applied)
-        self.original = OriginalSearch(core, helper, self._saved_own)
+        self.original = OriginalSearch(core, helper, self._saved_local_node)
+
         self.addresses = Addresses(core, interfaces, self.tunnels.on_host_moved)
         self.discovery = MemberDiscovery.from_core(core, self.addresses.nat_detector.ask_before_join)
         self.uplink = UplinkMonitor(core.node, core.gossip, self._reconnect)
         self.missed_leaves = MissedLeaves(core, self.tunnels.release)
+
         self.leave = LeaveCommand(core.node, core.gossip, helper, signals, has_owner=bool(session.pinned.owners))
         self.api = ControlApi(
-            core, helper, self.tunnels, self.keys, self.subnets, self.leave, history, self.list_problems
+            core, helper, self.tunnels, self.keys, self.subnets, self.leave, self.history, self.list_problems
         )
 
     # --- from start to stop
@@ -110,12 +114,13 @@ class Agent:
         Raise HelperGone if the helper exits, and AddressGone if the host loses the address that gossip is bound to.
         """
         try:
-            self.addresses.nat_detector.restore(self._saved_own)
+            self.addresses.nat_detector.restore(self._saved_local_node)
             if await self._wait_until_admissible():
                 await self._start_gossip()
                 has_left = await self._run_tasks_then_stop_gossip()
             else:
                 has_left = await self._should_leave()
+
             await self.core.local_node.save()
             if has_left:
                 await self.leave.take_down_tunnels()
@@ -126,23 +131,30 @@ class Agent:
             self.leave.on_agent_stopped()
 
     async def _wait_until_admissible(self) -> bool:
-        """Stay out of the mesh while this node's key may be another node's. Return False if a stop request comes."""
-        if self.original.problem:
-            self.core.gossip.start_dialling()
-            await self._run_until_stopped(self._report_ready_while_out(), until=self.original.run())
-            if self._signals.stop_requested.is_set():
-                self._service_manager.send("STOPPING=1")
-                self.core.gossip.stop()
-                return False
+        """Stay out of the mesh while another node may be using this node's key (keys/original.py).
+
+        Return True once this node may take part, or False if a stop is requested first.
+        """
+        if not self.original.problem:
+            return True
+
+        self.core.gossip.start_dialling()
+        await self._run_until_stopped(self._report_ready_while_out(), until=self.original.run())
+        if self._signals.stop_requested.is_set():
+            self._service_manager.send("STOPPING=1")
+            self.core.gossip.stop()
+            return False
         return True
 
     async def _start_gossip(self) -> None:
-        """Get ready to join: resume relaying, save the claim, check the subnets, start gossip and detect NAT."""
+        """Get ready to join: resume relaying, save the claim to the overlay address, check the subnets, start gossip
+        and detect NAT."""
         core = self.core
         if self._config.is_relay:
             self.tunnels.start_relay()
         await core.save_new_identity()
         await self.subnets.probe.check_all()  # so that the first message already advertises the subnets
+
         # Members ping a hidden node through its tunnels, but one that has lost its state doesn't know yet that it is
         # hidden. If it answered, they would see its underlay address and take it for another node with the same name.
         core.gossip.ignored_ip = core.local_node.session.address
@@ -167,6 +179,7 @@ class Agent:
                 self._report_ready_and_feed_watchdog(),
                 self._handle_notices(),
             )
+
             self._service_manager.send("STOPPING=1")
             is_leaving = await self._should_leave()
             if is_leaving:
@@ -181,13 +194,18 @@ class Agent:
         return is_leaving
 
     async def _run_until_stopped(self, *coroutines: _Task, until: _Task | None = None) -> None:
-        """Run `coroutines` until a stop request, an error, or the return of `until`. If the helper exits, save state
-        and raise HelperGone."""
+        """Run `coroutines` until a stop is requested, one of them raises, or `until` returns.
+
+        If the helper exits first, save the state and raise HelperGone.
+        """
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-        ends = [asyncio.create_task(one) for one in (self._signals.stop_requested.wait(), until) if one is not None]
-        waiting: set[asyncio.Future[Any]] = {*tasks, *ends, self._helper.gone}
+        stop_conditions: list[asyncio.Task[Any]] = [asyncio.create_task(self._signals.stop_requested.wait())]
+        if until is not None:
+            stop_conditions.append(asyncio.create_task(until))
+
+        waiting: set[asyncio.Future[Any]] = {*tasks, *stop_conditions, self._helper.gone}
         try:
-            while not any(end.done() for end in ends):
+            while not any(condition.done() for condition in stop_conditions):
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                 if self._helper.gone in done:
                     await self.core.local_node.save()  # the next helper keeps the tunnels of the saved members
@@ -195,11 +213,11 @@ class Agent:
                 for task in done:
                     task.result()  # raises the task's error; a task with nothing to do simply returns
         finally:
-            for task in (*tasks, *ends):
+            for task in (*tasks, *stop_conditions):
                 task.cancel()
 
     async def _should_leave(self) -> bool:
-        """Choose between leaving and detaching (see the table above), waiting briefly to see if the helper stops."""
+        """Return whether to leave rather than detach, by the table above. This may wait to see if the helper stops."""
         if self._signals.is_leave_requested or not self._config.has_separate_helper:
             return True
         if not self._config.stops_before_helper:
@@ -215,14 +233,18 @@ class Agent:
     # --- the service manager, signals and the helper
 
     async def _report_ready_while_out(self) -> None:
-        """Let the boot go on. A service that failed instead would be restarted, and would forget that it is a copy."""
+        """Report readiness and feed the watchdog if this node has to stay out of the mesh, so that the boot goes on.
+
+        A service that failed instead would be restarted, and would forget that it is a copy of another node's disk.
+        """
         await wait_for_event(self.original.is_settled, JOIN_TIMEOUT_S)
         if self.original.problem:
             self._service_manager.ready("running; see wesher status")
             await self._feed_watchdog()
 
     async def _report_ready_and_feed_watchdog(self) -> None:
-        """Report readiness after the first peer sync."""
+        """Report readiness after the first peer sync, and then keep feeding the watchdog. A service that has no peers
+        yet first waits for a tunnel."""
         await self.tunnels.peer_sync.synced.wait()
         if self._config.is_service and not self.core.local_node.session.active_peers:
             await self._wait_for_first_tunnel()
@@ -230,8 +252,11 @@ class Agent:
         await self._feed_watchdog()
 
     async def _feed_watchdog(self) -> None:
-        """Feed it for as long as gossip's timer keeps firing. Where the helper is the service's main process, it does
-        so instead, and needs a request as a sign of life."""
+        """Feed the service manager's watchdog, if there is one, for as long as gossip's timer keeps firing.
+
+        Where the helper is the service's main process, the helper feeds it instead, and needs a request from the agent
+        as a sign of life.
+        """
         while self._config.watchdog_interval:
             await self.core.gossip.wait_for_timer()
             self._service_manager.alive()
@@ -240,15 +265,19 @@ class Agent:
             await asyncio.sleep(self._config.watchdog_interval / 4)
 
     async def _wait_for_first_tunnel(self) -> None:
-        """Wait up to JOIN_TIMEOUT_S for a live member's tunnel and name, which later units rely on. There is no point
-        if this node is alone, or if a contact has just confirmed that it isn't approved."""
-        has_others = bool(self._config.join or self.core.known_nodes.nodes)
+        """Wait up to JOIN_TIMEOUT_S until a live member has a tunnel and a name, which later units rely on.
+
+        There is no point if this node knows of no other, or if a contact has just confirmed that it isn't approved.
+        """
+        if not self._config.join and not self.core.known_nodes.nodes:
+            return
+
         deadline = monotonic() + JOIN_TIMEOUT_S
-        while has_others and monotonic() < deadline:
+        while monotonic() < deadline:
             if any(member.name in self.tunnels.peer_sync.active_peers for member in self.core.node.get_live_others()):
                 return
             ownership = self.core.local_node.ownership
-            if self.discovery.is_turned_away and not (ownership.signed_addresses or ownership.admits_unsigned):
+            if self.discovery.is_turned_away and not ownership.signed_addresses and not ownership.admits_unsigned:
                 return
             await asyncio.sleep(_JOIN_POLL_INTERVAL_S)
 
@@ -274,15 +303,28 @@ class Agent:
 
     def _on_event(self, event: Event) -> None:
         """Pass a gossip event to every part, and after a push/pull record changed problems in the history."""
-        parts = self.member_log, self.core, self.monitor, self.tunnels, self.keys, self.addresses, self.discovery
-        for part in (*parts, self.missed_leaves, self.leave):
+        parts = (
+            self.member_log,
+            self.core,
+            self.monitor,
+            self.tunnels,
+            self.keys,
+            self.addresses,
+            self.discovery,
+            self.missed_leaves,
+            self.leave,
+        )
+        for part in parts:
             part.on_event(event)
         if isinstance(event, PushPullFinished) and not event.failure:
             self.history.record_problem_changes()
 
-    def _reconnect(self, was_away: bool) -> None:
-        """Rejoin the mesh and test the tunnels, without waiting for any timeout. A public node that has lost its
-        address has to advertise another one instead (address/advertised.py)."""
+    def _reconnect(self, *, was_away: bool) -> None:
+        """Rejoin the mesh and test the tunnels, without waiting for any timeout.
+
+        Do nothing if this is a public node that has lost its address, since it has to advertise another one instead
+        (address/advertised.py).
+        """
         node = self.core.node
         if node.identity.is_hidden or is_of_this_host(node.identity.own_ip):
             log.info("this host has woken up, or its network has changed; checking the tunnels")
@@ -295,10 +337,14 @@ class Agent:
         """Return the encoded faults that `wesher status` lists as problems, in the order in which it shows them."""
         if self.original.problem:
             return [self.original.problem]
-        monitor, tunnels, keys = self.monitor, self.tunnels, self.keys
-        peer_sync, owner_problems = tunnels.peer_sync, keys.statements.problems
+
+        monitor = self.monitor
+        tunnels = self.tunnels
+        owner_problems = self.keys.statements.problems
         is_refusal_explained = bool(monitor.name_problem or monitor.clock_skew_problem or owner_problems)
-        problems = [
+
+        # A part that has no problem reports an empty string.
+        reports = [
             monitor.egress_problem,
             monitor.name_problem,
             tunnels.conflicts.problem,
@@ -306,15 +352,21 @@ class Agent:
             monitor.clock_lag_problem if tunnels.recovery.unanswered.keys else "",
             *monitor.list_reachability_problems(),
             monitor.clock_skew_problem,
-            keys.rotation.problem,
+            self.keys.rotation.problem,
             *owner_problems,
             *self.core.local_node.problems,
-            *peer_sync.problems,
+            *tunnels.peer_sync.problems,
             tunnels.sizes.problem,
             *self.subnets.report.problems,
-            *(self.discovery.list_problems(is_refusal_explained=is_refusal_explained) or [monitor.other_key_problem]),
         ]
-        return put_causes_first(filter(None, problems), is_alone=not self.core.node.has_live_others())
+        contact_problems = self.discovery.list_problems(is_refusal_explained=is_refusal_explained)
+        if contact_problems:
+            reports += contact_problems
+        else:
+            reports.append(monitor.other_key_problem)
+
+        problems = [report for report in reports if report]
+        return put_causes_first(problems, is_alone=not self.core.node.has_live_others())
 
     def _explain_absence(self, name: str) -> str:
         """Return the encoded fault that explains why the node `name` isn't a member, or an empty string."""
@@ -323,8 +375,12 @@ class Agent:
         return self.keys.statements.explain_absence(name) or self.missed_leaves.describe_leave(name)
 
     def _on_statements_applied(self) -> None:
-        """Resync the peers, since one without a member can be revoked too. If this node has just been admitted, join
-        the members that have turned it away, after moving to the address in its certificate if that is another one."""
+        """Act on new approvals and revocations from the owners.
+
+        The peers are synced again, because a revocation may hit a peer that gossip no longer lists. If this node has
+        just been admitted, it moves to the address in its certificate if that is another one, and then joins the
+        members that have turned it away.
+        """
         self.tunnels.peer_sync.request_sync()
         self.tunnels.conflicts.on_members_changed()
         if not self.core.node.has_live_others() and not self.core.local_node.ownership.is_refused:

@@ -60,6 +60,7 @@ class LeaveCommand:
         log.debug("leaving")
         self._node.leave(monotonic(), is_for_good=self._is_for_good)
         self._gossip.process_output()
+
         waiting: set[asyncio.Future[Any]] = {asyncio.create_task(self._is_announced.wait()), self._helper.gone}
         done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         if self._helper.gone in done:

@@ -22,6 +22,7 @@ class Signals:
         self.helper_stopping = asyncio.Event()
         self.is_leave_requested = False
         self.notices = asyncio.Queue[HelperEvent]()
+
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self.stop_requested.set)
         loop.add_signal_handler(signal.SIGINT, self.stop_requested.set)

@@ -11,9 +11,8 @@ has lost an address, or has been offline or asleep for a while. The wall clock p
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
@@ -34,22 +33,34 @@ REPORT_BURST: Final = 5
 as the link, IPv6 and IPv4 return one after the other."""
 
 
+class OnConnected(Protocol):
+    def __call__(self, *, was_away: bool) -> None: ...
+
+
 class UplinkMonitor:
     """Calls `on_connected` after each hint, with whether the host was away. The rate limit only delays a call."""
 
-    def __init__(self, node: Node, gossip: GossipTransport, on_connected: Callable[[bool], None]) -> None:
+    def __init__(self, node: Node, gossip: GossipTransport, on_connected: OnConnected) -> None:
         self._node = node
         self._gossip = gossip
         self._on_connected = on_connected
-        self._sources = find_default_route_sources()  # the last that there were
-        self._online_at = inf  # in uptime, like the next three
-        self._checked_at = self._host_changed_at = uptime()
-        self._rested_at = -inf  # when a whole burst is allowed again
-        self._reported_at = -inf
-        self._has_hint = self._was_away = False
+
+        self._sources = find_default_route_sources()  # as of the last check that found a default route
+        self._has_hint = False  # a hint has yet to be reported
+        self._was_away = False
+        self._reported_at = -inf  # monotonic
+
+        # These are in uptime.
+        self._online_at = inf  # when the host was last seen awake with a default route
+        self._checked_at = uptime()
+        self._host_changed_at = self._checked_at
+        self._rested_at = -inf  # when a whole burst of reports is allowed again
 
     async def run(self) -> None:
-        """Check when gossip wakes up anyway, because the helper reports neither a suspend nor a default route."""
+        """Look for hints whenever gossip's timer wakes the agent anyway. Never return.
+
+        This has to poll, because the helper reports neither a suspend nor a default route.
+        """
         while True:
             await self._gossip.wait_for_timer()
             if not self._is_calm or uptime() >= self._checked_at + CALM_CHECK_INTERVAL_S:
@@ -61,29 +72,52 @@ class UplinkMonitor:
         """Check now, because the helper has seen a link or an address change."""
         heard_at = self._node.heard_at
         is_failing = self._node.health_score > 0 and monotonic() >= heard_at + MIN_SILENCE_S
-        self._has_hint |= is_failing or heard_at < self._reported_at
+        is_silent_since_report = heard_at < self._reported_at
+        if is_failing or is_silent_since_report:
+            self._has_hint = True
+
         self._host_changed_at = uptime()
         self._check()
 
     @property
     def _is_calm(self) -> bool:
-        """A default route tends to follow a new address, but some hosts never have one."""
+        """Whether nothing is amiss, so that a check every CALM_CHECK_INTERVAL_S is enough.
+
+        A default route tends to follow a new address, so the checks are frequent after a change. That only lasts a
+        while, because some hosts never have a default route.
+        """
         is_pending = self._has_hint and bool(self._sources)
         is_settling = uptime() < self._host_changed_at + CALM_CHECK_INTERVAL_S
         return not (is_pending or is_settling or self._node.health_score > 0)
 
     def _check(self) -> None:
-        now, sources = uptime(), find_default_route_sources()
+        """Compare the default routes with those of the last check, and report any hint once there is such a route."""
+        now = uptime()
+        sources = find_default_route_sources()
         self._checked_at = now
         if not sources:
             self._has_hint = True
             return
-        has_moved = not all(source in sources or is_of_this_host(source) for source in self._sources)
-        self._was_away |= has_moved or now >= self._online_at + MIN_ABSENCE_S
-        self._has_hint |= self._was_away or sources != self._sources
-        self._online_at, self._sources = now, sources
+
+        has_lost_address = any(source not in sources and not is_of_this_host(source) for source in self._sources)
+        if has_lost_address or now >= self._online_at + MIN_ABSENCE_S:
+            self._was_away = True
+        if self._was_away or sources != self._sources:
+            self._has_hint = True
+        self._online_at = now
+        self._sources = sources
+
+        if self._has_hint:
+            self._report_unless_rate_limited(now)
+
+    def _report_unless_rate_limited(self, now: float) -> None:
+        """Call `on_connected`, and clear the hint. If the burst is used up, leave it for a later check."""
         rested_at = max(self._rested_at, now) + REPORT_INTERVAL_S
-        if self._has_hint and rested_at <= now + REPORT_BURST * REPORT_INTERVAL_S:
-            self._reported_at, self._rested_at = monotonic(), rested_at
-            self._on_connected(self._was_away)
-            self._has_hint = self._was_away = False
+        if rested_at > now + REPORT_BURST * REPORT_INTERVAL_S:
+            return
+
+        self._reported_at = monotonic()
+        self._rested_at = rested_at
+        self._on_connected(was_away=self._was_away)
+        self._has_hint = False
+        self._was_away = False
