@@ -75,25 +75,31 @@ class Core:
         sockets: tuple[socket.socket, socket.socket],
         on_event: Callable[[Event], None],
     ) -> None:
-        """Raises StartError if its subnets leave no room for a token's certificate."""
+        """Build the shared objects. Raise StartError if a token has admitted this node, and its subnets leave no room
+        in the metadata for the token's certificate."""
         assert saved.cluster_key is not None  # noqa: S101 - prepare_state sets it
-        name, today = session.pinned.node_name, seconds_since_2020()
+        name = session.pinned.node_name
+        today = seconds_since_2020()
         # This node, its peers, and as many members again without a tunnel, so that `wesher status` can name them.
         max_members = 1 + 2 * session.pinned.max_peers
+
         keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
         fixed_format = None if config.meta_format == "auto" else MetaFormat(config.meta_format)
         meta_format = MetaFormatSelector(fixed_format, saved.meta_format)
         ownership, door = _restore_ownership(session, saved)
         if ownership.has_token:
-            try:
-                check_room_for_token([route.network for route in config.routes])
-            except ValueError as error:
-                raise StartError(str(error)) from None
+            _require_room_for_token(config)
         meta = encode_own_metadata(
             session, meta_format.current, keys.fingerprints, ownership.certificate, is_relay=config.is_relay
         )
-        own = saved.get_local_node(name)
-        self._is_claim_saved = own is not None and AddressClaim(own.attempt, own.claim_time) == session.claim
+
+        last_run = saved.get_local_node(name)
+        if last_run is None:
+            self._is_claim_saved = False
+            saved_host_name = ""
+        else:
+            self._is_claim_saved = AddressClaim(last_run.attempt, last_run.claim_time) == session.claim
+            saved_host_name = last_run.host_name
 
         self.config = config
         self.rng = random.Random(secrets.randbits(128))  # noqa: S311 - it picks members and delays, never a secret
@@ -120,8 +126,6 @@ class Core:
             door=door,
         )
         self.gossip = GossipTransport(self.node, *sockets, on_event)
-        last_chosen = saved.local_node.gossip_addr if saved.local_node else ""
-        chosen = last_chosen if config.is_address_fixed else None
         self.local_node = LocalNode(
             self.node,
             self.gossip,
@@ -132,20 +136,25 @@ class Core:
             meta_format,
             ownership,
             RevocationSources(saved.revocation_sources),
-            chosen,
-            "" if own is None else own.host_name,
+            chosen_address=_recall_chosen_address(config, saved),
+            host_name=saved_host_name,
         )
 
     async def save_new_identity(self) -> None:
         """Save the host name, and the claim to the overlay address, if either is new. The claim must be on disk before
         gossip advertises it."""
-        local_node, host_name = self.local_node, self.config.host_name
-        former = local_node.host_name
-        local_node.host_name = host_name if local_node.ownership.has_owner and host_name != self.node.me.name else ""
-        if not self._is_claim_saved or local_node.host_name != former:
+        local_node = self.local_node
+        former_host_name = local_node.host_name
+        if local_node.ownership.has_owner and self.config.host_name != self.node.me.name:
+            local_node.host_name = self.config.host_name
+        else:
+            local_node.host_name = ""
+
+        if not self._is_claim_saved or local_node.host_name != former_host_name:
             await local_node.save()
 
     async def keep_trimming_caches(self) -> None:
+        """Trim the caches of per-node results every TRIM_INTERVAL_S. Never return."""
         while True:
             await asyncio.sleep(TRIM_INTERVAL_S)
             members = self.node.members()
@@ -174,11 +183,28 @@ def _make_nonce() -> bytes:
     return secrets.token_bytes(NONCE_SIZE)
 
 
+def _require_room_for_token(config: AgentConfig) -> None:
+    """Raise StartError if this node's subnets leave no room in its metadata for a token's certificate."""
+    try:
+        check_room_for_token([route.network for route in config.routes])
+    except ValueError as error:
+        raise StartError(str(error)) from None
+
+
+def _recall_chosen_address(config: AgentConfig, saved: SavedState) -> str | None:
+    """Return the gossip address that this node last chose by itself, or "" if it has none. Return None if no option
+    sets the address, so that the node still chooses it."""
+    if not config.is_address_fixed:
+        return None
+    return saved.local_node.gossip_addr if saved.local_node else ""
+
+
 def _restore_ownership(session: HelperSession, saved: SavedState) -> tuple[Ownership, Door | None]:
-    """Return the owners' decisions, and the door that applies them to gossip if there is an owner."""
+    """Return the owners' decisions, and the door (swim/door.py) that applies them to gossip if there is an owner."""
     pinned = session.pinned
     if not pinned.owners:
         return Ownership(pinned, pinned.public_key, b"", session.address, saved.statements), None
+
     from wesher.agent.swim.door import Door  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
     from wesher.common.wire.envelope import GossipKey  # noqa: PLC0415
 

@@ -22,7 +22,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from privhelper.owner import load_library
 from privhelper.sandbox import NoSandbox, Sandbox, drop_privileges
@@ -30,7 +30,7 @@ from privhelper.service_manager import ServiceManager
 from wesher.agent.address.advertised import AddressGone, with_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.api.public import PublicFile
-from wesher.agent.api.server import ControlServer
+from wesher.agent.api.server import ControlServer, QueryHandler
 from wesher.agent.discovery.join import is_host_name
 from wesher.agent.signals import Signals
 from wesher.agent.state import prepare_state
@@ -49,6 +49,15 @@ from wesher.common.wording.advice import update_setup
 COLLECTION_INTERVAL_S: Final = 300.0  # a full garbage collection takes tens of milliseconds
 
 log = logging.getLogger("agent")
+
+
+class _Sockets(NamedTuple):
+    """The network sockets that the launcher has bound. `relay_udp` is `udp` unless the relay has its own."""
+
+    udp: socket.socket
+    tcp: socket.socket
+    relay_udp: socket.socket
+    metrics_listeners: list[socket.socket]
 
 
 def main() -> NoReturn:
@@ -73,11 +82,13 @@ async def _run_and_exit(config: AgentConfig) -> NoReturn:
         status = 0
     except (StartError, NoSandbox, SessionError) as error:
         messages.error(str(error))
-        status = 2 if isinstance(error, SessionError) and error.is_usage_error else 1
+        if isinstance(error, SessionError) and error.is_usage_error:
+            status = 2
     except (HelperGone, AddressGone) as error:
         log.error("stopping: %s", error)
     except Exception:
         log.exception("stopping")
+
     with suppress(OSError):
         sys.stderr.flush()
     os._exit(status)
@@ -89,11 +100,8 @@ async def _run(config: AgentConfig) -> None:
     service_manager = ServiceManager(os.environ)
     for name in ServiceManager.VARIABLES:
         os.environ.pop(name, None)
-    udp, tcp, *others = (socket.socket(fileno=FIRST_SOCKET_FD + i) for i in range(config.socket_count))
-    udp.setblocking(False)
-    metrics_listeners = [one for one in others if one.type == socket.SOCK_STREAM]
-    relay_udp = next((one for one in others if one.type == socket.SOCK_DGRAM), udp)
-    relay_udp.setblocking(False)
+    sockets = _adopt_sockets(config.socket_count)
+
     control = ControlServer(f"{config.runtime_dir}/{config.interface}.sock", {})
     try:
         listener = control.listen()
@@ -103,32 +111,23 @@ async def _run(config: AgentConfig) -> None:
     public_file.create()
     interfaces = InterfaceReader(config.guest_interfaces, config.interface)
     signals = Signals()
+
     try:
         for remark in enter_sandbox(config):
             log.warning("%s", remark)
         helper = HelperClient(connection, signals.on_helper_event)
         await control.start(listener)
-        file = StateFile(config.state_file)
-        saved = read_state(config, file)
-        if config.no_address_error:
-            await _open_session_unless_stopped(config, saved, helper, signals)
-            raise StartError(config.no_address_error)
-        config = await with_advertised_address(config, interfaces, saved)
-        session = await _open_session_unless_stopped(config, saved, helper, signals)
-        if session is None:
+
+        agent = await _create_agent(config, helper, signals, service_manager, sockets, interfaces)
+        if agent is None:
             return
-        _check_same_network(session.pinned.interface)
-        state = prepare_state(config, file, saved)
-        agent = Agent(config, file, state, helper, session, signals, service_manager, (udp, tcp), interfaces)
-        agent.core.gossip.relay_udp = relay_udp
+
         routes = agent.api.get_routes()
         control.add_handlers(routes, agent.api.get_commands())
         public_file.start(agent.api.get_public_view)
-        for metrics_listener in metrics_listeners:
-            # A separate server, so that strangers can't use up the control socket's connections.
-            targets = partial(agent.api.get_metrics_targets, metrics_listener.getsockname()[1])
-            server = ControlServer("", {"/metrics": routes["/metrics"], "/targets": targets})
-            await server.start(metrics_listener, session.pinned.overlay_net if config.has_metrics_for_overlay else None)
+        for metrics_listener in sockets.metrics_listeners:
+            await _start_metrics_server(agent, metrics_listener, routes["/metrics"])
+
         schedule_garbage_collection()
         await agent.run()
     finally:
@@ -137,7 +136,62 @@ async def _run(config: AgentConfig) -> None:
         public_file.remove()
 
 
+def _adopt_sockets(count: int) -> _Sockets:
+    """Return the `count` sockets that this process has inherited. Gossip's two come first."""
+    udp, tcp, *optional_sockets = (socket.socket(fileno=FIRST_SOCKET_FD + i) for i in range(count))
+    udp.setblocking(False)
+    metrics_listeners = [sock for sock in optional_sockets if sock.type == socket.SOCK_STREAM]
+    relay_udp = next((sock for sock in optional_sockets if sock.type == socket.SOCK_DGRAM), udp)
+    relay_udp.setblocking(False)
+    return _Sockets(udp, tcp, relay_udp, metrics_listeners)
+
+
+async def _create_agent(
+    config: AgentConfig,
+    helper: HelperClient,
+    signals: Signals,
+    service_manager: ServiceManager,
+    sockets: _Sockets,
+    interfaces: InterfaceReader,
+) -> Agent | None:
+    """Read the state, choose the address to advertise, open the session with the helper, and build the agent.
+
+    Return None if a signal stops this process first. Raise StartError or SessionError if the agent can't start.
+    """
+    file = StateFile(config.state_file)
+    saved = read_state(config, file)
+    if config.no_address_error:
+        await _open_session_unless_stopped(config, saved, helper, signals)
+        raise StartError(config.no_address_error)
+
+    config = await with_advertised_address(config, interfaces, saved)
+    session = await _open_session_unless_stopped(config, saved, helper, signals)
+    if session is None:
+        return None
+    _check_same_network(session.pinned.interface)
+
+    state = prepare_state(config, file, saved)
+    gossip_sockets = (sockets.udp, sockets.tcp)
+    agent = Agent(config, file, state, helper, session, signals, service_manager, gossip_sockets, interfaces)
+    agent.core.gossip.relay_udp = sockets.relay_udp
+    return agent
+
+
+async def _start_metrics_server(agent: Agent, listener: socket.socket, get_metrics: QueryHandler) -> None:
+    """Serve /metrics and /targets on a socket of `--metrics`.
+
+    It gets a server of its own, so that strangers can't use up the control socket's connections.
+    """
+    port = listener.getsockname()[1]
+    server = ControlServer("", {"/metrics": get_metrics, "/targets": partial(agent.api.get_metrics_targets, port)})
+    served_net = None
+    if agent.core.config.has_metrics_for_overlay:
+        served_net = agent.core.local_node.session.pinned.overlay_net
+    await server.start(listener, served_net)
+
+
 def _check_same_network(interface: str) -> None:
+    """Raise StartError unless the helper's `interface` is in this process's network namespace."""
     try:
         read_interface_index(interface)
     except OSError:
@@ -157,6 +211,7 @@ async def _open_session_unless_stopped(
     stopping = asyncio.create_task(signals.stop_requested.wait())
     await asyncio.wait((opening, stopping), return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
+
     if config.has_separate_helper and not opening.done() and not signals.helper_stopping.is_set():
         opening.cancel()
         return None
@@ -190,10 +245,12 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
 
     drop_privileges()
     remarks = [config.sandbox_remark, sandbox.restrict_files()]
+
     worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="worker")
     # Start the thread now: after Landlock, which it inherits, and before new threads are forbidden.
     worker.submit(int).result()
     asyncio.get_running_loop().set_default_executor(worker)
+
     if sandbox.program is not None:
         resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
         _limit_file_size()
@@ -202,7 +259,8 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
 
 
 def _limit_file_size() -> None:
-    """Keep an attacker from filling /run through the public file. The limit would also cut off a log that is a file."""
+    """Limit the size of files, so that an attacker can't fill /run through the public file. Do nothing if the log is a
+    file, because the limit would cut that off too."""
     if not any(stat.S_ISREG(os.fstat(fd).st_mode) for fd in (1, 2)):
         with suppress(ValueError):  # the limit is lower already
             resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_STATE_FILE_BYTES, MAX_STATE_FILE_BYTES))

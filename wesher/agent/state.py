@@ -33,25 +33,30 @@ def prepare_state(config: AgentConfig, file: StateFile, saved: SavedState) -> Sa
     """
     if config.init:
         _back_up_for_init(file)
-    known = config.cluster_key or saved.cluster_key
+
+    is_new_key = not config.cluster_key and saved.cluster_key is None
     remarks = [saved.remark] if saved.remark is not None else []
     keys = _choose_keys(config, saved, remarks)
     key = keys.primary.key
     state = replace(saved, cluster_key=key, keys=keys, remark=None)
+
     try:
-        if (backup_path := file.save(state)) is not None:
+        backup_path = file.save(state)
+        if backup_path is not None:
             remarks.append(f"the previous file was backed up to {backup_path}")
     except OSError as error:
         reason = f"cannot be written: {error.strerror}"
-        if known is None:
+        if is_new_key:
             raise StartError(
                 f"state file {file.path} {reason}, so the cluster key would be lost; make it writable, or pass a key"
             ) from None
         remarks.append(f"{reason}; will retry")
+
     if remarks:
         log.warning("state file %s: %s", file.path, "; ".join(remarks))
-    if known is None and config.show_key:
-        print(f"new cluster key generated: {base64.b64encode(key).decode('ascii')}", flush=True)
+    if is_new_key and config.show_key:
+        key_text = base64.b64encode(key).decode("ascii")
+        print(f"new cluster key generated: {key_text}", flush=True)
     return state
 
 
@@ -62,7 +67,8 @@ def _choose_keys(config: AgentConfig, saved: SavedState, remarks: list[str]) -> 
     keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
     if config.cluster_key is None:
         return keys
-    new, remark = apply_configured_key(keys, config.cluster_key)
+
+    new_keys, remark = apply_configured_key(keys, config.cluster_key)
     if remark is not None:
         log.warning(
             "the cluster key of --cluster-key, --cluster-key-file or WESHER_CLUSTER_KEY %s; set it to the newer "
@@ -70,9 +76,9 @@ def _choose_keys(config: AgentConfig, saved: SavedState, remarks: list[str]) -> 
             remark,
             get_setup().interface_option,
         )
-    elif new.primary.key != saved.cluster_key:
+    elif new_keys.primary.key != saved.cluster_key:
         remarks.append("the configured cluster key replaces the saved one")
-    return new
+    return new_keys
 
 
 def _back_up_for_init(file: StateFile) -> None:
