@@ -84,14 +84,25 @@ def encode_own_metadata(
 
     Pass the most important fingerprints first: those of the primary key and of a pending one.
     """
-    keys = tuple(fingerprints[:MAX_ANNOUNCED_KEYS])
-    version = VERSION[:MAX_VERSION_CHARS]
-    claim = replace(session.claim, flags=(RELAY_FLAG | CARRIER_FLAG) * is_relay)
-    own = session.address, session.pinned.public_key, meta_format, claim
-    meta = NodeMeta(*own, keys, version, certificate, local_ip, tuple(subnets), alternate_ip, unanswered)
+    flags = (RELAY_FLAG | CARRIER_FLAG) if is_relay else 0
+    meta = NodeMeta(
+        overlay_addr=session.address,
+        public_key=session.pinned.public_key,
+        meta_format=meta_format,
+        claim=replace(session.claim, flags=flags),
+        key_fingerprints=tuple(fingerprints[:MAX_ANNOUNCED_KEYS]),
+        version=VERSION[:MAX_VERSION_CHARS],
+        certificate=certificate,
+        local_addr=local_ip,
+        networks=tuple(subnets),
+        alternate_addr=alternate_ip,
+        unanswered=unanswered,
+    )
     encoded = encode(meta)
+    if len(encoded) <= MAX_SENT_META_BYTES:
+        return encoded
     # The limits on --routes reserve no room for `unanswered`, so it may have to borrow that of the version.
-    return encoded if len(encoded) <= MAX_SENT_META_BYTES else encode(replace(meta, version=None))
+    return encode(replace(meta, version=None))
 
 
 class LocalNode:
@@ -131,18 +142,22 @@ class LocalNode:
         self.subnets: Sequence[AdvertisedSubnet] = ()
         self._advertised_fingerprints = keys.fingerprints
         self._unanswered = 0
-        self._meta_format = meta_format
+
         self._node = node
-        self._go_members = node.make_subset(lambda member: read_go_format(member) is not None)
         self._gossip = gossip
+
+        self._meta_format = meta_format
+        self._go_members = node.make_subset(lambda member: read_go_format(member) is not None)
+        self._format_timer: asyncio.TimerHandle | None = None
+
         self._file = file
         self._chosen_address = chosen_address
         self._known_nodes = known_nodes
-        self._recorded: set[tuple[str, Address]] = set()
+        self._recorded: set[tuple[str, Address]] = set()  # the members' working addresses at the last save
         self._changed = asyncio.Event()
         self._save_timer: asyncio.TimerHandle | None = None
         self._routine_save_at = -inf
-        self._format_timer: asyncio.TimerHandle | None = None
+
         self._give_keys_to_gossip(keys, keys.raw_keys)
         node.set_reply_deferred(is_deferred=not meta_format.is_known)
 
@@ -154,9 +169,14 @@ class LocalNode:
     @property
     def problems(self) -> list[str]:
         """The encoded faults of the metadata and the state file."""
-        unread_by, path, error = self.members_unable_to_read, self._file.path, self._file.write_error
-        found = [Fault.UNREAD_BY.encode(encode_names(unread_by))] if unread_by else []
-        return found if error is None else [*found, Fault.STATE_NOT_WRITTEN.encode(path, error)]
+        problems = []
+        unread_by = self.members_unable_to_read
+        if unread_by:
+            problems.append(Fault.UNREAD_BY.encode(encode_names(unread_by)))
+        error = self._file.write_error
+        if error is not None:
+            problems.append(Fault.STATE_NOT_WRITTEN.encode(self._file.path, error))
+        return problems
 
     async def change(
         self, *, session: HelperSession | None = None, keys: ClusterKeys | None = None, encryption_key: bytes = b""
@@ -167,18 +187,34 @@ class LocalNode:
         disk is full, a new overlay address is advertised anyway, because the helper already uses it; new keys are used
         but not advertised. Setting the attribute `keys` is left to the caller.
         """
-        self.session = session or self.session
+        if session is not None:
+            self.session = session
         self.ownership.set_address(self.session.address)
-        raw_keys = sorted(keys.raw_keys, key=lambda key: key != encryption_key) if keys is not None else []
-        fingerprints = tuple(map(fingerprint, raw_keys))
-        is_saved = (keys is not None and fingerprints == self._advertised_fingerprints) or await self.save(keys)
-        if keys is not None:
-            self._give_keys_to_gossip(keys, raw_keys)
-            if is_saved:
-                self._advertised_fingerprints = fingerprints
-        if self._node.identity.is_hidden and self._node.identity.endpoint.ip != self.session.address:
-            self.change_address(self.session.address, local_ip=self._node.identity.local_ip, is_hidden=True)
+
+        if keys is None:
+            is_saved = await self.save()
+        else:
+            is_saved = await self._save_and_use_keys(keys, encryption_key)
+
+        # A hidden node gossips at its overlay address, which may just have changed.
+        identity = self._node.identity
+        if identity.is_hidden and identity.endpoint.ip != self.session.address:
+            self.change_address(self.session.address, local_ip=identity.local_ip, is_hidden=True)
         self.advertise()
+        return is_saved
+
+    async def _save_and_use_keys(self, keys: ClusterKeys, encryption_key: bytes) -> bool:
+        """Save `keys` unless they are advertised already, and give them to gossip. Return whether they are on disk,
+        which they must be before the metadata lists them."""
+        raw_keys = sorted(keys.raw_keys, key=lambda key: key != encryption_key)  # moves that key to the front
+        fingerprints = tuple(fingerprint(key) for key in raw_keys)
+        is_saved = fingerprints == self._advertised_fingerprints
+        if not is_saved:
+            is_saved = await self.save(keys)
+
+        self._give_keys_to_gossip(keys, raw_keys)
+        if is_saved:
+            self._advertised_fingerprints = fingerprints
         return is_saved
 
     def change_address(self, address: Address, *, local_ip: Address | None = None, is_hidden: bool = False) -> None:
@@ -197,7 +233,8 @@ class LocalNode:
         self._changed.set()
 
     def save_eventually(self) -> None:
-        """Like `save_soon`, for news about other nodes, which comes more often the larger the mesh is."""
+        """Schedule a save for news about other nodes, which is more frequent the larger the mesh is. Unlike
+        `save_soon`, this waits until SAVE_INTERVAL_PER_NODE_S for each saved node has passed since the last save."""
         if monotonic() >= self._routine_save_at:
             self.save_soon()
         elif self._save_timer is None:
@@ -211,59 +248,80 @@ class LocalNode:
 
     async def save(self, keys: ClusterKeys | None = None) -> bool:
         """Update `known_nodes` from gossip and write the state file, with `keys` if given. Return whether it worked."""
-        keys = keys or self.keys
+        self._update_known_nodes()
+        state = self._build_state(keys or self.keys)
+
+        if self._save_timer is not None:
+            self._save_timer.cancel()
+        self._save_timer = None
+        self._routine_save_at = monotonic() + SAVE_INTERVAL_PER_NODE_S * len(state.nodes)
+        return await self._write(state)
+
+    def _update_known_nodes(self) -> None:
+        """Record the members' states, the addresses at which they have newly answered, and the revocations."""
         self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
         # An address that still counts as working must not replace one at which the member has answered since.
         working = set(self._node.working_addresses.items())
         self._known_nodes.record_addresses(dict(working - self._recorded))
         self._recorded = working
         self._known_nodes.mark_revoked(self.ownership.revoked)
-        me, claim = self._node.me, self.session.claim
-        identity = self._node.identity
-        address = str(me.endpoint.ip) if identity.is_reached and identity.local_ip is None else ""
-        if self._chosen_address is not None:
-            address = self._chosen_address
-        translated = "" if identity.local_ip is None or identity.is_hidden else str(identity.endpoint.ip)
-        own = SavedLocalNode(
-            me.name,
-            me.incarnation,
-            claim.attempt,
-            claim.claim_time,
-            address,
-            translated,
-            identity.is_hidden,
-            self.host_name,
+
+    def _build_state(self, keys: ClusterKeys) -> SavedState:
+        """Return everything that the next run needs, with these cluster `keys`."""
+        local_node = self._build_saved_local_node()
+        ended_incarnations = tuple(
+            (name, incarnation) for name, incarnation in self._node.get_ended_incarnations() if is_valid_peer_name(name)
         )
         revoked_keys = self.ownership.statements.revoked
-        state = SavedState(
+        sources = tuple(source for source in self.revocation_sources.sources if source.public_key not in revoked_keys)
+        return SavedState(
             cluster_key=keys.primary.key,
             nodes=self._known_nodes.nodes,
-            local_node=own,
+            local_node=local_node,
             meta_format=self._meta_format.requested_format,
             keys=keys,
-            ended_incarnations=tuple(one for one in self._node.get_ended_incarnations() if is_valid_peer_name(one[0])),
+            ended_incarnations=ended_incarnations,
             statements=self.ownership.saved_statements,
-            revocation_sources=tuple(
-                one for one in self.revocation_sources.sources if one.public_key not in revoked_keys
-            ),
+            revocation_sources=sources,
         )
-        if self._save_timer is not None:
-            self._save_timer.cancel()
-        self._save_timer, self._routine_save_at = None, monotonic() + SAVE_INTERVAL_PER_NODE_S * len(state.nodes)
-        return await self._write(state)
+
+    def _build_saved_local_node(self) -> SavedLocalNode:
+        """Return this node's own entry in the state file."""
+        me = self._node.me
+        identity = self._node.identity
+        if self._chosen_address is not None:
+            gossip_addr = self._chosen_address
+        elif identity.is_reached and identity.local_ip is None:
+            gossip_addr = str(me.endpoint.ip)
+        else:
+            gossip_addr = ""
+
+        is_translated = identity.local_ip is not None and not identity.is_hidden
+        return SavedLocalNode(
+            node_name=me.name,
+            incarnation=me.incarnation,
+            attempt=self.session.claim.attempt,
+            claim_time=self.session.claim.claim_time,
+            gossip_addr=gossip_addr,
+            translated_addr=str(identity.endpoint.ip) if is_translated else "",
+            is_hidden=identity.is_hidden,
+            host_name=self.host_name,
+        )
 
     async def _write(self, state: SavedState) -> bool:
         """Write `state` in the worker thread, because a slow disk must not delay an ack. Return whether that succeeded.
 
         An error is logged once, not on every retry.
         """
-        file, previous_error = self._file, self._file.write_error
+        file = self._file
+        previous_error = file.write_error
         try:
             backup_path = await asyncio.get_running_loop().run_in_executor(None, file.save, state)
         except OSError as error:
             if error.errno != previous_error:
                 log.error("state file %s: cannot be written: %s; will retry", file.path, error.strerror)
             return False
+
         if previous_error is not None and file.write_error is None:
             log.warning("state file %s: writable again", file.path)
         if backup_path is not None:
@@ -292,22 +350,31 @@ class LocalNode:
             if view.failure and not view.is_unreadable:
                 return PushPullFinished(endpoint, join=True, failure=view.failure)
             if needs_format:
-                self._adopt_format_for([self._node.me, *map(Member.from_push_pull_entry, view.nodes)])
+                members = [Member.from_push_pull_entry(entry) for entry in view.nodes]
+                self._adopt_format_for([self._node.me, *members])
                 self.advertise()
+
         result = await self._gossip.push_pull(endpoint)
-        for key in self._node.keyring.keys()[1:]:
+        other_keys = self._node.keyring.keys()[1:]
+        for key in other_keys:
             if not result.is_unreadable:
                 break
             result = await self._gossip.push_pull(endpoint, key)
         return result
 
     def _may_be_go_node(self, endpoint: Endpoint) -> bool:
-        """Even one of our own nodes may return as a Go node once it has left, because uninstalling restores that."""
+        """Return whether the node at `endpoint` may run the Go wesher.
+
+        Even one of our own nodes may return as a Go node once it has left, because uninstalling restores the Go wesher.
+        """
         if self.ownership.has_owner and not self.ownership.admits_unsigned:
             return False
+
         address = str(endpoint.ip)
-        there = [node for node in self._known_nodes.nodes if address in (node.gossip_addr, node.proven_addr)]
-        return not there or any(node.last_state is LastState.LEFT or not has_claim(node.meta or b"") for node in there)
+        nodes_there = [node for node in self._known_nodes.nodes if address in (node.gossip_addr, node.proven_addr)]
+        if not nodes_there:
+            return True
+        return any(node.last_state is LastState.LEFT or not has_claim(node.meta or b"") for node in nodes_there)
 
     async def _query_view_once_started(self, endpoint: Endpoint) -> ViewQueryFinished:
         """Ask for the members at `endpoint`, and repeat that for as long as a Go node there is still starting.
@@ -336,7 +403,11 @@ class LocalNode:
     def _update_format(self) -> None:
         """Switch to the format that the Go nodes can read. If the switch has to wait, check again when it is due."""
         go_members = self._go_members.get().values()
-        self._adopt_format_for(go_members if self._meta_format.has_met_members else self._node.members())
+        if self._meta_format.has_met_members:
+            self._adopt_format_for(go_members)
+        else:
+            self._adopt_format_for(self._node.members())
+
         due = self._meta_format.next_change()
         if due is not None:
             self._schedule_format_update(max(0.0, due - monotonic()))
