@@ -33,11 +33,17 @@ class Dialler:
         self.other_ports: Mapping[Address, int] = {}
         """The ports other than the cluster port that --join names, by address. It is replaced when it changes."""
 
-    def on_contact_resolved(self, contact: Contact, found: Sequence[Endpoint]) -> None:
+    def on_contact_resolved(self, contact: Contact, endpoints: Sequence[Endpoint]) -> None:
         """Record where a contact is now. If its name stops resolving, the last addresses remain."""
-        if contact.port not in (0, self._cluster_port):
-            self._addresses[contact] = [at.ip for at in found[:MAX_ADDRESSES_PER_CONTACT]]
-            self.other_ports = {ip: one.port for one, addresses in self._addresses.items() for ip in addresses}
+        if contact.port in (0, self._cluster_port):
+            return
+        self._addresses[contact] = [endpoint.ip for endpoint in endpoints[:MAX_ADDRESSES_PER_CONTACT]]
+
+        other_ports: dict[Address, int] = {}
+        for known_contact, addresses in self._addresses.items():
+            for ip in addresses:
+                other_ports[ip] = known_contact.port
+        self.other_ports = other_ports
 
     async def connect(self, make_protocol: ProtocolFactory, to: Endpoint) -> None:
         """Connect to `to`, and call `make_protocol` at most once. Raise the OSError of `to` if no port answers."""
@@ -48,37 +54,46 @@ class Dialler:
 
 
 async def _connect_to_either(make_protocol: ProtocolFactory, preferred: Endpoint, other: Endpoint) -> None:
-    """Connect to `preferred`, and also to `other` once that has failed or used up its head start."""
-    winner: Endpoint | None = None
-    errors: dict[Endpoint, OSError] = {}
-
-    def claim(to: Endpoint) -> asyncio.BaseProtocol:
-        nonlocal winner
-        if winner is not None:  # both connected within one iteration of the event loop
-            return HangUp()
-        winner = to
-        return make_protocol()
-
-    async def attempt(to: Endpoint) -> bool:
-        try:
-            await asyncio.get_running_loop().create_connection(lambda: claim(to), str(to.ip), to.port)
-        except OSError as error:
-            errors[to] = error
-            return False
-        return winner == to
-
-    attempts = [asyncio.create_task(attempt(preferred))]
+    """Connect to `preferred`, and also to `other` once that has failed or used up its head start. Only the first
+    connection is used. Raise OSError if there is none."""
+    race = _ConnectionRace(make_protocol)
+    attempts = [asyncio.create_task(race.attempt(preferred))]
     try:
         await asyncio.wait(attempts, timeout=HEAD_START_S)
-        if winner is None:
-            attempts.append(asyncio.create_task(attempt(other)))
+        if race.winner is None:
+            attempts.append(asyncio.create_task(race.attempt(other)))
         for finished in asyncio.as_completed(attempts):
-            if await finished:
+            has_won = await finished
+            if has_won:
                 return
     finally:
         for task in attempts:
             task.cancel()
-    raise errors[winner or preferred]
+    raise race.errors[race.winner or preferred]
+
+
+class _ConnectionRace:
+    """Competing attempts to connect. The first to succeed gets the protocol from `make_protocol`."""
+
+    def __init__(self, make_protocol: ProtocolFactory) -> None:
+        self._make_protocol = make_protocol
+        self.winner: Endpoint | None = None
+        self.errors: dict[Endpoint, OSError] = {}
+
+    async def attempt(self, to: Endpoint) -> bool:
+        """Connect to `to`, and return whether that has won the race. A failure is recorded in `errors`."""
+        try:
+            await asyncio.get_running_loop().create_connection(lambda: self._on_connected(to), str(to.ip), to.port)
+        except OSError as error:
+            self.errors[to] = error
+            return False
+        return self.winner == to
+
+    def _on_connected(self, to: Endpoint) -> asyncio.BaseProtocol:
+        if self.winner is not None:  # both connected within one iteration of the event loop
+            return HangUp()
+        self.winner = to
+        return self._make_protocol()
 
 
 class HangUp(asyncio.Protocol):

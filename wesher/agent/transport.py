@@ -94,51 +94,60 @@ class GossipTransport:
 
     def __init__(self, node: Node, udp: socket.socket, tcp: socket.socket, on_event: Callable[[Event], None]) -> None:
         self._node = node
-        self._udp = udp
-        self._tcp = tcp
         self._on_event = on_event
         self._loop = asyncio.get_running_loop()
-        self.dialler = Dialler(node.identity.port)
-        self._server: asyncio.Server | None = None
-        self._streams: dict[int, asyncio.Transport] = {}
-        self._closing: list[asyncio.Transport] = []
-        self._last_accepted = -1
-        self._timer: asyncio.TimerHandle | None = None
-        self._dials: dict[int, asyncio.Task[None]] = {}
         self._is_running = False
-        self._has_input = False  # since `process_output`, a datagram has arrived that wasn't of a cached flow
-        self._is_relaying_due = False  # the event loop will call `_relay_packets`
-        self._has_batches = False
-        self._exchanges: dict[_ExchangeKey, _Exchange] = {}
-        self.failed_dials: Counter[Endpoint] = Counter()
-        """The number of consecutive failed connections to each endpoint, for exchanges of any kind."""
+        self._timer: asyncio.TimerHandle | None = None
         self._timer_ran = asyncio.Event()
-        self.relay: PacketRelay | None = None
-        self.relay_udp = udp
-        """The socket at which the relay's data packets arrive (launcher/sockets.py), to be set before `start`."""
-        self.on_traversal_message: Callable[[traversal.TraversalMessage, Endpoint], None] = lambda *_: None
-        self.on_carrier: Callable[[asyncio.Transport, Address, bytes], None] | None = None
-        """Takes over a connection that turns out to be a carrier, with its source and the bytes so far."""
-        self.tunnel_index: int | None = None
-        """The index of the WireGuard interface. Only what arrives there is relayed or counts for NAT traversal, because
-        on any other interface, anyone could forge a member's source address."""
-        self.demands: Mapping[Address, Demand] = {}  # these are told what the agent itself sends to each address
-        self.stream_addrs: dict[int, Address] = {}  # the other end of each open stream
-        self.tunnelled_bytes: Counter[Address] = Counter()  # roughly what the agent itself has sent to each peer
-        self._peer_addrs: Collection[Address] = ()
-        self._overlay_addr: Address | None = None
+
+        # Datagrams
+        self._udp = udp
+        self._has_input = False  # since `process_output`, a datagram has arrived that wasn't of a cached flow
         self._arrivals: dict[Address, Address] = {}
         """The local address at which each sender's datagrams have just arrived. Replies must come from that address,
         or the sender or a firewall along the path will drop them."""
         self.ignored_ip: Address | None = None  # datagrams that arrive at this local address are dropped
         self.link_index = 0  # the index of the interface with this host's own address, if that is IPv6
 
+        # Streams
+        self._tcp = tcp
+        self.dialler = Dialler(node.identity.port)
+        self._server: asyncio.Server | None = None
+        self._streams: dict[int, asyncio.Transport] = {}
+        self.stream_addrs: dict[int, Address] = {}  # the other end of each open stream
+        self._closing: list[asyncio.Transport] = []
+        self._last_accepted = -1  # accepted streams get the odd numbers
+        self._dials: dict[int, asyncio.Task[None]] = {}
+        self._exchanges: dict[_ExchangeKey, _Exchange] = {}
+        self.failed_dials: Counter[Endpoint] = Counter()
+        """The number of consecutive failed connections to each endpoint, for exchanges of any kind."""
+
+        # Relaying
+        self.relay: PacketRelay | None = None
+        self.relay_udp = udp
+        """The socket at which the relay's data packets arrive (launcher/sockets.py), to be set before `start`."""
+        self._is_relaying_due = False  # the event loop will call `_relay_packets`
+        self._has_batches = False
+        self.on_carrier: Callable[[asyncio.Transport, Address, bytes], None] | None = None
+        """Takes over a connection that turns out to be a carrier, with its source and the bytes so far."""
+
+        # Tunnels and NAT traversal
+        self._peer_addrs: Collection[Address] = ()
+        self._overlay_addr: Address | None = None
+        self.tunnel_index: int | None = None
+        """The index of the WireGuard interface. Only what arrives there is relayed or counts for NAT traversal, because
+        on any other interface, anyone could forge a member's source address."""
+        self.on_traversal_message: Callable[[traversal.TraversalMessage, Endpoint], None] = lambda *_: None
+        self.demands: Mapping[Address, Demand] = {}  # these are told what the agent itself sends to each address
+        self.tunnelled_bytes: Counter[Address] = Counter()  # roughly what the agent itself has sent to each peer
+
     def set_tunnels(self, peer_addrs: Collection[Address], own_addr: Address) -> None:
         """Set the overlay addresses of the peers and of this node. Datagrams to a peer are then sent from `own_addr`,
         even if gossip is bound to another address, because tunnels accept no other source."""
         if self.relay is not None and own_addr != self._overlay_addr:
             self.relay.queues.forget(lambda _: True)
-        self._peer_addrs, self._overlay_addr = peer_addrs, own_addr
+        self._peer_addrs = peer_addrs
+        self._overlay_addr = own_addr
 
     def set_relay_clients(self, peers: Iterable[Peer], instead_of: Iterable[Address] | None = None) -> None:
         """If this node is a relay, have it serve those of `peers` that aren't themselves set to use a relay. They
@@ -149,7 +158,7 @@ class GossipTransport:
 
     async def start(self) -> None:
         """Start receiving, and send whatever the node has queued."""
-        for udp in dict.fromkeys((self._udp, self.relay_udp)):
+        for udp in self._list_udp_sockets():
             # Both need it, because the kernel decides whether to merge datagrams before it steers them to a socket.
             self._has_batches = self.relay is not None and enable_batches(udp)
             self._loop.add_reader(udp, self._on_readable, udp)
@@ -166,11 +175,13 @@ class GossipTransport:
         self._is_running = False
         if self._timer is not None:
             self._timer.cancel()
+
         self._close_udp()
         if self._server is not None:
             self._server.close()
         else:
             self._tcp.close()
+
         for task in self._dials.values():
             task.cancel()
         for transport in self._streams.values():
@@ -184,10 +195,15 @@ class GossipTransport:
         self._udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         self.relay_udp = self._udp
 
+    def _list_udp_sockets(self) -> list[socket.socket]:
+        if self.relay_udp is self._udp:
+            return [self._udp]
+        return [self._udp, self.relay_udp]
+
     def _close_udp(self) -> None:
         if self.relay is not None:
             self.relay.queues.forget(lambda _: True)
-        for udp in dict.fromkeys((self._udp, self.relay_udp)):
+        for udp in self._list_udp_sockets():
             self._loop.remove_reader(udp)
             self._loop.remove_writer(udp)
             udp.close()
@@ -197,6 +213,7 @@ class GossipTransport:
         It does nothing before `start_dialling` or after `stop`."""
         if not self._is_running:
             return
+
         self._has_input = False
         try:
             self._process_actions_and_events()
@@ -206,14 +223,17 @@ class GossipTransport:
             self._timer = self._loop.call_later(max(0.0, self._node.get_timer() - monotonic()), self._on_timer)
 
     def _process_actions_and_events(self) -> None:
-        actions, events = self._node.drain_actions(), self._node.drain_events()
-        while actions or events:
+        """Perform the node's actions and pass on its events until it has no more, since handling them may add some."""
+        while True:
+            actions = self._node.drain_actions()
+            events = self._node.drain_events()
+            if not actions and not events:
+                break
             for action in actions:
                 self._perform(action)
             for event in events:
                 self._record_exchange_result(event)
                 self._on_event(event)
-            actions, events = self._node.drain_actions(), self._node.drain_events()
         self._arrivals.clear()
 
     async def wait_for_timer(self) -> None:
@@ -251,12 +271,14 @@ class GossipTransport:
     ) -> _Result:
         """Call `start`, and wait for the exchange with `to` to finish. Identical exchanges share one attempt, unless
         a caller has given up on it: the kernel may by now be waiting many seconds to repeat its SYN."""
-        exchange = self._exchanges.setdefault((kind, to, request, member_name), _Exchange(self._loop.create_future()))
+        key = (kind, to, request, member_name)
+        exchange = self._exchanges.setdefault(key, _Exchange(self._loop.create_future()))
         if exchange.attempts == 0 or exchange.is_abandoned:
             exchange.attempts += 1
             exchange.is_abandoned = False
             start(monotonic())
             self.process_output()
+
         try:
             finished: _Result = await asyncio.shield(exchange.result)  # another caller may be waiting for it too
         except asyncio.CancelledError:
@@ -270,37 +292,60 @@ class GossipTransport:
             case MemberJoined(member):
                 self.failed_dials.pop(member.endpoint, None)
             case PushPullFinished() | ViewQueryFinished():
-                request = event.request if isinstance(event, ViewQueryFinished) else None
-                is_connected = not event.failure or event.is_unreadable or isinstance(event.failure, TurnedAway)
-                if is_connected:
-                    self.failed_dials.pop(event.endpoint, None)
-                elif not (isinstance(request, AddressRequest) and self._has_detour(event.endpoint)):
-                    if len(self.failed_dials) >= self._node.config.max_members:  # mostly stale addresses by now
-                        self.failed_dials.clear()
-                    self.failed_dials[event.endpoint] += 1
-                is_regular = isinstance(event, PushPullFinished) and not event.join
-                member_name = event.member_name if isinstance(event, ViewQueryFinished) else ""
-                key = type(event), event.endpoint, request, member_name
-                if not is_regular and (exchange := self._exchanges.get(key)):
-                    exchange.attempts -= 1
-                    if exchange.attempts == 0 or not event.failure:
-                        self._exchanges.pop(key).result.set_result(event)
+                self._update_failed_dials(event)
+                self._finish_attempt(event)
+
+    def _update_failed_dials(self, result: PushPullFinished | ViewQueryFinished) -> None:
+        """Count a connection that has failed, or reset the endpoint's count if the exchange got through to it."""
+        has_connected = not result.failure or result.is_unreadable or isinstance(result.failure, TurnedAway)
+        if has_connected:
+            self.failed_dials.pop(result.endpoint, None)
+            return
+
+        is_address_request = isinstance(result, ViewQueryFinished) and isinstance(result.request, AddressRequest)
+        if is_address_request and self._has_detour(result.endpoint):
+            return
+        if len(self.failed_dials) >= self._node.config.max_members:  # mostly stale addresses by now
+            self.failed_dials.clear()
+        self.failed_dials[result.endpoint] += 1
+
+    def _finish_attempt(self, result: PushPullFinished | ViewQueryFinished) -> None:
+        """Hand `result` to the callers of `_exchange`, unless it is a failure and another attempt is under way."""
+        key: _ExchangeKey
+        if isinstance(result, ViewQueryFinished):
+            key = (ViewQueryFinished, result.endpoint, result.request, result.member_name)
+        elif result.join:
+            key = (PushPullFinished, result.endpoint, None, "")
+        else:
+            return  # nobody waits for the push/pulls that the node starts by itself
+
+        exchange = self._exchanges.get(key)
+        if exchange is None:
+            return
+        exchange.attempts -= 1
+        if exchange.attempts == 0 or not result.failure:
+            del self._exchanges[key]
+            exchange.result.set_result(result)
 
     def _has_detour(self, endpoint: Endpoint) -> bool:
         """Return whether gossip reaches the member that advertises `endpoint` at another address. An address request
         ignores that, so its failure proves nothing: neighbours often can't reach each other's public address."""
-        return any(member.endpoint == endpoint != self._node.locate(member) for member in self._node.get_live_others())
+        advertisers = (member for member in self._node.get_live_others() if member.endpoint == endpoint)
+        return any(self._node.locate(member) != endpoint for member in advertisers)
 
     # --- input
 
     def _on_timer(self) -> None:
         """Update the node's wall clock, read waiting datagrams, and then run the node's timer."""
-        self._timer_ran.set()
+        self._timer_ran.set()  # wakes the tasks in `wait_for_timer`
         self._timer_ran.clear()
         try:
             self._node.set_wall_clock(seconds_since_2020(), monotonic())
             for _ in range(_MAX_DRAINS_BEFORE_TIMER):  # an ack may be queued behind many other datagrams
-                if self._server is None or not self._drain_datagrams(self._udp):
+                if self._server is None:  # nothing is read before `start`
+                    break
+                has_more = self._drain_datagrams(self._udp)
+                if not has_more:
                     break
             self._node.handle_timer(monotonic())
         finally:
@@ -321,8 +366,14 @@ class GossipTransport:
         return has_more
 
     def _read_datagrams(self, udp: socket.socket) -> bool:
-        relay, left = self.relay, _MAX_DATAGRAMS_PER_DRAIN
-        while left > 0:
+        """Read about _MAX_DATAGRAMS_PER_DRAIN datagrams at most, and handle each. Return whether there may be more.
+
+        A datagram of a flow that the relay has cached (relay/queues.py) goes straight to its queue. This loop runs for
+        every relayed packet, so it stays tight.
+        """
+        relay = self.relay
+        budget = _MAX_DATAGRAMS_PER_DRAIN
+        while budget > 0:
             try:
                 batch, ancillary, _, source = udp.recvmsg(MAX_DATAGRAM_BYTES, _ANCILLARY_BYTES)
             except BlockingIOError:
@@ -330,47 +381,64 @@ class GossipTransport:
             except OSError:
                 # An ICMP error for an earlier packet. Probes will notice if a member is gone.
                 self._node.counters["receive error"] += 1
-                left -= 1
+                budget -= 1
                 continue
+
             datagrams = split_batch(batch, ancillary)
-            origin = source, *ancillary
+            origin = (source, *ancillary)
             for data in datagrams:
-                left -= 1
-                flow = origin, data[:8]
-                if not data or (relay is not None and relay.queues.add_if_known(flow, data)):
-                    continue  # an empty one is a hidden member's keepalive
-                if not self._on_datagram(udp, data, flow):
+                budget -= 1
+                if not data:  # a hidden member's keepalive
+                    continue
+                flow = (origin, data[:8])  # in a WireGuard data packet, these bytes are the type and the receiver
+                if relay is not None and relay.queues.add_if_known(flow, data):
+                    continue
+                is_genuine = self._on_datagram(udp, data, flow)
+                if not is_genuine:
                     # A hundred tiny datagrams in a batch take hardly more of the socket's buffer than one. If we tried
                     # them all, a stranger could put seconds of work ahead of an ack.
                     break
         return True
 
     def _on_datagram(self, udp: socket.socket, data: bytes, flow: tuple[Any, bytes]) -> bool:
-        """Handle a datagram of a flow that isn't cached. Return False if it is junk, which no node would send."""
+        """Pass a datagram whose flow isn't cached to NAT traversal, the relay or the node.
+
+        Return False if it is junk, which no node would send.
+        """
         self._has_input = True
-        source, *ancillary = flow[0]
-        endpoint, now = _parse_endpoint(source), monotonic()
+        origin, _ = flow
+        source, *ancillary = origin
+        endpoint = _parse_endpoint(source)
+        now = monotonic()
         local_ip, interface = _parse_arrival(ancillary)
+
         if interface == self.tunnel_index:
             if data.startswith(traversal.MAGIC):
                 return self._on_traversal_datagram(data, endpoint)
-            if self.relay is not None and (receivers := self.relay.route(data, endpoint, now)) is not None:
-                for receiver in receivers:
-                    self.relay.queues.add(flow, data, endpoint.ip, receiver.ip, self._make_envelope(receiver))
-                return len(data) >= MIN_DATA_BYTES
+            if self.relay is not None:
+                receivers = self.relay.route(data, endpoint, now)
+                if receivers is not None:
+                    for receiver in receivers:
+                        self.relay.queues.add(flow, data, endpoint.ip, receiver.ip, self._make_envelope(receiver))
+                    return len(data) >= MIN_DATA_BYTES
+
         if local_ip is not None and local_ip not in ALL_ON_LINK.values():
             self._arrivals[endpoint.ip] = local_ip
-        is_for_node = udp is self._udp and (local_ip is None or local_ip != self.ignored_ip)  # both get a broadcast
-        return is_for_node and self._node.receive_datagram(data, endpoint, now, local_ip)
+        if udp is not self._udp:  # the relay's socket gets a copy of each broadcast
+            return False
+        if local_ip is not None and local_ip == self.ignored_ip:
+            return False
+        return self._node.receive_datagram(data, endpoint, now, local_ip)
 
     def _relay_packets(self) -> None:
         """Send some of the relay's packets, and leave the rest for the event loop's next round.
 
         If they fill the send buffer, because the link is slower than the agent, they wait in their queues, so
-        that the pairs still take turns."""
+        that the pairs of clients still take turns."""
         self._is_relaying_due = False
         if self.relay is None:
             return
+
         send_some = partial(send_batch if self._has_batches else send_first, self.relay_udp)
         try:
             self.relay.queues.send(send_some, _MAX_RELAYED_PER_TURN, self._count_send_error)
@@ -387,6 +455,7 @@ class GossipTransport:
         self._relay_packets()
 
     def _on_traversal_datagram(self, data: bytes, source: Endpoint) -> bool:
+        """Decode a message of NAT traversal and pass it on. Return False if it is malformed."""
         try:
             message = traversal.decode_traversal(data)
         except WireError as error:
@@ -407,7 +476,8 @@ class GossipTransport:
             self.process_output()
 
     def on_first_data(self, stream: int, data: bytes) -> None:
-        """Hand an accepted stream over if it is a carrier, and otherwise pass `data` to the node."""
+        """Hand an accepted stream to `on_carrier` if its first bytes show that it carries WireGuard packets
+        (relay/carriers.py). Otherwise pass `data` to the node."""
         is_open = stream in self._streams and stream in self.stream_addrs
         if is_open and self.on_carrier is not None and data.startswith(carrier.MAGIC):
             self.on_carrier(self._streams.pop(stream), self.stream_addrs.pop(stream), data)
@@ -440,21 +510,26 @@ class GossipTransport:
                 self.send(to, data)
             case Connect(stream, to):
                 self._on_stream_begun(stream, to.ip)
-                task = self._dials[stream] = self._loop.create_task(self._dial(stream, to))
+                task = self._loop.create_task(self._dial(stream, to))
+                self._dials[stream] = task
                 task.add_done_callback(lambda _: self._dials.pop(stream, None))
             case SendStream(stream, data):
                 if stream in self._streams:
                     self._streams[stream].write(data)
             case CloseStream(stream):
-                self._on_stream_over(stream)
-                transport = self._streams.pop(stream, None)
-                if transport is not None:
-                    transport.close()
-                    # Buffered bytes are still sent, but not forever: a peer that doesn't read must not exhaust memory.
-                    self._loop.call_later(_LINGER_TIMEOUT_S, _abort_unsent, transport)
-                    self._add_lingering_stream(transport)
-                elif stream in self._dials:  # or it would hold a file descriptor for two minutes
-                    self._dials[stream].cancel()
+                self._close_stream(stream)
+
+    def _close_stream(self, stream: int) -> None:
+        """Close a stream, or stop dialling it if it isn't open yet."""
+        self._on_stream_over(stream)
+        transport = self._streams.pop(stream, None)
+        if transport is not None:
+            transport.close()
+            # Buffered bytes are still sent, but not forever: a peer that doesn't read must not exhaust memory.
+            self._loop.call_later(_LINGER_TIMEOUT_S, _abort_unsent, transport)
+            self._add_lingering_stream(transport)
+        elif stream in self._dials:  # or it would hold a file descriptor for two minutes
+            self._dials[stream].cancel()
 
     def _add_lingering_stream(self, closing: asyncio.Transport) -> None:
         """Track `closing`, and abort the oldest lingering streams until their buffers fit into _MAX_UNSENT_BYTES."""
@@ -478,17 +553,22 @@ class GossipTransport:
         self._node.counters["send error"] += 1  # a missing route has the same effect as a lost packet
 
     def _make_envelope(self, to: Endpoint) -> Envelope:
-        mapped = self._udp.family == socket.AF_INET6 and to.ip.version == 4
-        host = f"::ffff:{to.ip}" if mapped else str(to.ip)
-        source = self._arrivals.get(to.ip)
-        if self._overlay_addr is not None and to.ip in self._peer_addrs:
-            source = self._overlay_addr
-        ancillary = [] if source is None else [_make_source_pktinfo(source)]
+        """Return the arguments of `sendmsg` that follow the data, for a datagram to `to`: the ancillary data that sets
+        its source address, the flags, and the destination."""
+        is_mapped = self._udp.family == socket.AF_INET6 and to.ip.version == 4
+        host = f"::ffff:{to.ip}" if is_mapped else str(to.ip)
+
         if to.ip in ALL_ON_LINK.values():
             ancillary = [_make_source_pktinfo(self._node.identity.own_ip, self.link_index)]
+        elif self._overlay_addr is not None and to.ip in self._peer_addrs:
+            ancillary = [_make_source_pktinfo(self._overlay_addr)]
+        else:
+            arrived_at = self._arrivals.get(to.ip)
+            ancillary = [] if arrived_at is None else [_make_source_pktinfo(arrived_at)]
         return ancillary, 0, (host, to.port)
 
     async def _dial(self, stream: int, to: Endpoint) -> None:
+        """Connect `stream` to `to`. If that fails, tell the node that the stream has ended, and why."""
         try:
             await self.dialler.connect(lambda: _Stream(self, stream, accepted=False), to)
         except ConnectionRefusedError:
@@ -512,15 +592,15 @@ class _Stream(asyncio.Protocol):
         assert isinstance(transport, asyncio.Transport)  # noqa: S101 - true for TCP
         self.gossip.on_stream_opened(self.number, transport)
         if self.accepted:
-            peer, here = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
-            # An end is None if the peer has already closed the connection.
-            ends = (_parse_endpoint(end).ip if end else None for end in (peer, here))
-            self.gossip.on_stream_input(StreamAccepted(self.number, *ends))
+            source = _read_stream_address(transport, "peername")
+            local_ip = _read_stream_address(transport, "sockname")
+            self.gossip.on_stream_input(StreamAccepted(self.number, source, local_ip))
         else:
             self.gossip.on_stream_input(StreamConnected(self.number))
 
     def data_received(self, data: bytes) -> None:
-        is_first, self.has_data = not self.has_data, True
+        is_first = not self.has_data
+        self.has_data = True
         if is_first and self.accepted:
             self.gossip.on_first_data(self.number, data)
         else:
@@ -531,31 +611,40 @@ class _Stream(asyncio.Protocol):
         self.gossip.on_stream_input(StreamEnded(self.number, str(exc) if exc else ""))
 
 
+def _read_stream_address(transport: asyncio.Transport, end: str) -> Address | None:
+    """Return the address of one `end` of a connection, or None if the peer has already closed it."""
+    socket_address = transport.get_extra_info(end)
+    return _parse_endpoint(socket_address).ip if socket_address else None
+
+
 def _abort_unsent(transport: asyncio.Transport) -> None:
     """Abort a stream if it still has unsent bytes. asyncio reports an error for aborting one that has finished."""
     if transport.get_write_buffer_size():
         transport.abort()
 
 
-def _make_source_pktinfo(own: Address, interface: int = 0) -> tuple[int, int, bytes]:
-    """Return the ancillary data that sends a datagram from `own`. An IPv6 address may need the index of its
+def _make_source_pktinfo(source: Address, interface: int = 0) -> tuple[int, int, bytes]:
+    """Return the ancillary data that sends a datagram from `source`. An IPv6 address may need the index of its
     `interface`; 0 leaves that to the routing table."""
-    if own.version == 4:
-        return socket.IPPROTO_IP, IP_PKTINFO, struct.pack("=i4s4s", 0, own.packed, bytes(4))
-    return socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, own.packed + struct.pack("=I", interface)
+    if source.version == 4:
+        return socket.IPPROTO_IP, IP_PKTINFO, struct.pack("=i4s4s", 0, source.packed, bytes(4))
+    return socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, source.packed + struct.pack("=I", interface)
 
 
 def _parse_arrival(ancillary: Sequence[tuple[int, int, bytes]]) -> tuple[Address | None, int]:
     """Return the local address and the interface index at which a datagram arrived."""
     for level, kind, data in ancillary:
         if (level, kind) == (socket.IPPROTO_IPV6, socket.IPV6_PKTINFO):
+            # struct in6_pktinfo has the address, then the index.
             return make_endpoint(data[:16], 0).ip, int.from_bytes(data[16:20], sys.byteorder)
         if (level, kind) == (socket.IPPROTO_IP, IP_PKTINFO):
+            # struct in_pktinfo has the index, the address for routing, then the address in the header.
             return make_endpoint(data[8:12], 0).ip, int.from_bytes(data[:4], sys.byteorder)
     return None, 0
 
 
 def _parse_endpoint(source: tuple[Any, ...]) -> Endpoint:
     """Convert a socket address to an endpoint, dropping any IPv6 zone."""
+    host = source[0].partition("%")[0]
     family = socket.AF_INET6 if ":" in source[0] else socket.AF_INET
-    return make_endpoint(socket.inet_pton(family, source[0].partition("%")[0]), source[1])
+    return make_endpoint(socket.inet_pton(family, host), source[1])
