@@ -72,7 +72,8 @@ class EventHistory:
 
     def record_problem_changes(self) -> None:
         """Record an event for each problem that has appeared or disappeared since the last call."""
-        before, self._problems = self._problems, self._list_problems()
+        before = self._problems
+        self._problems = self._list_problems()
         for text in before:
             if text not in self._problems:
                 self.add("solved", detail=text)
@@ -88,20 +89,27 @@ class EventHistory:
         """
         self.record_problem_changes()
         self._drop_old()
-        position = self._count - len(self._events) if old else self._count
+
+        # Positions count all events since the start, including those that have been dropped.
+        position = self._oldest_position if old else self._count
         while True:
-            first = self._count - len(self._events)
-            if position < first:
-                missed, position = first - position, first
-                yield _make_entry("missed", detail=Fault.EVENTS_MISSED.encode(missed))
+            oldest = self._oldest_position
+            if position < oldest:
+                yield _make_entry("missed", detail=Fault.EVENTS_MISSED.encode(oldest - position))
+                position = oldest
             elif position < self._count:
+                _, entry = self._events[position - oldest]
+                yield entry
                 position += 1
-                yield self._events[position - 1 - first][1]
             elif new:
                 yield None
                 self.record_problem_changes()
             else:
                 return
+
+    @property
+    def _oldest_position(self) -> int:
+        return self._count - len(self._events)
 
     def _drop_old(self) -> None:
         while self._events and self._events[0][0] < monotonic() - MAX_AGE_S:
@@ -128,15 +136,19 @@ class LogRateLimit:
         """Return whether to log the warning identified by `what`, and if so, count it as logged. `now` is monotonic."""
         if what in self._logged:
             return False
+
         if now >= self._minute_began + 60:
-            self._minute_began, self._this_minute = now, 0
+            self._minute_began = now
+            self._this_minute = 0
             if self._suppressed:
                 log.warning("%d more warnings about other nodes were suppressed", self._suppressed)
                 self._suppressed = 0
+
         if self._this_minute >= MAX_WARNINGS_PER_MINUTE:
             self._suppressed += 1
             return False
         self._this_minute += 1
+
         if len(self._logged) >= MAX_REMEMBERED_WARNINGS:
             self._logged.clear()
         self._logged.add(what)
@@ -154,9 +166,11 @@ class MemberLog:
     def on_event(self, event: Event) -> None:
         match event:
             case MemberJoined(member):
-                self.report("returned" if member.name in self._failed else "joined", member.name, member)
+                kind = "returned" if member.name in self._failed else "joined"
+                self.report(kind, member.name, member)
             case MemberGone(member):
-                self.report("left" if member.state is NodeState.LEFT else "failed", member.name, member)
+                kind = "left" if member.state is NodeState.LEFT else "failed"
+                self.report(kind, member.name, member)
             case MemberForgotten(name):
                 self.report("forgotten", name)
 
@@ -164,12 +178,14 @@ class MemberLog:
         """Add an event about the member `name` to the history and the rate-limited log. `kind` is a key of _LEVELS."""
         address = None if member is None else str(member.endpoint.ip)
         self.history.add(kind, member=name, address=address)
+
         self._failed.discard(name)
         if kind == "failed":
             if len(self._failed) >= MAX_REMEMBERED_FAILURES:
                 self._failed.clear()
             self._failed.add(name)
-        if not self._this_minute:
+
+        if not self._this_minute:  # this event begins a new minute
             asyncio.get_running_loop().call_later(_SUMMARY_INTERVAL_S, self._log_suppressed_and_reset)
         self._this_minute[kind] += 1
         if self._this_minute[kind] <= MAX_LINES_PER_MINUTE:
@@ -177,7 +193,8 @@ class MemberLog:
             log.log(_LEVELS[kind], "node %s %s%s", ascii(name), kind, where)
 
     def _log_suppressed_and_reset(self) -> None:
-        counts, self._this_minute = self._this_minute, Counter()
+        counts = self._this_minute
+        self._this_minute = Counter()
         for kind, count in counts.items():
             if count > MAX_LINES_PER_MINUTE:
                 suppressed = count - MAX_LINES_PER_MINUTE

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Iterable
 from math import inf
-from typing import Final
+from typing import Final, TypeVar
 
 from wesher.agent.core import Core
 from wesher.agent.events import LogRateLimit
@@ -113,17 +113,28 @@ _SYMPTOMS: Final = frozenset(
 )
 """What a node that is out of the mesh notices next."""
 
+_Key = TypeVar("_Key")
+
 log = logging.getLogger("agent")
 
 
 def put_causes_first(problems: Iterable[str], *, is_alone: bool) -> list[str]:
-    """Return the encoded faults that keep this node out of the mesh, then those that don't merely follow from that."""
+    """Return the encoded `problems`, starting with those that keep this node out of the mesh.
+
+    If there is such a cause, the problems that merely follow from it are left out.
+    """
     faults = {problem: read_fault(problem).fault for problem in problems}
     is_cut_off = is_alone or Fault.NO_PUBLIC_MEMBER in faults.values()
-    causes = [one for one, fault in faults.items() if fault in (_REASONS_FOR_ISOLATION if is_cut_off else _EXCLUSIONS)]
-    causes = causes or [one for one, fault in faults.items() if fault is Fault.NO_PUBLIC_MEMBER]
-    others = [one for one, fault in faults.items() if one not in causes and not (causes and fault in _SYMPTOMS)]
-    return [*causes, *others]
+    possible_causes = _REASONS_FOR_ISOLATION if is_cut_off else _EXCLUSIONS
+
+    causes = [problem for problem, fault in faults.items() if fault in possible_causes]
+    if not causes:  # then the lack of a public member, which is usually a symptom, counts as the cause
+        causes = [problem for problem, fault in faults.items() if fault is Fault.NO_PUBLIC_MEMBER]
+    if not causes:
+        return list(faults)
+
+    unrelated = [problem for problem, fault in faults.items() if problem not in causes and fault not in _SYMPTOMS]
+    return causes + unrelated
 
 
 class ProblemMonitor:
@@ -136,14 +147,16 @@ class ProblemMonitor:
         self.name_problem = ""  # set while the members know another node by this node's name
         self.clock_skew = ClockSkewMonitor()
         self._reachability = ReachabilityMonitor()
+
         self._node = core.node
         self._ownership = core.local_node.ownership
         self._pinned = core.local_node.session.pinned
         self._last_run = find_last_run(saved) if self._pinned.owners else 0  # without an owner, each run has a new key
-        self.egress_problem = describe_blocked_port(core.config.destinations, self._pinned.destinations)
         self._conflicts: dict[tuple[str, Endpoint], float] = {}  # when each rival first claimed a member's name
         self._other_key: tuple[Endpoint, float] | None = None  # where and when a node last had another cluster key
         self._log_limit = log_limit
+
+        self.egress_problem = describe_blocked_port(core.config.destinations, self._pinned.destinations)
         if self.egress_problem:
             log.warning("%s", read_fault(self.egress_problem))
 
@@ -156,8 +169,10 @@ class ProblemMonitor:
         return describe_lag(self._last_run, seconds_since_2020())
 
     def list_reachability_problems(self) -> list[str]:
-        """Return encoded faults, some empty."""
-        identity, members = self._node.identity, self._node.members()
+        """Return two encoded faults, each empty if all is well: whether members reach this node, and whether it has
+        the public nodes and relays that it needs."""
+        identity = self._node.identity
+        members = self._node.members()
         neighbours = [member.name for member in members if self._node.locate(member) != member.endpoint]
         return [
             self._reachability.describe_problem(identity, monotonic(), is_approved=bool(self._ownership.chain)),
@@ -166,11 +181,16 @@ class ProblemMonitor:
 
     @property
     def other_key_problem(self) -> str:
-        """Why the public nodes seem gone to a hidden one that has slept through a change of the cluster key."""
-        if self._other_key is None or Fault.NO_PUBLIC_MEMBER.encode() not in self.list_reachability_problems():
+        """The encoded fault if the public nodes seem gone to this hidden one because it has slept through a change of
+        the cluster key, else ""."""
+        if self._other_key is None:
             return ""
-        endpoint, at = self._other_key
-        return Fault.OTHER_KEY.encode(encode_names([str(endpoint.ip)])) if monotonic() - at < OTHER_KEY_EXPIRY_S else ""
+        if Fault.NO_PUBLIC_MEMBER.encode() not in self.list_reachability_problems():
+            return ""
+        endpoint, seen_at = self._other_key
+        if monotonic() - seen_at >= OTHER_KEY_EXPIRY_S:
+            return ""
+        return Fault.OTHER_KEY.encode(encode_names([str(endpoint.ip)]))
 
     def on_event(self, event: Event) -> None:
         """Track and log the suspicions, name conflicts and clock skew that `event` reveals."""
@@ -184,7 +204,7 @@ class ProblemMonitor:
             case NameConflictDetected(member, rival):
                 self._on_name_conflict(member, rival)
             case MemberJoined(member) | MemberGone(member):
-                self._conflicts = {claim: at for claim, at in self._conflicts.items() if claim[0] != member.name}
+                self._forget_conflicts(member.name)
             case PushPullFinished(endpoint, has_other_key=True):
                 self._other_key = endpoint, monotonic()
             case PushPullFinished() if not event.failure:
@@ -198,12 +218,17 @@ class ProblemMonitor:
                     )
 
     def _on_name_conflict(self, member: Member, rival: Endpoint) -> None:
-        """Log the conflict if it has lasted, while the name's holder has stayed alive."""
-        now, claim = monotonic(), (member.name, rival)
-        self._conflicts = {known: at for known, at in self._conflicts.items() if now - at < CONFLICT_EXPIRY_S}
+        """Record that `rival` claims the name of `member`. Log that once it has gone on for MIN_CONFLICT_S, during
+        which the member has stayed alive."""
+        now = monotonic()
+        self._conflicts = _drop_expired(self._conflicts, now, CONFLICT_EXPIRY_S)
+
+        claim = (member.name, rival)
         if member.state is NodeState.ALIVE and len(self._conflicts) < MAX_CONFLICTS:
             self._conflicts.setdefault(claim, now)
-        if now - self._conflicts.get(claim, now) >= MIN_CONFLICT_S and self._take_log_slot(("conflict", member.name)):
+
+        duration_s = now - self._conflicts.get(claim, now)
+        if duration_s >= MIN_CONFLICT_S and self._take_log_slot(("conflict", member.name)):
             log.warning(
                 "two nodes have the name %s, at %s and at %s; rename one of them",
                 ascii(member.name),
@@ -211,12 +236,21 @@ class ProblemMonitor:
                 rival,
             )
 
+    def _forget_conflicts(self, member_name: str) -> None:
+        self._conflicts = {(name, rival): at for (name, rival), at in self._conflicts.items() if name != member_name}
+
     def _update_name_problem(self, holder: Endpoint | None) -> None:
-        """Set and log the problem if `holder` has this node's name. Carry on, as it may be this node's old address."""
-        name = escape_name(self._node.identity.name)
+        """Set and log `name_problem` if the members know this node's name at `holder`, or clear it if that is None.
+
+        The agent carries on regardless, because `holder` may be this node's old address.
+        """
+        if holder is None:
+            self.name_problem = ""
+            return
+
         fault = Fault.TOKEN_NAME_TAKEN if self._ownership.chain else Fault.NAME_TAKEN
-        self.name_problem = "" if holder is None else fault.encode(holder.ip, name)
-        if self.name_problem and self._take_log_slot(self.name_problem):
+        self.name_problem = fault.encode(holder.ip, escape_name(self._node.identity.name))
+        if self._take_log_slot(self.name_problem):
             log.error("%s", read_fault(self.name_problem))
 
     def _take_log_slot(self, what: object) -> bool:
@@ -235,7 +269,8 @@ class ReachabilityMonitor:
     def on_local_node_suspected(self, endpoint: Endpoint, now: float) -> None:
         """Record that this node was suspected while it advertised `endpoint`, and has refuted that."""
         if endpoint != self._endpoint:
-            self._endpoint, self._suspected_at = endpoint, []
+            self._endpoint = endpoint
+            self._suspected_at = []
         self._suspected_at = _with_occurrence(self._suspected_at, now)
 
     def on_namesake_refuted(self, now: float) -> None:
@@ -248,12 +283,16 @@ class ReachabilityMonitor:
     def describe_problem(self, identity: Identity, now: float, *, is_approved: bool = False) -> str:
         """Return the encoded fault if this node is persistently unreachable or shares its name, else ""."""
         if now < self._name_shared_until:
-            return (Fault.KEY_SHARED if is_approved else Fault.NAME_SHARED).encode(escape_name(identity.name))
+            fault = Fault.KEY_SHARED if is_approved else Fault.NAME_SHARED
+            return fault.encode(escape_name(identity.name))
+
         if not _is_recurring(self._suspected_at, now) or identity.endpoint != self._endpoint:
             return ""
-        if identity.is_hidden:
-            return Fault.TUNNELS_SILENT.encode() if now - self._suspected_at[-1] < MAX_TUNNEL_SILENCE_S else ""
-        return Fault.NOT_REACHED.encode(identity.endpoint)
+        if not identity.is_hidden:
+            return Fault.NOT_REACHED.encode(identity.endpoint)
+        if now - self._suspected_at[-1] < MAX_TUNNEL_SILENCE_S:
+            return Fault.TUNNELS_SILENT.encode()
+        return ""
 
 
 def _with_occurrence(times: list[float], now: float) -> list[float]:
@@ -264,6 +303,7 @@ def _with_occurrence(times: list[float], now: float) -> list[float]:
 
 
 def _is_recurring(times: list[float], now: float) -> bool:
+    """Return whether the unexpired `times` are numerous enough, and far enough apart, to count as a problem."""
     recent = [at for at in times if now - at < SUSPICION_EXPIRY_S]
     return len(recent) >= MIN_SUSPICIONS and recent[-1] - recent[0] >= MIN_SUSPICION_SPAN_S
 
@@ -277,28 +317,54 @@ def describe_missing_relay(
     """
     if not identity.is_hidden:
         return ""
-    others = [member for member in members if member.name != identity.name]
-    hidden = {member.name: member for member in others if is_hidden(member.endpoint.ip, member.meta)}
-    public = [member for member in others if member.name not in hidden]
-    if now - max((one.state_changed_at for one in public if not one.is_live), default=-inf) < MIN_ABSENCE_S:
-        return ""
-    metas = [decode_or_none(member.meta) for member in public if member.is_live]
-    if not metas:
+
+    hidden_members = []
+    public_members = []
+    for member in members:
+        if member.name == identity.name:
+            continue
+        if is_hidden(member.endpoint.ip, member.meta):
+            hidden_members.append(member)
+        else:
+            public_members.append(member)
+
+    if any(not member.is_live and _has_just_changed(member, now) for member in public_members):
+        return ""  # it may only be restarting
+    live_public_members = [member for member in public_members if member.is_live]
+    if not live_public_members:
         return Fault.NO_PUBLIC_MEMBER.encode()
-    missing = [
-        name
-        for name, member in hidden.items()
-        if member.state is NodeState.ALIVE and name not in neighbours and now - member.state_changed_at >= MIN_ABSENCE_S
+
+    needing_relay = [
+        member.name
+        for member in hidden_members
+        if member.state is NodeState.ALIVE and member.name not in neighbours and not _has_just_changed(member, now)
     ]
-    if not missing or any(meta is not None and meta.is_relay for meta in metas):
+    if not needing_relay or any(_is_relay(member) for member in live_public_members):
         return ""
-    return Fault.NO_RELAY.encode(encode_names(missing), escape_name(identity.name))
+    return Fault.NO_RELAY.encode(encode_names(needing_relay), escape_name(identity.name))
+
+
+def _has_just_changed(member: Member, now: float) -> bool:
+    return now - member.state_changed_at < MIN_ABSENCE_S
+
+
+def _is_relay(member: Member) -> bool:
+    meta = decode_or_none(member.meta)
+    return meta is not None and meta.is_relay
 
 
 def describe_blocked_port(needed: Iterable[Destination], permitted: Collection[str]) -> str:
-    """Return an encoded fault if a separate helper has loaded the egress table for other options, else ""."""
-    blocked = [one for one in needed if permitted and str(one) not in permitted]
-    return Fault.PORT_NOT_PERMITTED.encode(blocked[0].port) if blocked else ""
+    """Return an encoded fault for the first `needed` destination that the egress table doesn't permit, else "".
+
+    That happens if a separate helper has loaded the table for other options. If `permitted` is empty, nothing counts as
+    blocked.
+    """
+    if not permitted:
+        return ""
+    for destination in needed:
+        if str(destination) not in permitted:
+            return Fault.PORT_NOT_PERMITTED.encode(destination.port)
+    return ""
 
 
 def find_last_run(saved: SavedState) -> int:
@@ -320,14 +386,19 @@ class ClockSkewMonitor:
 
     def on_clock_skew_detected(self, name: str, now: float) -> None:
         """Record that a message about the member `name` was ignored."""
-        self._detected_at = {known: at for known, at in self._detected_at.items() if now - at < SKEW_EXPIRY_S}
+        self._detected_at = _drop_expired(self._detected_at, now, SKEW_EXPIRY_S)
         if name in self._detected_at or len(self._detected_at) < MAX_NAMES:
             self._detected_at[name] = now
 
     def list_names(self, now: float) -> list[str]:
-        return [name for name, at in self._detected_at.items() if now - at < SKEW_EXPIRY_S]
+        return list(_drop_expired(self._detected_at, now, SKEW_EXPIRY_S))
 
     def describe_problem(self, now: float) -> str:
         """Return the encoded fault, or an empty string if no member was ignored recently."""
         names = self.list_names(now)
         return Fault.CLOCK_AHEAD.encode(encode_names(names)) if names else ""
+
+
+def _drop_expired(times: dict[_Key, float], now: float, expiry_s: float) -> dict[_Key, float]:
+    """Return the entries of `times` that are less than `expiry_s` old."""
+    return {key: at for key, at in times.items() if now - at < expiry_s}

@@ -60,7 +60,8 @@ class Subnets:
     """
 
     def __init__(self, core: Core, history: EventHistory) -> None:
-        pinned, routes = core.local_node.session.pinned, core.config.routes
+        pinned = core.local_node.session.pinned
+        routes = core.config.routes
         self.probe = SubnetProbe(pinned.interface, routes, core.local_node.advertise_subnets)
         self.gateways = SubnetGateways(core.node, core.known_nodes, pinned.accept_routes, routes, self._on_switched)
         self.report = SubnetReport(core.node, core.known_nodes, self.gateways, self.probe, history)
@@ -91,9 +92,22 @@ class SubnetProbe:
 
     async def check_all(self) -> None:
         """Check every subnet once, and advertise them if anything has changed or this is the first call."""
-        answers = await asyncio.gather(*map(_run_health_check, self._health))
+        await self._update_silent()
+        self._update_unforwarded()
+
+        unhealthy = {*self.silent_since, *self.unforwarded}
+        subnets = [AdvertisedSubnet(route.network, route.network in unhealthy) for route in self.routes]
+        if subnets != self._advertised:
+            self._advertised = subnets
+            self._advertise(subnets)
+
+    async def _update_silent(self) -> None:
+        """Run all health checks at once, and record and log each host that has fallen silent or answers again."""
+        checks = [_run_health_check(route) for route in self._health]
+        answers = await asyncio.gather(*checks)
         for (route, health), is_answered in zip(self._health.items(), answers, strict=True):
-            if not health.on_result(is_answered=is_answered):
+            has_changed = health.on_result(is_answered=is_answered)
+            if not has_changed:
                 continue
             if health.is_silent:
                 self.silent_since[route.network] = monotonic()
@@ -105,12 +119,6 @@ class SubnetProbe:
             else:
                 del self.silent_since[route.network]
                 log.info("subnet %s: health check to %s succeeds again", route.network, route.address)
-        self._update_unforwarded()
-        unhealthy = {*self.silent_since, *self.unforwarded}
-        subnets = [AdvertisedSubnet(route.network, route.network in unhealthy) for route in self.routes]
-        if subnets != self._advertised:
-            self._advertised = subnets
-            self._advertise(subnets)
 
     def _update_unforwarded(self) -> None:
         """Read the verdict of `wesher gateway` for each subnet, and log what has changed."""
@@ -133,6 +141,7 @@ class SubnetProbe:
 
 
 def _read_forwarding_verdict(interface: str, network: Network) -> Fault:
+    """Return why packets from `interface` aren't forwarded to `network`, or Fault.ACCEPTED if they are."""
     try:
         with open(VERDICTS_FILE, "rb") as file:
             return find_verdict(file.read().decode(errors="replace"), interface, network, monotonic())
@@ -144,10 +153,12 @@ def _read_forwarding_verdict(interface: str, network: Network) -> Fault:
 
 async def _run_health_check(route: Route) -> bool:
     """Return whether the health-check host of `route` accepts or refuses a TCP connection within INTERVAL_S."""
-    with socket.socket(socket.AF_INET if route.network.version == 4 else socket.AF_INET6, socket.SOCK_STREAM) as sock:
+    family = socket.AF_INET if route.network.version == 4 else socket.AF_INET6
+    with socket.socket(family, socket.SOCK_STREAM) as sock:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
+
         try:
             async with asyncio.timeout(INTERVAL_S):
                 await asyncio.get_running_loop().sock_connect(sock, (str(route.address), route.port))
@@ -175,8 +186,14 @@ class SubnetReport:
     def on_switched(self, subnet: Network, old: str | None, new: str | None) -> None:
         """Report that `subnet` has moved from one gateway to another. None stands for no gateway."""
         names = [escape_name(name) for name in (old, new) if name is not None]
-        fault = Fault.NETWORK_SWITCHED if len(names) > 1 else Fault.NETWORK_LOST if old else Fault.NETWORK_REACHED
+        if old is not None and new is not None:
+            fault = Fault.NETWORK_SWITCHED
+        elif old:
+            fault = Fault.NETWORK_LOST
+        else:
+            fault = Fault.NETWORK_REACHED
         detail = fault.encode(subnet, *names)
+
         if new is None:
             self._lost_at[subnet] = monotonic()
         self._history.add("subnet", detail=detail)
@@ -184,78 +201,108 @@ class SubnetReport:
 
     def list_accepted(self) -> list[dict[str, Any]]:
         """Return the subnets that this node accepts, as `subnets` in `wesher status --json`."""
-        return [
-            {
-                "subnet": str(one.network),
-                "gateway": ranked[0].name if ranked else None,
-                "unhealthy": bool(ranked) and ranked[0].is_silent(one.network),
-                "others": [{"name": other.name, "unhealthy": other.is_silent(one.network)} for other in ranked[1:]],
-                "absent_gateway": None if ranked else self._find_absent_gateway(one),
+        entries = []
+        for subnet, ranked in zip(self._gateways.accepted, self._gateways.ranked, strict=True):
+            network = subnet.network
+            entry: dict[str, Any] = {
+                "subnet": str(network),
+                "gateway": None,
+                "unhealthy": False,
+                "others": [],
+                "absent_gateway": None,
             }
-            for one, ranked in zip(self._gateways.accepted, self._gateways.ranked, strict=True)
-        ]
+            if ranked:
+                gateway, *standbys = ranked
+                entry["gateway"] = gateway.name
+                entry["unhealthy"] = gateway.is_silent(network)
+                entry["others"] = [{"name": other.name, "unhealthy": other.is_silent(network)} for other in standbys]
+            else:
+                entry["absent_gateway"] = self._find_absent_gateway(subnet)
+            entries.append(entry)
+        return entries
 
     def list_routes(self) -> list[dict[str, Any]]:
         """Return the subnets that this node is a gateway for, as `routes` in `wesher status --json`."""
-        ages = {network: round(monotonic() - at, 1) for network, at in self._probe.silent_since.items()}
-        return [
-            {
-                "subnet": str(route.network),
-                "health_check": None if route.address is None else str(route.address),
-                "failing_for_s": ages.get(route.network),
-            }
-            for route in self._probe.routes
-        ]
+        entries = []
+        for route in self._probe.routes:
+            health_check = None if route.address is None else str(route.address)
+            failing_for_s = None
+            if route.network in self._probe.silent_since:
+                failing_for_s = round(monotonic() - self._probe.silent_since[route.network], 1)
+            entries.append({"subnet": str(route.network), "health_check": health_check, "failing_for_s": failing_for_s})
+        return entries
 
     @property
     def problems(self) -> list[str]:
         """The encoded faults of this node's own subnets, then those of the accepted ones."""
-        unforwarded = [fault.encode(network) for network, fault in self._probe.unforwarded.items()]
-        silent = [
-            Fault.NETWORK_SILENT.encode(route.network, route.address)
-            for route in self._probe.routes
-            if route.network in self._probe.silent_since
-            if self._probe.unforwarded.get(route.network) not in _LINK_FAULTS
-        ]
-        return [*unforwarded, *silent, *self._describe_unreachable()]
+        probe = self._probe
+        problems = [fault.encode(network) for network, fault in probe.unforwarded.items()]
+        for route in probe.routes:
+            is_link_down = probe.unforwarded.get(route.network) in _LINK_FAULTS
+            if route.network in probe.silent_since and not is_link_down:
+                problems.append(Fault.NETWORK_SILENT.encode(route.network, route.address))
+        problems.extend(self._describe_unreachable())
+        return problems
 
     def _describe_unreachable(self) -> Iterator[str]:
         """Yield an encoded fault for each accepted subnet that is unreachable."""
-        own = [route.network for route in self._probe.routes]
-        for one, ranked in zip(self._gateways.accepted, self._gateways.ranked, strict=True):
-            lost_at = self._lost_at.get(one.network, self._started_at)
-            if ranked and ranked[0].is_silent(one.network):
-                yield Fault.NETWORK_SILENT_THERE.encode(one.network, escape_name(ranked[0].name))
-            elif not ranked and monotonic() - lost_at >= MISSING_AFTER_S and not any(map(one.network.overlaps, own)):
-                yield self._explain_missing(one)
+        for subnet, ranked in zip(self._gateways.accepted, self._gateways.ranked, strict=True):
+            if ranked:
+                gateway = ranked[0]
+                if gateway.is_silent(subnet.network):
+                    yield Fault.NETWORK_SILENT_THERE.encode(subnet.network, escape_name(gateway.name))
+            elif self._is_gateway_overdue(subnet.network):
+                yield self._explain_missing(subnet)
+
+    def _is_gateway_overdue(self, network: Network) -> bool:
+        """Return whether a subnet without a gateway has lacked one for MISSING_AFTER_S. It needs none if it overlaps
+        one of this node's own subnets."""
+        lost_at = self._lost_at.get(network, self._started_at)
+        if monotonic() - lost_at < MISSING_AFTER_S:
+            return False
+        return not any(network.overlaps(route.network) for route in self._probe.routes)
 
     def _explain_missing(self, accepted: AcceptedSubnet) -> str:
         """Return the encoded fault that explains why this subnet has no gateway."""
-        metas = {member.name: decode_or_none(member.meta) for member in self._node.get_live_others()}
-        advertised = {name: [one.network for one in meta.networks] for name, meta in metas.items() if meta is not None}
-        network, there = accepted.network, [name for name, found in advertised.items() if accepted.network in found]
-        trusted = [name for name in there if matches_name(accepted.gateways, name)]
-        if trusted:
-            return Fault.NETWORK_WITHOUT_TUNNEL.encode(network, escape_name(trusted[0]))
-        if there:
-            return Fault.NETWORK_NOT_TRUSTED.encode(network, encode_names(there))
-        if absent := self._find_absent_gateway(accepted):
-            return Fault.NETWORK_GATEWAY_DOWN.encode(network, escape_name(absent))
-        for name, found in advertised.items():
-            for other in found:
-                if network.overlaps(other):
-                    return Fault.NETWORK_DIFFERS.encode(network, escape_name(name), other)
+        network = accepted.network
+        advertised = {member.name: _list_networks(member.meta) for member in self._node.get_live_others()}
+
+        advertisers = [name for name, networks in advertised.items() if network in networks]
+        for name in advertisers:
+            if matches_name(accepted.gateways, name):
+                return Fault.NETWORK_WITHOUT_TUNNEL.encode(network, escape_name(name))
+        if advertisers:
+            return Fault.NETWORK_NOT_TRUSTED.encode(network, encode_names(advertisers))
+
+        absent_gateway = self._find_absent_gateway(accepted)
+        if absent_gateway:
+            return Fault.NETWORK_GATEWAY_DOWN.encode(network, escape_name(absent_gateway))
+
+        for name, networks in advertised.items():
+            for other_network in networks:
+                if network.overlaps(other_network):
+                    return Fault.NETWORK_DIFFERS.encode(network, escape_name(name), other_network)
         return Fault.NETWORK_MISSING.encode(network)
 
     def _find_absent_gateway(self, accepted: AcceptedSubnet) -> str | None:
-        """Return the node that was last seen advertising this subnet, among those that are not running now."""
-        live = {member.name for member in self._node.get_live_others()}
-        absent = [
-            node
-            for node in self._known_nodes.nodes
-            if node.name not in live and node.last_state is not LastState.REVOKED
-            if node.meta and (meta := decode_or_none(node.meta)) is not None
-            if any(one.network == accepted.network for one in meta.networks)
-            if matches_name(accepted.gateways, node.name)
-        ]
-        return max(absent, key=lambda node: node.last_alive_at or 0).name if absent else None
+        """Return the name of the trusted gateway for this subnet that was last seen alive, among those that are neither
+        running now nor revoked. Return None if there is none."""
+        live_names = {member.name for member in self._node.get_live_others()}
+        absent_gateways = []
+        for node in self._known_nodes.nodes:
+            if node.name in live_names or node.last_state is LastState.REVOKED:
+                continue
+            if accepted.network in _list_networks(node.meta) and matches_name(accepted.gateways, node.name):
+                absent_gateways.append(node)
+
+        if not absent_gateways:
+            return None
+        return max(absent_gateways, key=lambda node: node.last_alive_at or 0).name
+
+
+def _list_networks(metadata: bytes | None) -> list[Network]:
+    """Return the subnets that a node's `metadata` advertises, which are none if it is missing or invalid."""
+    meta = decode_or_none(metadata)
+    if meta is None:
+        return []
+    return [subnet.network for subnet in meta.networks]
