@@ -31,11 +31,19 @@ class Addresses:
     """
 
     def __init__(self, core: Core, interfaces: InterfaceReader, on_moved: Callable[[], None]) -> None:
-        config, node, gossip, local_node = core.config, core.node, core.gossip, core.local_node
         self._on_moved = on_moved
-        self.nat_detector = NatDetector(config, node, gossip, local_node, core.known_nodes, core.rng)
+        self.nat_detector = NatDetector(
+            core.config, core.node, core.gossip, core.local_node, core.known_nodes, core.rng
+        )
         self.advertiser = AddressAdvertiser(
-            config, interfaces, node, gossip, local_node, core.known_nodes, self._on_host_address_changed, core.rng
+            core.config,
+            interfaces,
+            core.node,
+            core.gossip,
+            core.local_node,
+            core.known_nodes,
+            self._on_host_address_changed,
+            core.rng,
         )
 
     def tasks(self) -> list[Coroutine[Any, Any, None]]:

@@ -51,31 +51,34 @@ class AddressGone(Exception):
 
 async def with_advertised_address(config: AgentConfig, interfaces: InterfaceReader, saved: SavedState) -> AgentConfig:
     """Return `config` with the address to advertise at startup. This may wait up to RESOLVE_TIMEOUT_S for DNS."""
-    advertised, _ = find_fixed_address(config, interfaces, saved) or choose_advertised_address(
-        config, interfaces, saved, await resolve_contacts(config)
-    )
-    return replace(config, advertised_addr=advertised)
+    choice = find_fixed_address(config, interfaces, saved)
+    if choice is None:
+        contacts = await resolve_contacts(config)
+        choice = choose_advertised_address(config, interfaces, saved, contacts)
+    address, _ = choice
+    return replace(config, advertised_addr=address)
 
 
 async def resolve_contacts(config: AgentConfig, dialler: Dialler | None = None) -> list[Endpoint]:
     """Return the addresses in --join that resolve in time, with port 0, and tell `dialler` about them."""
-    found: list[Endpoint] = []
+    resolved: list[Endpoint] = []
     with suppress(TimeoutError):
         async with asyncio.timeout(RESOLVE_TIMEOUT_S):
             for contact in config.join:
                 with suppress(OSError, UnicodeError):
                     endpoints = await resolve(contact.host, 0, config.interface)
-                    found += endpoints
+                    resolved += endpoints
                     if dialler is not None:
                         dialler.on_contact_resolved(contact, endpoints)
-    return found
+    return resolved
 
 
 def describe_address(identity: Identity) -> CurrentAddress:
-    """Return what the rules need of `identity`. Behind NAT, they only choose the local address."""
+    """Return the current address as the rules in address/choice.py need it. Behind NAT, that is the local address,
+    because the rules choose no other."""
     if identity.local_ip is not None:
         return CurrentAddress(identity.local_ip, is_reached=True)
-    former_ips = [one.ip for one in identity.former_endpoints]
+    former_ips = [endpoint.ip for endpoint in identity.former_endpoints]
     return CurrentAddress(identity.endpoint.ip, identity.is_reached, identity.other_reached_ip, former_ips)
 
 
@@ -104,18 +107,23 @@ class AddressAdvertiser:
         self._node = node
         self._gossip = gossip
         self._known_nodes = known_nodes
-        self._replacement: Address | None = None
-        self._confirmations = 0
-        self._patience = rng.randint(2, MAX_CONFIRMATIONS)
+
+        self._replacement: Address | None = None  # the better address that the last check has found
+        self._confirmations = 0  # how many checks in a row have had that result
+        self._patience = rng.randint(2, MAX_CONFIRMATIONS)  # how many it takes to give up an address that works
         self._backoff = Backoff(rng, MAX_DELAY_AFTER_LEAVE_S)
         self._discover_at = monotonic()
+
         # An address set by --advertise-addr may belong to a router.
-        self._is_own = config.is_advertised_addr_automatic or is_of_this_host(node.identity.endpoint.ip)
+        self._is_own_address = config.is_advertised_addr_automatic or is_of_this_host(node.identity.endpoint.ip)
         self._update_alternate()
 
     async def run(self) -> None:
-        """Keep the address and its alternate current, and search the link while alone, until cancelled. This rides on
-        gossip's timer, at most once per second, so that an idle node rarely wakes up. Raises AddressGone."""
+        """Keep the address and its alternate current, and search the local link while alone, until cancelled.
+
+        The checks follow gossip's timer, at most once per second, so that an idle node rarely wakes up. Raise
+        AddressGone if the address must change while gossip is bound to it.
+        """
         due = monotonic() + MIN_CHECK_INTERVAL_S
         while True:
             await self._gossip.wait_for_timer()
@@ -127,41 +135,73 @@ class AddressAdvertiser:
                 due = monotonic() + MIN_CHECK_INTERVAL_S
 
     def _switch_address_if_due(self) -> None:
-        """Update `problem`, and switch to a better address once several checks in a row have found it, since the old
-        one may come back. While members still reach the old one, the number of checks is random, or every node on a
-        renumbered network would move in the same second."""
-        current, config = describe_address(self._node.identity), self._config
-        advertised = current.ip
-        is_held = is_of_this_host(advertised)
+        """Look for a better address, update `problem`, and switch once several checks in a row have found the same one.
+
+        One check isn't enough, since the old address may come back. While members still reach the old one, the number
+        of checks is random, or every node on a renumbered network would move in the same second.
+        """
+        current = describe_address(self._node.identity)
+        is_held = is_of_this_host(current.ip)
         is_reached = is_held and current.is_reached
-        found = None
-        # A reachable IPv4 address is kept. While nothing changes, only every third check compares all addresses.
-        is_final = is_reached and advertised.version == 4 and not advertised.is_link_local
-        is_due = not is_held or self._replacement is not None or self._confirmations % 3 == 0
-        if config.is_advertised_addr_automatic and is_due and not is_final:
-            others = self._node.get_live_others()
-            live = [one.endpoint for one in others if not is_hidden(one.endpoint.ip, one.meta)]
-            found = find_better_address(config, self._interfaces, current, live, self._known_nodes.nodes)
-        self.problem = Fault.ADDRESS_LOST.encode(advertised) if self._is_own and not (is_held or found) else ""
-        self._confirmations = self._confirmations + 1 if found == self._replacement else 1
-        self._replacement = found
-        if found is not None and self._confirmations >= (self._patience if is_reached else 2):
+        replacement = None
+        if self._should_compare_addresses(current.ip, is_held=is_held, is_reached=is_reached):
+            replacement = self._find_replacement(current)
+
+        is_lost = self._is_own_address and not is_held and replacement is None
+        self.problem = Fault.ADDRESS_LOST.encode(current.ip) if is_lost else ""
+
+        if replacement == self._replacement:
+            self._confirmations += 1
+        else:
+            self._confirmations = 1
+        self._replacement = replacement
+
+        needed_confirmations = self._patience if is_reached else 2
+        if replacement is not None and self._confirmations >= needed_confirmations:
             self._confirmations = 0
-            self._switch_to(found, is_held=is_held)
+            self._switch_to(replacement, is_held=is_held)
+
+    def _should_compare_addresses(self, advertised: Address, *, is_held: bool, is_reached: bool) -> bool:
+        """Return whether this check should look for a better address than `advertised`.
+
+        `is_held` says that the host still has that address, and `is_reached` that members also reach it there.
+        """
+        if not self._config.is_advertised_addr_automatic:
+            return False
+        if is_reached and advertised.version == 4 and not advertised.is_link_local:
+            return False  # a reachable IPv4 address is kept
+        if not is_held or self._replacement is not None:
+            return True
+        return self._confirmations % 3 == 0  # while nothing changes, only every third check compares all addresses
+
+    def _find_replacement(self, current: CurrentAddress) -> Address | None:
+        members = self._node.get_live_others()
+        public_endpoints = [member.endpoint for member in members if not is_hidden(member.endpoint.ip, member.meta)]
+        return find_better_address(self._config, self._interfaces, current, public_endpoints, self._known_nodes.nodes)
 
     def _update_alternate(self) -> None:
-        """Advertise this host's public address in the other IP version. Only members can see a translated address
-        (nat_detection.py), so one that they have reported is kept as long as the host has a private one."""
-        identity, self._alternate_checked_at = self._node.identity, monotonic()
+        """Advertise this host's public address in the other IP version, if that has changed."""
+        self._alternate_checked_at = monotonic()
         if self._config.is_address_fixed:
             return
-        found = next((ip for ip in find_default_route_sources() if ip.version != identity.own_ip.version), None)
-        known = identity.alternate_ip
-        if found is not None and is_private(found):
-            is_translated = known is not None and known.version == found.version == 4
-            found = known if is_translated else None
-        if found != known:
-            self._local_node.advertise_alternate_address(found)
+        alternate = self._find_alternate()
+        if alternate != self._node.identity.alternate_ip:
+            self._local_node.advertise_alternate_address(alternate)
+
+    def _find_alternate(self) -> Address | None:
+        """Return this host's public address in the other IP version, or None if it has none."""
+        identity = self._node.identity
+        source = next((ip for ip in find_default_route_sources() if ip.version != identity.own_ip.version), None)
+        if source is None:
+            return None
+        if not is_private(source):
+            return source
+
+        # Only members can see a translated address (nat_detection.py), so one that they have reported is kept for as
+        # long as the host has a private one.
+        reported = identity.alternate_ip
+        is_translated = reported is not None and reported.version == 4 and source.version == 4
+        return reported if is_translated else None
 
     def _discover_on_link(self) -> None:
         """While no member is live, look for some on the local link, with backoff. They may all have new addresses."""
@@ -176,10 +216,12 @@ class AddressAdvertiser:
 
     def _set_link_interface(self, address: Address) -> None:
         """Have packets that address the whole link leave through the interface that has `address`."""
-        self._gossip.link_index = next((own.index for own in self._interfaces.read() if own.address == address), 0)
+        indexes = (entry.index for entry in self._interfaces.read() if entry.address == address)
+        self._gossip.link_index = next(indexes, 0)
 
     def _switch_to(self, address: Address, *, is_held: bool) -> None:
-        """Advertise `address`, as the local one if behind NAT. Raises AddressGone if gossip is bound to the old one."""
+        """Advertise `address`, as the local one if this node is behind NAT, and log why. `is_held` says whether the
+        host still has the old address. Raise AddressGone if gossip is bound to the old one."""
         identity = self._node.identity
         before = identity.own_ip
         if self._config.bind_iface:
@@ -187,12 +229,14 @@ class AddressAdvertiser:
                 f"this host has lost address {before} and now has {address}; the agent is exiting, "
                 "and will use the new address when it restarts"
             )
+
         if not is_held:
             log.warning("this host has lost address %s; now advertising %s", before, address)
         elif identity.is_reached:
             log.warning("address %s is expiring, or some nodes cannot use it; now advertising %s", before, address)
         else:
             log.warning("no other node has reached this one at %s; now advertising %s", before, address)
+
         self._set_link_interface(address)
         if identity.local_ip is None:
             self._local_node.change_address(address)

@@ -25,17 +25,28 @@ class MemberAddresses:
         self._accepted = list(accepted)
 
     def list(self, advertised: Address, metadata: bytes | None, proven: Address | None) -> list[Address]:
-        """Return a member's addresses, best first."""
+        """Return a member's addresses, best first. `proven` is where it last answered this node."""
         meta = decode_or_none(metadata)
-        local, alternate, overlay = (meta.local_addr, meta.alternate_addr, meta.overlay_addr) if meta else (None,) * 3
-        if advertised == overlay:
-            alternate = None  # a hidden member has none, and could use it to see where this node's packets come from
-        found = dict.fromkeys((local if local and self._may_be_near(local) else None, advertised, alternate, proven))
-        return [
-            ip
-            for ip in found
-            if ip is not None and ip != overlay and self._has_route(ip) and (ip == advertised or self._is_usable(ip))
-        ]
+        overlay = None if meta is None else meta.overlay_addr
+
+        candidates = [advertised]
+        if meta is not None:
+            if meta.local_addr is not None and self._may_be_near(meta.local_addr):
+                candidates.insert(0, meta.local_addr)
+            # A hidden member, which advertises its overlay address, has no alternate one. It could use one to see where
+            # this node's packets come from.
+            if meta.alternate_addr is not None and advertised != overlay:
+                candidates.append(meta.alternate_addr)
+        if proven is not None:
+            candidates.append(proven)
+
+        addresses = []
+        for ip in dict.fromkeys(candidates):
+            if ip == overlay or not self._has_route(ip):
+                continue
+            if ip == advertised or self._is_usable(ip):
+                addresses.append(ip)
+        return addresses
 
     def _may_be_near(self, local: Address) -> bool:
         """Return whether this host may share a network with a member that has the address `local`.
@@ -43,19 +54,25 @@ class MemberAddresses:
         A host with nothing but a public address has no neighbours. A public local address on another link belongs to a
         member behind a firewall. If this host has one too, their pings would open both firewalls, and the member would
         answer even though no tunnel gets through."""
-        own = self._identity.own_ip if local.version == self._identity.own_ip.version else find_source_address(local)
-        if own is None:
+        own_ip = self._identity.own_ip
+        source = own_ip if local.version == own_ip.version else find_source_address(local)
+        if source is None:
             return False
-        has_own_network = self._identity.local_ip is not None or is_private(own)
-        return has_own_network and (is_private(local) or is_same_link(local, own))
+        has_own_network = self._identity.local_ip is not None or is_private(source)
+        return has_own_network and (is_private(local) or is_same_link(local, source))
 
     def _is_usable(self, ip: Address) -> bool:
-        """Return whether `ip` can be a tunnel's endpoint: it doesn't lead to this host, and isn't in a remote accepted
-        subnet, where a member only answers through the tunnel to a gateway. The helper refuses a peer with such an
-        endpoint, which then gets no relay either."""
-        own = self._identity.own_ip
-        is_remote = covers((subnet for subnet in self._accepted if own not in subnet), ip)
-        return not (ip == own or is_remote or is_of_this_host(ip) or is_broadcast(ip))
+        """Return whether `ip` can be a tunnel's endpoint.
+
+        It must not be this host's or a broadcast address. Nor may it be in a remote accepted subnet, where a member
+        only answers through the tunnel to a gateway. The helper refuses a peer with such an endpoint, which then gets
+        no relay either.
+        """
+        own_ip = self._identity.own_ip
+        remote_subnets = (subnet for subnet in self._accepted if own_ip not in subnet)
+        if covers(remote_subnets, ip):
+            return False
+        return not (ip == own_ip or is_of_this_host(ip) or is_broadcast(ip))
 
     def _has_route(self, ip: Address) -> bool:
         """Return whether this host can send to `ip`. That is taken for granted in its own IP version."""

@@ -39,6 +39,7 @@ from wesher.agent.mesh.nat import (
     outranks_all,
     recall_advertisement,
 )
+from wesher.agent.swim.event import ViewQueryFinished
 from wesher.agent.swim.member import Member
 from wesher.agent.swim.node import Node
 from wesher.agent.transport import GossipTransport
@@ -88,54 +89,84 @@ class NatDetector:
         """Advertise what the last run had learned, until a member says otherwise."""
         if saved is None or self._config.is_address_fixed:
             return
-        if last := recall_advertisement(saved, self._node.identity.own_ip, self._local_node.session.address):
+        last = recall_advertisement(saved, self._node.identity.own_ip, self._local_node.session.address)
+        if last is not None:
             self._local_node.change_address(last.address, local_ip=last.local_ip, is_hidden=last.is_hidden)
 
     async def ask_before_join(self) -> None:
-        """Detect NAT by asking the contacts and some remembered members, unless that is settled. If only Go members
-        respond, ask the members they know, because Go nodes may refuse a later change of address for a minute.
+        """Detect NAT by asking the contacts and some remembered members, unless that is settled.
 
-        A node that has just been approved asks again, because a cloud server learns its own public address only from a
-        member's request, and should advertise it by the time this node joins."""
-        # A hidden address works in any case.
-        is_settled = self._findings.witness is not None or self._node.identity.is_hidden
-        is_newly_approved = self._has_asked_unsigned and bool(self._local_node.ownership.chain)
-        if self._config.is_address_fixed or (is_settled and not is_newly_approved):
+        If only Go members respond, ask the members that they know, because Go nodes may refuse a later change of
+        address for a minute.
+        """
+        if self._config.is_address_fixed or self._is_settled:
             return
-        found = await self._resolve_contacts()
-        known = [(ip_address(node.gossip_addr), node) for node in self._known_nodes.nodes]
-        known.sort(key=lambda one: one[1].last_state is not LastState.ALIVE)
-        found += [at for ip, node in known if not is_hidden(ip, node.meta) for at in (ip, node.proven_ip) if at]
-        others = [ip for ip in self._drop_revoked(found) if not is_of_this_host(ip) and self._has_route(ip)]
-        referrals = await self._ask_and_advertise(others[:MAX_ASKED]) if others else []
+
+        contacts = await self._resolve_contacts()
+        candidates = self._drop_revoked(contacts + self._list_remembered_addresses())
+        addresses = [ip for ip in candidates if not is_of_this_host(ip) and self._has_route(ip)]
+        if not addresses:
+            return
+        referrals = await self._ask_and_advertise(addresses[:MAX_ASKED])
+
         if referrals and self._findings.witness is None:
             self._rng.shuffle(referrals)
-            await self._ask_and_advertise(
-                sorted(dict.fromkeys(referrals), key=self._measure_distance, reverse=True)[:MAX_ASKED]
-            )
+            farthest_first = sorted(dict.fromkeys(referrals), key=self._measure_distance, reverse=True)
+            await self._ask_and_advertise(farthest_first[:MAX_ASKED])
+
+    @property
+    def _is_settled(self) -> bool:
+        """Whether there is no need to ask before a join: a member has answered, or this node is hidden.
+
+        A node that has just been approved asks again, because a cloud server learns its own public address only from a
+        member's request, and should advertise it by the time this node joins.
+        """
+        is_newly_approved = self._has_asked_unsigned and bool(self._local_node.ownership.chain)
+        if is_newly_approved:
+            return False
+        return self._findings.witness is not None or self._node.identity.is_hidden  # a hidden address always works
+
+    def _list_remembered_addresses(self) -> list[Address]:
+        """Return the addresses of the remembered public nodes, starting with the nodes that were last seen alive."""
+        addresses = []
+        for node in sorted(self._known_nodes.nodes, key=lambda node: node.last_state is not LastState.ALIVE):
+            advertised = ip_address(node.gossip_addr)
+            if is_hidden(advertised, node.meta):
+                continue
+            addresses.append(advertised)
+            if node.proven_ip is not None:
+                addresses.append(node.proven_ip)
+        return addresses
 
     async def run(self) -> None:
         """Ask again whenever a query is due, until cancelled."""
         while True:
             due = self._get_next_query_time()
-            await wait_for_event(self._changed, None if due == inf else max(0.0, due - monotonic()))
+            timeout_s = None if due == inf else max(0.0, due - monotonic())
+            await wait_for_event(self._changed, timeout_s)
             self._changed.clear()
             if monotonic() >= self._get_next_query_time():
                 self._is_wanted = False
-                await self._ask_and_advertise(await self._take_addresses_to_ask())
+                addresses = await self._take_addresses_to_ask()
+                await self._ask_and_advertise(addresses)
 
     def on_member_changed(self, member: Member) -> None:
         """Schedule a query if the member is farther away than any that has answered, or forget it if it is gone."""
         if not member.is_live:
-            self._asked.difference_update(at.ip for at in list_endpoints(member))
-        for ip in filter(self._outranks_witness, self._list_askable_addresses(member)):
-            self._new = self._new if ip in self._asked else ip
-            self.ask_soon()
+            self._asked.difference_update(endpoint.ip for endpoint in list_endpoints(member))
+
+        for ip in self._list_askable_addresses(member):
+            if self._outranks_witness(ip):
+                if ip not in self._asked:
+                    self._new = ip
+                self.ask_soon()
 
     def on_push_pull_answered(self, ip: Address) -> None:
         """Schedule a query to the member that has answered at `ip` if that is a public address which nobody advertises,
         because the member may not know that it has it."""
-        if not is_private(ip) and not self._is_advertised_by_member(ip) and self._drop_revoked([ip]):
+        if is_private(ip) or self._is_advertised_by_member(ip):
+            return
+        if ip in self._drop_revoked([ip]):
             self._new = ip
             self.ask_soon()
 
@@ -152,66 +183,118 @@ class NatDetector:
     def _get_next_query_time(self) -> float:
         """Return the monotonic time of the next query, or infinity."""
         if self._is_wanted:
-            return self._asked_at + (MIN_INTERVAL_S if self._new is None else MIN_INTERVAL_FOR_NEWS_S)
-        return self._asked_at + HIDDEN_INTERVAL_S if self._node.identity.is_hidden else inf
+            interval_s = MIN_INTERVAL_S if self._new is None else MIN_INTERVAL_FOR_NEWS_S
+            return self._asked_at + interval_s
+        if self._node.identity.is_hidden:
+            return self._asked_at + HIDDEN_INTERVAL_S
+        return inf
 
     async def _take_addresses_to_ask(self) -> list[Address]:
-        """Return the addresses of a few members to ask, farthest first. A pending new address leads, and is cleared.
+        """Return the addresses of a few members to ask, farthest first. `_new` comes before them, and is cleared."""
+        candidates = await self._rank_candidates()
 
-        The choice is random, so that this node doesn't keep asking a member that lies. It includes a public contact
-        from --join: if somebody has lied to that member about its address, it learns the right one from the request."""
-        found = [ip for member in self._node.get_live_others() for ip in self._list_askable_addresses(member)]
-        self._asked.intersection_update(found)
-        self._rng.shuffle(found)
-        contacts = self._drop_revoked(await self._resolve_contacts())
-        found[:0] = [ip for ip in contacts if not (is_private(ip) or is_of_this_host(ip)) and self._has_route(ip)][:1]
-        found.sort(key=self._rank, reverse=True)
-        own_version, new, self._new = self._node.identity.own_ip.version, self._new, None
-        chosen = [*dict.fromkeys([new, *found] if new else found)][:MAX_ASKED]
+        addresses = candidates
+        if self._new is not None:
+            addresses = [self._new, *candidates]
+            self._new = None
+        chosen = list(dict.fromkeys(addresses))[:MAX_ASKED]
+
         # Only IPv4 is translated, so a node that advertises IPv6 needs an answer to learn its other public address.
-        ipv4 = [ip for ip in found if ip.version == 4] if own_version == 6 else []
-        return [*dict.fromkeys([*chosen, *ipv4[:1]])]
+        if self._node.identity.own_ip.version == 6:
+            best_ipv4 = next((ip for ip in candidates if ip.version == 4), None)
+            if best_ipv4 is not None and best_ipv4 not in chosen:
+                chosen.append(best_ipv4)
+        return chosen
+
+    async def _rank_candidates(self) -> list[Address]:
+        """Return all addresses that could be asked, best first, and drop those of no live member from `_asked`.
+
+        Equals are in random order, so that this node doesn't keep asking a member that lies. One public contact from
+        --join is included: if somebody has lied to that member about its address, the request tells it the right one.
+        """
+        candidates = []
+        for member in self._node.get_live_others():
+            candidates += self._list_askable_addresses(member)
+        self._asked.intersection_update(candidates)
+        self._rng.shuffle(candidates)
+
+        contacts = self._drop_revoked(await self._resolve_contacts())
+        public_contacts = [
+            ip for ip in contacts if not is_private(ip) and not is_of_this_host(ip) and self._has_route(ip)
+        ]
+        if public_contacts:
+            candidates.insert(0, public_contacts[0])
+        return sorted(candidates, key=self._rank, reverse=True)
 
     async def _resolve_contacts(self) -> list[Address]:
         return [contact.ip for contact in await resolve_contacts(self._config, self._gossip.dialler)]
 
     async def _ask_and_advertise(self, members: Sequence[Address]) -> list[Address]:
-        """Ask `members` how they reach this node, and advertise accordingly. Go members reply with their member list
-        instead; return the addresses in it that could answer."""
-        self._asked_at, identity, port = monotonic(), self._node.identity, self._config.cluster_port
+        """Ask `members` how they reach this node, and advertise accordingly.
+
+        Go members reply with their member list instead. Return the referrals, which are the addresses in such lists
+        that could answer.
+        """
+        self._asked_at = monotonic()
         if not members:
             return []
-        self._asked.update(filter(self._is_advertised_by_member, members))  # a contact may not be up yet
+        self._asked.update(ip for ip in members if self._is_advertised_by_member(ip))  # a contact may not be up yet
         self._has_asked_unsigned = not self._local_node.ownership.chain
-        farthest = max(map(self._measure_distance, members))
-        queries = [self._gossip.query_view(Endpoint(ip, port), AddressRequest(ip, identity.name)) for ip in members]
-        answers: list[AddressAnswer] = []
-        referrals: list[Address] = []
-        pending = set(members)
-        tasks = [asyncio.ensure_future(query) for query in queries]
-        try:
-            for task in asyncio.as_completed(tasks):  # wire/view_query.py has the timeouts
-                found = await task
-                referrals += self._list_referrals(found.nodes)
-                asked, report = found.endpoint.ip, found.address
-                pending.discard(asked)
-                has_other_port = asked in self._gossip.dialler.other_ports
-                if report is None or not is_conclusive(asked, report, identity, has_other_port=has_other_port):
-                    continue
-                answers.append(AddressAnswer(asked, report))
-                if is_final(answers[-1], farthest, identity.own_ip, is_of_this_host):
-                    break
-                if outranks_all(answers[-1], pending, identity.own_ip):
-                    break
-        finally:
-            for each in tasks:
-                each.cancel()
+
+        answers, referrals = await self._collect_answers(members)
+
+        identity = self._node.identity
         facts = self._gather_facts()
         self._apply(judge_answers(identity, self._findings, answers, facts))
         self._apply(judge_neighbours(identity, self._findings, members, facts))
         return referrals
 
+    async def _collect_answers(self, members: Sequence[Address]) -> tuple[list[AddressAnswer], list[Address]]:
+        """Send an address request to all `members` at once, and return their conclusive answers and their referrals.
+
+        Stop waiting as soon as an answer has arrived that the remaining ones can't overrule.
+        """
+        identity = self._node.identity
+        farthest = max(self._measure_distance(ip) for ip in members)
+        tasks = []
+        for ip in members:
+            query = self._gossip.query_view(Endpoint(ip, self._config.cluster_port), AddressRequest(ip, identity.name))
+            tasks.append(asyncio.ensure_future(query))
+
+        answers: list[AddressAnswer] = []
+        referrals: list[Address] = []
+        pending = set(members)
+        try:
+            for finished in asyncio.as_completed(tasks):  # wire/view_query.py has the timeouts
+                view = await finished
+                pending.discard(view.endpoint.ip)
+                referrals += self._list_referrals(view.nodes)
+
+                answer = self._read_conclusive_answer(view)
+                if answer is None:
+                    continue
+                answers.append(answer)
+                if is_final(answer, farthest, identity.own_ip, is_of_this_host):
+                    break
+                if outranks_all(answer, pending, identity.own_ip):
+                    break
+        finally:
+            for task in tasks:
+                task.cancel()
+        return answers, referrals
+
+    def _read_conclusive_answer(self, view: ViewQueryFinished) -> AddressAnswer | None:
+        """Return a member's answer to an address request, or None if it doesn't show how others reach this node."""
+        if view.address is None:
+            return None
+        asked = view.endpoint.ip
+        has_other_port = asked in self._gossip.dialler.other_ports
+        if not is_conclusive(asked, view.address, self._node.identity, has_other_port=has_other_port):
+            return None
+        return AddressAnswer(asked, view.address)
+
     def _apply(self, decision: Decision) -> None:
+        """Keep the findings of a `decision` from mesh/nat.py, and carry it out."""
         self._findings = decision.findings
         self._node.identity.has_refusing_router = decision.findings.has_refusing_router
         if decision.alternate_ip is not None:
@@ -222,9 +305,11 @@ class NatDetector:
             self.ask_soon()
 
     def _advertise(self, advertisement: Advertisement) -> None:
+        """Switch to the gossip address in `advertisement` and log that, unless it is the current one."""
         address, local_ip, is_hidden = advertisement
         if address == self._node.identity.endpoint.ip:
             return
+
         if is_hidden:
             log.info("%s is behind NAT or a firewall, so this node will gossip through its tunnels", local_ip)
         elif local_ip is None:
@@ -236,31 +321,36 @@ class NatDetector:
 
     def _gather_facts(self) -> Facts:
         return Facts(
-            self._local_node.session.address,
-            is_of_this_host,
-            self._is_advertised_by_member,
-            self._is_reached_privately,
-            self._knows_member_on_internet,
+            overlay_addr=self._local_node.session.address,
+            is_of_this_host=is_of_this_host,
+            is_advertised_by_member=self._is_advertised_by_member,
+            is_reached_privately=self._is_reached_privately,
+            knows_member_on_internet=self._knows_member_on_internet,
         )
 
     def _is_reached_privately(self, ip: Address) -> bool:
+        """Return whether gossip reaches a live member that advertises `ip` at a private address."""
         members = (member for member in self._node.get_live_others() if member.endpoint.ip == ip)
         return any(is_private(self._node.locate(member).ip) for member in members)
 
     def _knows_member_on_internet(self) -> bool:
-        known = ((ip_address(node.gossip_addr), node.meta) for node in self._known_nodes.nodes)
-        return any(not is_private(ip) and not is_hidden(ip, meta) for ip, meta in known)
+        for node in self._known_nodes.nodes:
+            ip = ip_address(node.gossip_addr)
+            if not is_private(ip) and not is_hidden(ip, node.meta):
+                return True
+        return False
 
     def _list_referrals(self, entries: Iterable[PushNodeState]) -> list[Address]:
         """Return the addresses of the live, approved members among `entries` that can answer."""
-        members = (Member.from_push_pull_entry(entry) for entry in entries if entry.name != self._node.identity.name)
-        return [
-            member.endpoint.ip
-            for member in members
-            if member.is_live
-            and self._can_answer(member)
-            and self._local_node.ownership.is_admitted(member.name, member.meta)
-        ]
+        ownership = self._local_node.ownership
+        referrals = []
+        for entry in entries:
+            if entry.name == self._node.identity.name:
+                continue
+            member = Member.from_push_pull_entry(entry)
+            if member.is_live and self._can_answer(member) and ownership.is_admitted(member.name, member.meta):
+                referrals.append(member.endpoint.ip)
+        return referrals
 
     @staticmethod
     def _can_answer(member: Member) -> bool:
@@ -269,24 +359,43 @@ class NatDetector:
 
     def _list_askable_addresses(self, member: Member) -> list[Address]:
         """Return the addresses at which a member can be asked."""
-        endpoints = list_endpoints(member) if member.is_live and self._can_answer(member) else []
-        return [at.ip for at in endpoints if self._has_route(at.ip)]
+        if not member.is_live or not self._can_answer(member):
+            return []
+        return [endpoint.ip for endpoint in list_endpoints(member) if self._has_route(endpoint.ip)]
 
     def _drop_revoked(self, addresses: Iterable[Address]) -> list[Address]:
-        """Return the addresses without duplicates, and without those that only a revoked node is known to have. It
-        could forward a request to a member, and both ends would then take the thief for their NAT."""
-        revoked, suspect, honest = self._local_node.ownership.statements.revoked, set[str](), set[str]()
-        for node in self._known_nodes.nodes if revoked else ():
-            (suspect if is_revoked(node.meta, revoked) else honest).add(node.gossip_addr)
-        return [ip for ip in dict.fromkeys(addresses) if str(ip) not in suspect or str(ip) in honest]
+        """Return the addresses without duplicates, and without those that only a revoked node is known to have.
+
+        Whoever has stolen that node could forward a request to a member, and both ends would then take the thief for
+        their NAT.
+        """
+        unique_addresses = list(dict.fromkeys(addresses))
+        revoked_keys = self._local_node.ownership.statements.revoked
+        if not revoked_keys:
+            return unique_addresses
+
+        revoked_addresses = set()
+        honest_addresses = set()
+        for node in self._known_nodes.nodes:
+            if is_revoked(node.meta, revoked_keys):
+                revoked_addresses.add(node.gossip_addr)
+            else:
+                honest_addresses.add(node.gossip_addr)
+        shunned_addresses = revoked_addresses - honest_addresses
+        return [ip for ip in unique_addresses if str(ip) not in shunned_addresses]
 
     def _has_route(self, ip: Address) -> bool:
         return ip.version == self._node.identity.own_ip.version or find_source_address(ip) is not None
 
     def _is_advertised_by_member(self, ip: Address) -> bool:
-        return any(at.ip == ip for member in self._node.get_live_others() for at in list_endpoints(member))
+        for member in self._node.get_live_others():
+            for endpoint in list_endpoints(member):
+                if endpoint.ip == ip:
+                    return True
+        return False
 
     def _outranks_witness(self, ip: Address) -> bool:
+        """Return whether `ip` is a better address to ask than that of the witness, the member whose answer counts."""
         witness = self._findings.witness
         return witness is None or self._rank(ip) > self._rank(witness)
 
