@@ -59,17 +59,19 @@ class MemberDiscovery:
         self._has_join_contacts = bool(config.join)
         self._node = node
         self._known_nodes = known_nodes
+
         self._cluster_join = ClusterJoin(
             node,
             local_node,
-            lambda: config.join or list_last_known_contacts(known_nodes),
-            self._is_own_endpoint,
-            rng,
-            Backoff(rng),
-            ask_address,
-            config.interface,
-            on_resolved,
+            get_contacts=lambda: config.join or list_last_known_contacts(known_nodes),
+            is_own=self._is_own_endpoint,
+            rng=rng,
+            backoff=Backoff(rng),
+            ask_address=ask_address,
+            interface=config.interface,
+            on_resolved=on_resolved,
         )
+
         self._addresses = addresses
         self._reconnector = Reconnector(
             node, local_node, known_nodes, RetrySchedule(rng), seconds_since_2020, self._list_addresses
@@ -94,28 +96,53 @@ class MemberDiscovery:
         `is_refusal_explained` says that another fault already explains why the members don't accept this node.
         """
         joining = self._cluster_join
-        found = []
-        # Hidden members have to call this node, so it means nothing that they don't answer.
-        lasting = (node for node in self._known_nodes.nodes if not is_transient(node.meta))
-        can_call = self._has_join_contacts or not all(map(_is_hidden_node, lasting))
+        problems = []
         is_explained = is_refusal_explained and joining.contact_fault is Fault.NOT_ACCEPTED
-        if joining.unanswered_contacts and can_call and not is_explained:
-            found.append(joining.contact_fault.encode(encode_names(joining.unanswered_contacts)))
+        if joining.unanswered_contacts and self._expects_answers() and not is_explained:
+            problems.append(joining.contact_fault.encode(encode_names(joining.unanswered_contacts)))
+
         if self._has_join_contacts:
             if joining.self_contacts:
-                found.append(Fault.JOINS_ITSELF.encode(encode_names(joining.self_contacts)))
-            # A contact at the address of a remembered member already shows up as failed or left. That includes the
-            # private address of a cloud node, which a token for containers lists even if it is unreachable from here.
-            missing = joining.missing_contacts
-            nodes = self._known_nodes.nodes if missing else ()
-            metas = [meta for node in nodes if (meta := decode_or_none(node.meta)) is not None]
-            known = {address for node in nodes for address in (node.gossip_addr, node.proven_addr)}
-            known |= {str(address) for meta in metas for address in (meta.local_addr, meta.alternate_addr)}
-            for host, ends in missing.items():
-                if known.isdisjoint(str(end.ip) for end in ends):
-                    fault = Fault.CONTACT_MISSING if ends else Fault.CONTACT_UNRESOLVED
-                    found.append(fault.encode(escape_name(host)))
-        return found
+                problems.append(Fault.JOINS_ITSELF.encode(encode_names(joining.self_contacts)))
+            problems += self._describe_missing_contacts()
+        return problems
+
+    def _expects_answers(self) -> bool:
+        """Return whether there is anybody that this node can call. Hidden members have to call this node instead, so
+        it means nothing that they don't answer."""
+        if self._has_join_contacts:
+            return True
+        return any(not is_transient(node.meta) and not _is_hidden_node(node) for node in self._known_nodes.nodes)
+
+    def _describe_missing_contacts(self) -> list[str]:
+        """Return an encoded fault for each contact that doesn't answer or resolve, although the mesh has been found.
+
+        A contact at the address of a remembered member is skipped, since it already shows up as failed or left. That
+        includes the private address of a cloud node, which a token for containers lists even if it is unreachable from
+        here.
+        """
+        missing_contacts = self._cluster_join.missing_contacts
+        if not missing_contacts:
+            return []
+
+        remembered_addresses = self._list_remembered_addresses()
+        problems = []
+        for host, endpoints in missing_contacts.items():
+            if not endpoints:
+                problems.append(Fault.CONTACT_UNRESOLVED.encode(escape_name(host)))
+            elif remembered_addresses.isdisjoint(str(endpoint.ip) for endpoint in endpoints):
+                problems.append(Fault.CONTACT_MISSING.encode(escape_name(host)))
+        return problems
+
+    def _list_remembered_addresses(self) -> set[str]:
+        """Return every underlay address that the remembered members are known to have, as text."""
+        addresses: set[str] = set()
+        for node in self._known_nodes.nodes:
+            addresses.update((node.gossip_addr, node.proven_addr))
+            meta = decode_or_none(node.meta)
+            if meta is not None:
+                addresses.update(str(ip) for ip in (meta.local_addr, meta.alternate_addr) if ip is not None)
+        return addresses
 
     def on_event(self, event: Event) -> None:
         """Wake the search for missing members after any membership change, and retry the contacts if one has gone."""
@@ -142,15 +169,17 @@ class MemberDiscovery:
     def _list_addresses(self, node: SavedNode) -> list[Address]:
         """Return where to look for a missing node. A hidden one may still be reached through its tunnel."""
         advertised = ip_address(node.gossip_addr)
-        found = self._addresses.list(advertised, node.meta, node.proven_ip)
-        return [advertised, *found] if is_hidden(advertised, node.meta) else found
+        addresses = self._addresses.list(advertised, node.meta, node.proven_ip)
+        if is_hidden(advertised, node.meta):
+            return [advertised, *addresses]
+        return addresses
 
     def _is_own_endpoint(self, endpoint: Endpoint) -> bool:
         """Return whether `endpoint` is this node, at any address to which gossip is bound."""
-        own = self._node.identity
-        if endpoint.port != own.port or not self._is_bound_to_all:
-            return endpoint == own.endpoint
-        return endpoint == own.endpoint or is_of_this_host(endpoint.ip)
+        identity = self._node.identity
+        if endpoint == identity.endpoint:
+            return True
+        return self._is_bound_to_all and endpoint.port == identity.port and is_of_this_host(endpoint.ip)
 
 
 def list_last_known_contacts(known_nodes: KnownNodes) -> Sequence[Contact]:
@@ -159,10 +188,16 @@ def list_last_known_contacts(known_nodes: KnownNodes) -> Sequence[Contact]:
     Members that left are used only if there are no others. So are hidden ones, which have to call this node themselves.
     Transient ones are left to the search for missing members, because it is no problem if none of them answers.
     """
-    nodes = [one for one in known_nodes.nodes if one.last_state is not LastState.REVOKED and not is_transient(one.meta)]
-    public = [node for node in nodes if not _is_hidden_node(node)]
-    stayed = [node for node in public if node.last_state is not LastState.LEFT]
-    addresses = (address for node in stayed or public or nodes for address in (node.gossip_addr, node.proven_addr))
+    nodes = [
+        node for node in known_nodes.nodes if node.last_state is not LastState.REVOKED and not is_transient(node.meta)
+    ]
+    public_nodes = [node for node in nodes if not _is_hidden_node(node)]
+    remaining_public_nodes = [node for node in public_nodes if node.last_state is not LastState.LEFT]
+    best_nodes = remaining_public_nodes or public_nodes or nodes
+
+    addresses = []
+    for node in best_nodes:
+        addresses += [node.gossip_addr, node.proven_addr]
     return [Contact(address, 0) for address in dict.fromkeys(addresses) if address]
 
 

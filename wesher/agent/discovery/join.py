@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
@@ -54,7 +54,7 @@ class ClusterJoin:
 
     is_own         tells whether an endpoint is this node
     ask_address    asks the contacts how they reach this node; called before every attempt but the first
-    interface      the mesh's, whose lines in the hosts file don't say where a contact is
+    interface      the mesh's interface, whose lines in the hosts file are ignored when resolving a contact
     on_resolved    called with each contact that resolves, before it is dialled
     """
 
@@ -70,25 +70,27 @@ class ClusterJoin:
         interface: str = "",
         on_resolved: Callable[[Contact, Sequence[Endpoint]], None] = lambda *_: None,
     ) -> None:
-        self._on_resolved = on_resolved
-        self._interface = interface
         self._node = node
         self._local_node = local_node
         self._get_contacts = get_contacts
         self._is_own = is_own
-        self._ask_address = ask_address
         self._rng = rng
         self._backoff = backoff
+        self._ask_address = ask_address
+        self._interface = interface
+        self._on_resolved = on_resolved
+
         self._has_joined = False
-        self._self_contacts: dict[Contact, Endpoint] = {}
-        self._missing: dict[Contact, Sequence[Endpoint]] = {}
+        self._attempted_at = monotonic()
+        self._retry_requested = asyncio.Event()
+
         self.contact_fault = Fault.NO_ANSWER if local_node.ownership.needs_approval else Fault.ACCEPTED
         """Why the last attempt left this node alone. Without a fault here, a node that lacks approval would seem to
         have asked for it already."""
         self.resolved: set[Endpoint] = set()  # the contacts' endpoints as of the last attempt
         self._members_at: dict[Endpoint, str] = {}  # the live members that were found at those
-        self._attempted_at = monotonic()
-        self._retry_requested = asyncio.Event()
+        self._self_contacts: dict[Contact, Endpoint] = {}  # the contacts that resolve only to this node
+        self._missing: dict[Contact, Sequence[Endpoint]] = {}  # the contacts that didn't answer or didn't resolve
 
     @property
     def unanswered_contacts(self) -> list[str]:
@@ -104,11 +106,9 @@ class ClusterJoin:
         Empty if one of several contacts is the advertised address, because then all nodes probably share one list.
         """
         is_shared_list = len(self._self_contacts) > 1 and self._node.identity.endpoint in self._self_contacts.values()
-        if (
-            self._node.has_live_others()
-            or is_shared_list
-            or any(contact not in self._self_contacts for contact in self._get_contacts())
-        ):
+        if is_shared_list or self._node.has_live_others():
+            return []
+        if any(contact not in self._self_contacts for contact in self._get_contacts()):
             return []
         return [contact.host for contact in self._self_contacts]
 
@@ -118,9 +118,15 @@ class ClusterJoin:
 
         A contact whose name doesn't resolve has none.
         """
-        members = self._list_live_endpoints() if self._missing else set()
+        if not self._missing:
+            return {}
+        member_endpoints = self._list_live_endpoints()
+        if not member_endpoints:
+            return {}
         return {
-            contact.host: found for contact, found in self._missing.items() if members and members.isdisjoint(found)
+            contact.host: endpoints
+            for contact, endpoints in self._missing.items()
+            if member_endpoints.isdisjoint(endpoints)
         }
 
     async def join(self) -> None:
@@ -135,26 +141,26 @@ class ClusterJoin:
             answers, unresolved = await self._try_contacts()
             if not answers and not unresolved:
                 break  # every contact is this node
+
             self.contact_fault = _find_contact_fault(answers.values())
-            members = self._list_live_endpoints()
-            if members and (any(not answer.failure for answer in answers.values()) or not members.isdisjoint(answers)):
+            member_endpoints = self._list_live_endpoints()
+            if member_endpoints and _has_found_contact(answers, member_endpoints):
                 break
-            wait = self._backoff.take_next_delay()
+
+            delay_s = self._backoff.take_next_delay()
             has_answer = self.contact_fault is Fault.NOT_ACCEPTED
             if has_answer and was_waiting and not ownership.is_revoked:
-                wait = min(wait, KNOCK_INTERVAL_S)
-            if members:
-                log.debug("no contact has answered yet, retrying in %.1fs", wait)
+                delay_s = min(delay_s, KNOCK_INTERVAL_S)
+
+            if member_endpoints:
+                log.debug("no contact has answered yet, retrying in %.1fs", delay_s)
             elif has_answer and (was_waiting or ownership.is_refused):
-                log.debug("the other nodes ignore this one, retrying in %.1fs", wait)  # keys/statements.py logs why
+                log.debug("the other nodes ignore this one, retrying in %.1fs", delay_s)  # keys/statements.py logs why
             else:
-                refusals = [f"{endpoint}: {answer.failure}" for endpoint, answer in answers.items() if answer.failure]
-                why = (
-                    _abbreviate_reasons((*unresolved, *refusals))
-                    or "this node and the hosts that answer do not accept each other"
-                )
-                log.error("could not join cluster, retrying in %.1fs: %s", wait, why)
-            await self._wait_for_next_attempt(wait)
+                reasons = _describe_failures(answers, unresolved)
+                log.error("could not join cluster, retrying in %.1fs: %s", delay_s, reasons)
+
+            await self._wait_for_next_attempt(delay_s)
             if self._ask_address is not None:
                 await self._ask_address()
         self._has_joined = True
@@ -176,7 +182,9 @@ class ClusterJoin:
         An unusual port is kept, because the same host may run another mesh on the usual one.
         """
         has_other_port = contact.port not in (0, self._node.identity.port) and ":" not in contact.host
-        return f"{contact.host}:{contact.port}" if has_other_port else contact.host
+        if has_other_port:
+            return f"{contact.host}:{contact.port}"
+        return contact.host
 
     async def _wait_for_next_attempt(self, seconds: float) -> None:
         """Wait for `retry_now`, or until `seconds` after the last attempt began, so that its timeout counts too."""
@@ -188,18 +196,36 @@ class ClusterJoin:
         return set(self._map_endpoints(self._node.get_live_others()))
 
     def _map_endpoints(self, members: Iterable[Member]) -> dict[Endpoint, str]:
-        return {at: one.name for one in members if one.is_live for at in (*list_endpoints(one), self._node.locate(one))}
+        """Return the names of the live `members`, by each endpoint that they advertise or that gossip uses for them."""
+        names = {}
+        for member in members:
+            if member.is_live:
+                for endpoint in (*list_endpoints(member), self._node.locate(member)):
+                    names[endpoint] = member.name
+        return names
 
     def _find_members_at(self, endpoints: Collection[Endpoint]) -> dict[Endpoint, str]:
-        """Return the live member at each of `endpoints` that has one. Usually it is the same as last time, which saves
-        a search through all of them."""
+        """Return the name of the live member at each of `endpoints` that has one."""
+        # Usually they are the same members as last time, which saves a search through all of them.
+        previous_members = []
+        for name in self._members_at.values():
+            member = self._node.get_member(name)
+            if member is not None:
+                previous_members.append(member)
+        names = self._match_members(endpoints, previous_members)
+        if len(names) == len(endpoints):
+            return names
+        return self._match_members(endpoints, self._node.get_live_others())
 
-        def find_among(members: Iterable[Member]) -> dict[Endpoint, str]:
-            names = self._map_endpoints(members)
-            return {at: name for at in endpoints if (name := names.get(at) or names.get(self._with_cluster_port(at)))}
-
-        found = find_among(filter(None, map(self._node.get_member, self._members_at.values())))
-        return found if len(found) == len(endpoints) else find_among(self._node.get_live_others())
+    def _match_members(self, endpoints: Iterable[Endpoint], members: Iterable[Member]) -> dict[Endpoint, str]:
+        """Return the name for each of `endpoints` that has a live one of `members`, there or at the cluster port."""
+        names = self._map_endpoints(members)
+        matches = {}
+        for endpoint in endpoints:
+            name = names.get(endpoint) or names.get(self._with_cluster_port(endpoint))
+            if name:
+                matches[endpoint] = name
+        return matches
 
     async def _try_contacts(self, *, skip_members: bool = False) -> tuple[dict[Endpoint, PushPullFinished], list[str]]:
         """Resolve the contacts, push/pull with each (except live members if `skip_members`), and record the outcome.
@@ -207,6 +233,24 @@ class ClusterJoin:
         Return the result for each endpoint, and an error message for each contact that didn't resolve.
         """
         self._attempted_at = monotonic()
+        resolved, unresolved = await self._resolve_contacts()
+
+        endpoints = self._list_other_endpoints(resolved)
+        self.resolved = set(endpoints)
+        self._members_at = self._find_members_at(endpoints) if skip_members else {}
+        dialled = [endpoint for endpoint in endpoints if endpoint not in self._members_at]
+
+        if self._local_node.ownership.needs_approval and not self._has_joined:
+            answers = await self._knock(dialled)
+        else:
+            joins = [self._local_node.join(endpoint) for endpoint in dialled]
+            answers = dict(zip(dialled, await asyncio.gather(*joins), strict=True))
+
+        self._record_outcomes(resolved, unresolved, answers)
+        return answers, [f"{contact.host}: {reason}" for contact, reason in unresolved.items()]
+
+    async def _resolve_contacts(self) -> tuple[dict[Contact, list[Endpoint]], dict[Contact, str]]:
+        """Return the endpoints of each contact that resolves, and the reason for each that doesn't."""
         resolved: dict[Contact, list[Endpoint]] = {}
         unresolved: dict[Contact, str] = {}
         for contact in self._sample_contacts():
@@ -216,38 +260,58 @@ class ClusterJoin:
                 unresolved[contact] = error.strerror or str(error)
             except UnicodeError:  # a label is empty or too long, so no resolver was asked
                 unresolved[contact] = "not a valid host name"
-        others = dict.fromkeys(at for found in resolved.values() for at in found if not self._is_this_node(at))
-        self.resolved = set(others)
-        self._members_at = self._find_members_at(others) if skip_members else {}
-        dialed = [at for at in others if at not in self._members_at]
-        if self._local_node.ownership.needs_approval and not self._has_joined:
-            answers = await self._knock(dialed)
-        else:
-            answers = dict(zip(dialed, await asyncio.gather(*map(self._local_node.join, dialed)), strict=True))
-        for contact, found in resolved.items():
+        return resolved, unresolved
+
+    def _list_other_endpoints(self, resolved: Mapping[Contact, Sequence[Endpoint]]) -> list[Endpoint]:
+        """Return the contacts' endpoints, without duplicates and without those of this node."""
+        other_endpoints = []
+        for endpoints in resolved.values():
+            other_endpoints += [endpoint for endpoint in endpoints if not self._is_this_node(endpoint)]
+        return list(dict.fromkeys(other_endpoints))
+
+    def _record_outcomes(
+        self,
+        resolved: Mapping[Contact, Sequence[Endpoint]],
+        unresolved: Iterable[Contact],
+        answers: Mapping[Endpoint, PushPullFinished],
+    ) -> None:
+        """Record which contacts of an attempt have turned out to be this node, and which are missing."""
+        for contact, endpoints in resolved.items():
             self._self_contacts.pop(contact, None)
             self._missing.pop(contact, None)
-            if others.keys().isdisjoint(found):
-                self._self_contacts[contact] = found[0]
-            elif all(at in answers and answers[at].failure for at in found):
-                self._missing[contact] = found
-        self._missing |= dict.fromkeys(unresolved, ())
-        return answers, [f"{contact.host}: {why}" for contact, why in unresolved.items()]
+            is_this_node = self.resolved.isdisjoint(endpoints)  # that set has only the endpoints of other hosts
+            if is_this_node:
+                self._self_contacts[contact] = endpoints[0]
+            elif all(endpoint in answers and answers[endpoint].failure for endpoint in endpoints):
+                self._missing[contact] = endpoints
+
+        for contact in unresolved:
+            self._missing[contact] = ()
 
     async def _knock(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, PushPullFinished]:
-        """Try to join while this node awaits approval. Once a contact has answered, silent ones hold up neither that
-        news nor the retry that follows an approval, and have no result if they are cut short."""
-        joins = {at: asyncio.create_task(self._local_node.join(at)) for at in endpoints}
+        """Try to join at all `endpoints` at once while this node awaits approval, and return the result for each.
+
+        Silent contacts must not hold anything up once another has answered. So `contact_fault` reports that answer at
+        once, and from then on `retry_now`, which follows an approval, ends the attempt. Endpoints that are cut short
+        have no result.
+        """
+        joins = {endpoint: asyncio.create_task(self._local_node.join(endpoint)) for endpoint in endpoints}
         retry = asyncio.create_task(self._retry_requested.wait())
         answers: dict[Endpoint, PushPullFinished] = {}
-        interruptions: list[asyncio.Task[Any]] = []
+        has_answer = False
         try:
-            while len(answers) < len(joins) and not (interruptions and retry.done()):
-                pending = [task for at, task in joins.items() if at not in answers]
-                await asyncio.wait([*pending, *interruptions], return_when=asyncio.FIRST_COMPLETED)
-                answers = {at: task.result() for at, task in joins.items() if task.done()}
+            while len(answers) < len(joins):
+                if has_answer and retry.done():
+                    break
+                awaited: list[asyncio.Task[Any]] = [task for endpoint, task in joins.items() if endpoint not in answers]
+                if has_answer:
+                    awaited.append(retry)
+                await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+
+                answers = {endpoint: task.result() for endpoint, task in joins.items() if task.done()}
                 if _find_contact_fault(answers.values()) is Fault.NOT_ACCEPTED:
-                    self.contact_fault, interruptions = Fault.NOT_ACCEPTED, [retry]
+                    self.contact_fault = Fault.NOT_ACCEPTED
+                    has_answer = True
         finally:
             for task in (*joins.values(), retry):
                 task.cancel()
@@ -255,43 +319,58 @@ class ClusterJoin:
 
     async def _resolve_contact(self, contact: Contact) -> list[Endpoint]:
         """Return a contact's endpoints, at its own port and at this node's. Raise as `resolve` does."""
-        found = await resolve(contact.host, contact.port or self._node.identity.port, self._interface)
-        self._on_resolved(contact, found)
-        return [*dict.fromkeys([*found, *map(self._with_cluster_port, found)])]
+        endpoints = await resolve(contact.host, contact.port or self._node.identity.port, self._interface)
+        self._on_resolved(contact, endpoints)
+        at_cluster_port = [self._with_cluster_port(endpoint) for endpoint in endpoints]
+        return list(dict.fromkeys(endpoints + at_cluster_port))
 
-    def _is_this_node(self, at: Endpoint) -> bool:
-        """Any port at this node's address counts as its own, except on loopback, where it may be an ssh tunnel."""
-        return self._is_own(at if at.ip.is_loopback else self._with_cluster_port(at))
+    def _is_this_node(self, endpoint: Endpoint) -> bool:
+        """Return whether `endpoint` is this node. Any port at this node's address counts as its own, except on
+        loopback, where it may be an ssh tunnel."""
+        if endpoint.ip.is_loopback:
+            return self._is_own(endpoint)
+        return self._is_own(self._with_cluster_port(endpoint))
 
     def _with_cluster_port(self, endpoint: Endpoint) -> Endpoint:
         return Endpoint(endpoint.ip, self._node.identity.port)
 
     def _sample_contacts(self) -> Sequence[Contact]:
         contacts = self._get_contacts()
-        is_short = len(contacts) <= MAX_CONCURRENT_CONTACTS
-        return contacts if is_short else self._rng.sample(contacts, MAX_CONCURRENT_CONTACTS)
+        if len(contacts) <= MAX_CONCURRENT_CONTACTS:
+            return contacts
+        return self._rng.sample(contacts, MAX_CONCURRENT_CONTACTS)
 
 
 def list_endpoints(member: Member) -> list[Endpoint]:
     """Return a member's public endpoints: one, or one for each IP version."""
     meta = decode_or_none(member.meta)
-    alternate = None if meta is None else meta.alternate_addr
-    return [member.endpoint] if alternate is None else [member.endpoint, Endpoint(alternate, member.port)]
+    if meta is None or meta.alternate_addr is None:
+        return [member.endpoint]
+    return [member.endpoint, Endpoint(meta.alternate_addr, member.port)]
 
 
 async def resolve(host: str, port: int, interface: str) -> list[Endpoint]:
-    """Return the endpoints of `host`, outside the mesh on `interface` if it has any there. Raise OSError, or
-    UnicodeError if it is not a valid host name."""
+    """Return the endpoints of `host`, outside the mesh on `interface` if it has any there.
+
+    Raise OSError if it doesn't resolve, or UnicodeError if it is not a valid host name.
+    """
     loop = asyncio.get_running_loop()
     if is_host_name(host):
         from wesher.common.dns.contacts import ask_name_servers  # noqa: PLC0415 - see process.py
         from wesher.common.dns.files import find_own_line  # noqa: PLC0415
 
-        own = find_own_line(host, interface)
-        if own and (found := await loop.run_in_executor(None, partial(ask_name_servers, host, ignored=own))):
-            return [make_endpoint(address.packed, port) for address in found]
-    answers = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return [make_endpoint(ip_address(str(address[0]).partition("%")[0]).packed, port) for *_, address in answers]
+        # If the helper has written this name to the hosts file, the resolver would return the overlay address.
+        overlay_addr = find_own_line(host, interface)
+        if overlay_addr is not None:
+            addresses = await loop.run_in_executor(None, partial(ask_name_servers, host, ignored=overlay_addr))
+            if addresses:
+                return [make_endpoint(address.packed, port) for address in addresses]
+
+    endpoints = []
+    for *_, socket_address in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
+        without_zone = str(socket_address[0]).partition("%")[0]
+        endpoints.append(make_endpoint(ip_address(without_zone).packed, port))
+    return endpoints
 
 
 def is_host_name(host: str) -> bool:
@@ -306,8 +385,20 @@ def _find_contact_fault(answers: Collection[PushPullFinished]) -> Fault:
     """Return why this node is still alone, judging by the most promising answer."""
     if any(not answer.failure or isinstance(answer.failure, TurnedAway) for answer in answers):
         return Fault.NOT_ACCEPTED
-    return Fault.OTHER_KEY if any(answer.has_other_key for answer in answers) else Fault.NO_ANSWER
+    if any(answer.has_other_key for answer in answers):
+        return Fault.OTHER_KEY
+    return Fault.NO_ANSWER
 
 
-def _abbreviate_reasons(reasons: Sequence[str]) -> str:
-    return abbreviate_list(reasons, _MAX_LOGGED_FAILURES, separator="; ", last="; and ")
+def _has_found_contact(answers: Mapping[Endpoint, PushPullFinished], member_endpoints: set[Endpoint]) -> bool:
+    """Return whether a push/pull with a contact has succeeded, or one of the dialled contacts is a live member."""
+    if any(not answer.failure for answer in answers.values()):
+        return True
+    return not member_endpoints.isdisjoint(answers)
+
+
+def _describe_failures(answers: Mapping[Endpoint, PushPullFinished], unresolved: Sequence[str]) -> str:
+    """Return why an attempt has left this node alone, for the log. `unresolved` are the resolver's errors."""
+    refusals = [f"{endpoint}: {answer.failure}" for endpoint, answer in answers.items() if answer.failure]
+    reasons = abbreviate_list((*unresolved, *refusals), _MAX_LOGGED_FAILURES, separator="; ", last="; and ")
+    return reasons or "this node and the hosts that answer do not accept each other"

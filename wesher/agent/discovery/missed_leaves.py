@@ -29,7 +29,8 @@ MAX_WITNESSES: Final = 3  # the first may have been away too
 
 
 class MissedLeaves:
-    """Corrects the known nodes, and then calls `on_left` with the name."""
+    """Asks members whether missing nodes have left. Each leave is recorded in the known nodes, and then `on_left` is
+    called with the name."""
 
     def __init__(self, core: Core, on_left: Callable[[str], None]) -> None:
         self._core = core
@@ -48,16 +49,24 @@ class MissedLeaves:
         return Fault.PEER_LEFT.encode(incarnation) if incarnation else ""
 
     def on_event(self, event: Event) -> None:
-        """A node may have been away if it has to announce itself again, or if it has just found its first member."""
-        is_announced = isinstance(event, LocalNodeSuspected | LocalNodeUpdated)
-        if is_announced or (isinstance(event, MemberJoined) and self._is_alone):
-            self._returned_at = monotonic()
-        if isinstance(event, MemberJoined):
-            self._is_alone = False
-            self._asked_at.pop(event.member.name, None)
-        elif isinstance(event, MemberGone):
-            self._is_alone = not self._core.node.has_live_others()
-        if (is_announced or isinstance(event, MemberJoined | MemberGone)) and self._is_catching_up:
+        """Note when this node may have been away, and wake `run` if it is still catching up since then.
+
+        It may have been away if it has to announce itself again, or if it has just found its first member.
+        """
+        match event:
+            case LocalNodeSuspected() | LocalNodeUpdated():
+                self._returned_at = monotonic()
+            case MemberJoined(member):
+                if self._is_alone:
+                    self._returned_at = monotonic()
+                self._is_alone = False
+                self._asked_at.pop(member.name, None)
+            case MemberGone():
+                self._is_alone = not self._core.node.has_live_others()
+            case _:
+                return
+
+        if self._is_catching_up:
             self._changed.set()
 
     async def run(self) -> None:
@@ -66,8 +75,14 @@ class MissedLeaves:
             await self._changed.wait()
             await asyncio.sleep(QUERY_INTERVAL_S)  # by then, a join has brought in the members that are alive
             self._changed.clear()
-            name = self._find_unexplained() if self._is_catching_up else None
-            if name is not None and (witnesses := self._choose_witnesses()):
+            if not self._is_catching_up:
+                continue
+
+            name = self._find_unexplained()
+            if name is None:
+                continue
+            witnesses = self._choose_witnesses()
+            if witnesses:
                 await self._ask(name, witnesses)
                 self._changed.set()
 
@@ -78,33 +93,49 @@ class MissedLeaves:
     def _find_unexplained(self) -> str | None:
         """Return a node that seems to have failed, and that no member has been asked about lately."""
         self._asked_at = {name: at for name, at in self._asked_at.items() if monotonic() < at + CATCH_UP_S}
-        explained = {*self._asked_at, *(member.name for member in self._core.node.get_live_others())}
-        nodes = (node for node in self._core.known_nodes.nodes if node.meta and not is_transient(node.meta))
-        missing = (node.name for node in nodes if node.last_state in (LastState.ALIVE, LastState.FAILED))
-        return next((name for name in missing if name not in explained), None)
+        live_names = self._list_live_names()
+
+        for node in self._core.known_nodes.nodes:
+            if node.name in live_names or node.name in self._asked_at:
+                continue
+            if not node.meta or is_transient(node.meta):
+                continue
+            if node.last_state in (LastState.ALIVE, LastState.FAILED):
+                return node.name
+        return None
 
     def _choose_witnesses(self) -> list[Member]:
-        """Go nodes can't answer, and hidden ones only once their tunnels are up."""
+        """Return a few random members to ask, public ones first, since hidden ones only answer once their tunnels are
+        up. Go nodes can't answer at all."""
         members = [member for member in self._core.node.get_live_others() if has_claim(member.meta)]
         self._core.rng.shuffle(members)
         return sorted(members, key=lambda member: is_hidden(member.endpoint.ip, member.meta))[:MAX_WITNESSES]
 
     async def _ask(self, name: str, witnesses: list[Member]) -> None:
+        """Ask the `witnesses` about the node `name` in turn, until one reports a leave that isn't outdated."""
         for witness in witnesses:
-            report = (await self._core.gossip.query_view(witness.endpoint, TunnelRequest(name))).tunnel
-            if report is None:
+            view = await self._core.gossip.query_view(witness.endpoint, TunnelRequest(name))
+            if view.tunnel is None:
                 continue
             self._asked_at[name] = monotonic()
-            fault, values = read_fault(report.refusal)
-            if fault is Fault.PEER_LEFT and int(str(values["number"])) >= self._get_last_incarnation(name):
+
+            fault, values = read_fault(view.tunnel.refusal)
+            if fault is not Fault.PEER_LEFT:
+                continue
+            incarnation = int(str(values["number"]))
+            if incarnation >= self._get_last_incarnation(name):
                 self._record_leave(name)
                 return
 
     def _record_leave(self, name: str) -> None:
-        if all(member.name != name for member in self._core.node.get_live_others()):  # it may be back by now
-            self._core.known_nodes.record_leave(name)
-            self._core.local_node.save_soon()
-            self._on_left(name)
+        if name in self._list_live_names():  # it is back by now
+            return
+        self._core.known_nodes.record_leave(name)
+        self._core.local_node.save_soon()
+        self._on_left(name)
+
+    def _list_live_names(self) -> set[str]:
+        return {member.name for member in self._core.node.get_live_others()}
 
     def _get_last_incarnation(self, name: str) -> int:
         return dict(self._core.node.get_ended_incarnations()).get(name, 0)

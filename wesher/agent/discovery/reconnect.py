@@ -47,6 +47,7 @@ class Reconnector:
         self._schedule = schedule
         self._seconds_since_2020 = seconds_since_2020
         self._list_addresses = list_addresses
+
         self._attempts: dict[Endpoint, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
         self._changed_names = node.watch_members()
@@ -67,21 +68,26 @@ class Reconnector:
         try:
             while True:
                 self._changed.clear()
-                count = len(self._known_nodes.nodes)
-                answered = self._node.get_answered_keys(self._changed_names)
-                self._known_nodes.observe(
-                    self._node.members(), self._seconds_since_2020(), answered, self._changed_names
-                )
-                self._changed_names.clear()
-                if len(self._known_nodes.nodes) < count:
-                    self._local_node.save_eventually()
-                room = MAX_CONCURRENT_EXCHANGES - len(self._attempts)
-                for to in self._schedule.take_due(self._find_targets(), self._attempts, room, monotonic()):
-                    self._attempts[to] = asyncio.create_task(self._attempt_join(to))
+                self._update_known_nodes()
+                self._start_due_attempts()
                 await self._wait_until_due()
                 await asyncio.sleep(MIN_CHECK_INTERVAL_S)
         finally:
             self._cancel_attempts()
+
+    def _update_known_nodes(self) -> None:
+        """Record the members that have changed, and schedule a save if that leaves fewer known nodes."""
+        count_before = len(self._known_nodes.nodes)
+        answered_keys = self._node.get_answered_keys(self._changed_names)
+        self._known_nodes.observe(self._node.members(), self._seconds_since_2020(), answered_keys, self._changed_names)
+        self._changed_names.clear()
+        if len(self._known_nodes.nodes) < count_before:
+            self._local_node.save_eventually()
+
+    def _start_due_attempts(self) -> None:
+        room = MAX_CONCURRENT_EXCHANGES - len(self._attempts)
+        for to in self._schedule.take_due(self._find_targets(), self._attempts, room, monotonic()):
+            self._attempts[to] = asyncio.create_task(self._attempt_join(to))
 
     def _cancel_attempts(self) -> None:
         for task in self._attempts.values():
@@ -96,26 +102,40 @@ class Reconnector:
         """
         if self._local_node.ownership.is_revoked:
             return {}
-        live = self._live.get()
-        missing = self._known_nodes.list_except(live)
-        seeks_revoked = any(node.last_state is LastState.REVOKED for node in missing) and self._is_successor_missing()
+
+        live_members = self._live.get()
+        missing_nodes = self._known_nodes.list_except(live_members)
+        has_revoked = any(node.last_state is LastState.REVOKED for node in missing_nodes)
+        if has_revoked and not self._is_successor_missing():
+            missing_nodes = [node for node in missing_nodes if node.last_state is not LastState.REVOKED]
+
         targets: dict[Endpoint, float] = {}
-        for node in missing:
-            if node.last_state is not LastState.REVOKED or seeks_revoked:
-                for to in (make_endpoint(ip.packed, self._node.identity.port) for ip in self._list_addresses(node)):
-                    targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
-        endings = {to.ip.packed[-4:] for to in targets}  # a quick test that suits every form of an address
-        taken = {member.endpoint for member in live.values() if member.addr[-4:] in endings} if targets else ()
-        return {to: delay_s for to, delay_s in targets.items() if to not in taken}
+        for node in missing_nodes:
+            for ip in self._list_addresses(node):
+                to = make_endpoint(ip.packed, self._node.identity.port)
+                targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
+        if not targets:
+            return {}
+
+        # Comparing the last four bytes first is a quick test that suits every form of an address.
+        endings = {to.ip.packed[-4:] for to in targets}
+        for member in live_members.values():
+            if member.addr[-4:] in endings:
+                targets.pop(member.endpoint, None)
+        return targets
 
     def _is_successor_missing(self) -> bool:
-        """Return whether a revoked node's address may be the only way back into the mesh. A node that is renamed gets a
-        new key, and if it is the only public one, it can't call this node to say so."""
+        """Return whether a revoked node's address may be the only way back into the mesh. That is so if no public
+        member is live, and an owner has approved a key that this node has never met.
+
+        A node that is renamed gets a new key, and if it is the only public one, it can't call this node to say so.
+        """
         if any(not is_hidden(member.endpoint.ip, member.meta) for member in self._node.get_live_others()):
             return False
         ownership = self._local_node.ownership
-        met = {ownership.public_key, *(read_public_key(node.meta) for node in self._known_nodes.nodes)}
-        return any(one.public_key not in met for one in ownership.statements.certificates)
+        known_keys = {read_public_key(node.meta) for node in self._known_nodes.nodes}
+        known_keys.add(ownership.public_key)
+        return any(certificate.public_key not in known_keys for certificate in ownership.statements.certificates)
 
     def _get_longest_delay(self, node: SavedNode) -> float:
         """Return the backoff limit in seconds. It is higher for a node that left, as it will call when it is back.
@@ -132,7 +152,9 @@ class Reconnector:
 
     async def _wait_until_due(self) -> None:
         """Wait until a node is due or something changes. At the concurrency limit, wait for an attempt to finish."""
-        due = (
-            self._schedule.get_next_due_time(self._attempts) if len(self._attempts) < MAX_CONCURRENT_EXCHANGES else inf
-        )
-        await wait_for_event(self._changed, None if due == inf else max(0.0, due - monotonic()))
+        timeout_s = None
+        if len(self._attempts) < MAX_CONCURRENT_EXCHANGES:
+            due = self._schedule.get_next_due_time(self._attempts)
+            if due != inf:
+                timeout_s = max(0.0, due - monotonic())
+        await wait_for_event(self._changed, timeout_s)
