@@ -50,12 +50,16 @@ class Keys:
         return [self.rotation.run(), self._run_statements(first_sync), self.polling.run()]
 
     async def _run_statements(self, first_sync: asyncio.Event) -> None:
-        """After a change of owners, the saved revocations are new to the helper, which then drops every peer that it
-        has inherited and we haven't confirmed. The first sync confirms them, and removes the revoked ones itself."""
+        """Start applying statements after the first peer sync, or after _FIRST_SYNC_TIMEOUT_S.
+
+        After a change of owners, the saved revocations are new to the helper, which then drops every peer that it has
+        inherited and the agent hasn't confirmed. The first sync confirms them, and removes the revoked ones itself.
+        """
         await wait_for_event(first_sync, _FIRST_SYNC_TIMEOUT_S)
         await self.statements.run()
 
     def on_event(self, event: Event) -> None:
+        """Pass a gossip event about keys, statements or admission to the parts that it concerns."""
         match event:
             case KeyRecordReceived(record):
                 self.rotation.on_key_record_received(record)

@@ -10,17 +10,17 @@ new host name, the agent sets no peers and answers nobody until it has asked whe
     list it, and there is proof                  is a copy, and stays out for the rest of this run
     nobody answers                               asks again, and eventually carries on
 
-The proof is that a member keeps receiving tunnel traffic with this key, or that a door shows this node's certificate at
-an address where the original would be. It takes two rounds, by which time any door that has answered has also told this
-node whose word no longer counts. Members that list the key are ignored if more members don't, or a single liar could
-keep this node out.
+The proof is that a member keeps receiving tunnel traffic with this key, or that a node's door (swim/door.py) shows this
+node's certificate at an address where the original would be. It takes two rounds, by which time any door that has
+answered has also told this node which keys are revoked. Members that list the key are ignored if more members don't, or
+a single liar could keep this node out.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from ipaddress import ip_address
 from typing import Final
 
@@ -77,61 +77,90 @@ class OriginalSearch:
         self.problem = self._describe_doubt()
 
     def _describe_doubt(self) -> str:
-        """Return the problem to start with. A node without saved state may yet be handed its certificate."""
-        ownership, local_node = self._ownership, self._core.local_node
-        if ownership.needs_approval and (other := ownership.find_other_name()):
-            return Fault.APPROVED_AS_OTHER.encode(escape_name(other))
-        is_renamed = self._core.config.host_name != (local_node.host_name or self._name)
+        """Return the encoded fault that keeps this node out of the mesh when it starts, or "" if there is none."""
+        ownership = self._ownership
+        if ownership.needs_approval:
+            approved_name = ownership.find_other_name()
+            if approved_name:
+                return Fault.APPROVED_AS_OTHER.encode(escape_name(approved_name))
+
+        last_host_name = self._core.local_node.host_name or self._name
+        is_renamed = self._core.config.host_name != last_host_name
+        # A node without saved state may yet be handed its certificate.
         may_be_approved = bool(ownership.chain) or (ownership.has_owner and self._saved is None)
-        return Fault.SEEKING_ORIGINAL.encode(escape_name(self._name)) if is_renamed and may_be_approved else ""
+        if is_renamed and may_be_approved:
+            return Fault.SEEKING_ORIGINAL.encode(escape_name(self._name))
+        return ""
 
     async def run(self) -> None:
         """Search if there is any doubt. Return once this node may take part, which for a copy is never."""
         if read_fault(self.problem).fault is Fault.SEEKING_ORIGINAL:
-            self.problem = Fault.IS_COPY.encode(escape_name(self._name)) if await self._find_original() else ""
+            is_copy = await self._find_original()
+            self.problem = Fault.IS_COPY.encode(escape_name(self._name)) if is_copy else ""
         self.is_settled.set()
+
         if self.problem:
             log.error("%s", read_fault(self.problem))
-            await asyncio.Future()
+            await asyncio.Future()  # until cancelled
 
     async def _find_original(self) -> bool:
-        """Return whether the original is alive, by the table above. Tunnels that have outlived the last run settle
-        that at once, because a copy would have had to boot. Their traffic would also pass for proof of life."""
+        """Ask in rounds until it is clear whether the original is alive, by the table above, and return that."""
+        # Tunnels that have outlived the last run show that this is the original, because a copy would have had to boot.
+        # Their traffic would also pass for proof of life.
         if await self._helper.read_status():
             return False
+
         log.info("%s", read_fault(self.problem).cause)
         is_hidden_node = self._saved is not None and self._saved.is_hidden
         patience_s = HIDDEN_PATIENCE_S if is_hidden_node else PUBLIC_PATIENCE_S
         answered_at = monotonic()
         previous: _Answers = {}
+
         while self._core.config.join or self._core.known_nodes.nodes:
-            chain = self._ownership.chain
+            chain_before = self._ownership.chain
             answers = self._drop_outvoted(await self._ask(previous))
-            if any(self._proves_life(ip, previous[ip], answers[ip]) for ip in answers.keys() & previous.keys()):
+            answered_twice = answers.keys() & previous.keys()
+            if any(self._proves_life(ip, previous[ip], answers[ip]) for ip in answered_twice):
                 return True
-            listed = [member for view in answers.values() for member in self._list_key_holders(view)]
-            for member in listed:
-                self._original_addresses.update(self._addresses.list(member.endpoint.ip, member.meta, None))
-            if listed or chain != self._ownership.chain or any(map(self._shows_original, answers, answers.values())):
+
+            self._add_original_addresses(answers)
+            has_new_certificate = self._ownership.chain != chain_before
+            if has_new_certificate or self._hints_at_original(answers):
                 answered_at = monotonic()
             elif answers or monotonic() >= answered_at + patience_s:
                 break
+
             previous = answers
             await asyncio.sleep(ROUND_INTERVAL_S)
         return False
 
+    def _add_original_addresses(self, answers: _Answers) -> None:
+        """Remember the addresses at which the `answers` list a live member with this node's name and key."""
+        for view in answers.values():
+            for member in self._list_key_holders(view):
+                self._original_addresses.update(self._addresses.list(member.endpoint.ip, member.meta, None))
+
+    def _hints_at_original(self, answers: _Answers) -> bool:
+        """Return whether an answer lists this node's key as live, or shows its certificate where the original would
+        be. One such answer is no proof yet, but a reason to ask again."""
+        return any(self._lists_key(view) or self._shows_original(ip, view) for ip, view in answers.items())
+
     async def _ask(self, previous: Collection[Address]) -> _Answers:
-        """Ask for the members and for the tunnel to this node's name. Return the answers, including refusals."""
-        config, request = self._core.config, TunnelRequest(self._name)
+        """Ask several nodes for their members and for their tunnel to this node's name, among them those that answered
+        in the `previous` round. Return the answers that arrive in time, including refusals."""
+        config = self._core.config
         contacts = [contact.ip for contact in await resolve_contacts(config, self._core.gossip.dialler)]
         addresses = dict.fromkeys((*previous, *self._original_addresses, *contacts, *self._sample_remembered()))
-        queries = {
-            ip: asyncio.create_task(self._core.gossip.query_view(Endpoint(ip, config.cluster_port), request))
-            for ip in addresses
-            if not is_of_this_host(ip)
-        }
+
+        request = TunnelRequest(self._name)
+        queries = {}
+        for ip in addresses:
+            if not is_of_this_host(ip):
+                endpoint = Endpoint(ip, config.cluster_port)
+                queries[ip] = asyncio.create_task(self._core.gossip.query_view(endpoint, request))
         if not queries:
             return {}
+
         try:
             await asyncio.wait(queries.values(), timeout=ROUND_TIMEOUT_S)
             views = {ip: query.result() for ip, query in queries.items() if query.done()}
@@ -141,9 +170,12 @@ class OriginalSearch:
         return {ip: view for ip, view in views.items() if not view.failure or isinstance(view.failure, TurnedAway)}
 
     def _drop_outvoted(self, answers: _Answers) -> _Answers:
-        listing = {ip for ip, view in answers.items() if any(self._list_key_holders(view))}
-        denying = {ip for ip, view in answers.items() if view.nodes} - listing
-        return {ip: answers[ip] for ip in answers if ip not in listing} if len(denying) > len(listing) else answers
+        """Return `answers` without those that list this node's key as live, if more member lists don't have it."""
+        listing = {ip for ip, view in answers.items() if self._lists_key(view)}
+        denying = {ip for ip, view in answers.items() if view.nodes and ip not in listing}
+        if len(denying) <= len(listing):
+            return answers
+        return {ip: view for ip, view in answers.items() if ip not in listing}
 
     def _sample_remembered(self) -> list[Address]:
         """Return some addresses of remembered nodes, preferring the public ones that were alive."""
@@ -151,24 +183,42 @@ class OriginalSearch:
         self._core.rng.shuffle(nodes)
         nodes.sort(key=lambda node: node.last_state is not LastState.ALIVE)
         nodes.sort(key=lambda node: is_hidden(ip_address(node.gossip_addr), node.meta))
-        lists = (self._addresses.list(ip_address(node.gossip_addr), node.meta, node.proven_ip) for node in nodes)
-        return [ip for found in lists for ip in found][:MAX_ASKED]
+
+        addresses = []
+        for node in nodes:
+            addresses += self._addresses.list(ip_address(node.gossip_addr), node.meta, node.proven_ip)
+        return addresses[:MAX_ASKED]
 
     def _list_former_addresses(self) -> set[Address]:
-        """Return where this node was public. If all the others are hidden, there is nowhere else to ask."""
-        saved = self._saved
-        texts = () if saved is None else (saved.gossip_addr, saved.translated_addr)
-        return {make_endpoint(self._core.config.advertised_addr, 0).ip, *map(ip_address, filter(None, texts))}
+        """Return this node's address and the public ones of its last run, which is where the original would be. If all
+        the other nodes are hidden, there is nowhere else to ask."""
+        addresses = {make_endpoint(self._core.config.advertised_addr, 0).ip}
+        if self._saved is not None:
+            for text in (self._saved.gossip_addr, self._saved.translated_addr):
+                if text:
+                    addresses.add(ip_address(text))
+        return addresses
 
-    def _list_key_holders(self, view: ViewQueryFinished) -> Iterable[Member]:
-        members = (Member.from_push_pull_entry(entry) for entry in view.nodes if entry.name == self._name)
-        return (one for one in members if one.is_live and read_public_key(one.meta) == self._ownership.public_key)
+    def _list_key_holders(self, view: ViewQueryFinished) -> Iterator[Member]:
+        """Yield the live members in `view` that have this node's name and key."""
+        for entry in view.nodes:
+            if entry.name != self._name:
+                continue
+            member = Member.from_push_pull_entry(entry)
+            if member.is_live and read_public_key(member.meta) == self._ownership.public_key:
+                yield member
+
+    def _lists_key(self, view: ViewQueryFinished) -> bool:
+        return any(self._list_key_holders(view))
 
     def _shows_original(self, ip: Address, view: ViewQueryFinished) -> bool:
-        """Anybody with the cluster key can show a certificate, so that only counts where the original would be."""
+        """Return whether the node at `ip` has shown this node's certificate. Anybody with the cluster key can show a
+        certificate, so that only counts where the original would be."""
         return view.failure is TurnedAway.SAME_KEY and ip in self._original_addresses
 
     def _proves_life(self, ip: Address, earlier: ViewQueryFinished, later: ViewQueryFinished) -> bool:
+        """Return whether two successive answers from `ip` prove that the original is running: both come from the
+        original itself, or the member there has received more traffic with this node's key in between."""
         if earlier.tunnel is None or later.tunnel is None:
             return self._shows_original(ip, earlier) and self._shows_original(ip, later)
-        return any(self._list_key_holders(later)) and later.tunnel.rx_bytes > earlier.tunnel.rx_bytes
+        return self._lists_key(later) and later.tunnel.rx_bytes > earlier.tunnel.rx_bytes

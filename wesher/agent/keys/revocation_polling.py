@@ -26,15 +26,21 @@ class RevocationPolling:
             self._local_node.save_soon()
 
     def on_statements(self, event: StatementsReceived) -> None:
-        if event.door is not None and (shown := read_chain(event.statements[:1])) is not None:
-            self._local_node.revocation_sources.record_knock(RevocationSource(shown.public_key, event.door))
+        """If the statements answer a knock at a node's door (swim/door.py), record whose certificate it has shown."""
+        if event.door is None:
+            return
+        certificate = read_chain(event.statements[:1])
+        if certificate is not None:
+            self._local_node.revocation_sources.record_knock(RevocationSource(certificate.public_key, event.door))
 
     async def run(self) -> None:
         """Visit the sources in turn. Return if there is no owner. A revoked node pauses until it has a new token."""
-        ownership, sources = self._local_node.ownership, self._local_node.revocation_sources
+        ownership = self._local_node.ownership
+        sources = self._local_node.revocation_sources
         while ownership.has_owner:
             sources.remove(ownership.statements.revoked)
-            for endpoint in () if ownership.is_revoked else sources.take_next():
-                self._node.visit(endpoint, monotonic())
+            if not ownership.is_revoked:
+                for endpoint in sources.take_next():
+                    self._node.visit(endpoint, monotonic())
             self._gossip.process_output()
             await asyncio.sleep(VISIT_INTERVAL_S)

@@ -82,6 +82,7 @@ class KeyRotation:
         self._known_nodes = known_nodes
         self._log_limit = log_limit
         self._history = history
+
         self._logged_keys = local_node.keys
         self._switch_until = monotonic() + MAX_SWITCH_DELAY_S
         self._advanced_at = monotonic()
@@ -94,13 +95,13 @@ class KeyRotation:
     def problem(self) -> str:
         """An encoded fault if a new key is still unused after PENDING_KEY_WARNING_DELAY_S, else "". Ages the keys."""
         self._age_keys()
+        if self._ownership.has_owner:  # the rotation can't be continued, and the key just expires
+            return ""
+
         key = self._local_node.keys.pending_key
-        if (
-            key is None
-            or self._ownership.has_owner  # the rotation can't be continued, and the key just expires
-            or key.seconds_left is None
-            or key.seconds_left > UNUSED_KEY_LIFETIME_S - PENDING_KEY_WARNING_DELAY_S
-        ):
+        if key is None or key.seconds_left is None:
+            return ""
+        if key.seconds_left > UNUSED_KEY_LIFETIME_S - PENDING_KEY_WARNING_DELAY_S:
             return ""
         return Fault.KEY_UNUSED.encode(key.fingerprint.hex())
 
@@ -115,16 +116,23 @@ class KeyRotation:
         """Apply changes, and drop keys as they expire. Never return."""
         while True:
             self._changed.clear()
-            saved = await self._apply()
-            due = self._local_node.keys.seconds_until_next_drop if saved else SAVE_RETRY_INTERVAL_S
-            is_switching = self._node.keyring.keys()[0] != self._local_node.keys.primary.key
-            if is_switching:
-                due = HOLDERS_CHECK_INTERVAL_S
-            elif due is not None:
-                due = max(due, MIN_APPLY_INTERVAL_S)
+            is_saved = await self._apply()
+            timeout_s = self._choose_timeout(is_saved=is_saved)
             # Pause after a change rather than before it, because other members may already be using the new key.
             await asyncio.sleep(MIN_APPLY_INTERVAL_S)
-            await wait_for_event(self._changed, due)
+            await wait_for_event(self._changed, timeout_s)
+
+    def _choose_timeout(self, *, is_saved: bool) -> float | None:
+        """Return the seconds after which the keys must be applied again even without a change, or None for never."""
+        keys = self._local_node.keys
+        is_switching = self._node.keyring.keys()[0] != keys.primary.key  # gossip still encrypts with an older key
+        if is_switching:
+            return HOLDERS_CHECK_INTERVAL_S
+
+        timeout_s = keys.seconds_until_next_drop if is_saved else SAVE_RETRY_INTERVAL_S
+        if timeout_s is None:
+            return None
+        return max(timeout_s, MIN_APPLY_INTERVAL_S)
 
     # --- commands
 
@@ -132,32 +140,33 @@ class KeyRotation:
         """Handle `wesher key list`: drop expired keys, and return the others, each with the members that lack it."""
         self._age_keys()
         holders = self._find_key_holders()
-
-        def list_undetermined_members(key: HeldKey) -> list[str]:
-            return (
-                holders.get_undetermined_members(key.fingerprint)
-                if self._local_node.keys.get_role(key) is KeyRole.RETIRING
-                else []
-            )
-
+        keys = sorted(self._local_node.keys.held, key=lambda key: key.rank, reverse=True)
         return {
             "size": len(holders.fingerprints) + len(holders.go_nodes),
             "go_nodes": list(holders.go_nodes),
             "failed": list(holders.failed_nodes),
-            "keys": [
-                {
-                    "fingerprint": key.fingerprint.hex(),
-                    "state": self._local_node.keys.get_role(key).value,
-                    "epoch": key.epoch or None,
-                    "seconds_left": None if self._is_exempt_from_expiry(key) else round(key.seconds_left or 0),
-                    "without": sorted(
-                        {*holders.get_members_without(key.fingerprint)} - {*list_undetermined_members(key)}
-                    ),
-                    "unknown": list_undetermined_members(key),
-                    "not_using": holders.get_members_not_using(key.fingerprint),
-                }
-                for key in sorted(self._local_node.keys.held, key=lambda key: key.rank, reverse=True)
-            ],
+            "keys": [self._describe_key(key, holders) for key in keys],
+        }
+
+    def _describe_key(self, key: HeldKey, holders: KeyHolders) -> dict[str, Any]:
+        """Return one entry of `keys` in the answer to `wesher key list`."""
+        role = self._local_node.keys.get_role(key)
+        undetermined = []
+        if role is KeyRole.RETIRING:
+            undetermined = holders.get_undetermined_members(key.fingerprint)
+        lacking = set(holders.get_members_without(key.fingerprint)) - set(undetermined)
+
+        seconds_left = None
+        if not self._is_exempt_from_expiry(key):
+            seconds_left = round(key.seconds_left or 0)
+        return {
+            "fingerprint": key.fingerprint.hex(),
+            "state": role.value,
+            "epoch": key.epoch or None,
+            "seconds_left": seconds_left,
+            "without": sorted(lacking),
+            "unknown": undetermined,
+            "not_using": holders.get_members_not_using(key.fingerprint),
         }
 
     async def rotate_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -172,25 +181,32 @@ class KeyRotation:
         if seconds_since_2020() < MIN_VALID_TIME_S:
             raise CommandRefused(Fault.CLOCK_NOT_SET.encode())
         self._require_no_go_members()
+
         self._age_keys()
         holders = self._find_key_holders()
-        key, today = secrets.token_bytes(CLUSTER_KEY_SIZE), seconds_since_2020()
+        new_key = secrets.token_bytes(CLUSTER_KEY_SIZE)
+        today = seconds_since_2020()
 
         def with_pending_key(keys: ClusterKeys) -> ClusterKeys:
-            return keys if keys.pending_key is not None else cluster_keys.install_key(keys, key, today, grace)
+            if keys.pending_key is not None:
+                return keys
+            return cluster_keys.install_key(keys, new_key, today, grace)
 
-        keys = (
-            with_pending_key(self._local_node.keys)
-            if arguments.get("dry_run")
-            else await self._save_and_apply(with_pending_key)
-        )
+        is_dry_run = bool(arguments.get("dry_run"))
+        if is_dry_run:
+            keys = with_pending_key(self._local_node.keys)
+        else:
+            keys = await self._save_and_apply(with_pending_key)
         pending = keys.pending_key
         assert pending is not None  # noqa: S101 - with_pending_key installs one if there is none
-        is_new = pending.key == key
-        name = None if is_new and arguments.get("dry_run") else pending.fingerprint.hex()
-        if is_new and name is not None:
-            log.info("cluster key %s: sent to all nodes", name)
-        return {"new": is_new, "fingerprint": name, "grace": pending.grace, "failed": list(holders.failed_nodes)}
+
+        is_new = pending.key == new_key
+        fingerprint: str | None = pending.fingerprint.hex()
+        if is_new and is_dry_run:
+            fingerprint = None  # this key is thrown away
+        elif is_new:
+            log.info("cluster key %s: sent to all nodes", fingerprint)
+        return {"new": is_new, "fingerprint": fingerprint, "grace": pending.grace, "failed": list(holders.failed_nodes)}
 
     async def use_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Make all members encrypt with the installed key whose `fingerprint` is in `arguments`.
@@ -198,22 +214,17 @@ class KeyRotation:
         Raise CommandRefused if a member lacks the key, unless the list `without` in `arguments` names it.
         """
         self._require_no_owner()
-        key = next(
-            (key for key in self._local_node.keys.held if key.fingerprint.hex() == arguments.get("fingerprint")), None
-        )
-        if key is None:
-            raise CommandRefused(Fault.NO_SUCH_KEY.encode())
-        if self._local_node.keys.get_role(key) is KeyRole.RETIRING:
-            raise CommandRefused(Fault.KEY_REPLACED.encode())
+        key = self._require_usable_key(arguments.get("fingerprint"))
         self._require_no_go_members()
-        excused = arguments.get("without", [])
-        if not isinstance(excused, list):
+
+        excused_names = arguments.get("without", [])
+        if not isinstance(excused_names, list):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
-        lacking = [
-            name for name in self._find_key_holders().get_members_without(key.fingerprint) if name not in excused
-        ]
-        if lacking:
-            raise CommandRefused(Fault.KEY_LACKING.encode(encode_names(lacking, _MAX_LISTED_MEMBERS)))
+        names_without_key = self._find_key_holders().get_members_without(key.fingerprint)
+        unexcused_names = [name for name in names_without_key if name not in excused_names]
+        if unexcused_names:
+            raise CommandRefused(Fault.KEY_LACKING.encode(encode_names(unexcused_names, _MAX_LISTED_MEMBERS)))
+
         await self._save_and_apply(lambda keys: cluster_keys.use_key(keys, key.fingerprint))
         return {"fingerprint": key.fingerprint.hex()}
 
@@ -228,6 +239,7 @@ class KeyRotation:
             key = b""
         if len(key) != CLUSTER_KEY_SIZE:
             raise CommandRefused(Fault.BAD_REQUEST.encode())
+
         today = seconds_since_2020()
         await self._save_and_apply(lambda keys: cluster_keys.replace_all_keys(keys, key, today))
         return {"fingerprint": cluster_keys.fingerprint(key).hex()}
@@ -237,8 +249,19 @@ class KeyRotation:
             raise CommandRefused(Fault.OWNER_REVOKES.encode())
 
     def _require_no_go_members(self) -> None:
-        if go := self._find_key_holders().go_nodes:
-            raise CommandRefused(Fault.GO_MEMBERS.encode(encode_names(go, _MAX_LISTED_MEMBERS)))
+        go_nodes = self._find_key_holders().go_nodes
+        if go_nodes:
+            raise CommandRefused(Fault.GO_MEMBERS.encode(encode_names(go_nodes, _MAX_LISTED_MEMBERS)))
+
+    def _require_usable_key(self, fingerprint: object) -> HeldKey:
+        """Return the key with this `fingerprint` in hex. Raise CommandRefused if there is none, or it is retiring."""
+        keys = self._local_node.keys
+        key = next((key for key in keys.held if key.fingerprint.hex() == fingerprint), None)
+        if key is None:
+            raise CommandRefused(Fault.NO_SUCH_KEY.encode())
+        if keys.get_role(key) is KeyRole.RETIRING:
+            raise CommandRefused(Fault.KEY_REPLACED.encode())
+        return key
 
     # --- applying changes
 
@@ -256,8 +279,11 @@ class KeyRotation:
         async with self._applying:
             self._age_keys()
             keys = change(self._local_node.keys)
-            if keys is not self._local_node.keys and not await self._local_node.save(keys):
-                raise CommandRefused(Fault.KEY_NOT_SAVED.encode())
+            if keys is not self._local_node.keys:
+                is_saved = await self._local_node.save(keys)
+                if not is_saved:
+                    raise CommandRefused(Fault.KEY_NOT_SAVED.encode())
+
         self._age_keys()
         self._set_keys(change(self._local_node.keys))
         keys = self._local_node.keys
@@ -271,9 +297,9 @@ class KeyRotation:
             keys = self._local_node.keys
             if keys.primary.key != self._logged_keys.primary.key:
                 self._switch_until = monotonic() + MAX_SWITCH_DELAY_S
-            saved = await self._local_node.change(keys=keys, encryption_key=self._choose_encryption_key(keys))
+            is_saved = await self._local_node.change(keys=keys, encryption_key=self._choose_encryption_key(keys))
             self._report_changes(keys)
-            return saved
+            return is_saved
 
     def _choose_encryption_key(self, keys: ClusterKeys) -> bytes:
         """Return the primary key, unless a live member lacks it and needs an older one.
@@ -282,36 +308,45 @@ class KeyRotation:
         it too. Go nodes never get it. Other nodes are waited for no longer than MAX_SWITCH_DELAY_S, because a member
         can invent them.
         """
-        is_new = monotonic() < self._switch_until
+        is_primary_new = monotonic() < self._switch_until
         holders = self._find_key_holders()
-        lagging = {member.name for member in self._node.members() if member.is_live} & {*holders.go_nodes}
-        if is_new:
-            lagging.update(holders.get_members_without(keys.primary.fingerprint))
-        needed = {node.working_key for node in self._known_nodes.nodes if node.name in lagging}
-        return next((key.key for key in keys.held if key.fingerprint in needed), keys.primary.key)
+        live_names = {member.name for member in self._node.members() if member.is_live}
+        lagging_names = live_names.intersection(holders.go_nodes)
+        if is_primary_new:
+            lagging_names.update(holders.get_members_without(keys.primary.fingerprint))
+
+        needed_fingerprints = {node.working_key for node in self._known_nodes.nodes if node.name in lagging_names}
+        for key in keys.held:
+            if key.fingerprint in needed_fingerprints:
+                return key.key
+        return keys.primary.key
 
     def _find_key_holders(self) -> KeyHolders:
         is_admitted = self._ownership.is_admitted  # nobody waits for a revoked node
-        known = [node for node in self._known_nodes.nodes if is_admitted(node.name, node.meta or b"")]
-        return find_key_holders(self._node.members(), known)
+        admitted_nodes = [node for node in self._known_nodes.nodes if is_admitted(node.name, node.meta or b"")]
+        return find_key_holders(self._node.members(), admitted_nodes)
 
     def _take_log_slot(self, what: object) -> bool:
         return self._log_limit.allow(what, monotonic())
 
     def _is_exempt_from_expiry(self, key: HeldKey) -> bool:
         """Return whether `key` is the primary key, or is about to expire while a missing member needs it."""
-        left = key.seconds_left
-        return left is None or (left <= MIN_GRACE_S and key.fingerprint in self._needed_keys)
+        if key.seconds_left is None:
+            return True
+        return key.seconds_left <= MIN_GRACE_S and key.fingerprint in self._needed_keys
 
     def _age_keys(self) -> None:
-        """Deduct the elapsed time from each key, and wake `run` if one expires. It is then dropped, unless a missing
-        member needs it; `_known_nodes` is refreshed to check that."""
+        """Deduct the elapsed time from each key, and drop those that have expired, which wakes `run`.
+
+        A key is kept if a missing member needs it, so while any key can expire, `_known_nodes` is refreshed first.
+        """
         now = monotonic()
         before = self._local_node.keys
         if before.seconds_until_next_drop is not None and now >= self._observed_at + MIN_APPLY_INTERVAL_S:
             self._observed_at = now
             self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
             self._needed_keys = self._known_nodes.get_needed_keys()
+
         self._local_node.keys = cluster_keys.advance_time(before, now - self._advanced_at, self._needed_keys)
         self._advanced_at = now
         if len(self._local_node.keys.held) != len(before.held):
@@ -322,25 +357,30 @@ class KeyRotation:
 
         This isn't done as each record arrives, because only the last record of a push/pull shows which key is in use.
         """
-        before, self._logged_keys = self._logged_keys, keys
-        new = keys.primary
-        if new.key != before.primary.key:
-            self._history.add(
-                "key", detail=Fault.KEY_CHANGED.encode(new.fingerprint.hex(), before.primary.fingerprint.hex())
-            )
-            if self._take_log_slot(("sealing", new.fingerprint)):
-                log.warning(
-                    "cluster key %s replaces %s; update any option or file that has the old key (see wesher key show)",
-                    new.fingerprint.hex(),
-                    before.primary.fingerprint.hex(),
-                )
-        known = {key.key for key in before.held}
+        before = self._logged_keys
+        self._logged_keys = keys
+        if keys.primary.key != before.primary.key:
+            self._report_new_primary(keys.primary.fingerprint, before.primary.fingerprint)
+
+        known_keys = {key.key for key in before.held}
         for key in keys.held:
-            is_pending = key.key not in known and key.phase is KeyPhase.INSTALLED
+            is_pending = key.key not in known_keys and key.phase is KeyPhase.INSTALLED
             if is_pending and self._take_log_slot(("coming", key.fingerprint)):
                 log.info("cluster key %s: received, not in use yet", key.fingerprint.hex())
-        for name in {key.fingerprint for key in before.held} - {key.fingerprint for key in keys.held}:
-            if self._take_log_slot(("dropped", name)):
+
+        dropped = {key.fingerprint for key in before.held} - {key.fingerprint for key in keys.held}
+        for fingerprint in dropped:
+            if self._take_log_slot(("dropped", fingerprint)):
                 log.warning(
-                    "cluster key %s was dropped; nodes without a newer key can no longer talk to this one", name.hex()
+                    "cluster key %s was dropped; nodes without a newer key can no longer talk to this one",
+                    fingerprint.hex(),
                 )
+
+    def _report_new_primary(self, new_fingerprint: bytes, old_fingerprint: bytes) -> None:
+        self._history.add("key", detail=Fault.KEY_CHANGED.encode(new_fingerprint.hex(), old_fingerprint.hex()))
+        if self._take_log_slot(("sealing", new_fingerprint)):
+            log.warning(
+                "cluster key %s replaces %s; update any option or file that has the old key (see wesher key show)",
+                new_fingerprint.hex(),
+                old_fingerprint.hex(),
+            )

@@ -10,7 +10,7 @@ import asyncio
 import base64
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from wesher.agent.core import Core
@@ -63,13 +63,15 @@ class StatementExchange:
         self._helper = helper
         self._member_log = member_log
         self._on_applied = on_applied
+
         self._revoked_in_helper: set[bytes] = set()
         self._helper_error = 0  # the errno of the last revocation that the helper could not store
+        self._revoking = asyncio.Lock()  # a command and the task may be sending the same revocations
+        self._changed = asyncio.Event()
+
         self._logged_problem = ""
         self._ignored: dict[str, tuple[float, bytes]] = {}  # the time and the metadata, by name
         self._turned_away: dict[str, float] = {}  # when each node last disagreed about the owner, by name or address
-        self._revoking = asyncio.Lock()  # a command and the task may be sending the same revocations
-        self._changed = asyncio.Event()
 
     # --- problems
 
@@ -77,48 +79,96 @@ class StatementExchange:
     def problems(self) -> list[str]:
         """The encoded faults that concern ownership."""
         if not self._ownership.has_owner:
-            is_owned = any(
-                (meta := decode_or_none(one.meta)) and meta.is_signed for one in self._node.get_live_others()
-            )
-            return [Fault.OWNER_MISSING.encode()] if is_owned or self.ignored_names else []
-        ignored = Fault.UNSIGNED_IGNORED.encode(encode_names(names)) if (names := self.ignored_names) else ""
-        return [
-            problem for problem in (self._own_problem, ignored, self._token_problem, *self._list_expiries()) if problem
-        ]
+            if self._has_signed_member() or self.ignored_names:
+                return [Fault.OWNER_MISSING.encode()]
+            return []
+
+        reports = (
+            self._own_problem,
+            self._describe_ignored_nodes(),
+            self._token_problem,
+            self._describe_expired_tokens(),
+            self._describe_expiring_tokens(),
+        )
+        return [report for report in reports if report]
+
+    def _describe_ignored_nodes(self) -> str:
+        names = self.ignored_names
+        if not names:
+            return ""
+        return Fault.UNSIGNED_IGNORED.encode(encode_names(names))
+
+    def _has_signed_member(self) -> bool:
+        for member in self._node.get_live_others():
+            meta = decode_or_none(member.meta)
+            if meta is not None and meta.is_signed:
+                return True
+        return False
 
     @property
     def _token_problem(self) -> str:
         """The encoded fault for overlapping ranges, which owners can sign if they don't know of each other's tokens."""
         pair = find_overlapping_tokens(self._ownership.statements.tokens)
-        return "" if pair is None else Fault.TOKENS_OVERLAP.encode(encode_names([f"{one.prefix}*" for one in pair]))
+        if pair is None:
+            return ""
+        patterns = [f"{token.prefix}*" for token in pair]
+        return Fault.TOKENS_OVERLAP.encode(encode_names(patterns))
 
-    def _list_expiries(self) -> Iterator[str]:
-        """Yield the encoded faults for the nodes whose tokens have expired but that are still running, and for those
-        whose tokens will soon."""
-        now, has_passed = monotonic(), self._ownership.has_passed
-        live = {member.name: read_expiry(member.meta) for member in self._node.members() if member.is_live}
-        heard = {name: read_expiry(meta) for name, (at, meta) in self._ignored.items() if now - at < IGNORED_EXPIRY_S}
-        heard |= self._ownership.list_expired_callers(IGNORED_EXPIRY_S)
-        if expired := {name: at for name, at in heard.items() if has_passed(at) and name not in live}:
-            yield Fault.TOKEN_EXPIRED.encode(encode_names(expired), format_date(min(expired.values())))
+    def _describe_expired_tokens(self) -> str:
+        """Return an encoded fault for the ignored nodes that still run although their tokens have expired, else ""."""
+        expiries = {name: read_expiry(meta) for name, meta in self._list_recently_ignored().items()}
+        expiries |= self._ownership.list_expired_callers(IGNORED_EXPIRY_S)
+
+        live_names = {member.name for member in self._node.members() if member.is_live}
+        expired = {
+            name: expires_at
+            for name, expires_at in expiries.items()
+            if self._ownership.has_passed(expires_at) and name not in live_names
+        }
+        if not expired:
+            return ""
+        return Fault.TOKEN_EXPIRED.encode(encode_names(expired), format_date(min(expired.values())))
+
+    def _describe_expiring_tokens(self) -> str:
+        """Return an encoded fault for the live nodes whose token expires next, if that is within EXPIRY_NOTICE_S, else
+        an empty string."""
         soon = seconds_since_2020() + EXPIRY_NOTICE_S
-        if expiring := {name: at for name, at in sorted(live.items()) if 0 < at <= soon and not has_passed(at)}:
-            first = min(expiring.values())
-            names = encode_names(name for name, at in expiring.items() if at == first)
-            yield Fault.TOKEN_EXPIRES.encode(names, format_date(first))
+        expiring = {}
+        for member in self._node.members():
+            if not member.is_live:
+                continue
+            expires_at = read_expiry(member.meta)  # 0 for never
+            if 0 < expires_at <= soon and not self._ownership.has_passed(expires_at):
+                expiring[member.name] = expires_at
+        if not expiring:
+            return ""
+
+        first_expiry = min(expiring.values())
+        names = sorted(name for name, expires_at in expiring.items() if expires_at == first_expiry)
+        return Fault.TOKEN_EXPIRES.encode(encode_names(names), format_date(first_expiry))
+
+    def _list_recently_ignored(self) -> dict[str, bytes]:
+        """Return the metadata of the nodes that gossip has ignored within IGNORED_EXPIRY_S, by name."""
+        now = monotonic()
+        return {name: meta for name, (heard_at, meta) in self._ignored.items() if now - heard_at < IGNORED_EXPIRY_S}
 
     @property
     def _own_problem(self) -> str:
         """The encoded fault that explains why the members ignore this node, or an empty string if they don't."""
-        if self._ownership.is_revoked:
-            is_own_key = self._ownership.public_key in self._ownership.statements.revoked
-            return (Fault.KEY_REVOKED_HERE if is_own_key else Fault.TOKEN_REVOKED_HERE).encode()
-        if self._ownership.has_passed(self._ownership.expires_at):
-            return Fault.TOKEN_EXPIRED_HERE.encode(format_date(self._ownership.expires_at))
-        if not self._ownership.needs_approval:
+        ownership = self._ownership
+        if ownership.is_revoked:
+            if ownership.public_key in ownership.statements.revoked:
+                return Fault.KEY_REVOKED_HERE.encode()
+            return Fault.TOKEN_REVOKED_HERE.encode()
+        if ownership.has_passed(ownership.expires_at):
+            return Fault.TOKEN_EXPIRED_HERE.encode(format_date(ownership.expires_at))
+        if not ownership.needs_approval:
             return ""
-        is_reserved = any(self._node.identity.name.startswith(one.prefix) for one in self._ownership.statements.tokens)
-        return (Fault.NEEDS_TOKEN if is_reserved else Fault.NOT_SIGNED_HERE).encode()
+
+        name = self._node.identity.name
+        if any(name.startswith(token.prefix) for token in ownership.statements.tokens):
+            return Fault.NEEDS_TOKEN.encode()
+        return Fault.NOT_SIGNED_HERE.encode()
 
     @property
     def ignored_names(self) -> list[str]:
@@ -128,58 +178,105 @@ class StatementExchange:
         """
         if self._ownership.is_revoked or self._ownership.has_passed(self._ownership.expires_at):
             return []
-        statements, now = self._ownership.statements, monotonic()
-        recent = [(name, meta) for name, (at, meta) in self._ignored.items() if now - at < IGNORED_EXPIRY_S]
-        recent = [(name, meta) for name, meta in recent if not self._ownership.has_passed(read_expiry(meta))]
-        others = {one.name for one in self._node.members()} | {one.name for one in statements.certificates}
-        heard = [name for name, meta in recent if name not in others and not is_revoked(meta, statements.revoked)]
-        live = {member.name for member in self._node.get_live_others()}
-        dialled = [name for name, at in self._turned_away.items() if now - at < IGNORED_EXPIRY_S and name not in live]
-        remembered = {node.name for node in self._known_nodes.nodes if not node.is_mere_contact}
-        dialled = [name for name in dialled if not live or name in remembered]
-        return [*dict.fromkeys((*heard, *dialled))][:MAX_IGNORED_NAMES]
+        names = self._list_unapproved_in_gossip() + self._list_unapproved_dialled()
+        return list(dict.fromkeys(names))[:MAX_IGNORED_NAMES]
+
+    def _list_unapproved_in_gossip(self) -> list[str]:
+        """Return the recently ignored nodes that simply lack approval: they have neither expired nor been revoked, and
+        no member or certificate has their name by now."""
+        statements = self._ownership.statements
+        accepted_names = {member.name for member in self._node.members()}
+        accepted_names.update(certificate.name for certificate in statements.certificates)
+
+        names = []
+        for name, meta in self._list_recently_ignored().items():
+            has_expired = self._ownership.has_passed(read_expiry(meta))
+            if not has_expired and name not in accepted_names and not is_revoked(meta, statements.revoked):
+                names.append(name)
+        return names
+
+    def _list_unapproved_dialled(self) -> list[str]:
+        """Return the names or addresses of the nodes that have recently disagreed about the owner when dialled.
+
+        Once this node has a live member, only the remembered members that are missing count.
+        """
+        names = list(self._list_recent_disagreements(monotonic()))
+        live_names = self._list_live_names()
+        if not live_names:
+            return names
+        remembered_names = {node.name for node in self._known_nodes.nodes if not node.is_mere_contact}
+        return [name for name in names if name in remembered_names and name not in live_names]
+
+    def _list_recent_disagreements(self, now: float) -> dict[str, float]:
+        """Return the entries of `_turned_away` that are less than IGNORED_EXPIRY_S old."""
+        return {name: at for name, at in self._turned_away.items() if now - at < IGNORED_EXPIRY_S}
+
+    def _list_live_names(self) -> set[str]:
+        return {member.name for member in self._node.get_live_others()}
 
     def explain_absence(self, name: str) -> str:
-        """Return an encoded fault if the node `name` is unapproved or revoked, else an empty string."""
+        """Return an encoded fault if the node `name` is unapproved, revoked or expired, else an empty string."""
         if name in self.ignored_names:
             return Fault.PEER_NOT_SIGNED.encode()
+
         meta = self._known_nodes.get_metadata(self._node.members()).get(name)
         revoked = self._ownership.statements.revoked
         if read_public_key(meta) in revoked:
             return Fault.PEER_REVOKED.encode()
         if is_revoked(meta, revoked):
             return Fault.PEER_TOKEN_REVOKED.encode()
-        return Fault.PEER_TOKEN_EXPIRED.encode() if self._ownership.has_passed(read_expiry(meta)) else ""
+        if self._ownership.has_passed(read_expiry(meta)):
+            return Fault.PEER_TOKEN_EXPIRED.encode()
+        return ""
 
     def on_node_ignored(self, name: str, meta: bytes) -> None:
         """Record that gossip has mentioned an unapproved node. Revoked nodes don't count."""
         if is_revoked(meta, self._ownership.statements.revoked):
             return
+
         now = monotonic()
-        self._ignored = {known: seen for known, seen in self._ignored.items() if now - seen[0] < IGNORED_EXPIRY_S}
+        for ignored_name, (heard_at, _) in list(self._ignored.items()):
+            if now - heard_at >= IGNORED_EXPIRY_S:
+                del self._ignored[ignored_name]
         if name in self._ignored or len(self._ignored) < MAX_IGNORED_NAMES:
             self._ignored[name] = now, meta
 
     def on_turned_away(self, endpoint: Endpoint, reason: TurnedAway) -> None:
-        """Record that the node at `endpoint` disagrees about the owner. That explains why a remembered node is missing,
-        or why this one is alone. Any other host is a stranger, and a revoked node is expected to disagree."""
-        ip, revoked, now = str(endpoint.ip), self._ownership.statements.revoked, monotonic()
-        there = [node for node in self._known_nodes.nodes if ip in (node.gossip_addr, node.proven_addr)]
+        """Record that the node at `endpoint` disagrees about the owner, if that is the `reason`.
+
+        It explains why a remembered node is missing, or why this one is alone. Any other host is a stranger, and a
+        revoked node is expected to disagree, so neither is recorded.
+        """
         is_same_owner = reason in (TurnedAway.NOT_ACCEPTED, TurnedAway.SAME_KEY)
-        if is_same_owner or any(is_revoked(node.meta, revoked) for node in there):
+        if is_same_owner:
             return
-        live = {member.name for member in self._node.get_live_others()}
-        missing = [node.name for node in there if node.meta and node.name not in live and not is_transient(node.meta)]
-        self._turned_away = {name: at for name, at in self._turned_away.items() if now - at < IGNORED_EXPIRY_S}
-        self._turned_away |= dict.fromkeys(missing or ([] if live else [ip]), now)
+        ip = str(endpoint.ip)
+        nodes_there = [node for node in self._known_nodes.nodes if ip in (node.gossip_addr, node.proven_addr)]
+        if any(is_revoked(node.meta, self._ownership.statements.revoked) for node in nodes_there):
+            return
+
+        now = monotonic()
+        self._turned_away = self._list_recent_disagreements(now)
+
+        live_names = self._list_live_names()
+        missing_names = [
+            node.name
+            for node in nodes_there
+            if node.meta and node.name not in live_names and not is_transient(node.meta)
+        ]
+        for name in missing_names:
+            self._turned_away[name] = now
+        if not missing_names and not live_names:
+            self._turned_away[ip] = now
 
     # --- statements
 
     def on_statements_received(self, statements: Sequence[SignedStatement]) -> None:
         """Merge another node's statements. `Ownership` gives up on a batch after too many bad signatures, so they are
         shuffled: every valid one gets through eventually."""
-        unknown = [signed for signed in statements if not self._ownership.has_statement(signed)]
-        if self._ownership.merge(self._rng.sample(unknown, len(unknown))):
+        unknown = self._select_unknown(statements)
+        shuffled = self._rng.sample(unknown, len(unknown))
+        if self._ownership.merge(shuffled):
             self._on_merged(unknown, MAX_NEWS)
 
     async def add_statements(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -188,10 +285,11 @@ class StatementExchange:
         Raise CommandRefused, and add none, unless all of them are valid here.
         """
         try:
-            found = [base64.b64decode(text, validate=True) for text in arguments["statements"]]
-            statements = [*map(SignedStatement.from_bytes, found)]
+            raw_statements = [base64.b64decode(text, validate=True) for text in arguments["statements"]]
+            statements = [SignedStatement.from_bytes(raw) for raw in raw_statements]
         except (KeyError, TypeError, ValueError):
             raise CommandRefused(Fault.BAD_REQUEST.encode()) from None
+
         if not self._ownership.is_valid_batch(statements):
             raise CommandRefused(Fault.WRONG_SIGNATURE.encode())
         if self._ownership.includes_token_certificate(statements):
@@ -199,7 +297,8 @@ class StatementExchange:
                 check_room_for_token(self._subnets)
             except ValueError:
                 raise CommandRefused(Fault.TOO_MANY_ROUTES.encode()) from None
-        unknown = [signed for signed in statements if not self._ownership.has_statement(signed)]
+
+        unknown = self._select_unknown(statements)
         if self._ownership.merge_local(statements):
             self._on_merged(unknown, len(unknown))  # nobody else has them yet
         await self._apply()
@@ -211,35 +310,59 @@ class StatementExchange:
             "statements": [base64.b64encode(bytes(signed)).decode("ascii") for signed in self._ownership.statements]
         }
 
+    def _select_unknown(self, statements: Iterable[SignedStatement]) -> list[SignedStatement]:
+        return [signed for signed in statements if not self._ownership.has_statement(signed)]
+
     def _on_merged(self, candidates: Sequence[SignedStatement], max_news: int) -> None:
         """Gossip and report those of `candidates` that have made it into the set, and wake the task that applies them.
-        Revoked members go at once, before gossip can tell them anything else."""
-        new = [signed for signed in candidates if self._ownership.has_statement(signed)]
-        decoded = [read_statement(signed) for signed in new]
-        if len(new) <= max_news:
-            self._node.broadcast_statements(new)
-            # A node that joins also gets the certificates of those who were members long before it.
-            members = {
-                one.name for one in self._node.get_live_others() if self._ownership.find_certificate(one.name, one.meta)
-            }
-            for name in (one.name for one in decoded if isinstance(one, Certificate) and one.name not in members):
-                self._member_log.report("approved", name)
-        if revoked := {one.public_key for one in decoded if isinstance(one, Revocation)}:
-            for name, meta in self._known_nodes.get_metadata(self._node.members()).items():
-                if is_revoked(meta, revoked):
-                    self._member_log.report("revoked", name)
+
+        If they are more than `max_news`, they aren't gossiped, and only revocations are reported. Revoked members are
+        evicted at once, before gossip can tell them anything else.
+        """
+        new_statements = [signed for signed in candidates if self._ownership.has_statement(signed)]
+        decoded = [read_statement(signed) for signed in new_statements]
+        if len(new_statements) <= max_news:
+            self._node.broadcast_statements(new_statements)
+            self._report_approvals(statement for statement in decoded if isinstance(statement, Certificate))
+
+        revoked_keys = {statement.public_key for statement in decoded if isinstance(statement, Revocation)}
+        if revoked_keys:
+            self._report_revocations(revoked_keys)
             self._turned_away.clear()  # it may list a revoked node by its address; the others return at the next dial
+
         self._node.evict_refused(monotonic())
         self._changed.set()
 
+    def _report_approvals(self, certificates: Iterable[Certificate]) -> None:
+        """Report the nodes that these new `certificates` approve, except live members that show one already. A node
+        that joins also gets the certificates of those who were members long before it."""
+        approved_members = {
+            member.name
+            for member in self._node.get_live_others()
+            if self._ownership.find_certificate(member.name, member.meta)
+        }
+        for certificate in certificates:
+            if certificate.name not in approved_members:
+                self._member_log.report("approved", certificate.name)
+
+    def _report_revocations(self, revoked_keys: set[bytes]) -> None:
+        for name, meta in self._known_nodes.get_metadata(self._node.members()).items():
+            if is_revoked(meta, revoked_keys):
+                self._member_log.report("revoked", name)
+
     async def run(self) -> None:
-        """Apply new statements until cancelled. Return at once if there is no owner."""
+        """Apply new statements until cancelled. Return at once if there is no owner.
+
+        While there are none, regularly check for expired tokens, and retry revocations that the helper couldn't store.
+        """
         while self._ownership.has_owner:
             self._changed.clear()
             await self._apply()
+
             while not self._changed.is_set():
                 await wait_for_event(self._changed, RETRY_INTERVAL_S)
-                if self._ownership.set_wall_clock(seconds_since_2020()):
+                may_admission_change = self._ownership.set_wall_clock(seconds_since_2020())
+                if may_admission_change:
                     self._node.evict_refused(monotonic())
                     self._changed.set()
                 await self._revoke_in_helper()
@@ -257,23 +380,28 @@ class StatementExchange:
     async def _revoke_in_helper(self) -> None:
         """Send the helper the revocations that it lacks. Any that it can't store are sent again later."""
         async with self._revoking:
-            previous_error, self._helper_error = self._helper_error, 0
+            previous_error = self._helper_error
+            self._helper_error = 0
             for key, signed in list(self._ownership.statements.revoked.items()):
-                if key not in self._revoked_in_helper:
-                    try:
-                        await self._helper.revoke(key, signed.signature)
-                    except HelperRefused as refusal:
-                        self._helper_error = refusal.errno
-                    else:
-                        self._revoked_in_helper.add(key)
+                if key in self._revoked_in_helper:
+                    continue
+                try:
+                    await self._helper.revoke(key, signed.signature)
+                except HelperRefused as refusal:
+                    self._helper_error = refusal.errno
+                else:
+                    self._revoked_in_helper.add(key)
+
             if self._helper_error not in (0, previous_error):
                 reason = os.strerror(self._helper_error)
                 log.error("the helper cannot store a revocation: %s; will retry", reason)
 
     def _log_own_problem(self) -> None:
         """Log once when the members start ignoring this node, and once when they stop."""
-        previous, self._logged_problem = self._logged_problem, self._own_problem
+        previous = self._logged_problem
+        self._logged_problem = self._own_problem
         if self._logged_problem and self._logged_problem != previous:
             log.warning("%s", read_fault(self._logged_problem))
         elif previous and not self._logged_problem:
-            log.info("%s has approved this node", "a token" if self._ownership.has_token else "an owner")
+            approver = "a token" if self._ownership.has_token else "an owner"
+            log.info("%s has approved this node", approver)
