@@ -48,24 +48,36 @@ log = logging.getLogger("agent")
 def build_public_view(status: Mapping[str, Any], members: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the public part of the results of `build_status` and `build_members`."""
     return {
-        "status": {
-            "version": status["version"],
-            "node": _select(status["node"], _NODE_FIELDS),
-            "mesh": _select(status["mesh"], _MESH_FIELDS),
-            "problems": [_withhold_values(problem) for problem in status["problems"]],
-            "refused": [
-                {"name": one["name"]} | {part: _withhold_values(one[part]) for part in ("peer_reason", "hosts_reason")}
-                for one in status["refused"]
-            ],
-            "subnets": [
-                _select(one, _SUBNET_FIELDS) | {"others": [_select(other, _GATEWAY_FIELDS) for other in one["others"]]}
-                for one in status["subnets"]
-            ],
-            "routes": [_select(route, _ROUTE_FIELDS) for route in status["routes"]],
-            "peers": [_select(peer, _PEER_FIELDS) for peer in status["peers"]],
-        },
+        "status": _build_public_status(status),
         "members": [_select(member, _MEMBER_FIELDS) for member in members],
     }
+
+
+def _build_public_status(status: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "version": status["version"],
+        "node": _select(status["node"], _NODE_FIELDS),
+        "mesh": _select(status["mesh"], _MESH_FIELDS),
+        "problems": [_withhold_values(problem) for problem in status["problems"]],
+        "refused": [_build_public_refusal(refusal) for refusal in status["refused"]],
+        "subnets": [_build_public_subnet(subnet) for subnet in status["subnets"]],
+        "routes": [_select(route, _ROUTE_FIELDS) for route in status["routes"]],
+        "peers": [_select(peer, _PEER_FIELDS) for peer in status["peers"]],
+    }
+
+
+def _build_public_refusal(refusal: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "name": refusal["name"],
+        "peer_reason": _withhold_values(refusal["peer_reason"]),
+        "hosts_reason": _withhold_values(refusal["hosts_reason"]),
+    }
+
+
+def _build_public_subnet(subnet: Mapping[str, Any]) -> dict[str, Any]:
+    entry = _select(subnet, _SUBNET_FIELDS)
+    entry["others"] = [_select(gateway, _GATEWAY_FIELDS) for gateway in subnet["others"]]
+    return entry
 
 
 def _select(entry: Mapping[str, Any], fields: Iterable[str]) -> dict[str, Any]:
@@ -73,9 +85,10 @@ def _select(entry: Mapping[str, Any], fields: Iterable[str]) -> dict[str, Any]:
 
 
 def _withhold_values(fault: str) -> str:
-    """A fault's values include endpoints, contacts and the fingerprints of keys, so only a fault without any passes."""
-    found = read_fault(fault)
-    return Fault.WITHHELD.encode() if found.values else found.fault.encode()
+    """Return the encoded `fault` if it has no values, and otherwise Fault.WITHHELD. Values may be endpoints, contacts
+    or the fingerprints of keys."""
+    diagnosis = read_fault(fault)
+    return Fault.WITHHELD.encode() if diagnosis.values else diagnosis.fault.encode()
 
 
 class PublicFile:
@@ -83,7 +96,8 @@ class PublicFile:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._fd = self._watch_fd = -1
+        self._fd = -1
+        self._watch_fd = -1
         self._task: asyncio.Task[None] | None = None
 
     def create(self) -> None:
@@ -108,15 +122,20 @@ class PublicFile:
             os.unlink(self._path)
 
     async def _serve(self, build_view: Callable[[], Awaitable[object]]) -> None:
-        """No failure may stop the agent, or a user who could cause it would have a way to do that."""
+        """Write a fresh view whenever a user has opened the file, and pause after each.
+
+        No failure may stop the agent, or a user who could cause that failure would have a way to stop it.
+        """
         try:
             self._write(READY)
             for serial in itertools.count():
                 await self._wait_for_reader()
                 began_at = monotonic()
-                body = json.dumps(await build_view()).encode("ascii")
+                view = await build_view()
+                body = json.dumps(view).encode("ascii")
                 with suppress(OSError):  # the file system is full, and the reader will give up
                     self._write(encode_view(serial, body))
+
                 pause_s = (monotonic() - began_at) * _PAUSE_PER_WORK
                 await asyncio.sleep(min(max(pause_s, _MIN_PAUSE_S), _MAX_PAUSE_S))
         except HelperGone:
@@ -127,7 +146,8 @@ class PublicFile:
 
     async def _wait_for_reader(self) -> None:
         """Return once the file has been opened since the last call. The loop watches only while this waits."""
-        loop, is_opened = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        is_opened = asyncio.Event()
         loop.add_reader(self._watch_fd, is_opened.set)
         await is_opened.wait()
         loop.remove_reader(self._watch_fd)

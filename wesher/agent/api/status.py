@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from privhelper.addressing import Address
 from privhelper.owner import get_prefix_length
@@ -26,6 +26,7 @@ from wesher.agent.mesh.peer_selection import Refusal
 from wesher.agent.mesh.traversal.attempts import RelayReason
 from wesher.agent.swim.member import Member
 from wesher.agent.tunnels.session import HelperSession
+from wesher.common.admission.statements import Certificate
 from wesher.common.host.peer_status import PeerStatus
 from wesher.common.metadata.node import (
     NodeMeta,
@@ -105,101 +106,215 @@ def build_status(
     problems         this node's encoded faults, where no other field shows them
     subnets          the accepted subnets, with their gateways
     routes           the subnets that this node is a gateway for
-    traversals       the result of `HolePuncher.explain`
-    carriers         `Carriers.remotes`
+    traversals       why each hidden peer would be relayed, and when to try again (`HolePuncher.explain`)
+    carriers         the far end of each TCP connection that carries a tunnel, by port (`Carriers.remotes`)
     narrow           the peers with a direct path that drops full-sized packets
     waiting          the result of `build_waiting`
     """
-    gateways = {subnet["gateway"] for subnet in subnets}
-    is_staying_out = any(read_fault(problem).fault in _NOT_TRYING for problem in problems)
+    entries = _select_status_entries(members, subnets, problems)
+    own_entry = next(entry for entry in entries if entry["name"] == me.name)
+    tunnel_table = _TunnelTable(entries, tunnels, carriers, traversals, narrow, unix_time)
+    failed_dials_by_addr = {str(endpoint): count for endpoint, count in failed_dials.items()}
 
-    def is_listed(entry: Mapping[str, Any]) -> bool:
-        if entry["state"] == "failed":
-            return not is_staying_out and (entry["token"] is None or entry["name"] in gateways)
-        return bool(entry["in_gossip"])
-
-    entries = [*filter(is_listed, members)]
-    own = next(entry for entry in entries if entry["name"] == me.name)
-    states = Counter(entry["state"] for entry in entries)
-    round_trip = {name: round(seconds * 1000, 2) for name, seconds in round_trips.items()}
-    dials = {str(endpoint): count for endpoint, count in failed_dials.items()}
-    by_key = {_encode_base64(tunnel.public_key): tunnel for tunnel in tunnels}
-    carried = {key: replace(one, endpoint=carriers.get(one.port)) for key, one in by_key.items() if _is_carried(one)}
-    by_key |= carried
-    over_tcp = {entry["name"] for entry in entries if entry["public_key"] in carried}
-    names = {entry["overlay_addr"]: entry["name"] for entry in entries}
-    pinned, own_meta = session.pinned, decode_or_none(me.meta)
-
-    def build_tunnel_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
-        fields = _build_tunnel_fields(by_key.get(entry["public_key"]), unix_time, names)
-        path = _build_path_fields(fields, traversals.get(entry["name"]))
-        if path["path"] == "relayed" and entry["name"] in narrow:
-            path |= {"path_reason": RelayReason.NARROW.value, "direct_retry_s": None}
-        if path["path"] is not None and (fields["relay"] or entry["name"]) in over_tcp:
-            path |= {"path_reason": "over_tcp", "direct_retry_s": None}
-        return fields | path
+    peers = []
+    for entry in entries:
+        if entry["name"] == me.name:
+            continue
+        peer = {field: entry[field] for field in _PEER_FIELDS}
+        peer |= tunnel_table.build_fields(entry)
+        peer |= _build_gossip_fields(entry, round_trips, missed_pings, failed_dials_by_addr)
+        peers.append(peer)
 
     return {
         "version": VERSION,
-        "node": {
-            "name": me.name,
-            "overlay_addr": str(session.address),
-            "public_key": _encode_base64(pinned.public_key),
-            "gossip_key": _encode_base64(gossip_key) or None,
-            "gossip_addr": str(me.endpoint),
-            "local_addr": None if own_meta is None or own_meta.local_addr is None else str(own_meta.local_addr),
-            "hidden": is_hidden(me.endpoint.ip, me.meta),
-            "interface": pinned.interface,
-            "wireguard_port": pinned.wireguard_port,
-            "backend": pinned.backend.name.lower(),
-            "keepalive_s": pinned.keepalive,
-            "uptime_s": round(uptime, 1),
-            "approved": own["approved"],
-        },
-        "mesh": {
-            "size": states["alive"] + states["suspect"],
-            **{name: states[name] for name in STATE_NAMES.values()},
-            "health_score": health_score,
-        },
+        "node": _build_node_fields(session, me, gossip_key, uptime, is_approved=own_entry["approved"]),
+        "mesh": _build_mesh_fields(entries, health_score),
         "problems": list(problems),
         "refused": [asdict(refusal) for refusal in refused],
         "subnets": list(subnets),
         "routes": list(routes),
         "waiting": list(waiting),
-        "peers": [
-            {name: entry[name] for name in _PEER_FIELDS}
-            | build_tunnel_fields(entry)
-            | {
-                "rtt_ms": round_trip.get(entry["name"]) if entry["state"] in LIVE_STATES else None,
-                "missed_pings": missed_pings.get(entry["name"], 0),
-                "failed_dials": dials.get(entry["gossip_addr"], 0) if entry["in_gossip"] else 0,
-            }
-            for entry in entries
-            if entry["name"] != me.name
-        ],
+        "peers": peers,
     }
+
+
+def _select_status_entries(
+    members: Iterable[Mapping[str, Any]], subnets: Iterable[Mapping[str, Any]], problems: Iterable[str]
+) -> list[Mapping[str, Any]]:
+    """Return the `members` that the status shows: those in gossip, and the failed ones that matter.
+
+    A failed member doesn't matter if this node isn't trying to reach anybody, or if a token has admitted it and it is
+    not the gateway of one of the `subnets`.
+    """
+    gateways = {subnet["gateway"] for subnet in subnets}
+    is_trying = not any(read_fault(problem).fault in _NOT_TRYING for problem in problems)
+
+    entries = []
+    for entry in members:
+        if entry["state"] == "failed":
+            is_shown = is_trying and (entry["token"] is None or entry["name"] in gateways)
+        else:
+            is_shown = entry["in_gossip"]
+        if is_shown:
+            entries.append(entry)
+    return entries
+
+
+def _build_node_fields(
+    session: HelperSession, me: Member, gossip_key: bytes, uptime: float, *, is_approved: bool | None
+) -> dict[str, Any]:
+    """Return the part of the status that describes this node. `is_approved` is None in a mesh without an owner."""
+    pinned = session.pinned
+    meta = decode_or_none(me.meta)
+    local_addr = None
+    if meta is not None and meta.local_addr is not None:
+        local_addr = str(meta.local_addr)
+
+    return {
+        "name": me.name,
+        "overlay_addr": str(session.address),
+        "public_key": _encode_base64(pinned.public_key),
+        "gossip_key": _encode_base64(gossip_key) or None,
+        "gossip_addr": str(me.endpoint),
+        "local_addr": local_addr,
+        "hidden": is_hidden(me.endpoint.ip, me.meta),
+        "interface": pinned.interface,
+        "wireguard_port": pinned.wireguard_port,
+        "backend": pinned.backend.name.lower(),
+        "keepalive_s": pinned.keepalive,
+        "uptime_s": round(uptime, 1),
+        "approved": is_approved,
+    }
+
+
+def _build_mesh_fields(entries: Iterable[Mapping[str, Any]], health_score: int) -> dict[str, int]:
+    """Return the number of live members, the number in each state, and gossip's health score."""
+    counts = Counter(entry["state"] for entry in entries)
+    fields = {"size": counts["alive"] + counts["suspect"]}
+    for state in STATE_NAMES.values():
+        fields[state] = counts[state]
+    fields["health_score"] = health_score
+    return fields
+
+
+def _build_gossip_fields(
+    entry: Mapping[str, Any],
+    round_trips: Mapping[str, float],
+    missed_pings: Mapping[str, int],
+    failed_dials_by_addr: Mapping[str, int],
+) -> dict[str, Any]:
+    """Return how well gossip reaches the member that `entry` describes."""
+    name = entry["name"]
+    rtt_ms = None
+    if entry["state"] in LIVE_STATES and name in round_trips:
+        rtt_ms = round(round_trips[name] * 1000, 2)
+    failed_dials = 0
+    if entry["in_gossip"]:
+        failed_dials = failed_dials_by_addr.get(entry["gossip_addr"], 0)
+    return {"rtt_ms": rtt_ms, "missed_pings": missed_pings.get(name, 0), "failed_dials": failed_dials}
+
+
+class _TunnelTable:
+    """Describes the tunnel to each of the members in `entries`. The other arguments are those of `build_status`."""
+
+    def __init__(
+        self,
+        entries: Sequence[Mapping[str, Any]],
+        tunnels: Iterable[PeerStatus],
+        carriers: Mapping[int, Address],
+        traversals: Mapping[str, tuple[RelayReason, float | None]],
+        narrow: Collection[str],
+        unix_time: float,
+    ) -> None:
+        self._traversals = traversals
+        self._narrow = narrow
+        self._unix_time = unix_time
+        self._names_by_address = {entry["overlay_addr"]: entry["name"] for entry in entries}
+        self._tunnels_by_key = {_encode_base64(tunnel.public_key): tunnel for tunnel in tunnels}
+
+        # WireGuard sees a tunnel over TCP at a port on loopback, so show the far end of that connection instead.
+        carried_tunnels = {}
+        for key, tunnel in self._tunnels_by_key.items():
+            if tunnel.endpoint == LOOPBACK:
+                carried_tunnels[key] = replace(tunnel, endpoint=carriers.get(tunnel.port))
+        self._tunnels_by_key |= carried_tunnels
+        self._names_over_tcp = {entry["name"] for entry in entries if entry["public_key"] in carried_tunnels}
+
+    def build_fields(self, entry: Mapping[str, Any]) -> dict[str, Any]:
+        """Return WireGuard's view of the tunnel to one member, the path that it takes, and the reason for that."""
+        name = entry["name"]
+        tunnel = self._tunnels_by_key.get(entry["public_key"])
+        fields = _build_tunnel_fields(tunnel, self._unix_time, self._names_by_address)
+        path = _build_path_fields(fields, self._traversals.get(name))
+
+        first_hop = fields["relay"] or name
+        if path["path"] is not None and first_hop in self._names_over_tcp:
+            path |= {"path_reason": "over_tcp", "direct_retry_s": None}
+        elif path["path"] == "relayed" and name in self._narrow:
+            path |= {"path_reason": RelayReason.NARROW.value, "direct_retry_s": None}
+        return fields | path
 
 
 def build_waiting(
     nodes: Iterable[WaitingNode], revoked: Collection[bytes], live_members: Sequence[Member], now: float
 ) -> list[dict[str, Any]]:
     """Return the requests for approval, except those of nodes that have since been admitted or `revoked`."""
+    entries = []
+    for node in nodes:
+        request = node.request
+        if request.public_key in revoked or _has_been_admitted(node, live_members):
+            continue
+        entries.append(
+            {
+                "name": request.name,
+                "public_key": _encode_base64(request.public_key),
+                "gossip_key": _encode_base64(request.gossip_key),
+                "source": str(node.source),
+                "since_s": round(now - node.first_at, 1),
+            }
+        )
+    return entries
 
-    def is_member(node: WaitingNode) -> bool:
-        namesakes = (one for one in live_members if one.name == node.request.name)
-        return any(read_public_key(one.meta) == node.request.public_key for one in namesakes)
 
-    return [
-        {
-            "name": node.request.name,
-            "public_key": _encode_base64(node.request.public_key),
-            "gossip_key": _encode_base64(node.request.gossip_key),
-            "source": str(node.source),
-            "since_s": round(now - node.first_at, 1),
-        }
-        for node in nodes
-        if node.request.public_key not in revoked and not is_member(node)
-    ]
+def _has_been_admitted(node: WaitingNode, live_members: Iterable[Member]) -> bool:
+    request = node.request
+    return any(
+        member.name == request.name and read_public_key(member.meta) == request.public_key for member in live_members
+    )
+
+
+class _NodeRecords(NamedTuple):
+    """What each source knows about the node `name`, or None if it doesn't know that node.
+
+    member        gossip's entry
+    peer          its tunnel, if that is being retained
+    saved         its entry in the known nodes
+    certificate   an owner's approval of that name
+    """
+
+    name: str
+    member: Member | None
+    peer: Peer | None
+    saved: SavedNode | None
+    certificate: Certificate | None
+
+    @property
+    def is_live(self) -> bool:
+        return self.member is not None and self.member.is_live
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether nothing but a certificate is known."""
+        return self.member is None and self.peer is None and self.saved is None
+
+    @property
+    def metadata(self) -> bytes | None:
+        """The latest metadata that the node is known to have advertised."""
+        if self.member is not None:
+            return self.member.meta
+        if self.saved is not None:
+            return self.saved.meta
+        return None
 
 
 def build_members(
@@ -217,49 +332,108 @@ def build_members(
     `now` is monotonic. Ages are in seconds, or None if unknown. `ownership` is None in a mesh without an owner.
     """
     in_gossip = {member.name: member for member in members}
-    kept = {peer.name: peer for peer in retained}
+    retained_peers = {peer.name: peer for peer in retained}
     remembered = {node.name: node for node in known_nodes}
+    certificates = {}
+    if ownership is not None:
+        certificates = {certificate.name: certificate for certificate in ownership.statements.certificates}
+
+    # A node that has only answered `wesher join` may not be a member, so it is listed only while this one is alone.
     is_alone = not any(member.is_live and member.name != me.name for member in members)
-    missed = [node.name for node in remembered.values() if is_alone or not node.is_mere_contact]
-    approved = {} if ownership is None else {one.name: one for one in ownership.statements.certificates}
+    names = {*in_gossip, *retained_peers, *certificates}
+    for node in remembered.values():
+        if is_alone or not node.is_mere_contact:
+            names.add(node.name)
 
-    def build_entry(name: str) -> dict[str, Any]:
-        member, peer, node = in_gossip.get(name), kept.get(name), remembered.get(name)
-        is_live = member is not None and member.is_live
-        last_alive_at = None if node is None else node.last_alive_at
-        last_seen = None if last_alive_at is None else float(max(0, seconds_since_2020 - last_alive_at))
-        # A member that gossip has dropped counts as failed, unless it is known to have left.
-        has_left = peer is None and node is not None and node.last_state is LastState.LEFT
-        state, meta, endpoint = NodeState.LEFT if has_left else NodeState.DEAD, None, None
-        if member is not None:
-            meta, endpoint = member.meta, member.endpoint
-            state = state if member.state is NodeState.DEAD else member.state
-        elif node is not None:
-            meta, endpoint = node.meta, make_endpoint(ip_address(node.gossip_addr).packed, me.port)
-        found = decode_or_none(meta)
-        has_revoked_key = ownership is not None and is_revoked(meta, ownership.statements.revoked)
-        is_absent = member is None and peer is None and node is None
-        if meta is None:  # a forgotten node may have its tunnel for a moment longer
-            is_approved = is_absent or name in approved
-        else:
-            is_approved = ownership is not None and ownership.find_certificate(name, meta) is not None
-        return {
-            "name": name,
-            "state": _REVOKED if has_revoked_key else _ABSENT if is_absent else STATE_NAMES[state],
-            "retained": peer is not None and not is_live,
-            "since_s": last_seen if member is None else round(max(0.0, now - member.state_changed_at), 1),
-            "gossip_addr": None if endpoint is None else str(endpoint),
-            **_build_meta_fields(found, approved[name].as_peer() if is_absent else peer),
-            "approved": None if ownership is None else is_approved,
-            "subnets": [] if found is None else [str(one.network) for one in found.networks],
-            "certificate": _encode_certificate(found),
-            "token": _describe_token(name, meta, peer),
-            "incarnation": member and member.incarnation,
-            "last_seen_s": 0.0 if is_live else last_seen,
-            "in_gossip": member is not None,
-        }
+    entries = []
+    for name in sorted(names):
+        records = _NodeRecords(
+            name=name,
+            member=in_gossip.get(name),
+            peer=retained_peers.get(name),
+            saved=remembered.get(name),
+            certificate=certificates.get(name),
+        )
+        entries.append(_build_member_entry(records, ownership, me.port, now, seconds_since_2020))
+    return entries
 
-    return [build_entry(name) for name in sorted({*in_gossip, *kept, *missed, *approved})]
+
+def _build_member_entry(
+    records: _NodeRecords, ownership: Ownership | None, cluster_port: int, now: float, seconds_since_2020: int
+) -> dict[str, Any]:
+    """Return one node's entry in the answer to `wesher members`."""
+    member = records.member
+    meta = decode_or_none(records.metadata)
+    peer = records.peer
+    if records.is_absent and records.certificate is not None:
+        peer = records.certificate.as_peer()  # for its address and key
+
+    last_seen_s = _measure_last_seen(records.saved, seconds_since_2020)
+    if member is None:
+        since_s = last_seen_s
+        incarnation = None
+    else:
+        since_s = round(max(0.0, now - member.state_changed_at), 1)
+        incarnation = member.incarnation
+
+    return {
+        "name": records.name,
+        "state": _describe_state(records, ownership),
+        "retained": records.peer is not None and not records.is_live,
+        "since_s": since_s,
+        "gossip_addr": _format_gossip_addr(records, cluster_port),
+        **_build_meta_fields(meta, peer),
+        "approved": None if ownership is None else _is_approved(records, ownership),
+        "subnets": _list_subnets(meta),
+        "certificate": _encode_certificate(meta),
+        "token": _describe_token(records.name, records.metadata, records.peer),
+        "incarnation": incarnation,
+        "last_seen_s": 0.0 if records.is_live else last_seen_s,
+        "in_gossip": member is not None,
+    }
+
+
+def _measure_last_seen(saved: SavedNode | None, seconds_since_2020: int) -> float | None:
+    """Return the seconds since a remembered node was last alive, or None if that is unknown."""
+    if saved is None or saved.last_alive_at is None:
+        return None
+    return float(max(0, seconds_since_2020 - saved.last_alive_at))
+
+
+def _describe_state(records: _NodeRecords, ownership: Ownership | None) -> str:
+    """Return a node's state: "revoked", "absent", or one of STATE_NAMES."""
+    if ownership is not None and is_revoked(records.metadata, ownership.statements.revoked):
+        return _REVOKED
+    if records.is_absent:
+        return _ABSENT
+    if records.member is not None and records.member.state is not NodeState.DEAD:
+        return STATE_NAMES[records.member.state]
+
+    # A member that gossip has declared dead or dropped counts as failed, unless it is known to have left.
+    has_left = records.peer is None and records.saved is not None and records.saved.last_state is LastState.LEFT
+    return STATE_NAMES[NodeState.LEFT if has_left else NodeState.DEAD]
+
+
+def _format_gossip_addr(records: _NodeRecords, cluster_port: int) -> str | None:
+    """Return the endpoint at which a node gossips, if known. A node that is only remembered has the `cluster_port`."""
+    if records.member is not None:
+        return str(records.member.endpoint)
+    if records.saved is not None:
+        return str(make_endpoint(ip_address(records.saved.gossip_addr).packed, cluster_port))
+    return None
+
+
+def _is_approved(records: _NodeRecords, ownership: Ownership) -> bool:
+    metadata = records.metadata
+    if metadata is None:  # such as an absent node, or a forgotten one that has its tunnel for a moment longer
+        return records.certificate is not None
+    return ownership.find_certificate(records.name, metadata) is not None
+
+
+def _list_subnets(meta: NodeMeta | None) -> list[str]:
+    if meta is None:
+        return []
+    return [str(subnet.network) for subnet in meta.networks]
 
 
 def _build_meta_fields(meta: NodeMeta | None, peer: Peer | None) -> dict[str, str | None]:
@@ -267,57 +441,83 @@ def _build_meta_fields(meta: NodeMeta | None, peer: Peer | None) -> dict[str, st
 
     A Go node advertises no version, so the format of its metadata (0.2 or 0.3) stands in for one.
     """
-    source, form = meta or peer, None if meta is None else meta.meta_format.value
-    return {
-        "overlay_addr": None if source is None else str(source.overlay_addr),
-        "public_key": None if source is None else _encode_base64(source.public_key),
-        "meta_format": form,
-        "version": None if meta is None else f"go {form}" if meta.claim is None else meta.version,
-    }
+    fields: dict[str, str | None] = {"overlay_addr": None, "public_key": None, "meta_format": None, "version": None}
+    source = meta or peer
+    if source is not None:
+        fields["overlay_addr"] = str(source.overlay_addr)
+        fields["public_key"] = _encode_base64(source.public_key)
+
+    if meta is not None:
+        meta_format = meta.meta_format.value
+        is_go_node = meta.claim is None
+        fields["meta_format"] = meta_format
+        fields["version"] = f"go {meta_format}" if is_go_node else meta.version
+    return fields
 
 
 def _encode_certificate(meta: NodeMeta | None) -> str | None:
     """Return a member's certificate in base64, as its metadata has it, or None if it advertises none."""
-    return None if meta is None or meta.certificate is None else _encode_base64(meta.certificate)
+    if meta is None or meta.certificate is None:
+        return None
+    return _encode_base64(meta.certificate)
 
 
 def _describe_token(name: str, meta: bytes | None, peer: Peer | None) -> str | None:
     """Return the pattern of the token that has admitted a node, such as `web-*`, or None if none has."""
-    length = get_prefix_length(peer) if meta is None and peer is not None else read_prefix_length(meta)
-    return f"{name[:length]}*" if length else None
-
-
-def _is_carried(tunnel: PeerStatus) -> bool:
-    return tunnel.endpoint == LOOPBACK
+    prefix_length = read_prefix_length(meta)
+    if meta is None and peer is not None:  # a retained peer has its certificate too
+        prefix_length = get_prefix_length(peer)
+    if not prefix_length:
+        return None
+    prefix = name[:prefix_length]
+    return f"{prefix}*"
 
 
 def _build_tunnel_fields(tunnel: PeerStatus | None, unix_time: float, names: Mapping[str, str]) -> dict[str, Any]:
     """Return WireGuard's view of a tunnel. An endpoint among the overlay addresses in `names` is a relay."""
     if tunnel is None:
         return {"endpoint": None, "relay": None, "last_handshake_s": None, "rx_bytes": 0, "tx_bytes": 0}
-    handshake = tunnel.last_handshake
-    endpoint = None if tunnel.endpoint is None else str(tunnel.endpoint)
+
+    endpoint = None
+    relay = None
+    if tunnel.endpoint is not None:
+        endpoint = str(tunnel.endpoint)
+        relay = names.get(endpoint)
+    handshake_age_s = None
+    if tunnel.last_handshake:  # 0 for never
+        handshake_age_s = max(0, round(unix_time - tunnel.last_handshake))
+
     return {
         "endpoint": endpoint,
-        "relay": None if endpoint is None else names.get(endpoint),
-        "last_handshake_s": max(0, round(unix_time - handshake)) if handshake else None,
+        "relay": relay,
+        "last_handshake_s": handshake_age_s,
         "rx_bytes": tunnel.rx_bytes,
         "tx_bytes": tunnel.tx_bytes,
     }
 
 
 def _build_path_fields(tunnel: Mapping[str, Any], traversal: tuple[RelayReason, float | None] | None) -> dict[str, Any]:
-    """Say whether the tunnel is direct or relayed, and why. `traversal` is None unless both ends are hidden. Those may
-    have an endpoint that is only a guess, so it takes a handshake to make their path direct."""
+    """Return whether the tunnel is direct or relayed, why, and the seconds until a direct path may be tried again.
+
+    `tunnel` is the result of `_build_tunnel_fields`. `traversal` is None unless both ends are hidden.
+    """
     if tunnel["relay"] is not None:
         reason, retry_s = traversal or (RelayReason.BLOCKED, None)
         return {"path": "relayed", "path_reason": reason.value, "direct_retry_s": retry_s}
-    if tunnel["endpoint"] is None or (traversal is not None and tunnel["last_handshake_s"] is None):
+    if tunnel["endpoint"] is None:
         return {"path": None, "path_reason": None, "direct_retry_s": None}
-    if traversal is not None and traversal[0] is RelayReason.TRYING:  # nothing may have come from this endpoint yet
+    if traversal is None:
+        return {"path": "direct", "path_reason": "reachable", "direct_retry_s": None}
+
+    # Between hidden nodes, the endpoint may be only a guess, so it takes a handshake to make the path direct.
+    if tunnel["last_handshake_s"] is None:
+        return {"path": None, "path_reason": None, "direct_retry_s": None}
+    reason, _ = traversal
+    if reason is RelayReason.TRYING:  # nothing may have come from this endpoint yet
         return {"path": None, "path_reason": RelayReason.TRYING.value, "direct_retry_s": None}
-    is_punched = traversal is not None and not is_private(ip_address(tunnel["endpoint"]))
-    return {"path": "direct", "path_reason": "punched" if is_punched else "reachable", "direct_retry_s": None}
+    if is_private(ip_address(tunnel["endpoint"])):
+        return {"path": "direct", "path_reason": "reachable", "direct_retry_s": None}
+    return {"path": "direct", "path_reason": "punched", "direct_retry_s": None}
 
 
 def _encode_base64(data: bytes) -> str:
