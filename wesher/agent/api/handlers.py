@@ -35,7 +35,7 @@ from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.common.config.options import describe_value, is_dns_name, list_shared_contacts
 from wesher.common.host.clock import monotonic, seconds_since_2020
-from wesher.common.metadata.node import decode_or_none, is_hidden, is_transient
+from wesher.common.metadata.node import has_claim, is_hidden, is_transient
 from wesher.common.wire.endpoint import Endpoint, is_private
 from wesher.common.wire.messages import NodeState
 from wesher.common.wire.timestamps import MIN_VALID_TIME_S
@@ -111,6 +111,7 @@ class ControlApi:
         return await self._build_status(time.time())
 
     async def _build_status(self, unix_time: float) -> dict[str, Any]:
+        """Read the tunnels from the helper, and combine them with what every part of the agent knows."""
         tunnels = await self._tunnels.peer_sync.read_status()
         return build_status(
             session=self._local_node.session,
@@ -135,7 +136,8 @@ class ControlApi:
         )
 
     def _list_waiting(self) -> list[dict[str, Any]]:
-        now, revoked = monotonic(), self._local_node.ownership.statements.revoked
+        now = monotonic()
+        revoked = self._local_node.ownership.statements.revoked
         return build_waiting(self._node.list_waiting(now), revoked, self._node.get_live_others(), now)
 
     async def get_members(self) -> dict[str, Any]:
@@ -160,9 +162,9 @@ class ControlApi:
 
     async def query_graph(self) -> dict[str, Any]:
         """Return the answer to `wesher graph --json`, after asking the members whom they can see."""
-        own = await self._tunnels.status.read_handshakes()
+        handshakes = await self._tunnels.status.read_handshakes()
         views = await self._topology.query_members()
-        return build_graph(me=self._node.me, members=self._node.members(), own_handshakes=own, views=views)
+        return build_graph(me=self._node.me, members=self._node.members(), own_handshakes=handshakes, views=views)
 
     async def get_cluster_key(self) -> dict[str, str]:
         """Return the key that gossip encrypts with, for `wesher key show`."""
@@ -174,25 +176,34 @@ class ControlApi:
         Only nodes with a tunnel are offered. Their names are known to be valid, and `wesher join` rejects a token
         otherwise.
         """
-        pinned, identity, active = (
-            self._local_node.session.pinned,
-            self._node.identity,
-            self._tunnels.peer_sync.active_peers,
-        )
-        others = [
-            member for member in self._node.members() if member.state is NodeState.ALIVE and member.name in active
+        pinned = self._local_node.session.pinned
+        identity = self._node.identity
+        active_peers = self._tunnels.peer_sync.active_peers
+        members = [
+            member for member in self._node.members() if member.state is NodeState.ALIVE and member.name in active_peers
         ]
-        joined = self._core.config.join
-        dns_names = [host for host, port in joined if is_dns_name(host) and port in (0, identity.port)]
-        port_contacts = list_shared_contacts(one for one in joined if one.port not in (0, identity.port))
-        return await self.get_cluster_key() | {
+        contacts = [{"name": name, "addr": str(ip)} for name, ip in choose_contacts(identity, members)]
+
+        # From this node's own --join, pass on the DNS names, and the contacts that have another port.
+        dns_names = []
+        other_port_contacts = []
+        for contact in self._core.config.join:
+            if contact.port not in (0, identity.port):
+                other_port_contacts.append(contact)
+            elif is_dns_name(contact.host):
+                dns_names.append(contact.host)
+        port_contacts = [str(contact) for contact in list_shared_contacts(other_port_contacts)]
+
+        cluster_key = await self.get_cluster_key()
+        return {
+            **cluster_key,
             "name": identity.name,
             "hidden": identity.is_hidden,
-            "contacts": [{"name": name, "addr": str(ip)} for name, ip in choose_contacts(identity, others)],
+            "contacts": contacts,
             "dns_names": dns_names[:MAX_DNS_NAMES],
-            "port_contacts": [*map(str, port_contacts[:MAX_PORT_CONTACTS])],
+            "port_contacts": port_contacts[:MAX_PORT_CONTACTS],
             "overlay_net": str(pinned.overlay_net),
-            "cluster_port": self._node.identity.port,
+            "cluster_port": identity.port,
             "wireguard_port": pinned.wireguard_port,
             "hosts_suffix": pinned.hosts_suffix,
             "owner": describe_value(pinned.owners),
@@ -201,33 +212,37 @@ class ControlApi:
     async def query_tunnel_ends(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Ask `name` and `other` (by default this node) how they reach each other, for `wesher why`.
 
-        It is a POST only because it takes arguments. Raise CommandRefused if they aren't strings.
+        It is a POST only because it takes arguments. Raise CommandRefused if the names aren't strings, or if the
+        optional `destination` isn't an IP address.
         """
-        name, other = arguments.get("name"), arguments.get("other", self._node.identity.name)
+        name = arguments.get("name")
+        other = arguments.get("other", self._node.identity.name)
         if not isinstance(name, str) or not isinstance(other, str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
-        try:
-            destination = ip_address(str(arguments["destination"])) if "destination" in arguments else None
-        except ValueError:
-            raise CommandRefused(Fault.BAD_REQUEST.encode()) from None
+
+        destination = None
+        if "destination" in arguments:
+            try:
+                destination = ip_address(str(arguments["destination"]))
+            except ValueError:
+                raise CommandRefused(Fault.BAD_REQUEST.encode()) from None
         return await self._topology.query_ends(other, name, destination)
 
     async def query_rules(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Ask the members `names` for their access rules. Raise CommandRefused if they are too many for one round, or
         if the mesh has no owner, and so no rules."""
         names = arguments.get("names")
-        if (
-            not isinstance(names, list)
-            or len(names) > MAX_CONCURRENT_QUERIES
-            or not self._local_node.ownership.has_owner
-        ):
+        if not isinstance(names, list) or len(names) > MAX_CONCURRENT_QUERIES:
             raise CommandRefused(Fault.BAD_REQUEST.encode())
-        return await self._topology.query_rules(map(str, names))
+        if not self._local_node.ownership.has_owner:
+            raise CommandRefused(Fault.BAD_REQUEST.encode())
+        return await self._topology.query_rules(str(name) for name in names)
 
     async def try_direct_path(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Attempt NAT traversal to the peer `name` if that is due, and answer with the status once it is over. Raises
         CommandRefused without a name."""
-        if not isinstance(name := arguments.get("name"), str):
+        name = arguments.get("name")
+        if not isinstance(name, str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
         await self._tunnels.puncher.try_now(name)
         return await self.get_status()
@@ -237,6 +252,7 @@ class ControlApi:
         return self._history.refresh_and_read(old=old, new=new)
 
     async def render_metrics(self) -> bytes:
+        """Return the answer to `GET /metrics`, bypassing its cache."""
         unix_time = time.time()
         relay = self._core.gossip.relay
         return format_metrics(
@@ -260,9 +276,12 @@ class ControlApi:
         Go nodes are omitted, since they have no metrics.
         """
         peers = self._tunnels.peer_sync.active_peers
-        metas = {member.name: decode_or_none(member.meta) for member in self._node.members() if member.name in peers}
-        addresses = {name: peers[name].overlay_addr for name, meta in metas.items() if meta and meta.claim}
+        addresses = {}
+        for member in self._node.members():
+            if member.name in peers and has_claim(member.meta):
+                addresses[member.name] = peers[member.name].overlay_addr
         addresses[self._node.identity.name] = self._local_node.session.address
+
         return [
             {"targets": [str(Endpoint(address, port))], "labels": {"instance": name}}
             for name, address in sorted(addresses.items())
@@ -277,26 +296,31 @@ class ControlApi:
         name = arguments.get("name")
         if not isinstance(name, str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
-        known = {member.name: member for member in self._node.members()}
+
         if name == self._node.identity.name:
             raise CommandRefused(Fault.IS_THIS_NODE.encode(escape_name(name)))
-        if name in known and known[name].is_live:
+        member = self._node.get_member(name)
+        if member is not None and member.is_live:
             raise CommandRefused(Fault.IS_ALIVE.encode(escape_name(name)))
-        gone = {
-            *known,
-            *(node.name for node in self._core.known_nodes.nodes),
-            *(peer.name for peer in self._tunnels.peer_sync.retained),
-            *self._tunnels.peer_sync.names,
-        }
-        if name not in gone and arguments.get("is_former_name") is not True:
+        is_former_name = arguments.get("is_former_name") is True
+        if name not in self._list_known_names() and not is_former_name:
             raise CommandRefused(Fault.NOT_KNOWN.encode(escape_name(name)))
         if seconds_since_2020() < MIN_VALID_TIME_S:
             raise CommandRefused(Fault.CLOCK_NOT_SET.encode())
+
         log.info("forgetting %s, as requested by wesher forget", ascii(name))
         self._node.forget(name, monotonic())
         self._core.gossip.process_output()
         await self._local_node.save()
         return {"forgotten": name}
+
+    def _list_known_names(self) -> set[str]:
+        """Return the names of all nodes that gossip, the state file or the peer sync still knows."""
+        names = {member.name for member in self._node.members()}
+        names.update(node.name for node in self._core.known_nodes.nodes)
+        names.update(peer.name for peer in self._tunnels.peer_sync.retained)
+        names.update(self._tunnels.peer_sync.names)
+        return names
 
 
 def choose_contacts(identity: Identity, members: Iterable[Member]) -> list[tuple[str, Address]]:
@@ -307,10 +331,26 @@ def choose_contacts(identity: Identity, members: Iterable[Member]) -> list[tuple
     cloud, and its alternate address for those that have only the other IP version. Transient members are
     left out, because the token would outlive them.
     """
-    visible = [one for one in members if not is_hidden(one.endpoint.ip, one.meta) and not is_transient(one.meta)]
-    reachable = [(one.name, at.ip) for one in visible for at in list_endpoints(one)]
-    others = sorted(reachable, key=lambda contact: is_private(contact[1]))
-    public = (identity.endpoint.ip, identity.own_ip, identity.alternate_ip)
-    own = [identity.own_ip] if identity.is_hidden else [ip for ip in dict.fromkeys(public) if ip is not None]
-    found = others if identity.is_hidden and others else [*((identity.name, ip) for ip in own), *others]
-    return found[:MAX_CONTACTS]
+    member_contacts = _list_member_contacts(members)
+    if not identity.is_hidden:
+        own_addresses = dict.fromkeys((identity.endpoint.ip, identity.own_ip, identity.alternate_ip))
+        own_contacts = [(identity.name, ip) for ip in own_addresses if ip is not None]
+        return (own_contacts + member_contacts)[:MAX_CONTACTS]
+    if member_contacts:
+        return member_contacts[:MAX_CONTACTS]
+    return [(identity.name, identity.own_ip)]
+
+
+def _list_member_contacts(members: Iterable[Member]) -> list[tuple[str, Address]]:
+    """Return the names and addresses of the `members` that are neither hidden nor transient, public addresses first."""
+    public_contacts = []
+    private_contacts = []
+    for member in members:
+        if is_hidden(member.endpoint.ip, member.meta) or is_transient(member.meta):
+            continue
+        for endpoint in list_endpoints(member):
+            if is_private(endpoint.ip):
+                private_contacts.append((member.name, endpoint.ip))
+            else:
+                public_contacts.append((member.name, endpoint.ip))
+    return public_contacts + private_contacts

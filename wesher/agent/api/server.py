@@ -68,6 +68,7 @@ class ControlServer:
         self._served_net: Network | None = None
         self._routes = dict(routes)
         self._commands = dict(commands or {})
+
         self._running_commands: set[asyncio.Task[Any]] = set()
         self._server: asyncio.Server | None = None
         self._open_connections = 0
@@ -80,7 +81,7 @@ class ControlServer:
         self._commands.update(commands)
 
     def listen(self) -> socket.socket:
-        """Create and return the listening socket, replacing any stale one. Raise OSError."""
+        """Create and return the listening socket, replacing any stale one. Raise OSError if that fails."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._path)
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
@@ -115,25 +116,29 @@ class ControlServer:
         if self._served_net is not None and not _is_trusted_client(writer, self._served_net):
             writer.transport.abort()
             return
+
         self._open_connections += 1
         try:
-            if self._open_connections <= MAX_CONNECTIONS or self._abort_longest_waiting():
+            has_room = self._open_connections <= MAX_CONNECTIONS
+            if not has_room:
+                has_room = self._abort_longest_waiting()
+            if has_room:
                 self._waiting[writer] = None
                 async with asyncio.timeout(_REQUEST_TIMEOUT_S) as deadline:
                     await self._handle_request(reader, writer, deadline)
         except (OSError, TimeoutError, h11.RemoteProtocolError):
             pass  # the client's fault, and it gets no answer
         finally:
-            self._waiting[writer] = None
+            self._waiting[writer] = None  # closing waits for the client to read
             await _close(writer)
             self._waiting.pop(writer, None)
             self._open_connections -= 1
 
     def _abort_longest_waiting(self) -> bool:
         """Abort the connection that has waited longest for its client. Return False if none is waiting."""
-        writer = next(iter(self._waiting), None)
-        if writer is None:
+        if not self._waiting:
             return False
+        writer = next(iter(self._waiting))  # the oldest
         del self._waiting[writer]
         writer.transport.abort()
         return True
@@ -142,6 +147,7 @@ class ControlServer:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, deadline: asyncio.Timeout
     ) -> None:
         """Read a request, run it and send the answer. Each step gets its own `deadline`, but a stream has none."""
+        loop = asyncio.get_running_loop()
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=16384)
         request = await _read_request_head(connection, reader)
         if request is None:
@@ -149,22 +155,26 @@ class ControlServer:
         path = request.target.decode("ascii", "replace").partition("?")[0]
         is_command = request.method == b"POST" and path in self._commands
         arguments = await _read_arguments(connection, reader) if is_command else None
+
+        # Now it is the client that waits, so the connection can't be evicted.
         self._waiting.pop(writer, None)
-        deadline.reschedule(asyncio.get_running_loop().time() + _HANDLER_TIMEOUT_S)
-        status, answer = await (self._run_command(path, arguments) if is_command else self._handle_query(request, path))
+        deadline.reschedule(loop.time() + _HANDLER_TIMEOUT_S)
+        if is_command:
+            status, answer = await self._run_command(path, arguments)
+        else:
+            status, answer = await self._handle_query(request, path)
+
         if isinstance(answer, Iterator):
             if self._open_streams < MAX_STREAMS:
                 deadline.reschedule(None)
                 await self._send_stream(connection, reader, writer, answer)
                 return
-            status, answer = 503, {"error": Fault.TOO_MANY_READERS.encode()}
-        content_type, body = _encode_answer(answer)
-        headers = [("Content-Type", content_type), ("Content-Length", str(len(body))), ("Connection", "close")]
-        data = b"" if request.method == b"HEAD" else body
-        for event in (h11.Response(status_code=status, headers=headers), h11.Data(data=data), h11.EndOfMessage()):
-            writer.write(connection.send(event) or b"")
+            status = 503
+            answer = {"error": Fault.TOO_MANY_READERS.encode()}
+
+        _write_response(connection, writer, status, answer, has_body=request.method != b"HEAD")
         self._waiting[writer] = None
-        deadline.reschedule(asyncio.get_running_loop().time() + _REQUEST_TIMEOUT_S)
+        deadline.reschedule(loop.time() + _REQUEST_TIMEOUT_S)
         await writer.drain()
 
     async def _send_stream(
@@ -181,16 +191,17 @@ class ControlServer:
         self._open_streams += 1
         try:
             headers = [("Content-Type", "application/x-ndjson"), ("Connection", "close")]
-            writer.write(connection.send(h11.Response(status_code=200, headers=headers)) or b"")
+            _write_event(connection, writer, h11.Response(status_code=200, headers=headers))
             for item in items:
                 if item is not None:
-                    writer.write(connection.send(h11.Data(data=json.dumps(item).encode("ascii") + b"\n")) or b"")
+                    line = json.dumps(item).encode("ascii") + b"\n"
+                    _write_event(connection, writer, h11.Data(data=line))
                     await writer.drain()
                 elif reader.at_eof():
                     return
                 else:
                     await asyncio.sleep(_STREAM_INTERVAL_S)
-            writer.write(connection.send(h11.EndOfMessage()) or b"")
+            _write_event(connection, writer, h11.EndOfMessage())
         finally:
             self._open_streams -= 1
 
@@ -211,6 +222,7 @@ class ControlServer:
         """Return the HTTP status and the answer. `arguments` is None if the body was invalid."""
         if arguments is None:
             return 400, {"error": "the request body must be a short JSON object"}
+
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - a coroutine always runs in a task
         self._running_commands.add(task)
@@ -227,11 +239,31 @@ def _is_trusted_client(writer: asyncio.StreamWriter, overlay_net: Network) -> bo
     A host on the same link can also send packets to the overlay address, but replies to it would have a different
     source address.
     """
-    ends = [writer.get_extra_info(name) for name in ("sockname", "peername")]
-    if None in ends:  # the client has gone
+    local_end = writer.get_extra_info("sockname")
+    client_end = writer.get_extra_info("peername")
+    if local_end is None or client_end is None:  # the client has gone
         return False
-    own, client = (ip_address(end[0].removeprefix("::ffff:")) for end in ends)
-    return own.is_loopback or (own in overlay_net and find_source_address(client) == own)
+
+    local_ip = ip_address(local_end[0].removeprefix("::ffff:"))
+    client_ip = ip_address(client_end[0].removeprefix("::ffff:"))
+    if local_ip.is_loopback:
+        return True
+    return local_ip in overlay_net and find_source_address(client_ip) == local_ip
+
+
+def _write_response(
+    connection: h11.Connection, writer: asyncio.StreamWriter, status: int, answer: object, *, has_body: bool
+) -> None:
+    """Write a whole response. Without a body, as for a HEAD request, the headers still describe `answer`."""
+    content_type, body = _encode_answer(answer)
+    headers = [("Content-Type", content_type), ("Content-Length", str(len(body))), ("Connection", "close")]
+    _write_event(connection, writer, h11.Response(status_code=status, headers=headers))
+    _write_event(connection, writer, h11.Data(data=body if has_body else b""))
+    _write_event(connection, writer, h11.EndOfMessage())
+
+
+def _write_event(connection: h11.Connection, writer: asyncio.StreamWriter, event: h11.Event) -> None:
+    writer.write(connection.send(event) or b"")
 
 
 def _encode_answer(answer: object) -> tuple[str, bytes]:
@@ -252,6 +284,7 @@ async def _close(writer: asyncio.StreamWriter) -> None:
 
 
 async def _read_request_head(connection: h11.Connection, reader: asyncio.StreamReader) -> h11.Request | None:
+    """Return the request line and the headers, or None if the client closes the connection without a request."""
     while True:
         event = connection.next_event()
         if event is h11.NEED_DATA:
@@ -265,7 +298,10 @@ async def _read_request_head(connection: h11.Connection, reader: asyncio.StreamR
 async def _read_arguments(connection: h11.Connection, reader: asyncio.StreamReader) -> dict[str, Any] | None:
     """Return the JSON object in the request body, {} for an empty body, or None if it is too long or invalid."""
     body = bytearray()
-    while not isinstance(event := connection.next_event(), h11.EndOfMessage):
+    while True:
+        event = connection.next_event()
+        if isinstance(event, h11.EndOfMessage):
+            break
         if event is h11.NEED_DATA:
             connection.receive_data(await reader.read(4096))
         elif isinstance(event, h11.Data):
@@ -274,6 +310,7 @@ async def _read_arguments(connection: h11.Connection, reader: asyncio.StreamRead
                 return None
         else:
             return None
+
     try:
         arguments = json.loads(body or b"{}")
     except (ValueError, RecursionError):

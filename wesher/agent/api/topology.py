@@ -63,28 +63,31 @@ class TopologyQuery:
         return await asyncio.shield(self._running_query)
 
     async def _query_members(self) -> dict[str, ViewQueryFinished]:
+        """Ask the selected members for their views, a few at a time, and give up on the rest after QUERY_TIMEOUT_S."""
         chosen = self._select_members()
-        found = {member.name: ViewQueryFinished(member.endpoint, "no answer in time") for member in chosen}
+        views = {member.name: ViewQueryFinished(member.endpoint, "no answer in time") for member in chosen}
         slots = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
 
         async def query(member: Member) -> None:
             async with slots:
-                found[member.name] = await self._gossip.query_member(member)
+                views[member.name] = await self._gossip.query_member(member)
 
         queries = [asyncio.create_task(query(member)) for member in chosen]
         if queries:
             _, late = await asyncio.wait(queries, timeout=QUERY_TIMEOUT_S)
             for task in late:
                 task.cancel()
-        return found
+        return views
 
     def _select_members(self) -> list[Member]:
         """Return the members to ask: live ones first, then failed ones, and only as many as MAX_VIEW_ENTRIES allows."""
         present = [member for member in self._node.members() if member.state is not NodeState.LEFT]
-        others = [member for member in present if member.name != self._node.identity.name]
-        self._rng.shuffle(others)
-        others.sort(key=lambda member: not member.is_live)
-        return others[: MAX_VIEW_ENTRIES // max(1, len(present))]
+        candidates = [member for member in present if member.name != self._node.identity.name]
+        self._rng.shuffle(candidates)
+        candidates.sort(key=lambda member: not member.is_live)
+
+        entries_per_view = max(1, len(present))
+        return candidates[: MAX_VIEW_ENTRIES // entries_per_view]
 
     async def query_ends(self, name: str, other: str, destination: Address | None = None) -> dict[str, Any]:
         """Return the answer to `wesher why`. `ends` holds the view of the member `name`, then that of `other`:
@@ -96,47 +99,59 @@ class TopologyQuery:
 
         With a `destination`, `other` reports the ports that it opens there, and not on itself.
         """
-        ends = self._query_end(name, other, None), self._query_end(other, name, destination)
-        return {"ends": list(await asyncio.gather(*ends))}
+        ends = await asyncio.gather(self._query_end(name, other, None), self._query_end(other, name, destination))
+        return {"ends": list(ends)}
 
     async def _query_end(self, name: str, other: str, destination: Address | None) -> dict[str, Any]:
         """Ask the member `name`, which may be this node, how it reaches `other`. Return one entry of `ends`."""
         members = {member.name: member for member in self._node.members()}
         if name not in members:
             return {"name": name, "addr": None, "failure": Fault.NOT_A_MEMBER.encode(), "state": None, "tunnel": None}
-        endpoint = members[name].endpoint
+
         report: TunnelReport | None
         if name == self._node.identity.name:
             states = {member.name: member.state for member in members.values()}
-            report, failure = await self._reporter.build_report(other, destination), ""
+            report = await self._reporter.build_report(other, destination)
+            failure = ""
         else:
-            view = ViewQueryFinished(endpoint, "no answer in time")
-            with suppress(TimeoutError):
-                async with asyncio.timeout(QUERY_TIMEOUT_S):
-                    view = await self._gossip.query_member(members[name], TunnelRequest(other, destination))
+            view = await self._query_in_time(members[name], TunnelRequest(other, destination))
             states = {entry.name: entry.state for entry in view.nodes}
-            report, failure = view.tunnel, _encode_failure(view)
+            report = view.tunnel
+            failure = _encode_failure(view)
+
         return {
             "name": name,
             "addr": str(self._node.locate(members[name])),
             "failure": failure,
             "state": STATE_NAMES[states[other]] if other in states else None,
-            "tunnel": report and _tunnel_report_to_json(report),
+            "tunnel": None if report is None else _tunnel_report_to_json(report),
         }
 
     async def query_rules(self, names: Iterable[str]) -> dict[str, Any]:
         """Ask these members for their access rules, all at once. The answer is a `RulesReports`."""
-        return {"members": list(await asyncio.gather(*map(self._query_rules, names)))}
+        queries = [self._query_rules(name) for name in names]
+        return {"members": list(await asyncio.gather(*queries))}
 
     async def _query_rules(self, name: str) -> dict[str, Any]:
-        report = None
-        if (member := self._node.get_member(name)) is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(QUERY_TIMEOUT_S):
-                    report = (await self._gossip.query_member(member, RulesRequest(name))).rules
+        """Ask one member for its access rules. In the result, `rules` is None if it is unknown or hasn't sent any."""
+        rules = None
+        member = self._node.get_member(name)
+        if member is not None:
+            view = await self._query_in_time(member, RulesRequest(name))
+            if view.rules is not None:
+                rules = rules_report_to_json(view.rules)
+
         member = self._node.get_member(name)  # it may have failed meanwhile
         is_live = member is not None and member.is_live
-        return {"name": name, "is_live": is_live, "rules": report and rules_report_to_json(report)}
+        return {"name": name, "is_live": is_live, "rules": rules}
+
+    async def _query_in_time(self, member: Member, request: TunnelRequest | RulesRequest) -> ViewQueryFinished:
+        """Return the member's answer to `request`, or a failure after QUERY_TIMEOUT_S."""
+        view = ViewQueryFinished(member.endpoint, "no answer in time")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(QUERY_TIMEOUT_S):
+                view = await self._gossip.query_member(member, request)
+        return view
 
 
 def build_graph(
@@ -158,37 +173,51 @@ def build_graph(
     know that node. In `handshakes` it is an age in seconds, or None if there is no tunnel or no handshake yet. Either
     list is None as a whole if the observer didn't send it.
     """
-    known = list(members)
-    mine = ViewQueryFinished(
-        me.endpoint, "", tuple(member.as_push_pull_entry() for member in known), tuple(own_handshakes)
-    )
-    rows = dict(views) | {me.name: mine}
-    present = {member.name for member in known if member.state is not NodeState.LEFT}
-    expected = present | rows.keys()
-    seen = {entry.name for view in rows.values() for entry in view.nodes if entry.state in _LIVE_STATES}
-    strangers = sorted(seen - expected)
-    names = sorted({*expected, *strangers[:MAX_UNKNOWN_NAMES]})
+    known_members = list(members)
+    own_entries = tuple(member.as_push_pull_entry() for member in known_members)
+    own_view = ViewQueryFinished(me.endpoint, nodes=own_entries, handshakes=tuple(own_handshakes))
+    all_views = {**views, me.name: own_view}
+
+    present_names = {member.name for member in known_members if member.state is not NodeState.LEFT}
+    expected_names = present_names | all_views.keys()
+    unknown_names = sorted(_list_live_names(all_views.values()) - expected_names)
+    names = sorted(expected_names.union(unknown_names[:MAX_UNKNOWN_NAMES]))
+
     return {
         "from": me.name,
         "names": names,
-        "observers": [_build_observer_entry(name, rows[name], names) for name in sorted(rows)],
-        "not_asked": len(present - rows.keys()),
-        "names_left_out": len(strangers[MAX_UNKNOWN_NAMES:]),
+        "observers": [_build_observer_entry(name, all_views[name], names) for name in sorted(all_views)],
+        "not_asked": len(present_names - all_views.keys()),
+        "names_left_out": len(unknown_names[MAX_UNKNOWN_NAMES:]),
     }
+
+
+def _list_live_names(views: Iterable[ViewQueryFinished]) -> set[str]:
+    """Return the names that are alive or suspect in any of the `views`."""
+    names: set[str] = set()
+    for view in views:
+        names.update(entry.name for entry in view.nodes if entry.state in _LIVE_STATES)
+    return names
 
 
 def _build_observer_entry(name: str, view: ViewQueryFinished, names: list[str]) -> dict[str, Any]:
-    sees = {entry.name: STATE_NAMES[entry.state] for entry in view.nodes}
-    ages = None if view.handshakes is None else {tunnel.peer: tunnel.age for tunnel in view.handshakes}
-    return {
-        "name": name,
-        "failure": _encode_failure(view),
-        "sees": None if view.failure else [sees.get(other) for other in names],
-        "handshakes": None if ages is None else [ages.get(other) for other in names],
-    }
+    """Return the entry of `observers` for the member `name`, with a state and a handshake age for each of `names`."""
+    sees = None
+    if not view.failure:
+        states = {entry.name: STATE_NAMES[entry.state] for entry in view.nodes}
+        sees = [states.get(other) for other in names]
+
+    handshakes = None
+    if view.handshakes is not None:
+        ages = {tunnel.peer: tunnel.age for tunnel in view.handshakes}
+        handshakes = [ages.get(other) for other in names]
+    return {"name": name, "failure": _encode_failure(view), "sees": sees, "handshakes": handshakes}
 
 
 def _tunnel_report_to_json(report: TunnelReport) -> dict[str, Any]:
+    open_ports = None
+    if report.open_ports is not None:
+        open_ports = [list(ports) for ports in report.open_ports]
     return {
         "last_handshake_s": report.handshake_age,
         "rx_bytes": report.rx_bytes,
@@ -197,13 +226,14 @@ def _tunnel_report_to_json(report: TunnelReport) -> dict[str, Any]:
         "is_tcp_open": report.is_tcp_open,
         "source_ip": None if report.source_ip is None else str(report.source_ip),
         "refusal": report.refusal,
-        "open_ports": None if report.open_ports is None else [*map(list, report.open_ports)],
+        "open_ports": open_ports,
     }
 
 
 def rules_report_to_json(report: RulesReport) -> dict[str, Any]:
     """Return the report in the form of `ReportedRules` (rpc/rules_reports.py)."""
-    digest, *owners = (base64.b64encode(one).decode("ascii") for one in (report.digest, *report.owners))
+    digest = base64.b64encode(report.digest).decode("ascii")
+    owners = [base64.b64encode(key).decode("ascii") for key in report.owners]
     routes = [{"subnet": str(route.subnet), "gateways": list(route.gateways)} for route in report.accept_routes]
     return {
         "digest": digest,
@@ -217,4 +247,7 @@ def rules_report_to_json(report: RulesReport) -> dict[str, Any]:
 
 def _encode_failure(view: ViewQueryFinished) -> str:
     """Return the encoded fault if a member didn't report, else an empty string."""
-    return view.failure and (Fault.BAD_REPORT if view.is_unreadable else Fault.NO_REPORT).encode()
+    if not view.failure:
+        return ""
+    fault = Fault.BAD_REPORT if view.is_unreadable else Fault.NO_REPORT
+    return fault.encode()
