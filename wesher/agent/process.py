@@ -161,6 +161,7 @@ async def _create_agent(
     file = StateFile(config.state_file)
     saved = read_state(config, file)
     if config.no_address_error:
+        # The network hasn't come up, so the agent can't run. Opening the session still sets the overlay address.
         await _open_session_unless_stopped(config, saved, helper, signals)
         raise StartError(config.no_address_error)
 

@@ -190,7 +190,8 @@ class NatDetector:
         return inf
 
     async def _take_addresses_to_ask(self) -> list[Address]:
-        """Return the addresses of a few members to ask, farthest first. `_new` comes before them, and is cleared."""
+        """Return the addresses of the few best members to ask. If a new address is waiting to be asked (`_new`), it
+        comes first, and is cleared."""
         candidates = await self._rank_candidates()
 
         addresses = candidates

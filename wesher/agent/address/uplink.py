@@ -111,7 +111,10 @@ class UplinkMonitor:
             self._report_unless_rate_limited(now)
 
     def _report_unless_rate_limited(self, now: float) -> None:
-        """Call `on_connected`, and clear the hint. If the burst is used up, leave it for a later check."""
+        """Call `on_connected`, and clear the hint. If the rate limit forbids that, leave the hint for a later check.
+
+        Each report adds REPORT_INTERVAL_S to the rest that is owed, and at most REPORT_BURST intervals may be owed.
+        """
         rested_at = max(self._rested_at, now) + REPORT_INTERVAL_S
         if rested_at > now + REPORT_BURST * REPORT_INTERVAL_S:
             return

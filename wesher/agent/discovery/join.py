@@ -279,7 +279,7 @@ class ClusterJoin:
         for contact, endpoints in resolved.items():
             self._self_contacts.pop(contact, None)
             self._missing.pop(contact, None)
-            is_this_node = self.resolved.isdisjoint(endpoints)  # that set has only the endpoints of other hosts
+            is_this_node = self.resolved.isdisjoint(endpoints)  # that set leaves out this node's endpoints
             if is_this_node:
                 self._self_contacts[contact] = endpoints[0]
             elif all(endpoint in answers and answers[endpoint].failure for endpoint in endpoints):

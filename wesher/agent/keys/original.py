@@ -128,7 +128,7 @@ class OriginalSearch:
             if has_new_certificate or self._hints_at_original(answers):
                 answered_at = monotonic()
             elif answers or monotonic() >= answered_at + patience_s:
-                break
+                break  # the answers show no sign of an original, or nobody has answered for too long
 
             previous = answers
             await asyncio.sleep(ROUND_INTERVAL_S)
