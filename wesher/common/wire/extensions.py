@@ -50,7 +50,7 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
@@ -90,6 +90,7 @@ _ACCESS_REQUEST: Final = 13
 _RULES_REQUEST: Final = 14
 _RULES_REPORT: Final = 15
 _REVOCATION_DIGESTS: Final = 16
+
 _HEADER: Final = struct.Struct(">BH")
 _INCARNATION: Final = struct.Struct(">I")
 _KEY_RECORD: Final = struct.Struct(">IIB32s")
@@ -100,6 +101,8 @@ _PORT_RANGE: Final = struct.Struct(">HH")
 _UNFILTERED: Final = 0xFF  # in place of the number of port ranges
 _TCP_RESULTS: Final = (False, True, None)
 _ADDRESS_REPORT_BODY: Final = struct.Struct(">16sB")
+_CALLBACK_REACHED: Final = 1
+_CALLBACK_REFUSED: Final = 2
 _RULES: Final = struct.Struct(">32sBB")
 _OWNER_DIGEST: Final = struct.Struct(f"{OWNER_ID_SIZE}s{REVOCATION_DIGEST_SIZE}s")
 _OWNER_BYTES: Final = 32
@@ -148,7 +151,7 @@ class SignedStatement:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> SignedStatement:
-        """The inverse of `__bytes__`. Raise ValueError if the size is wrong."""
+        """Decode what `__bytes__` returns. Raise ValueError if the size is wrong."""
         return cls(data[SIGNATURE_SIZE:], data[:SIGNATURE_SIZE])
 
     def __bytes__(self) -> bytes:
@@ -341,6 +344,10 @@ ExtensionMessage = (
     | UnknownExtension
 )
 
+_GossipMessage = ForgetMessage | KeyRecord | StatementList | CertificateDigest | MemberDigest | RevocationDigests
+_Request = HandshakeRequest | TunnelRequest | AddressRequest | RulesRequest
+_Report = HandshakeReport | TunnelReport | AddressReport | RulesReport
+
 
 def is_extension_payload(data: bytes) -> bool:
     """Return whether `data` starts with wesher's magic bytes, rather than belonging to another application."""
@@ -350,17 +357,20 @@ def is_extension_payload(data: bytes) -> bool:
 def encode_extensions(messages: Iterable[ExtensionMessage]) -> bytes:
     """Return the payload for `messages`, or b"" for none. Receivers refuse more than MAX_EXTENSION_MESSAGES."""
     parts = [_encode(message) for message in messages]
-    return b"".join([MAGIC, bytes([_VERSION]), *parts]) if parts else b""
+    if not parts:
+        return b""
+    return b"".join([MAGIC, bytes([_VERSION]), *parts])
 
 
 def decode_extensions(data: bytes, max_count: int = MAX_EXTENSION_MESSAGES) -> tuple[ExtensionMessage, ...]:
     """Return the messages in a payload. Raise WireError if it is bad, or belongs to another application."""
     if not is_extension_payload(data):
         raise WireError(Reason.UNSUPPORTED_TYPE, "no extension message of wesher")
-    begins = len(MAGIC) + 1
-    if data[len(MAGIC) : begins] != bytes([_VERSION]):
+    version_end = len(MAGIC) + 1
+    if data[len(MAGIC) : version_end] != bytes([_VERSION]):
         raise WireError(Reason.UNSUPPORTED_TYPE, "extension messages of another version")
-    parts = _split(data[begins:], _HEADER, max_count)
+
+    parts = _split(data[version_end:], _HEADER, max_count)
     messages = tuple(_decode(kind, body) for kind, body in parts)
     if not messages:
         raise WireError(Reason.EMPTY, "no extension message")
@@ -369,66 +379,95 @@ def decode_extensions(data: bytes, max_count: int = MAX_EXTENSION_MESSAGES) -> t
 
 def make_statement_lists(statements: Sequence[SignedStatement]) -> list[StatementList]:
     """Split `statements` into messages of at most MAX_STATEMENTS."""
-    begins = range(0, len(statements), MAX_STATEMENTS)
-    return [StatementList(tuple(statements[begin : begin + MAX_STATEMENTS])) for begin in begins]
+    starts = range(0, len(statements), MAX_STATEMENTS)
+    return [StatementList(tuple(statements[start : start + MAX_STATEMENTS])) for start in starts]
 
 
 def encode_statements(statements: Iterable[SignedStatement]) -> bytes:
+    """Return the statements in a row, each as its length, its signature and its bytes."""
     return b"".join(bytes([len(signed.statement)]) + bytes(signed) for signed in statements)
 
 
 def _split(data: bytes, header: struct.Struct, max_parts: int) -> Iterator[tuple[int, bytes]]:
-    """Yield (number, body) for each part of `data`, whose `header` holds a number and the body's length. Raise
-    WireError if a part is truncated, or there are more than `max_parts`."""
-    at = count = 0
-    while at < len(data):
+    """Yield (number, body) for each part of `data`. A part is a `header`, which holds a number and the body's length,
+    and then that body. Raise WireError if a part is truncated, or there are more than `max_parts`."""
+    offset = 0
+    count = 0
+    while offset < len(data):
         if count == max_parts:
             raise WireError(Reason.TOO_MANY, f"more than {max_parts} parts")
-        begins = at + header.size
-        if begins > len(data):
+
+        body_start = offset + header.size
+        if body_start > len(data):
             raise WireError(Reason.TRUNCATED, "a header ends early")
-        number, size = header.unpack_from(data, at)
-        at, count = begins + size, count + 1
-        if at > len(data):
+        number, body_size = header.unpack_from(data, offset)
+
+        body_end = body_start + body_size
+        if body_end > len(data):
             raise WireError(Reason.TRUNCATED, "a part ends early")
-        yield number, data[begins:at]
+        yield number, data[body_start:body_end]
+
+        offset = body_end
+        count += 1
 
 
 def _encode(message: ExtensionMessage) -> bytes:
+    """Return one message with its header."""
+    if isinstance(message, _GossipMessage):
+        kind, body = _encode_gossip_message(message)
+    elif isinstance(message, _Request):
+        kind, body = _encode_request(message)
+    elif isinstance(message, _Report):
+        kind, body = _encode_report(message)
+    else:
+        kind = message.kind
+        body = message.body
+    return _HEADER.pack(kind, len(body)) + body
+
+
+def _encode_gossip_message(message: _GossipMessage) -> tuple[int, bytes]:
+    """Return the kind and the body of a message with which members keep each other up to date."""
     match message:
         case ForgetMessage(node, incarnation):
-            kind, body = _FORGET, _INCARNATION.pack(incarnation) + _encode_name(node)
+            return _FORGET, _INCARNATION.pack(incarnation) + _encode_name(node)
         case KeyRecord(key, epoch, grace, phase):
-            kind, body = _KEY, _KEY_RECORD.pack(epoch, grace, phase, key)
+            return _KEY, _KEY_RECORD.pack(epoch, grace, phase, key)
         case StatementList(statements):
-            kind, body = _STATEMENTS, encode_statements(statements)
-        case CertificateDigest(body):
-            kind = _CERTIFICATE_DIGEST
-        case MemberDigest(body):
-            kind = _MEMBER_DIGEST
+            return _STATEMENTS, encode_statements(statements)
+        case CertificateDigest(digest):
+            return _CERTIFICATE_DIGEST, digest
+        case MemberDigest(digest):
+            return _MEMBER_DIGEST, digest
         case RevocationDigests():
-            kind, body = _REVOCATION_DIGESTS, bytes(message)
+            return _REVOCATION_DIGESTS, bytes(message)
+
+
+def _encode_request(request: _Request) -> tuple[int, bytes]:
+    """Return the kind and the body of a request for a report."""
+    match request:
         case HandshakeRequest():
-            kind, body = _HANDSHAKE_REQUEST, b""
-        case HandshakeReport(tunnels):
-            kind, body = _HANDSHAKE_REPORT, b"".join(map(_encode_handshake, tunnels))
-        case TunnelRequest(peer, IPv4Address() | IPv6Address() as destination):
-            kind, body = _ACCESS_REQUEST, encode_ip(destination) + _encode_name(peer)
-        case TunnelRequest(peer):
-            kind, body = _TUNNEL_REQUEST, _encode_name(peer)
-        case TunnelReport():
-            kind, body = _TUNNEL_REPORT, _encode_tunnel_report(message)
+            return _HANDSHAKE_REQUEST, b""
+        case TunnelRequest(peer, destination):
+            if destination is None:
+                return _TUNNEL_REQUEST, _encode_name(peer)
+            return _ACCESS_REQUEST, encode_ip(destination) + _encode_name(peer)
         case AddressRequest(dialled, name):
-            kind, body = _ADDRESS_REQUEST, encode_ip(dialled) + _encode_name(name)
-        case AddressReport(ip, is_reached, is_refused):
-            kind, body = _ADDRESS_REPORT, _ADDRESS_REPORT_BODY.pack(encode_ip(ip), 2 if is_refused else is_reached)
+            return _ADDRESS_REQUEST, encode_ip(dialled) + _encode_name(name)
         case RulesRequest(name):
-            kind, body = _RULES_REQUEST, _encode_name(name)
+            return _RULES_REQUEST, _encode_name(name)
+
+
+def _encode_report(report: _Report) -> tuple[int, bytes]:
+    """Return the kind and the body of a report."""
+    match report:
+        case HandshakeReport(handshakes):
+            return _HANDSHAKE_REPORT, b"".join(map(_encode_handshake, handshakes))
+        case TunnelReport():
+            return _TUNNEL_REPORT, _encode_tunnel_report(report)
+        case AddressReport():
+            return _ADDRESS_REPORT, _encode_address_report(report)
         case RulesReport():
-            kind, body = _RULES_REPORT, _encode_rules_report(message)
-        case UnknownExtension(kind, body):
-            pass
-    return _HEADER.pack(kind, len(body)) + body
+            return _RULES_REPORT, _encode_rules_report(report)
 
 
 def _encode_handshake(tunnel: Handshake) -> bytes:
@@ -437,22 +476,36 @@ def _encode_handshake(tunnel: Handshake) -> bytes:
 
 
 def _encode_tunnel_report(report: TunnelReport) -> bytes:
-    return (
-        _TUNNEL.pack(
-            _encode_age(report.handshake_age),
-            report.rx_bytes,
-            report.tx_bytes,
-            min(report.missed_pings, 0xFF),
-            _TCP_RESULTS.index(report.is_tcp_open),
-            b"" if report.source_ip is None else encode_ip(report.source_ip),
-            _UNFILTERED if report.open_ports is None else len(report.open_ports),
-        )
-        + b"".join(_PORT_RANGE.pack(*ports) for ports in report.open_ports or ())
-        + report.refusal.encode("ascii", "replace")[:MAX_REFUSAL_BYTES]
+    """Return the body of a tunnel report: the fields of fixed size, the open port ranges, and the refusal."""
+    source = b"" if report.source_ip is None else encode_ip(report.source_ip)  # `pack` pads b"" with zeros
+    range_count = _UNFILTERED if report.open_ports is None else len(report.open_ports)
+    fixed_fields = _TUNNEL.pack(
+        _encode_age(report.handshake_age),
+        report.rx_bytes,
+        report.tx_bytes,
+        min(report.missed_pings, 0xFF),
+        _TCP_RESULTS.index(report.is_tcp_open),
+        source,
+        range_count,
     )
+
+    port_ranges = b"".join(_PORT_RANGE.pack(first, last) for first, last in report.open_ports or ())
+    refusal = report.refusal.encode("ascii", "replace")[:MAX_REFUSAL_BYTES]
+    return fixed_fields + port_ranges + refusal
+
+
+def _encode_address_report(report: AddressReport) -> bytes:
+    if report.is_refused:
+        result = _CALLBACK_REFUSED
+    elif report.is_reached:
+        result = _CALLBACK_REACHED
+    else:
+        result = 0
+    return _ADDRESS_REPORT_BODY.pack(encode_ip(report.source), result)
 
 
 def _encode_rules_report(report: RulesReport) -> bytes:
+    """Return the body of a rules report, which ends with one list of gateways for each subnet."""
     subnets = [route.subnet for route in report.accept_routes]
     parts = [
         _RULES.pack(report.digest, report.is_wide_open, report.has_guests),
@@ -473,58 +526,79 @@ def _encode_list(items: Sequence[bytes]) -> bytes:
 
 
 def _decode(kind: int, body: bytes) -> ExtensionMessage:
+    """Return the message of this `kind`, or an UnknownExtension. Raise WireError if `body` is invalid for it."""
+    decode_body = _DECODERS.get(kind)
+    if decode_body is None:
+        return UnknownExtension(kind, body)
     try:
-        if kind == _FORGET:
-            return ForgetMessage(incarnation=_INCARNATION.unpack_from(body)[0], node=_decode_name(body[4:]))
-        if kind == _KEY:
-            epoch, grace, phase, key = _KEY_RECORD.unpack(body)
-            return KeyRecord(key, epoch, grace, _decode_phase(phase))
-        if kind == _TUNNEL_REPORT:
-            return _decode_tunnel_report(body)
-        if kind == _RULES_REPORT:
-            return _decode_rules_report(body)
-        if kind == _ADDRESS_REPORT:
-            ip, result = _ADDRESS_REPORT_BODY.unpack(body)
-            if result > 2:
-                raise WireError(Reason.MALFORMED, "an address report with an invalid value")
-            return AddressReport(decode_ip(ip), is_reached=result == 1, is_refused=result == 2)
+        return decode_body(body)
     except struct.error:
         raise WireError(Reason.TRUNCATED, f"{len(body)} bytes in an extension message of kind {kind}") from None
-    if kind == _HANDSHAKE_REPORT:
-        tunnels = _split(body, _HANDSHAKE, MAX_HANDSHAKES)
-        return HandshakeReport(tuple(Handshake(_decode_name(name), _decode_age(age)) for age, name in tunnels))
-    if kind == _STATEMENTS:
-        return StatementList(tuple(_split_statements(body)))
-    if kind in (_CERTIFICATE_DIGEST, _MEMBER_DIGEST):
-        if len(body) != DIGEST_SIZE:
-            raise WireError(Reason.MALFORMED, f"a digest of {len(body)} bytes")
-        return CertificateDigest(body) if kind == _CERTIFICATE_DIGEST else MemberDigest(body)
-    if kind == _REVOCATION_DIGESTS:
-        return RevocationDigests.from_bytes(body)
-    if kind == _TUNNEL_REQUEST:
-        return TunnelRequest(_decode_name(body))
-    if kind == _ACCESS_REQUEST:
-        return TunnelRequest(_decode_name(body[16:]), decode_ip(body[:16]))
-    if kind == _ADDRESS_REQUEST:
-        return AddressRequest(decode_ip(body[:16]), _decode_name(body[16:]))
-    if kind == _RULES_REQUEST:
-        return RulesRequest(_decode_name(body))
-    if kind != _HANDSHAKE_REQUEST:
-        return UnknownExtension(kind, body)
+
+
+def _decode_forget(body: bytes) -> ForgetMessage:
+    (incarnation,) = _INCARNATION.unpack_from(body)
+    return ForgetMessage(_decode_name(body[_INCARNATION.size :]), incarnation)
+
+
+def _decode_key_record(body: bytes) -> KeyRecord:
+    epoch, grace, phase, key = _KEY_RECORD.unpack(body)
+    return KeyRecord(key, epoch, grace, _decode_phase(phase))
+
+
+def _decode_handshake_request(body: bytes) -> HandshakeRequest:
     if body:
         raise WireError(Reason.MALFORMED, f"a handshake request with a body of {len(body)} bytes")
     return HandshakeRequest()
 
 
-def _split_statements(body: bytes) -> Iterator[SignedStatement]:
-    at = count = 0
-    while at < len(body):
-        begins, at, count = at + 1, at + 1 + SIGNATURE_SIZE + body[at], count + 1
-        if count > MAX_STATEMENTS:
+def _decode_handshake_report(body: bytes) -> HandshakeReport:
+    tunnels = _split(body, _HANDSHAKE, MAX_HANDSHAKES)
+    return HandshakeReport(tuple(Handshake(_decode_name(name), _decode_age(age)) for age, name in tunnels))
+
+
+def _decode_digest(body: bytes) -> bytes:
+    if len(body) != DIGEST_SIZE:
+        raise WireError(Reason.MALFORMED, f"a digest of {len(body)} bytes")
+    return body
+
+
+def _decode_access_request(body: bytes) -> TunnelRequest:
+    peer = _decode_name(body[16:])
+    destination = decode_ip(body[:16])
+    return TunnelRequest(peer, destination)
+
+
+def _decode_address_request(body: bytes) -> AddressRequest:
+    dialled = decode_ip(body[:16])
+    name = _decode_name(body[16:])
+    return AddressRequest(dialled, name)
+
+
+def _decode_address_report(body: bytes) -> AddressReport:
+    source, result = _ADDRESS_REPORT_BODY.unpack(body)
+    if result > _CALLBACK_REFUSED:
+        raise WireError(Reason.MALFORMED, "an address report with an invalid value")
+    return AddressReport(
+        decode_ip(source), is_reached=result == _CALLBACK_REACHED, is_refused=result == _CALLBACK_REFUSED
+    )
+
+
+def _decode_statement_list(body: bytes) -> StatementList:
+    """Decode what `encode_statements` returns. Raise WireError for a bad statement, or more than MAX_STATEMENTS."""
+    statements: list[SignedStatement] = []
+    offset = 0
+    while offset < len(body):
+        if len(statements) == MAX_STATEMENTS:
             raise WireError(Reason.TOO_MANY, f"more than {MAX_STATEMENTS} statements")
-        if at > len(body):
+
+        statement_size = body[offset]
+        start = offset + 1
+        offset = start + SIGNATURE_SIZE + statement_size
+        if offset > len(body):
             raise WireError(Reason.TRUNCATED, "a statement ends early")
-        yield _decode_signed(body[begins:at])
+        statements.append(_decode_signed(body[start:offset]))
+    return StatementList(tuple(statements))
 
 
 def _decode_signed(data: bytes) -> SignedStatement:
@@ -542,37 +616,78 @@ def _decode_phase(phase: int) -> KeyPhase:
 
 
 def _decode_tunnel_report(body: bytes) -> TunnelReport:
-    age, received, sent, missed_pings, tcp, source, count = _TUNNEL.unpack_from(body)
-    end = _TUNNEL.size + (0 if count == _UNFILTERED else count * _PORT_RANGE.size)
-    open_ports = tuple(_PORT_RANGE.unpack_from(body, at) for at in range(_TUNNEL.size, end, _PORT_RANGE.size))
-    refusal = body[end:]
-    if len(refusal) > MAX_REFUSAL_BYTES or not all(0x20 <= byte < 0x7F for byte in refusal) or tcp >= len(_TCP_RESULTS):
+    """Decode a tunnel report. Raise struct.error if it is truncated, and WireError for an invalid value."""
+    age, received, sent, missed_pings, tcp_result, source, range_count = _TUNNEL.unpack_from(body)
+
+    if range_count == _UNFILTERED:
+        ranges_end = _TUNNEL.size
+        open_ports = None
+    else:
+        ranges_end = _TUNNEL.size + range_count * _PORT_RANGE.size
+        offsets = range(_TUNNEL.size, ranges_end, _PORT_RANGE.size)
+        open_ports = tuple(_PORT_RANGE.unpack_from(body, offset) for offset in offsets)
+
+    refusal = body[ranges_end:]
+    is_refusal_valid = len(refusal) <= MAX_REFUSAL_BYTES and all(0x20 <= byte < 0x7F for byte in refusal)
+    if not is_refusal_valid or tcp_result >= len(_TCP_RESULTS):
         raise WireError(Reason.MALFORMED, "a tunnel report with invalid values")
+
     return TunnelReport(
-        _decode_age(age),
-        received,
-        sent,
-        missed_pings,
-        _TCP_RESULTS[tcp],
-        decode_ip(source) if any(source) else None,
-        refusal.decode("ascii"),
-        None if count == _UNFILTERED else open_ports,
+        handshake_age=_decode_age(age),
+        rx_bytes=received,
+        tx_bytes=sent,
+        missed_pings=missed_pings,
+        is_tcp_open=_TCP_RESULTS[tcp_result],
+        source_ip=decode_ip(source) if any(source) else None,
+        refusal=refusal.decode("ascii"),
+        open_ports=open_ports,
     )
 
 
 def _decode_rules_report(body: bytes) -> RulesReport:
+    """Decode a rules report. Raise struct.error if its fields of fixed size are truncated, and WireError if anything
+    else is wrong with it."""
     digest, is_wide_open, has_guests = _RULES.unpack_from(body)
-    lists = iter(body[_RULES.size :])
-    owners = _read_list(lists, MAX_OWNERS)
-    unsigned = _read_names(lists, MAX_UNSIGNED)
-    subnets = [_decode_subnet(item) for item in _read_list(lists, MAX_ACCEPTED_ROUTES)]
-    routes = tuple(AcceptedRoute(subnet, _read_names(lists, MAX_GATEWAYS)) for subnet in subnets)
 
-    if bytes(lists):
+    unread = iter(body[_RULES.size :])  # each read below consumes its bytes
+    owners = _read_list(unread, MAX_OWNERS)
+    unsigned = _read_names(unread, MAX_UNSIGNED)
+    subnets = [_decode_subnet(item) for item in _read_list(unread, MAX_ACCEPTED_ROUTES)]
+    routes = tuple(AcceptedRoute(subnet, _read_names(unread, MAX_GATEWAYS)) for subnet in subnets)
+
+    if bytes(unread):
         raise WireError(Reason.MALFORMED, "a rules report with surplus bytes")
     if is_wide_open > 1 or has_guests > 1 or any(len(key) != _OWNER_BYTES for key in owners):
         raise WireError(Reason.MALFORMED, "a rules report with invalid values")
-    return RulesReport(digest, bool(is_wide_open), bool(has_guests), owners, unsigned, routes)
+
+    return RulesReport(
+        digest=digest,
+        is_wide_open=bool(is_wide_open),
+        has_guests=bool(has_guests),
+        owners=owners,
+        unsigned=unsigned,
+        accept_routes=routes,
+    )
+
+
+_DECODERS: Final[Mapping[int, Callable[[bytes], ExtensionMessage]]] = {
+    _FORGET: _decode_forget,
+    _KEY: _decode_key_record,
+    _HANDSHAKE_REQUEST: _decode_handshake_request,
+    _HANDSHAKE_REPORT: _decode_handshake_report,
+    _STATEMENTS: _decode_statement_list,
+    _CERTIFICATE_DIGEST: lambda body: CertificateDigest(_decode_digest(body)),
+    _MEMBER_DIGEST: lambda body: MemberDigest(_decode_digest(body)),
+    _TUNNEL_REQUEST: lambda body: TunnelRequest(_decode_name(body)),
+    _TUNNEL_REPORT: _decode_tunnel_report,
+    _ADDRESS_REQUEST: _decode_address_request,
+    _ADDRESS_REPORT: _decode_address_report,
+    _ACCESS_REQUEST: _decode_access_request,
+    _RULES_REQUEST: lambda body: RulesRequest(_decode_name(body)),
+    _RULES_REPORT: _decode_rules_report,
+    _REVOCATION_DIGESTS: RevocationDigests.from_bytes,
+}
+"""The decoder of each kind's body. It raises WireError, or struct.error if the body doesn't fit its struct."""
 
 
 def _read_list(source: Iterator[int], max_items: int) -> tuple[bytes, ...]:
@@ -609,11 +724,12 @@ def _decode_subnet(data: bytes) -> IPv4Network | IPv6Network:
 
 
 def encode_ip(ip: IPv4Address | IPv6Address) -> bytes:
+    """Return the address as 16 bytes, with IPv4 in mapped form."""
     return ip.packed if ip.version == 6 else bytes(10) + b"\xff\xff" + ip.packed
 
 
 def decode_ip(data: bytes) -> IPv4Address | IPv6Address:
-    """Raises WireError unless `data` has 16 bytes."""
+    """Return the address that `encode_ip` has encoded. Raise WireError unless `data` has 16 bytes."""
     if len(data) != 16:
         raise WireError(Reason.TRUNCATED, f"an address of {len(data)} bytes")
     ip = IPv6Address(data)
