@@ -63,6 +63,7 @@ def encode(message: Message) -> bytes:
     and sequence numbers and incarnations wrap at 2**32. Raise UnsendableError for values that no node may send."""
     if isinstance(message, UserMessage):
         return bytes([MessageType.USER]) + message.payload
+
     if isinstance(message, PushPull):
         header = {
             b"Nodes": len(message.nodes),
@@ -71,8 +72,9 @@ def encode(message: Message) -> bytes:
         }
         states = map(_write_node_state, message.nodes)
         return b"".join([bytes([MessageType.PUSH_PULL]), write_struct(header), *states, message.user_state])
-    kind, write = _WRITERS[type(message)]
-    return kind + write(message)
+
+    type_byte, write = _WRITERS[type(message)]
+    return type_byte + write(message)
 
 
 def decode_packet_message(data: bytes) -> PacketMessage:
@@ -85,47 +87,51 @@ def decode_stream_message(data: bytes) -> StreamMessage:
     return _decode(data, _STREAM_MESSAGES)
 
 
-def _decode(data: bytes, known: Mapping[int, Callable[[bytes], _M]]) -> _M:
-    """Decode `data` with the function that `known` has for its type byte. Raise WireError if there is none."""
+def _decode(data: bytes, decoders: Mapping[int, Callable[[bytes], _M]]) -> _M:
+    """Decode `data` with the decoder for its type byte. Raise WireError if there is none, or if the message is bad."""
     if not data:
         raise WireError(Reason.EMPTY, "a message without a type byte")
-    decode_body = known.get(data[0])
+    decode_body = decoders.get(data[0])
     if decode_body is None:
         raise WireError(Reason.UNSUPPORTED_TYPE, f"message type {data[0]}")
     return decode_body(data[1:])
 
 
 def _make_struct_writer(kind: type) -> Callable[[Any], bytes]:
-    """Return a function that encodes a `kind` as a struct, omitting empty source fields."""
-    fields = [
-        (name, attribute, field.write, name not in _SOURCE)
-        for (name, field), attribute in zip(FIELDS[kind].items(), kind.__dict__["__slots__"], strict=True)
-    ]
+    """Return a function that encodes a message of the class `kind` as a struct, omitting empty source fields."""
+    attributes = kind.__dict__["__slots__"]  # in the same order as the fields
+
+    # This is worked out once, because `write` runs for every message.
+    fields = []
+    for (name, field), attribute in zip(FIELDS[kind].items(), attributes, strict=True):
+        is_always_sent = name not in _SOURCE
+        fields.append((name, attribute, field.write, is_always_sent))
 
     def write(message: Any) -> bytes:
-        return write_struct(
-            {
-                name: write_value(value)
-                for name, attribute, write_value, is_always_sent in fields
-                if (value := getattr(message, attribute)) or is_always_sent
-            }
-        )
+        values = {}
+        for name, attribute, write_value, is_always_sent in fields:
+            value = getattr(message, attribute)
+            if value or is_always_sent:
+                values[name] = write_value(value)
+        return write_struct(values)
 
     return write
 
 
 def _make_struct_reader(kind: type[_M]) -> Callable[[bytes], _M]:
+    """Return a function that decodes a struct into a message of the class `kind`, and validates each field."""
     fields = FIELDS[kind]
     names = tuple(fields)
 
     def read(body: bytes) -> _M:
-        found = read_struct(names, body)
-        return kind(*[field.read(found, name) for name, field in fields.items()])
+        received = read_struct(names, body)
+        return kind(*[field.read(received, name) for name, field in fields.items()])
 
     return read
 
 
 def _decode_stream_user(body: bytes) -> UserMessage:
+    """Decode a user message in its stream form: a struct that announces a length, and then that many bytes."""
     reader = StructReader(body)
     length = reader.read(USER_FIELDS).signed(b"UserMsgLen")
     return UserMessage(_slice_exactly(body, reader.offset, length))
@@ -137,6 +143,7 @@ def _decode_push_pull(body: bytes) -> PushPull:
     header = reader.read(PUSH_PULL_FIELDS)
     entries = [_take_entry_bytes(reader, body) for _ in range(_read_node_count(header))]
     user_state = _slice_exactly(body, reader.offset, _read_user_state_size(header))
+
     nodes: list[PushNodeState] = []
     rejected: list[WireError] = []
     for entry in entries:
@@ -173,6 +180,7 @@ def _take_entry_bytes(reader: StructReader, body: bytes) -> bytes:
 
 
 def _slice_exactly(data: bytes, start: int, size: int) -> bytes:
+    """Return `size` bytes from `start` on. Raise WireError if `size` is negative, or `data` has too few."""
     if not 0 <= size <= len(data) - start:
         raise WireError(Reason.TRUNCATED, f"{size} bytes announced, {len(data) - start} there")
     return data[start : start + size]
@@ -223,6 +231,8 @@ def _read_vsn(fields: Fields, key: bytes) -> bytes:
     vsn = fields.octets(key)
     if len(vsn) != VSN_SIZE:
         raise WireError(Reason.BAD_VSN, f"a Vsn of {len(vsn)} bytes")
+
+    # The lowest, highest and current version of memberlist's protocol, and then of the application's ("delegate").
     pmin, pmax, pcur, dmin, dmax, dcur = vsn
     if not (1 <= pmin <= pcur <= pmax and dmin <= dcur <= dmax):
         raise WireError(Reason.BAD_VSN, f"Vsn {vsn.hex()}")

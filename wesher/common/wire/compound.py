@@ -30,13 +30,17 @@ def split_compound(body: bytes) -> tuple[list[bytes], int]:
     if not body:
         raise WireError(Reason.TRUNCATED, "a compound without a count")
     count = body[0]
-    at = 1 + count * COMPOUND_PART_OVERHEAD_BYTES
-    if len(body) < at:
+    lengths_end = 1 + count * COMPOUND_PART_OVERHEAD_BYTES
+    if len(body) < lengths_end:
         raise WireError(Reason.TRUNCATED, f"a compound of {count} parts without their lengths")
+    lengths = struct.unpack(f">{count}H", body[1:lengths_end])
+
     parts = []
-    for length in struct.unpack(f">{count}H", body[1:at]):
-        if at + length > len(body):
+    start = lengths_end
+    for length in lengths:
+        end = start + length
+        if end > len(body):
             break
-        parts.append(body[at : at + length])
-        at += length
+        parts.append(body[start:end])
+        start = end
     return parts, count - len(parts)

@@ -21,9 +21,11 @@ def decompress_message(body: bytes, limit: int) -> bytes:
     algorithm = fields.unsigned(b"Algo", 8)
     if algorithm != _LZW:
         raise WireError(Reason.COMPRESSION, f"unknown algorithm {algorithm}")
+
     codes = fields.octets(b"Buf")
     if len(codes) > limit // COMPRESSED_LIMIT_DIVISOR:
         raise WireError(Reason.TOO_LARGE, f"{len(codes)} compressed bytes for a message of at most {limit}")
+
     message = lzw.decompress(codes, limit)
     if not message:
         raise WireError(Reason.EMPTY, "the compressed message has no bytes")

@@ -37,7 +37,9 @@ def is_private(address: IPv4Address | IPv6Address) -> bool:
     return address.is_private or (address.version == 4 and address in _CGNAT_NETWORK)
 
 
-def is_same_link(one: IPv4Address | IPv6Address, other: IPv4Address | IPv6Address) -> bool:
+def is_same_link(first: IPv4Address | IPv6Address, second: IPv4Address | IPv6Address) -> bool:
     """Return whether both addresses are in one /24 (IPv4) or /64 (IPv6), and so probably on one link."""
-    bits = 24 if one.version == 4 else 64
-    return one.version == other.version and (int(one) ^ int(other)) >> (one.max_prefixlen - bits) == 0
+    if first.version != second.version:
+        return False
+    host_bits = 8 if first.version == 4 else 64
+    return int(first) >> host_bits == int(second) >> host_bits

@@ -42,19 +42,26 @@ class Envelope:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Envelope:
-        """Split an envelope into its parts. Raise WireError."""
+        """Split an envelope into its parts. Raise WireError if `data` is something else, or is incomplete."""
         if len(data) < 2 or data[0] != MessageType.ENVELOPE or not 1 <= data[1] <= MAX_CHAIN_LENGTH:
             raise WireError(Reason.MALFORMED, "not an envelope")
-        chain, at = [], 2
+        chain_length = data[1]
+
+        chain = []
+        offset = 2
         try:
-            for _ in range(data[1]):
-                begins, at = at + 1, at + 1 + SIGNATURE_SIZE + data[at]
-                chain.append(SignedStatement.from_bytes(data[begins:at]))
+            for _ in range(chain_length):
+                statement_size = data[offset]
+                start = offset + 1
+                offset = start + SIGNATURE_SIZE + statement_size
+                chain.append(SignedStatement.from_bytes(data[start:offset]))
         except (IndexError, ValueError):
             raise WireError(Reason.MALFORMED, "an envelope without a whole certificate") from None
-        if len(data) <= at + NONCE_SIZE + _TAG_SIZE:
+
+        nonce_end = offset + NONCE_SIZE
+        if len(data) <= nonce_end + _TAG_SIZE:
             raise WireError(Reason.TRUNCATED, "an envelope without a message")
-        return cls(tuple(chain), data[at : at + NONCE_SIZE], data[at + NONCE_SIZE :])
+        return cls(tuple(chain), data[offset:nonce_end], data[nonce_end:])
 
     def __bytes__(self) -> bytes:
         return _encode_header(self.chain) + self.nonce + self.ciphertext
@@ -85,10 +92,10 @@ class GossipKey:
     def seal(self, message: bytes, chain: Chain, receiver: bytes, nonce: bytes, request_nonce: bytes = b"") -> Envelope:
         """Encrypt `message` for the public gossip key `receiver`, which must not have a low order. `chain` is this
         node's certificate, and `nonce` NONCE_SIZE random bytes."""
-        additional, key = _encode_header(chain) + request_nonce, self._get_pair_keys(receiver).send
-        return Envelope(
-            chain, nonce, sodium.crypto_aead_xchacha20poly1305_ietf_encrypt(message, additional, nonce, key)
-        )
+        additional = _encode_header(chain) + request_nonce
+        key = self._get_pair_keys(receiver).send
+        ciphertext = sodium.crypto_aead_xchacha20poly1305_ietf_encrypt(message, additional, nonce, key)
+        return Envelope(chain, nonce, ciphertext)
 
     def open(self, envelope: Envelope, sender: bytes, request_nonce: bytes = b"") -> bytes:
         """Return the message that the holder of the public gossip key `sender` has sealed for this node, in answer to
@@ -102,8 +109,11 @@ class GossipKey:
         except CryptoError:
             raise WireError(Reason.UNDECRYPTABLE, "an envelope does not open") from None
 
-    def _derive_pair_keys(self, other: bytes) -> _PairKeys:
-        """Raise CryptoError for a key of low order. `crypto_kx` needs roles, so the lower key plays the client."""
-        is_client = self.public_key < other
+    def _derive_pair_keys(self, peer_key: bytes) -> _PairKeys:
+        """Return the keys for both directions between this node and the holder of the public gossip key `peer_key`.
+
+        `crypto_kx` needs roles, so the lower key plays the client. Raise CryptoError for a key of low order.
+        """
+        is_client = self.public_key < peer_key
         derive = sodium.crypto_kx_client_session_keys if is_client else sodium.crypto_kx_server_session_keys
-        return _PairKeys(*derive(self.public_key, self._private_key, other))
+        return _PairKeys(*derive(self.public_key, self._private_key, peer_key))

@@ -28,7 +28,7 @@ class Keyring:
     __slots__ = ("_ciphers",)
 
     def __init__(self, keys: Sequence[bytes]) -> None:
-        """Raise ValueError unless there is at least one key, and each has 16, 24 or 32 bytes."""
+        """Start with `keys`. Raise ValueError unless there is at least one, and each has 16, 24 or 32 bytes."""
         self._ciphers: dict[bytes, AESGCM] = {}
         self.set_keys(keys)
 
@@ -67,7 +67,9 @@ class Keyring:
         check_encryption_version(blob)
         if len(blob) < ENCRYPTION_OVERHEAD_BYTES:
             raise WireError(Reason.TRUNCATED, f"an encrypted blob of {len(blob)} bytes")
-        nonce, ciphertext = blob[1:_CIPHERTEXT_OFFSET], blob[_CIPHERTEXT_OFFSET:]
+
+        nonce = blob[1:_CIPHERTEXT_OFFSET]
+        ciphertext = blob[_CIPHERTEXT_OFFSET:]
         for key, cipher in self._ciphers.items():
             try:
                 return cipher.decrypt(nonce, ciphertext, aad), key
@@ -77,7 +79,7 @@ class Keyring:
 
 
 def check_encryption_version(blob: bytes) -> None:
-    """Raise WireError if the blob does not begin with version 1 of the encryption."""
+    """Check that the blob begins with version 1 of the encryption. Raise WireError if it doesn't."""
     if not blob:
         raise WireError(Reason.EMPTY, "no encrypted bytes")
     if blob[0] != _VERSION:

@@ -1,5 +1,8 @@
 """What nodes of a mesh with an owner exchange outside envelopes, protected only by the cluster key.
 
+A node *knocks* to ask another for its certificate. The answer comes from that node's *door* (swim/door.py), which is as
+far as a node without a valid certificate gets.
+
     knock           f1 | the WireGuard key of the node that knocks, 32
     request         the same, followed by | its gossip key, 32 | its name      a knock that also asks for approval
     with digests    f3 | the WireGuard key, 32 | the body of an extension message of kind 16
@@ -84,27 +87,38 @@ def encode_request(request: ApprovalRequest) -> bytes:
 
 
 def read_request(data: bytes) -> ApprovalRequest | None:
-    found = _KNOCK.fullmatch(data)
-    return ApprovalRequest(found[3].decode("ascii"), found[1], found[2]) if found and found[3] else None
+    """Return the request for approval in `data`, or None if `data` is a plain knock or something else."""
+    match = _KNOCK.fullmatch(data)
+    if match is None:
+        return None
+    public_key, gossip_key, name = match.groups()
+    if not name:
+        return None
+    return ApprovalRequest(name.decode("ascii"), public_key, gossip_key)
 
 
 @dataclass(frozen=True, slots=True)
 class DoorAnswer:
-    """`chain` is the sender's certificate, and is empty if it has none. No signature has been checked."""
+    """The answer to a knock. `chain` is the sender's certificate, and is empty if it has none. No signature has been
+    checked."""
 
     chain: Chain
     statements: tuple[SignedStatement, ...] = ()
 
     @classmethod
     def from_bytes(cls, data: bytes) -> DoorAnswer:
-        """Raise WireError unless `data` is a door's answer."""
+        """Decode the answer to a knock. Raise WireError if `data` is something else, or is malformed."""
         if not is_door_answer(data):
             raise WireError(Reason.UNSUPPORTED_TYPE, "not the answer to a knock")
-        first, *others = decode_extensions(data[1:], _MAX_ANSWER_MESSAGES)
-        if not isinstance(first, StatementList):
+        certificate, *other_messages = decode_extensions(data[1:], _MAX_ANSWER_MESSAGES)
+        if not isinstance(certificate, StatementList):
             raise WireError(Reason.MALFORMED, "the answer to a knock lacks its certificate")
-        lists = (one.statements for one in others if isinstance(one, StatementList))
-        return cls(first.statements, tuple(signed for statements in lists for signed in statements))
+
+        statements: list[SignedStatement] = []
+        for message in other_messages:
+            if isinstance(message, StatementList):
+                statements += message.statements
+        return cls(certificate.statements, tuple(statements))
 
     def __bytes__(self) -> bytes:
         messages = [StatementList(self.chain), *make_statement_lists(self.statements)]
@@ -117,18 +131,23 @@ def is_door_answer(data: bytes) -> bool:
 
 def decode_short_message(data: bytes) -> StreamMessage | None:
     """Return the stream message in `data`, or None if it is too long, compressed or invalid."""
-    with suppress(WireError):
-        if len(data) <= MAX_SHORT_MESSAGE_BYTES:
-            return decode_stream_message(data)
-    return None
+    if len(data) > MAX_SHORT_MESSAGE_BYTES:
+        return None
+    try:
+        return decode_stream_message(data)
+    except WireError:
+        return None
 
 
 def read_ping(data: bytes) -> Ping | None:
     """Return the ping that is a datagram's whole plaintext, or None if `data` is anything else."""
     if padded := _PADDED_PING.match(data):
-        data = padded[1] + b"\xc0" + data[padded.end() :]
-    with suppress(WireError):
-        if len(data) <= MAX_SHORT_MESSAGE_BYTES:
-            message = decode_packet_message(data)
-            return message if isinstance(message, Ping) else None
-    return None
+        data = padded[1] + b"\xc0" + data[padded.end() :]  # msgpack's nil takes the place of the padding
+    if len(data) > MAX_SHORT_MESSAGE_BYTES:
+        return None
+
+    try:
+        message = decode_packet_message(data)
+    except WireError:
+        return None
+    return message if isinstance(message, Ping) else None

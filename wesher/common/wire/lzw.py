@@ -13,7 +13,7 @@ _END = 257
 _FIRST_WIDTH = 9
 _LAST_WIDTH = 12
 _TABLE_SIZE = 1 << _LAST_WIDTH
-_ROOTS = [bytes([byte]) for byte in range(256)] + [b"", b""]
+_ROOTS = [bytes([byte]) for byte in range(256)] + [b"", b""]  # each single byte, and placeholders for _CLEAR and _END
 
 
 def decompress(data: bytes, limit: int) -> bytes:
@@ -23,48 +23,63 @@ def decompress(data: bytes, limit: int) -> bytes:
 
 
 def _expand_codes(codes: Iterable[int], limit: int) -> bytes:
-    """Turn codes into bytes. A full table has 4096 entries, and stays unchanged until a clear."""
-    out = bytearray()
+    """Turn codes into bytes. Raise WireError for an unknown code, or if there are more than `limit` bytes.
+
+    Each code is an index into a table of byte strings, which grows as the codes are read. A full table has 4096
+    entries, and stays unchanged until a clear.
+    """
+    output = bytearray()
     table = _ROOTS.copy()
-    previous = b""  # empty directly after a clear
+    previous = b""  # the entry of the last code; empty directly after a clear
+
     for code in codes:
         if code == _CLEAR:
             del table[len(_ROOTS) :]
             previous = b""
             continue
+
         if code < len(table):
             entry = table[code]
         elif code == len(table) and previous:
             entry = previous + previous[:1]  # the code is used before its entry is in the table ("KwKwK")
         else:
             raise WireError(Reason.COMPRESSION, f"code {code} where {len(table)} are known")
+
         if previous and len(table) < _TABLE_SIZE:
             table.append(previous + entry[:1])
         previous = entry
-        out += entry
-        if len(out) > limit:
+
+        output += entry
+        if len(output) > limit:
             raise WireError(Reason.TOO_LARGE, f"decompresses to more than {limit} bytes")
-    return bytes(out)
+    return bytes(output)
 
 
 def _unpack_codes(data: bytes) -> Iterator[int]:
     """Turn bits into codes, without the end code. Raise WireError if the end code is missing."""
-    bits = bit_count = 0
-    width, newest = _FIRST_WIDTH, _END
+    bits = 0  # those that have been read, but are not part of a code yet
+    bit_count = 0
+    width = _FIRST_WIDTH  # of the next code, in bits
+    highest_code = _END  # that the sender can use next; it rises with each code, as the table grows
+
     for byte in data:
         bits |= byte << bit_count
         bit_count += 8
         if bit_count < width:
             continue  # a code has at least 9 bits, so at most one code ends in a byte
-        code = bits & (1 << width) - 1
+
+        code = bits & ((1 << width) - 1)
         bits >>= width
         bit_count -= width
         if code == _END:
             return
         yield code
-        newest += 1
+
         if code == _CLEAR:
-            width, newest = _FIRST_WIDTH, _END
-        elif newest == 1 << width and width < _LAST_WIDTH:
-            width += 1
+            width = _FIRST_WIDTH
+            highest_code = _END
+        else:
+            highest_code += 1
+            if highest_code == 1 << width and width < _LAST_WIDTH:
+                width += 1
     raise WireError(Reason.COMPRESSION, "the code stream has no end")

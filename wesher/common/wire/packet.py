@@ -99,7 +99,7 @@ class _PacketDecoder:
 
     def unwrap(self, message: bytes) -> None:
         """Decode everything inside into `messages` and `damage`, in order, visiting at most MAX_PACKET_PARTS parts."""
-        pending = [(message, 0)]
+        pending = [(message, 0)]  # a stack of parts with their depth, so the next part is the last
         for _ in range(MAX_PACKET_PARTS):
             if not pending:
                 return
@@ -133,7 +133,8 @@ class _PacketDecoder:
         """Decompress one part, charging it to the datagram's budget. A failure uses up the whole budget, or each of
         many bad parts could cost as much time as the full limit allows."""
         self._enter_layer("compress", depth)
-        limit, self._bytes_left = self._bytes_left, 0
+        limit = self._bytes_left
+        self._bytes_left = 0  # and so it stays if the next line raises
         message = decompress_message(part[1:], limit)
         self._bytes_left = limit - len(message)
         return [message]

@@ -44,9 +44,11 @@ class StreamReader:
         """Accept a blob of at most `limit` bytes. Its decompressed message may not be longer either."""
         self.layers: tuple[str, ...] = ()
         self.key: bytes | None = None
+
         self._keyring = keyring
         self._limit = limit
         self._max_decompressed_bytes = min(limit, MAX_DECOMPRESSED_STREAM_BYTES)
+
         self._buffer = bytearray()
         self._done = False
         self._error: WireError | None = None
@@ -68,7 +70,7 @@ class StreamReader:
             return self._decrypt(data)
 
     def decode(self, plain: bytes) -> StreamMessage:
-        """Return the message in a plaintext, decompressing it if necessary. Raise WireError."""
+        """Return the message in a plaintext, decompressing it if necessary. Raise WireError if it is bad."""
         with self._failing_for_good():
             if plain[:1] == bytes([MessageType.COMPRESS]):
                 plain = decompress_message(plain[1:], self._max_decompressed_bytes)
@@ -77,6 +79,7 @@ class StreamReader:
 
     @contextmanager
     def _failing_for_good(self) -> Iterator[None]:
+        """Remember a WireError that the block raises, and from then on raise it instead of running any block."""
         if self._error is not None:
             raise self._error
         try:
@@ -87,16 +90,22 @@ class StreamReader:
             raise
 
     def _decrypt(self, data: bytes) -> bytes | None:
+        """Buffer `data`, checking the header as it arrives. Return the plaintext if that completes the blob."""
         if self._done:
             return None
-        rest = self._fill(data, _HEADER.size)
+
+        after_header = self._fill(data, _HEADER.size)
         _check_first_byte(self._buffer)
         if len(self._buffer) < _HEADER.size:
             return None
-        end = _HEADER.size + self._read_blob_size()
-        self._fill(rest, end)
+
+        blob_end = _HEADER.size + self._read_blob_size()
+        self._fill(after_header, blob_end)
         _check_blob_version(self._buffer)
-        return self._consume() if len(self._buffer) == end else None
+        if len(self._buffer) != blob_end:
+            return None
+
+        return self._consume()
 
     def _fill(self, data: bytes, end: int) -> bytes:
         """Buffer the bytes that are missing up to `end`, and return the rest."""
@@ -115,9 +124,11 @@ class StreamReader:
 
     def _consume(self) -> bytes:
         """Empty the buffer, set `key` and `layers`, and return the plaintext."""
-        header, blob = bytes(self._buffer[: _HEADER.size]), bytes(self._buffer[_HEADER.size :])
+        header = bytes(self._buffer[: _HEADER.size])
+        blob = bytes(self._buffer[_HEADER.size :])
         self._buffer.clear()
         self._done = True
+
         plain, self.key = self._keyring.decrypt_and_get_key(blob, header)
         self.layers = ("encrypt",)
         return plain

@@ -58,7 +58,8 @@ class Fields:
         raise _make_field_error(name, "not a bool")
 
     def octets(self, name: bytes) -> bytes:
-        """Return bytes, whether they were sent as raw, as bin, or as an array of small integers. Raises WireError."""
+        """Return bytes, whether they were sent as raw, as bin, or as an array of small integers. Raises WireError for
+        anything else."""
         value = self._values.get(name)
         if value is None:
             return b""
@@ -120,9 +121,10 @@ class StructReader:
 
     def _read_known_values(self, names: tuple[bytes, ...]) -> dict[bytes, object]:
         """Consume a struct sent as a map, an array or nil, and return the values of the fields in `names`."""
-        tag = self._data[self.offset] if self.offset < len(self._data) else None
-        if tag is None:
+        if self.offset >= len(self._data):
             raise WireError(Reason.TRUNCATED, "no struct")
+
+        tag = self._data[self.offset]
         if tag in _MAP_TAGS:
             return self._read_map(names, self._unpacker.read_map_header())
         if tag in _ARRAY_TAGS:
@@ -133,6 +135,7 @@ class StructReader:
         return {}
 
     def _read_map(self, names: tuple[bytes, ...], count: int) -> dict[bytes, object]:
+        """Consume a map of `count` fields, and return the values of those in `names`."""
         _check_field_count(count)
         values = {}
         for _ in range(count):
@@ -146,6 +149,7 @@ class StructReader:
         return values
 
     def _read_array(self, names: tuple[bytes, ...], count: int) -> dict[bytes, object]:
+        """Consume an array of `count` values, and return the first ones by their `names`."""
         _check_field_count(count)
         values = {name: self._read_value() for name in names[:count]}
         for _ in range(count - len(values)):
@@ -162,7 +166,8 @@ _MSGPACK_ERRORS = (msgpack.UnpackException, ValueError)
 
 
 def _array_to_bytes(values: Iterable[object]) -> bytes:
-    """Raise WireError if a value is not an integer, or ValueError if it doesn't fit in a byte."""
+    """Return an array of integers as bytes. Raise WireError for a value that is not an integer, or ValueError for one
+    that doesn't fit in a byte."""
     numbers = [value for value in values if isinstance(value, int) and not isinstance(value, bool)]
     if numbers != values:
         raise WireError(Reason.MALFORMED, "an array of something other than bytes")

@@ -28,4 +28,5 @@ def is_ahead_of_clock(incarnation: int, seconds_since_2020: int) -> bool:
 
 
 def is_in_future(timestamp: int, seconds_since_2020: int) -> bool:
+    """Return whether the time of a forget message or an address claim is too far ahead of the clock to count."""
     return timestamp > compute_max_valid_time(seconds_since_2020, MAX_TIMESTAMP_SKEW_S)

@@ -11,7 +11,7 @@ so in a mesh with an owner it is the only view query that a stranger may send.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, TypeVar
 
 from wesher.common.wire.errors import WireError
 from wesher.common.wire.extensions import (
@@ -53,53 +53,72 @@ REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, RulesReque
 report or an address report the agent also has to open a connection.
 """
 
+_M = TypeVar("_M")
+
 
 def make_view_query(request: ReportRequest | None) -> PushPull:
     """Return the message that asks for the members, and for a report if `request` is given."""
-    return PushPull(False, (), encode_extensions([] if request is None else [request]))
+    extensions = [] if request is None else [request]
+    return PushPull(join=False, nodes=(), user_state=encode_extensions(extensions))
 
 
 def find_report_request(message: PushPull) -> ReportRequest | None:
-    found = (one for one in decode_user_state(message.user_state) if isinstance(one, ReportRequest))
-    return next(found, None)
+    for extension in decode_user_state(message.user_state):
+        if isinstance(extension, ReportRequest):
+            return extension
+    return None
 
 
 def make_handshake_reports(handshakes: Sequence[Handshake]) -> list[HandshakeReport]:
     """Split `handshakes` into reports of at most MAX_HANDSHAKES. No tunnels yield one empty report."""
-    begins = range(0, len(handshakes), MAX_HANDSHAKES)
-    return [HandshakeReport(tuple(handshakes[begin : begin + MAX_HANDSHAKES])) for begin in begins] or [
-        HandshakeReport(())
-    ]
+    if not handshakes:
+        return [HandshakeReport(())]
+    starts = range(0, len(handshakes), MAX_HANDSHAKES)
+    return [HandshakeReport(tuple(handshakes[start : start + MAX_HANDSHAKES])) for start in starts]
 
 
 def read_reports(answer: PushPull) -> tuple[tuple[Handshake, ...] | None, TunnelReport | None]:
     """Return the handshakes and the tunnel report in an answer. Each is None if the answer has no such report."""
-    messages = decode_user_state(answer.user_state)
-    reports = [message for message in messages if isinstance(message, HandshakeReport)]
-    handshakes = tuple(tunnel for report in reports for tunnel in report.handshakes) if reports else None
-    return handshakes, next((message for message in messages if isinstance(message, TunnelReport)), None)
+    extensions = decode_user_state(answer.user_state)
+    tunnel_report = _find_first(TunnelReport, extensions)
+    handshake_reports = [extension for extension in extensions if isinstance(extension, HandshakeReport)]
+    if not handshake_reports:
+        return None, tunnel_report
+
+    handshakes: list[Handshake] = []
+    for report in handshake_reports:
+        handshakes += report.handshakes
+    return tuple(handshakes), tunnel_report
 
 
 def read_digest(request: PushPull) -> bytes | None:
-    found = (one.digest for one in decode_user_state(request.user_state) if isinstance(one, CertificateDigest))
-    return next(found, None)
+    """Return the hash of the sender's certificates, if the request has one."""
+    extension = _find_first(CertificateDigest, decode_user_state(request.user_state))
+    return None if extension is None else extension.digest
 
 
 def read_revocation_digests(message: PushPull) -> RevocationDigests | None:
-    extensions = decode_user_state(message.user_state)
-    return next((extension for extension in extensions if isinstance(extension, RevocationDigests)), None)
+    return _find_first(RevocationDigests, decode_user_state(message.user_state))
 
 
 def read_member_digest(message: PushPull) -> bytes | None:
-    return next((one.digest for one in decode_user_state(message.user_state) if isinstance(one, MemberDigest)), None)
+    extension = _find_first(MemberDigest, decode_user_state(message.user_state))
+    return None if extension is None else extension.digest
 
 
 def read_address_report(answer: PushPull) -> AddressReport | None:
-    return next((one for one in decode_user_state(answer.user_state) if isinstance(one, AddressReport)), None)
+    return _find_first(AddressReport, decode_user_state(answer.user_state))
 
 
 def read_rules_report(answer: PushPull) -> RulesReport | None:
-    return next((one for one in decode_user_state(answer.user_state) if isinstance(one, RulesReport)), None)
+    return _find_first(RulesReport, decode_user_state(answer.user_state))
+
+
+def _find_first(kind: type[_M], extensions: Sequence[ExtensionMessage]) -> _M | None:
+    for extension in extensions:
+        if isinstance(extension, kind):
+            return extension
+    return None
 
 
 def decode_user_state(state: bytes) -> tuple[ExtensionMessage, ...]:
