@@ -26,13 +26,15 @@ _caches: "WeakSet[_lru_cache_wrapper[Any]]" = WeakSet()
 
 
 def cache_per_node(function: Callable[..., _T]) -> "_lru_cache_wrapper[_T]":
+    """Wrap `function` in an LRU cache that `trim_caches` empties when it has outgrown the mesh."""
     cached = lru_cache(maxsize=MAX_ENTRIES)(function)
     _caches.add(cached)
     return cached
 
 
-def trim_caches(member_count: int, *others: "_lru_cache_wrapper[Any]") -> None:
-    """Empty each cache, ours and these `others`, that has more entries than so many members can be using."""
-    for cache in (*_caches, *others):
+def trim_caches(member_count: int, *extra_caches: "_lru_cache_wrapper[Any]") -> None:
+    """Empty each cache that has more entries than `member_count` members can be using. This covers the caches of
+    `cache_per_node`, and any `extra_caches`."""
+    for cache in (*_caches, *extra_caches):
         if cache.cache_info().currsize > MAX_ENTRIES_PER_NODE * member_count:
             cache.cache_clear()

@@ -94,17 +94,19 @@ class AgentConfig:
 
     @classmethod
     def from_json(cls, data: bytes) -> AgentConfig:
+        """Decode what `to_json` returns, restoring the types that JSON lacks."""
         values = json.loads(data)
-        key = values["cluster_key"]
-        values["cluster_key"] = None if key is None else bytes.fromhex(key)
+        if values["cluster_key"] is not None:
+            values["cluster_key"] = bytes.fromhex(values["cluster_key"])
         values["advertised_addr"] = bytes.fromhex(values["advertised_addr"])
         values["join"] = tuple(Contact(host, port) for host, port in values["join"])
         values["expected_pinned_options"] = tuple((name, value) for name, value in values["expected_pinned_options"])
-        values["routes"] = tuple(
-            Route(ip_network(network), None if address is None else ip_address(address), port)
-            for network, address, port in values["routes"]
-        )
+        values["routes"] = tuple(_restore_route(*fields) for fields in values["routes"])
         return cls(**values)
+
+
+def _restore_route(network: str, address: str | None, port: int) -> Route:
+    return Route(ip_network(network), None if address is None else ip_address(address), port)
 
 
 def _to_json_string(value: object) -> str:

@@ -38,9 +38,9 @@ _REFUSALS: Final = {
     "ip-as-name": "a service doesn't support it; set node-name instead",
 }
 
-SETTABLE: Final = {one.name: one for one in (*DAEMON_OPTIONS, *HELPER_OPTIONS) if one.name not in _REFUSALS}
+SETTABLE: Final = {option.name: option for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS) if option.name not in _REFUSALS}
 
-BY_VARIABLE: Final = {one.env_var: one for one in SETTABLE.values()}
+BY_VARIABLE: Final = {option.env_var: option for option in SETTABLE.values()}
 
 _TAILSCALE_NAMES: Final = {"advertise-routes": "routes", "hostname": "node-name"}
 
@@ -58,21 +58,25 @@ the settings file itself, so that a rollback covers it."""
 
 def parse_changes(words: Sequence[str], settings: Mapping[str, str] = {}) -> dict[str, str]:
     """Return the changes that NAME=VALUE words ask for. NAME+=VALUE adds to a list in `settings`, and NAME-=VALUE
-    removes from it. Raises ValueError, but leaves values to `check_settings`."""
+    removes from it.
+
+    Raises ValueError if a word is malformed, if words contradict each other, or if they remove the last access rule
+    without saying `allow=`. Whether a value suits its option is left to `check_settings`.
+    """
     changes: dict[str, str] = {}
-    for left, equals, value in (word.partition("=") for word in words):
-        name, operator = (left[:-1], left[-1]) if left.endswith(("+", "-")) else (left, "")
-        option = find_setting(name)
-        if not equals:
-            raise ValueError(f"{name} needs a value; write {name}={option.metavar or 1}, or {name}= for the default")
-        _check_characters(option, value)
-        if operator and not is_list(option):
-            raise ValueError(f"{name} is not a list; write {name}={option.metavar or 1}")
-        if operator:
-            old = {**settings, **changes}.get(option.env_var, "")
-            changes[option.env_var] = (add_items if operator == "+" else _remove_items)(option, old, value)
-        elif changes.setdefault(option.env_var, value) != value:
-            raise ValueError(f"{name} is given twice; separate the items of a list with commas")
+    for word in words:
+        option, operator, value = _parse_assignment(word)
+        variable = option.env_var
+        old_value = changes.get(variable, settings.get(variable, ""))
+        if operator == "+":
+            changes[variable] = add_items(option, old_value, value)
+        elif operator == "-":
+            changes[variable] = _remove_items(option, old_value, value)
+        elif variable in changes and changes[variable] != value:
+            raise ValueError(f"{option.name} is given twice; separate the items of a list with commas")
+        else:
+            changes[variable] = value
+
     if changes.get("WESHER_ALLOW") == "" and "allow=" not in words:
         raise ValueError(
             "without any rule, every node can reach every port; write allow= for that, or allow=none to admit nobody"
@@ -80,16 +84,43 @@ def parse_changes(words: Sequence[str], settings: Mapping[str, str] = {}) -> dic
     return changes
 
 
+class _Assignment(NamedTuple):
+    option: Option
+    operator: str  # "+" or "-" to edit a list, and "" to replace the value
+    value: str
+
+
+def _parse_assignment(word: str) -> _Assignment:
+    """Parse NAME=VALUE, NAME+=VALUE or NAME-=VALUE. Raises ValueError if `word` is none of them, if NAME can't be
+    changed in that way, or if VALUE has special characters."""
+    name, equals, value = word.partition("=")
+    operator = ""
+    if name.endswith(("+", "-")):
+        operator = name[-1]
+        name = name[:-1]
+
+    option = find_setting(name)
+    example_value = option.metavar or 1
+    if not equals:
+        raise ValueError(f"{name} needs a value; write {name}={example_value}, or {name}= for the default")
+    _check_characters(option, value)
+    if operator and not is_list(option):
+        raise ValueError(f"{name} is not a list; write {name}={example_value}")
+    return _Assignment(option, operator, value)
+
+
 def find_setting(name: str) -> Option:
-    """Raises ValueError unless `wesher set` can change it."""
+    """Return the option called `name`. Raises ValueError unless `wesher set` can change it."""
     if name in _REFUSALS:
         raise ValueError(f"{name} cannot be set with this command, because {_REFUSALS[name]}")
-    if name not in SETTABLE:
-        spelling = name.lower().removeprefix("wesher_").replace("_", "-")
-        similar = get_close_matches(_TAILSCALE_NAMES.get(spelling, spelling), SETTABLE, 1)
-        fix = f"did you mean {similar[0]}?" if similar else "`wesher set --help` lists them"
-        raise ValueError(f"there is no setting {name!r}; {fix}")
-    return SETTABLE[name]
+    if name in SETTABLE:
+        return SETTABLE[name]
+
+    spelling = name.lower().removeprefix("wesher_").replace("_", "-")
+    spelling = _TAILSCALE_NAMES.get(spelling, spelling)
+    similar_names = get_close_matches(spelling, SETTABLE, n=1)
+    fix = f"did you mean {similar_names[0]}?" if similar_names else "`wesher set --help` lists them"
+    raise ValueError(f"there is no setting {name!r}; {fix}")
 
 
 def is_list(option: Option) -> bool:
@@ -97,15 +128,16 @@ def is_list(option: Option) -> bool:
 
 
 def add_items(option: Option, old: str, new: str) -> str:
-    items = [*dict.fromkeys((*_split(old), *_split(new)))]
+    """Return the list `old` with the `new` items that it lacks. In `allow`, any real rule replaces `none`."""
+    items = list(dict.fromkeys(_split(old) + _split(new)))
     if option.name == "allow" and len(items) > 1:
         items = [item for item in items if item != NO_RULES]
     return ",".join(items)
 
 
 def _remove_items(option: Option, old: str, unwanted: str) -> str:
-    """Return the list `old` without the `unwanted` items. A misspelled one raises ValueError, or a rule that was meant
-    to go would stay."""
+    """Return the list `old` without the `unwanted` items. Raises ValueError if one of them isn't in the list, because a
+    misspelling would otherwise keep a rule that was meant to go."""
     items = _split(old)
     removed = []
     for word in _split(unwanted):
@@ -134,64 +166,90 @@ def _check_characters(option: Option, value: str) -> None:
 
 
 def check_value(option: Option, value: str) -> None:
-    """Raise ValueError if `value` is wrong whatever the other settings are."""
+    """Check one setting on its own. Raises ValueError if `value` is wrong whatever the other settings are."""
     _check_characters(option, value)
-    parsed = {one.field_name: _parse(one, value if one is option else "") for one in SETTABLE.values()}
-    refuse_mistakes(StartOptions.from_values(parsed), [option.name] if value else [])
+
+    values = {}
+    for settable in SETTABLE.values():
+        text = value if settable is option else ""
+        values[settable.field_name] = _parse(settable, text)
+    options = StartOptions.from_values(values)
+
+    if value:
+        refuse_mistakes(options, [option.name])
 
 
 def check_settings(settings: Mapping[str, str]) -> StartOptions:
-    """Parse and cross-check `settings` as the agent and the helper would at their start. Raises ValueError."""
+    """Parse and cross-check `settings` as the agent and the helper would at their start. Raises ValueError if either
+    would refuse them."""
     values = {option.field_name: _parse(option, settings.get(option.env_var, "")) for option in SETTABLE.values()}
     options = StartOptions.from_values(values)
+
     try:
         check_option_conflicts(options)
     except OptionConflict as error:
         raise ValueError(str(error)) from None
     check_subnets("routes", [route.network for route in options.routes], options.overlay_net)
-    build_pinned("unused", options)
+    build_pinned("unused", options)  # only for its checks
     return options
 
 
 def check_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> StartOptions:
-    """Like `check_settings` for the result of `changes`, but stricter with the values that are new. Raises
-    ValueError."""
+    """Return the options that result from `changes`. Raises ValueError if `check_settings` does, if a new value can't
+    work (mistakes.py), or if an access rule has a destination outside the subnets that this node advertises."""
     options = check_settings({**settings, **changes})
-    refuse_mistakes(options, [option.name for option in _list_changed(settings, changes) if changes[option.env_var]])
-    for destination in filter(None, (rule.destination for rule in options.allow)):
-        if not any(destination[0] in one.network and destination[-1] in one.network for one in options.routes):
+
+    names_with_new_value = [option.name for option in _list_changed(settings, changes) if changes[option.env_var]]
+    refuse_mistakes(options, names_with_new_value)
+
+    subnets = [route.network for route in options.routes]
+    for rule in options.allow:
+        destination = rule.destination
+        if destination is None:
+            continue
+        is_advertised = any(destination[0] in subnet and destination[-1] in subnet for subnet in subnets)
+        if not is_advertised:
             raise ValueError(f"allow: {destination} is not in a subnet that this node advertises; add it to routes")
     return options
 
 
 class Change(NamedTuple):
-    """If `old` and `new` are the same, the setting only starts or stops coming from the mesh file."""
+    """A setting's old and new text. If they are the same, the setting only starts or stops coming from the mesh
+    file."""
 
     option: Option
     old: str
     new: str
 
     def describe(self, text: str) -> str:
+        """Return `text`, which is `old` or `new`, for display. An empty one is shown as the option's default."""
+        if text:
+            return text
         default = self.option.default if self.option.metavar else "0"
-        return text or f"{default} (default)".lstrip()
+        return f"{default} (default)".lstrip()
 
 
 def list_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> list[Change]:
     return [
-        Change(one, settings.get(one.env_var, ""), changes[one.env_var]) for one in _list_changed(settings, changes)
+        Change(option, settings.get(option.env_var, ""), changes[option.env_var])
+        for option in _list_changed(settings, changes)
     ]
 
 
 def list_differences(settings: Mapping[str, str], changes: Mapping[str, str]) -> list[Change]:
     """Like `list_changes`, without those that only spell the same value differently."""
+    return [change for change in list_changes(settings, changes) if not _is_same_value(change)]
 
-    def is_same(change: Change) -> bool:
-        with suppress(ValueError):
-            old, new = (_parse(change.option, text or change.option.default) for text in (change.old, change.new))
-            return bool(old == new)
+
+def _is_same_value(change: Change) -> bool:
+    """Return whether the old and the new text are both valid, and mean the same."""
+    option = change.option
+    try:
+        old_value = _parse(option, change.old or option.default)
+        new_value = _parse(option, change.new or option.default)
+    except ValueError:
         return False
-
-    return [change for change in list_changes(settings, changes) if not is_same(change)]
+    return bool(old_value == new_value)
 
 
 def _list_changed(settings: Mapping[str, str], changes: Mapping[str, str]) -> list[Option]:
@@ -200,12 +258,17 @@ def _list_changed(settings: Mapping[str, str], changes: Mapping[str, str]) -> li
 
 
 def _parse(option: Option, text: str) -> Any:
-    if option.metavar is None:
+    """Return the value that `text` stands for. An empty text is False for a switch, and None for any other option.
+    Raises ValueError, with the option's name, if the text is invalid."""
+    if option.metavar is None:  # a switch
         if text.lower() not in (*TRUE_VALUES, *FALSE_VALUES):
             raise ValueError(f"{option.name}: '{text}' is not a valid boolean; use 1 or 0")
         return text.lower() in TRUE_VALUES
+
+    if not text:
+        return None
     try:
-        return option.parse(text) if text else None
+        return option.parse(text)
     except ValueError as error:
         raise ValueError(f"{option.name}: {error}") from None
 
@@ -214,7 +277,9 @@ def list_settings(settings: Mapping[str, str]) -> Iterator[str]:
     """Yield what differs from the defaults, as shell words that `parse_changes` accepts. Keys are never among them."""
     for name, option in sorted(SETTABLE.items()):
         text = settings.get(option.env_var, "").replace(" ", "")  # a hand-written list may have spaces
-        if text not in ("", option.default) and (option.metavar or text.lower() not in FALSE_VALUES):
+        is_default = text in ("", option.default)
+        is_switched_off = not option.metavar and text.lower() in FALSE_VALUES
+        if not is_default and not is_switched_off:
             yield f"{name}={shlex.quote(text)}"
 
 
@@ -222,12 +287,25 @@ def apply_changes(text: str, changes: Mapping[str, str]) -> str:
     """Return the settings file `text` with one line for each changed variable, or none if it returns to its default.
     All other lines stay. A line of `wesher join` loses its mark, because it is now the administrator's own."""
     for variable, value in changes.items():
-        text = re.sub(rf"(?m)^(?:{JOIN_MARK}{variable}=|[ \t]*{variable}[ \t]*=(?:.*\\\n)*).*\n?", "", text)
+        text = _remove_variable(text, variable)
         if value or variable == "WESHER_ALLOW":  # `wesher join` asks whether the node is open on purpose
-            ending = "" if not text or text.endswith("\n") else "\n"
-            gap = "\n" if f"{text}{ending}".endswith("\\\n") else ""  # or the last line would swallow ours
-            text += f"{ending}{gap}{variable}={value}\n"
+            text = _append_line(text, f"{variable}={value}")
     return text
+
+
+def _remove_variable(text: str, variable: str) -> str:
+    """Return the settings file `text` without the lines that set `variable`, or that mark it as `wesher join`'s."""
+    join_comment = f"{JOIN_MARK}{variable}="
+    assignment = rf"[ \t]*{variable}[ \t]*=(?:.*\\\n)*"  # a backslash continues it on the next line
+    return re.sub(rf"(?m)^(?:{join_comment}|{assignment}).*\n?", "", text)
+
+
+def _append_line(text: str, line: str) -> str:
+    if text and not text.endswith("\n"):
+        text += "\n"
+    if text.endswith("\\\n"):  # without a blank line, the last line would swallow ours
+        text += "\n"
+    return f"{text}{line}\n"
 
 
 def list_marked(text: str) -> list[str]:
@@ -237,15 +315,20 @@ def list_marked(text: str) -> list[str]:
 
 
 def add_resets(values: Mapping[str, str], marked: Collection[str] = ()) -> dict[str, str]:
-    """Return a node's `values` from a mesh file, with an empty one for each setting that its silence resets.
+    """Return a node's `values` from a mesh file, plus an empty one for each setting that goes back to its default
+    because the file doesn't have it.
 
-    Those are the `marked` ones, and the guests, who can't come from anywhere else. A container has no marks, and
-    neither has a value that was pasted while the node had no login.
+    Those are the `marked` ones (`list_marked`), and the guests, who can't come from anywhere else. A container has no
+    marks, and neither has a value that was pasted while the node had no login.
     """
-    return {**dict.fromkeys((*marked, SETTABLE["guests"].env_var), ""), **values}
+    resets = dict.fromkeys((*marked, SETTABLE["guests"].env_var), "")
+    return {**resets, **values}
 
 
 def mark(text: str, variables: Collection[str]) -> str:
     """Return the settings file `text` with the comment that `list_marked` reads."""
-    rest = re.sub(rf"(?m)^{_FILE_MARK}.*\n?", "", text)
-    return f"{_FILE_MARK} {' '.join(sorted(variables))}\n{rest}" if variables else rest
+    unmarked_text = re.sub(rf"(?m)^{_FILE_MARK}.*\n?", "", text)
+    if not variables:
+        return unmarked_text
+    names = " ".join(sorted(variables))
+    return f"{_FILE_MARK} {names}\n{unmarked_text}"

@@ -27,14 +27,19 @@ class Destination(NamedTuple):
 
 
 def list_destinations(cluster_port: int, join: Iterable[Contact], routes: Iterable[Route]) -> list[Destination]:
-    contacts = (
-        Destination(port, address) for host, port in join if port not in (0, cluster_port) for address in _locate(host)
-    )
-    checks = (Destination(route.port, route.address, is_health_check=True) for route in routes if route.address)
-    return [*dict.fromkeys((Destination(cluster_port), *contacts, *checks))]
+    """Return, without duplicates, the cluster port, the contacts that have another port, and the health checks."""
+    destinations = [Destination(cluster_port)]
+    for host, port in join:
+        if port not in (0, cluster_port):
+            destinations += [Destination(port, address) for address in _locate(host)]
+    for route in routes:
+        if route.address:
+            destinations.append(Destination(route.port, route.address, is_health_check=True))
+    return list(dict.fromkeys(destinations))
 
 
 def _locate(host: str) -> list[Address | None]:
+    """Return the addresses of `host`, or [None] if only the DNS can tell."""
     if host == "localhost":
         return [IPv4Address("127.0.0.1"), IPv6Address("::1")]
     with suppress(ValueError):

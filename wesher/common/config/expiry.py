@@ -30,12 +30,12 @@ def from_datetime(moment: object) -> int:
 
 
 def from_text(text: str) -> int:
-    """Parse the result of `format_expiry`. Raises ValueError."""
+    """Parse the result of `format_expiry`. Raises ValueError unless it is a time with a zone, and in range."""
     return from_datetime(datetime.fromisoformat(text))
 
 
 def from_duration(text: str, now: float) -> int:
-    """Return the expiry that lies a duration such as 7d ahead. Raises ValueError."""
+    """Return the expiry that lies a duration such as 7d ahead. Raises ValueError if that is malformed or too long."""
     if not re.fullmatch("[1-9][0-9]*[smhd]", text):
         raise ValueError(f"{text!r} is not a duration; use a number followed by s, m, h or d, as in 7d")
     return check_expiry(int(now + parse_seconds(text)))

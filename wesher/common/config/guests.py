@@ -34,11 +34,17 @@ class GuestAddress(NamedTuple):
 
 
 def parse_guests(text: str) -> tuple[GuestAddress, ...]:
-    """Parse the setting `anna-mac=172.27.80.214,bob-phone=172.27.81.9`, which may be empty. Raises ValueError."""
-    guests = tuple(_parse_guest(part.strip()) for part in text.split(",")) if text else ()
+    """Parse the setting `anna-mac=172.27.80.214,bob-phone=172.27.81.9`, which may be empty. Raises ValueError for a
+    malformed entry, a duplicate name or address, or more than MAX_GUESTS."""
+    if not text:
+        return ()
+    guests = tuple(_parse_guest(part.strip()) for part in text.split(","))
     if len(guests) > MAX_GUESTS:
         raise ValueError(f"{len(guests)} guests are too many; list at most {MAX_GUESTS}")
-    if len({one.name for one in guests}) < len(guests) or len({one.address for one in guests}) < len(guests):
+
+    names = {guest.name for guest in guests}
+    addresses = {guest.address for guest in guests}
+    if len(names) < len(guests) or len(addresses) < len(guests):
         raise ValueError("two guests have the same name or address; list each only once")
     return guests
 
@@ -54,18 +60,31 @@ def _parse_guest(text: str) -> GuestAddress:
 
 
 def list_admitted(rules: Sequence[AccessRule], guests: Iterable[GuestAddress]) -> list[GuestAddress]:
-    """Return the guests to which a node with these rules opens any port."""
-    names = {name for rule in rules for name in rule.names} if rules else {"*"}
+    """Return the guests to which a node with these rules opens any port. Without rules, that is all of them."""
+    if not rules:
+        return list(guests)
+
+    names: set[str] = set()
+    for rule in rules:
+        names.update(rule.names)
     patterns = [name for name in names if name.endswith("*")]
-    return [one for one in guests if one.name in names or (patterns and matches_name(patterns, one.name))]
+
+    if not patterns:  # `matches_name` would match every name
+        return [guest for guest in guests if guest.name in names]
+    return [guest for guest in guests if guest.name in names or matches_name(patterns, guest.name)]
 
 
 def leave_out_guests(rules: Iterable[AccessRule], guests: Iterable[GuestAddress]) -> tuple[AccessRule, ...]:
     """Return the rules as they apply to nodes, which gain nothing by taking a guest's name. A rule that only names
     guests keeps its place, and names nobody."""
-    names = {one.name for one in guests}
-    return tuple(rule._replace(pattern="+".join(one for one in rule.names if one not in names)) for rule in rules)
+    guest_names = {guest.name for guest in guests}
+    node_rules = []
+    for rule in rules:
+        node_names = [name for name in rule.names if name not in guest_names]
+        node_rules.append(rule._replace(pattern="+".join(node_names)))
+    return tuple(node_rules)
 
 
 def select_guest_nets(subnets: Iterable[Network], guests: Sequence[GuestAddress]) -> list[Network]:
-    return [subnet for subnet in subnets if any(one.address in subnet for one in guests)]
+    """Return the subnets that contain the address of a guest."""
+    return [subnet for subnet in subnets if any(guest.address in subnet for guest in guests)]

@@ -27,7 +27,7 @@ def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
 
 
 def _check_node_name(options: StartOptions) -> Iterator[str]:
-    """An address is what a Go node with --ip-as-name was called."""
+    """Yield a mistake unless the name is a host name, or an address, as a Go node with --ip-as-name was called."""
     name = options.node_name or ""
     if judge_host_name(name) is not HostsVerdict.ACCEPTED and _parse_address(name) is None:
         yield f"other nodes would not accept '{name}' as a host name; use letters, digits and dashes, as in web-1"
@@ -42,12 +42,16 @@ def _check_contacts(options: StartOptions) -> Iterator[str]:
     if not options.join:
         yield "the list is empty; write join= for the default"
     for host, _ in options.join:
-        if (address := _parse_address(host)) is None:
-            is_valid = judge_host_name(host.removesuffix(".")) in (HostsVerdict.ACCEPTED, HostsVerdict.RESERVED)
-        else:
-            is_valid = not (address.is_unspecified or _is_group_address(address))
-        if not is_valid:
+        if not _is_host(host):
             yield f"'{host}' is not the name or address of a host; use HOST or HOST:PORT"
+
+
+def _is_host(text: str) -> bool:
+    """Return whether `text` is a host name, or an address that a single host can have."""
+    address = _parse_address(text)
+    if address is None:
+        return judge_host_name(text.removesuffix(".")) in (HostsVerdict.ACCEPTED, HostsVerdict.RESERVED)
+    return not address.is_unspecified and not _is_group_address(address)
 
 
 def _is_group_address(address: IPv4Address | IPv6Address | None) -> bool:
@@ -77,9 +81,12 @@ def _check_unsigned(options: StartOptions) -> Iterator[str]:
 
 
 def _check_access_rules(options: StartOptions) -> Iterator[str]:
-    for pattern in (name for rule in options.allow if rule != NOBODY for name in rule.names):
-        if not NAME_PATTERN.fullmatch(pattern):
-            yield f"'{pattern}' is not the name of a node; use NAME or NAME:PORT, as in web*:80+443"
+    for rule in options.allow:
+        if rule == NOBODY:
+            continue
+        for pattern in rule.names:
+            if not NAME_PATTERN.fullmatch(pattern):
+                yield f"'{pattern}' is not the name of a node; use NAME or NAME:PORT, as in web*:80+443"
 
 
 _CHECKS: Final[Mapping[str, Callable[[StartOptions], Iterator[str]]]] = {
@@ -97,5 +104,8 @@ _CHECKS: Final[Mapping[str, Callable[[StartOptions], Iterator[str]]]] = {
 def refuse_mistakes(options: StartOptions, names: Collection[str]) -> None:
     """Raise ValueError if one of the settings `names`, which must have a value, can't work as it is in `options`."""
     for name, check in _CHECKS.items():
-        if name in names and (mistake := next(check(options), "")):
+        if name not in names:
+            continue
+        mistake = next(check(options), None)
+        if mistake is not None:
             raise ValueError(f"{name}: {mistake}")

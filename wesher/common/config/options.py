@@ -113,15 +113,18 @@ def parse_port(text: str) -> int:
 
 
 def parse_overlay_net(text: str) -> Network:
-    """Return the overlay net. Host bits are cleared, as the Go wesher does. Raises ValueError."""
+    """Return the overlay net. Host bits are cleared, as the Go wesher does. Raises ValueError unless it is a network of
+    ordinary addresses with room for two nodes."""
     try:
         net = ip_network(text, strict=False)
     except ValueError:
         raise ValueError(f"'{text}' is not a valid network; use CIDR notation, such as 10.0.0.0/8") from None
     if "%" in text:
         raise ValueError(f"'{text}' has a zone index; use a network without %, such as fd00::/8")
+
     # A node could end up with such an address, for example that of a cloud's metadata service, 169.254.169.254.
-    if any(net.overlaps(special) for special in (*NOT_HOSTS, ip_network("169.254.0.0/16"))):
+    special_networks = (*NOT_HOSTS, ip_network("169.254.0.0/16"))
+    if any(net.overlaps(special) for special in special_networks):
         raise ValueError(f"{net} cannot carry an overlay; use a private network such as 10.0.0.0/8 or fd00::/8")
     if net.max_prefixlen - net.prefixlen < 2:
         raise ValueError(f"{net} has no room for two nodes; use a prefix of at most /{net.max_prefixlen - 2}")
@@ -129,7 +132,8 @@ def parse_overlay_net(text: str) -> Network:
 
 
 def parse_address_range(text: str) -> Network:
-    """Return the range of a token. The caller checks whether it is inside the overlay net. Raises ValueError."""
+    """Return the address range of a token. Raises ValueError unless it is in CIDR notation, without a zone. The caller
+    checks whether it is inside the overlay net."""
     try:
         addresses = ip_network(text)
     except ValueError:
@@ -140,7 +144,8 @@ def parse_address_range(text: str) -> Network:
 
 
 def parse_overlay_addr(text: str) -> Address:
-    """Return an overlay address. `build_pinned` checks whether it is in the overlay net. Raises ValueError."""
+    """Return an overlay address. Raises ValueError unless it is an IP address without a zone. `build_pinned` checks
+    whether it is in the overlay net."""
     try:
         address = ip_address(text)
     except ValueError:
@@ -151,9 +156,10 @@ def parse_overlay_addr(text: str) -> Address:
 
 
 def parse_interface(text: str) -> str:
-    """Return `text` if the kernel accepts it as the name of a link. Raises ValueError."""
-    legal = text.isascii() and text.isprintable() and not set(text) & set("/:% ") and text not in (".", "..")
-    if not legal or not 1 <= len(text) <= MAX_INTERFACE:
+    """Return `text` if the kernel accepts it as the name of a link, and raise ValueError if not."""
+    has_legal_characters = text.isascii() and text.isprintable() and set(text).isdisjoint("/:% ")
+    has_legal_length = 1 <= len(text) <= MAX_INTERFACE
+    if not has_legal_characters or not has_legal_length or text in (".", ".."):
         raise ValueError(
             f"'{text}' is not a valid interface name; use 1 to {MAX_INTERFACE} characters without / : % or space"
         )
@@ -161,29 +167,31 @@ def parse_interface(text: str) -> str:
 
 
 def parse_node_name(text: str) -> str:
-    """Return `text` if it can be the name of a node, which is usually the host name. Raises ValueError."""
-    if not text.isascii() or not text.isprintable() or " " in text or not 1 <= len(text) <= MAX_NAME:
+    """Return `text` if it can be the name of a node, which is usually the host name, and raise ValueError if not."""
+    has_legal_characters = text.isascii() and text.isprintable() and " " not in text
+    if not has_legal_characters or not 1 <= len(text) <= MAX_NAME:
         raise ValueError(f"'{text}' is not a valid node name; use 1 to {MAX_NAME} printable ASCII characters")
     return text
 
 
 def parse_path(text: str) -> str:
-    """Raises ValueError unless the path is absolute."""
+    """Return `text` if it is an absolute path, and raise ValueError if not."""
     if not text.startswith("/"):
         raise ValueError(f"'{text}' is not absolute; use the full path")
     return text
 
 
 def parse_hosts_suffix(text: str) -> str:
-    """Return the domain without a leading or trailing dot. Raises ValueError."""
+    """Return the domain without a leading or trailing dot. Raises ValueError if it is not a valid domain."""
     labels = text.removeprefix(".").removesuffix(".").split(".")
-    if not all(re.fullmatch(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)", label) for label in labels) or len(text) > MAX_NAME:
+    has_valid_labels = all(re.fullmatch(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)", label) for label in labels)
+    if not has_valid_labels or len(text) > MAX_NAME:
         raise ValueError(f"'{text}' is not a valid domain; use letters, digits, dashes and dots, such as mesh.example")
     return ".".join(labels)
 
 
 def parse_log_level(text: str) -> str:
-    """Return one of LOG_LEVELS. Case is ignored, and aliases are accepted. Raises ValueError."""
+    """Return one of LOG_LEVELS. Case is ignored, and aliases are accepted. Raises ValueError for any other text."""
     level = text.lower()
     level = _LOG_LEVEL_ALIASES.get(level, level)
     if level not in LOG_LEVELS:
@@ -192,14 +200,15 @@ def parse_log_level(text: str) -> str:
 
 
 def parse_choice(text: str, choices: Sequence[str]) -> str:
-    """Raises ValueError unless `text` is among the `choices`."""
+    """Return `text` if it is among the `choices`, and raise ValueError if not."""
     if text not in choices:
         raise ValueError(f"'{text}' is unknown; use one of {', '.join(choices)}")
     return text
 
 
 def _parse_number(text: str, low: int, high: int) -> int:
-    if not text.isascii() or not text.isdigit() or len(text) > 10 or not low <= int(text) <= high:
+    is_number = text.isascii() and text.isdigit() and len(text) <= 10
+    if not is_number or not low <= int(text) <= high:
         raise ValueError(f"'{text}' is out of range; use a number from {low} to {high}")
     return int(text)
 
@@ -236,7 +245,7 @@ class Route(NamedTuple):
 
 
 def parse_cluster_key(text: str) -> bytes:
-    """Decode a 32-byte key from base64. Raises ValueError."""
+    """Decode a 32-byte key from base64. Raises ValueError if it isn't base64, or has another length."""
     try:
         key = base64.b64decode(text.strip(), validate=True)
     except (binascii.Error, ValueError):
@@ -253,27 +262,39 @@ def parse_join(text: str) -> tuple[Contact, ...]:
 
 
 def parse_contact(text: str) -> Contact:
-    """Split HOST[:PORT], without checking the host. Raises ValueError."""
+    """Split HOST[:PORT], without checking the host. An IPv6 address needs brackets if it has a port. Raises ValueError
+    if the brackets or the port are invalid, or a port has no host."""
     if text.startswith("["):
-        host, bracket, rest = text[1:].partition("]")
-        if not host or not bracket or (rest and not rest.startswith(":")):
-            raise ValueError(f"'{text}' is not a valid address; use [ADDRESS]:PORT")
-        return Contact(host, parse_port(rest[1:]) if rest else 0)
-    if text.count(":") == 1:
-        host, _, port = text.partition(":")
-        if not host:
-            raise ValueError(f"'{text}' has no host; use HOST:PORT")
-        return Contact(host, parse_port(port))
-    return Contact(text, 0)
+        return _parse_bracketed_contact(text)
+    if text.count(":") != 1:  # a bare name or address
+        return Contact(text, 0)
+
+    host, _, port = text.partition(":")
+    if not host:
+        raise ValueError(f"'{text}' has no host; use HOST:PORT")
+    return Contact(host, parse_port(port))
+
+
+def _parse_bracketed_contact(text: str) -> Contact:
+    """Parse `[ADDRESS]` or `[ADDRESS]:PORT`. Raises ValueError for anything else."""
+    host, closing_bracket, suffix = text[1:].partition("]")
+    if host and closing_bracket:
+        if not suffix:
+            return Contact(host, 0)
+        if suffix.startswith(":"):
+            return Contact(host, parse_port(suffix[1:]))
+    raise ValueError(f"'{text}' is not a valid address; use [ADDRESS]:PORT")
 
 
 def parse_shared_contact(text: str) -> Contact:
-    """Return a contact that other hosts can use too, so its host is a DNS name or an address that a node can
-    advertise. Raises ValueError."""
+    """Return a contact that other hosts can use too. Raises ValueError unless its host is a DNS name, or an address
+    that a node can advertise."""
     host, port = parse_contact(text)
     if "%" in host:
         raise ValueError("an address with a zone only works on one host")
-    return Contact(host if is_dns_name(host) else str(parse_advertise_addr(host)), port)
+    if is_dns_name(host):
+        return Contact(host, port)
+    return Contact(str(parse_advertise_addr(host)), port)
 
 
 def list_shared_contacts(contacts: Iterable[Contact]) -> list[Contact]:
@@ -292,7 +313,8 @@ def is_dns_name(text: str) -> bool:
 
 
 def parse_metrics_endpoint(text: str) -> MetricsEndpoint:
-    """Return an address and a TCP port, such as `overlay:17946` or `[::1]:17946`. Raises ValueError."""
+    """Return an address and a TCP port, such as `overlay:17946` or `[::1]:17946`. Raises ValueError if either is
+    missing or invalid."""
     try:
         host, port = parse_contact(text)
         if port:
@@ -303,7 +325,7 @@ def parse_metrics_endpoint(text: str) -> MetricsEndpoint:
 
 
 def parse_bind_addr(text: str) -> IPv4Address | IPv6Address:
-    """Return an IP address. This does not check whether gossip can bind it. Raises ValueError."""
+    """Return an IP address, or raise ValueError if `text` isn't one. This does not check whether gossip can bind it."""
     try:
         return ip_address(text)
     except ValueError:
@@ -324,12 +346,18 @@ def parse_advertise_addr(text: str) -> IPv4Address | IPv6Address:
 
 
 def parse_seconds(text: str) -> float:
-    """Parse a number of seconds, or a number followed by s, m, h or d. Raises ValueError."""
-    units = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-    number, unit = (text[:-1], units[text[-1]]) if text[-1:] in units else (text, 1)
+    """Parse a number of seconds, or a number followed by s, m, h or d. Raises ValueError for anything else."""
+    seconds_by_unit = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+    if text[-1:] in seconds_by_unit:
+        number = text[:-1]
+        unit_s = seconds_by_unit[text[-1]]
+    else:
+        number = text
+        unit_s = 1
+
     if not number.isascii() or not number.isdigit() or len(number) > 9:
         raise ValueError(f"'{text}' is not a valid duration; use seconds, or a number followed by s, m, h or d")
-    return float(int(number) * unit)
+    return float(int(number) * unit_s)
 
 
 def parse_directory(text: str) -> str:
@@ -339,7 +367,8 @@ def parse_directory(text: str) -> str:
 
 def parse_owners(text: str) -> tuple[bytes, ...]:
     """Return the owners' 32-byte public keys, given the second word of each one's ssh-ed25519 public key file. The
-    order is kept, because a node shows the first owner's certificate. Raises ValueError."""
+    order is kept, because a node shows the first owner's certificate. Raises ValueError for an invalid or repeated key,
+    or more than MAX_OWNERS."""
     owners = tuple(_parse_owner_key(word.strip()) for word in text.split(","))
     if len(set(owners)) != len(owners) or len(owners) > MAX_OWNERS:
         raise ValueError(f"{len(owners)} owners are listed; list 1 to {MAX_OWNERS}, each only once")
@@ -347,6 +376,7 @@ def parse_owners(text: str) -> tuple[bytes, ...]:
 
 
 def _parse_owner_key(text: str) -> bytes:
+    """Return the 32 bytes of an ssh-ed25519 public key in base64. Raises ValueError for anything else."""
     try:
         key = base64.b64decode(text, validate=True)
     except ValueError:
@@ -362,19 +392,34 @@ def describe_value(value: object) -> str:
     """Return the value of a pinned option as a user would write it, or "" if it is not set."""
     if isinstance(value, tuple):
         return ",".join(map(_describe_part, value))
-    return "" if value is None or value is False else str(value)
+    if value is None or value is False:
+        return ""
+    return str(value)
 
 
 def _describe_part(part: object) -> str:
+    """Return one item of an option that is a list, as a user would write it."""
     match part:
         case bytes():
             return _encode_owner_key(part)
         case AcceptedSubnet(network, gateways):
-            return f"{network}={'+'.join(gateways)}" if gateways else str(network)
-        case AccessRule(pattern, ports, destination):
-            return ":".join(filter(None, (pattern or NO_RULES, _describe_destination(destination), join_ports(ports))))
+            if not gateways:
+                return str(network)
+            return f"{network}=" + "+".join(gateways)
+        case AccessRule():
+            return _describe_access_rule(part)
         case _:
-            return str(part) or "all"
+            return str(part) or "all"  # see `parse_unsigned`
+
+
+def _describe_access_rule(rule: AccessRule) -> str:
+    """Return the rule as NAMES[:DESTINATION][:PORTS]."""
+    fields = [rule.pattern or NO_RULES]
+    if rule.destination is not None:
+        fields.append(_describe_destination(rule.destination))
+    if rule.ports:
+        fields.append(join_ports(rule.ports))
+    return ":".join(fields)
 
 
 def join_ports(ports: Iterable[tuple[int, int]]) -> str:
@@ -382,9 +427,7 @@ def join_ports(ports: Iterable[tuple[int, int]]) -> str:
     return "+".join(str(first) if first == last else f"{first}-{last}" for first, last in ports)
 
 
-def _describe_destination(network: Network | None) -> str:
-    if network is None:
-        return ""
+def _describe_destination(network: Network) -> str:
     text = str(network.network_address if network.num_addresses == 1 else network)
     return f"[{text}]" if network.version == 6 else text
 
@@ -394,7 +437,8 @@ def _encode_owner_key(key: bytes) -> str:
 
 
 def parse_unsigned(text: str) -> tuple[str, ...]:
-    """Return node names. `all` becomes the empty name, which stands for every node. Raises ValueError."""
+    """Return node names. `all` becomes the empty name, which stands for every node. Raises ValueError for an invalid
+    name, or more than MAX_UNSIGNED."""
     names = tuple(dict.fromkeys(parse_node_name(name.strip()) for name in text.split(",")))
     if len(names) > MAX_UNSIGNED:
         raise ValueError(f"{len(names)} names are too many; list at most {MAX_UNSIGNED}, or use all")
@@ -403,7 +447,7 @@ def parse_unsigned(text: str) -> tuple[str, ...]:
 
 def parse_routes(text: str) -> tuple[Route, ...]:
     """Parse subnets with optional health checks: `192.168.7.0/24=192.168.7.1,fd00:7::/64=[fd00:7::1]:443`. Raises
-    ValueError."""
+    ValueError if one is invalid, if two overlap, or if there are too many."""
     routes = tuple(_parse_route(part.strip()) for part in text.split(","))
     if len(routes) > MAX_ADVERTISED_SUBNETS:
         raise ValueError(f"{len(routes)} subnets are too many; list at most {MAX_ADVERTISED_SUBNETS}")
@@ -412,10 +456,12 @@ def parse_routes(text: str) -> tuple[Route, ...]:
 
 
 def _parse_route(text: str) -> Route:
+    """Parse NET[=ADDR[:PORT]]. Raises ValueError if a part is invalid, or the health check's ADDR is outside NET."""
     network, equals, target = text.partition("=")
     route = Route(parse_subnet(network))
     if not equals:
         return route
+
     try:
         host, port = parse_contact(target)
         address = ip_address(host)
@@ -428,22 +474,28 @@ def _parse_route(text: str) -> Route:
 
 def parse_accepted_routes(text: str) -> tuple[AcceptedSubnet, ...]:
     """Parse subnets with their allowed gateways: `192.168.7.0/24=gw1+gw2`. Without names, any node may be the gateway.
-    Raises ValueError."""
-    accepted = []
-    for part in text.split(","):
-        network, equals, names = part.strip().partition("=")
-        gateways = tuple(map(parse_name_pattern, names.split("+"))) if equals else ()
-        if len(gateways) > MAX_GATEWAYS:
-            raise ValueError(f"{network} has {len(gateways)} gateways; list at most {MAX_GATEWAYS}")
-        accepted.append(AcceptedSubnet(parse_subnet(network), gateways))
-    if len(accepted) > MAX_ACCEPTED_ROUTES:
-        raise ValueError(f"{len(accepted)} subnets are too many; list at most {MAX_ACCEPTED_ROUTES}")
-    _refuse_overlaps([one.network for one in accepted])
-    return tuple(accepted)
+    Raises ValueError if one is invalid, if two overlap, or if there are too many."""
+    subnets = tuple(_parse_accepted_route(part.strip()) for part in text.split(","))
+    if len(subnets) > MAX_ACCEPTED_ROUTES:
+        raise ValueError(f"{len(subnets)} subnets are too many; list at most {MAX_ACCEPTED_ROUTES}")
+    _refuse_overlaps([subnet.network for subnet in subnets])
+    return subnets
+
+
+def _parse_accepted_route(text: str) -> AcceptedSubnet:
+    network, equals, names = text.partition("=")
+    if not equals:
+        return AcceptedSubnet(parse_subnet(network), ())
+
+    gateways = tuple(parse_name_pattern(name) for name in names.split("+"))
+    if len(gateways) > MAX_GATEWAYS:
+        raise ValueError(f"{network} has {len(gateways)} gateways; list at most {MAX_GATEWAYS}")
+    return AcceptedSubnet(parse_subnet(network), gateways)
 
 
 def parse_subnet(text: str) -> Network:
-    """Return a network in which hosts can have addresses. Raises ValueError, for host bits too."""
+    """Return a network in which hosts can have addresses. Raises ValueError for anything else, or if host bits are
+    set."""
     try:
         network = ip_network(text)
     except ValueError:
@@ -460,7 +512,7 @@ def _refuse_overlaps(networks: Sequence[Network]) -> None:
 
 
 def parse_name_pattern(text: str) -> str:
-    """Return a node's name, or the start of one followed by `*` (`matches_name`). Raises ValueError.
+    """Return a node's name, or the start of one followed by `*` (`matches_name`). Raises ValueError for anything else.
 
     Two such patterns either nest or are disjoint, which lets plans and assertions be exact. And since a token only
     vouches for the start of a name, any of its nodes could claim the rights of a pattern such as `*-admin`.
@@ -472,11 +524,17 @@ def parse_name_pattern(text: str) -> str:
 
 def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
     """Parse rules such as `web*:5432,anna+bob:22+8000-8099,ci:192.168.7.0/24:443,backup1`, or `none`. If there are too
-    many, those that differ only in their names are combined. Raises ValueError."""
+    many, those that differ only in their names are combined. Raises ValueError if a rule is invalid, or if the
+    rules are still too many or too long."""
     parts = (part.strip() for part in text.split(","))
-    rules = tuple(dict.fromkeys(parse_access_rule(part) for part in parts if part != NO_RULES)) or (NOBODY,)
-    if len(rules) > MAX_ACCESS_RULES:  # not otherwise, because a set that changes is empty for a moment
+    rules = tuple(dict.fromkeys(parse_access_rule(part) for part in parts if part != NO_RULES))
+    if not rules:
+        rules = (NOBODY,)
+
+    # A rule's names share one nftables set, which is empty for a moment when it changes. So only combine if we must.
+    if len(rules) > MAX_ACCESS_RULES:
         rules = _combine_rules(rules)
+
     if len(rules) > MAX_ACCESS_RULES:
         raise ValueError(f"{len(rules)} different rules are too many; list at most {MAX_ACCESS_RULES}")
     if _count_names(rules) > _MAX_NAMES_WITH_GUESTS or len(text) > _MAX_ACCESS_CHARS:
@@ -485,7 +543,7 @@ def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
 
 
 def check_node_names(rules: Iterable[AccessRule], guests: Iterable[GuestAddress]) -> None:
-    """Raise ValueError if the rules have too many names other than those of the `guests`."""
+    """Check how many nodes the rules name, not counting the `guests`. Raises ValueError if they are too many."""
     if _count_names(leave_out_guests(rules, guests)) > MAX_ACCESS_NAMES:
         raise ValueError(
             f"the rules are too long; name at most {MAX_ACCESS_NAMES} nodes, and use patterns such as web*"
@@ -493,42 +551,66 @@ def check_node_names(rules: Iterable[AccessRule], guests: Iterable[GuestAddress]
 
 
 def _count_names(rules: Iterable[AccessRule]) -> int:
-    return sum(map(len, {tuple(rule.names) for rule in rules if rule.pattern}))
+    """Return how many names the rules have. Several rules with the same list of names count only once."""
+    name_lists = {tuple(rule.names) for rule in rules if rule.pattern}
+    return sum(len(names) for names in name_lists)
 
 
 def _combine_rules(rules: Iterable[AccessRule]) -> tuple[AccessRule, ...]:
-    names: dict[AccessRule, list[str]] = {}
+    """Merge the rules that have the same ports and destination into one with all their names."""
+    names_by_target: dict[AccessRule, list[str]] = {}
     for rule in rules:
-        names.setdefault(rule._replace(pattern=""), []).extend(rule.names)
-    return tuple(rule._replace(pattern="+".join(dict.fromkeys(names[rule]))) for rule in names)
+        target = rule._replace(pattern="")
+        names_by_target.setdefault(target, []).extend(rule.names)
+
+    combined_rules = []
+    for target, names in names_by_target.items():
+        pattern = "+".join(dict.fromkeys(names))
+        combined_rules.append(target._replace(pattern=pattern))
+    return tuple(combined_rules)
 
 
 def parse_access_rule(text: str) -> AccessRule:
-    """Parse NAMES[:DESTINATION][:PORTS]. An IPv6 destination is in brackets. Raises ValueError."""
-    found = re.fullmatch(r"([^:]*)(?::(?:\[(.+)\]|([0-9]+\.[^:]*)))?(?::(.*))?", text, re.DOTALL)
-    assert found is not None  # noqa: S101 - every part is optional
-    names, destination, ports = found[1].split("+"), found[2] or found[3], found[4]
+    """Parse NAMES[:DESTINATION][:PORTS]. An IPv6 destination is in brackets. Raises ValueError if a part is invalid."""
+    syntax = (
+        r"(?P<names>[^:]*)"
+        r"(?::(?:\[(?P<ipv6>.+)\]|(?P<ipv4>[0-9]+\.[^:]*)))?"  # the destination
+        r"(?::(?P<ports>.*))?"
+    )
+    parts = re.fullmatch(syntax, text, re.DOTALL)
+    assert parts is not None  # noqa: S101 - every part is optional
+
+    names = parts["names"].split("+")
     if any(re.fullmatch(r"[0-9-]+", name) for name in names):  # `web*:80,443` would open everything to a node 443
         raise ValueError(f"'{text}' names no node; use NAME:PORT, and + between ports, as in web*:80+443")
-    ranges = () if ports is None else tuple(map(_parse_port_range, ports.split("+")))
-    if len(ranges) > MAX_PORT_RANGES:
+
+    port_ranges: tuple[tuple[int, int], ...] = ()
+    if parts["ports"] is not None:
+        port_ranges = tuple(_parse_port_range(ports) for ports in parts["ports"].split("+"))
+    if len(port_ranges) > MAX_PORT_RANGES:
         raise ValueError(f"'{text}' has more than {MAX_PORT_RANGES} ports; use ranges, or a second rule for that name")
-    pattern = "+".join(dict.fromkeys(parse_name_pattern(name).lower() for name in names))
-    return AccessRule(pattern, ranges, None if destination is None else parse_subnet(destination))
+
+    unique_names = dict.fromkeys(parse_name_pattern(name).lower() for name in names)
+    destination = parts["ipv6"] or parts["ipv4"]
+    subnet = None if destination is None else parse_subnet(destination)
+    return AccessRule("+".join(unique_names), port_ranges, subnet)
 
 
 def is_open_to(rule: AccessRule, address: Address | None, port: int | None = None) -> bool:
     """Return whether the rule is for packets to `address`, where None is the node itself, and to `port` if any."""
-    is_for_address = rule.destination is None or (address is not None and address in rule.destination)
-    return is_for_address and (port is None or rule.covers(port))
+    if rule.destination is not None and (address is None or address not in rule.destination):
+        return False
+    return port is None or rule.covers(port)
 
 
 def _parse_port_range(text: str) -> tuple[int, int]:
-    first, dash, last = text.partition("-")
+    """Return the first and last port of `22` or `8000-8099`. Raises ValueError for anything else."""
+    first_text, dash, last_text = text.partition("-")
     with suppress(ValueError):
-        ends = parse_port(first), parse_port(last if dash else first)
-        if ends[0] <= ends[1]:
-            return ends
+        first = parse_port(first_text)
+        last = parse_port(last_text) if dash else first
+        if first <= last:
+            return first, last
     raise ValueError(f"'{text}' is not a valid port or range; use 1 to 65535, as in 22 or 8000-8099")
 
 
@@ -713,14 +795,20 @@ def unquote_variables(environment: Mapping[str, str]) -> dict[str, str]:
     systemd and shells strip such quotes from an environment file, but `docker run --env-file` keeps them. Mismatched
     quotes raise a ValueError that omits the value, since it may be the cluster key.
     """
-    found = {name: value for name, value in environment.items() if name.startswith("WESHER_")}
-    for name, value in found.items():
-        ends = {value[:1], value[-1:]}
-        if ends & {'"', "'"}:
-            if len(ends) > 1 or len(value) < 2 or value[0] in value[1:-1]:
-                raise ValueError(f"{name} has mismatched quotes; set its value without quotes")
-            found[name] = value[1:-1]
-    return found
+    return {name: _unquote(name, value) for name, value in environment.items() if name.startswith("WESHER_")}
+
+
+def _unquote(name: str, value: str) -> str:
+    """Return the value of the variable `name` without its quotes, if any. Raises ValueError if they don't match."""
+    quotes = ('"', "'")
+    if not value.startswith(quotes) and not value.endswith(quotes):
+        return value
+
+    quote = value[0]
+    content = value[1:-1]
+    if len(value) < 2 or value[-1] != quote or quote in content:
+        raise ValueError(f"{name} has mismatched quotes; set its value without quotes")
+    return content
 
 
 def check_subnets(option_name: str, networks: Sequence[Network], overlay_net: Network) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -119,8 +119,10 @@ class StartOptions:
 
     @property
     def can_relay(self) -> bool:
-        is_bound = self.bind_iface or (self.bind_addr is not None and not self.bind_addr.is_unspecified)
-        return not (self.no_relay or is_bound)
+        """Whether the options let this node be a relay, which has to listen on all addresses."""
+        if self.no_relay or self.bind_iface:
+            return False
+        return self.bind_addr is None or self.bind_addr.is_unspecified
 
     @property
     def control_socket(self) -> str:
@@ -153,27 +155,13 @@ def _refuse_helper_options(command_line_names: Collection[str]) -> None:
 
 def build_pinned(node_name: str, options: StartOptions) -> Pinned:
     """Return the options that the agent cannot change. Raises ValueError if two of them conflict."""
-    net, mtu = options.overlay_net, options.mtu
-    if net.version == 6 and mtu < MIN_MTU_IPV6:
-        raise ValueError(f"--mtu {mtu} is too small for the IPv6 overlay {net}; use at least {MIN_MTU_IPV6}")
-    if set(options.node_name or "") & set(",*+="):  # the options that list nodes could never name it
-        raise ValueError(f"--node-name '{options.node_name}' is not a valid name; use a single name without , * + or =")
-    _check_static_address(options.address, net, is_allowed=options.static_addresses or bool(options.owner))
-    _check_address_range(options)
-    accepted = options.accept_routes
-    check_subnets("accept-routes", [one.network for one in accepted], net)
-    check_subnets("allow", [rule.destination for rule in options.allow if rule.destination], net)
-    if options.address is not None and any(options.address in one.network for one in accepted):
-        raise ValueError(f"--address {options.address} is inside a subnet of --accept-routes; choose another")
-    _check_names_are_authenticated(options, [name for one in accepted for name in one.gateways])
-    _check_guests(options)
-    check_node_names(options.allow, options.guests)
+    _check_pinned_options(options)
     return Pinned(
         node_name=node_name,
-        overlay_net=net,
+        overlay_net=options.overlay_net,
         interface=options.interface,
         wireguard_port=options.wireguard_port,
-        mtu=mtu,
+        mtu=options.mtu,
         max_peers=options.max_peers,
         keepalive=options.keepalive,
         etc_hosts=not options.no_etc_hosts,
@@ -184,26 +172,62 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
         address_range=options.address_range,
         owners=options.owner,
         unsigned=options.unsigned,
-        accept_routes=accepted,
+        accept_routes=options.accept_routes,
         allow=options.allow,
     )
 
 
-def _check_names_are_authenticated(options: StartOptions, gateways: Sequence[str]) -> None:
+def _check_pinned_options(options: StartOptions) -> None:
+    """Check the helper's options against each other. Raises ValueError for the first conflict."""
+    net = options.overlay_net
+    if net.version == 6 and options.mtu < MIN_MTU_IPV6:
+        raise ValueError(f"--mtu {options.mtu} is too small for the IPv6 overlay {net}; use at least {MIN_MTU_IPV6}")
+    if options.node_name and not set(options.node_name).isdisjoint(",*+="):  # no list of nodes could name it
+        raise ValueError(f"--node-name '{options.node_name}' is not a valid name; use a single name without , * + or =")
+
+    _check_static_address(options.address, net, is_allowed=options.static_addresses or bool(options.owner))
+    _check_address_range(options)
+    _check_routed_subnets(options)
+
+    _check_names_are_authenticated(options)
+    _check_guests(options)
+    check_node_names(options.allow, options.guests)
+
+
+def _check_routed_subnets(options: StartOptions) -> None:
+    """Raise ValueError if a subnet of --accept-routes or --allow clashes with the overlay net or with --address."""
+    accepted_networks = [subnet.network for subnet in options.accept_routes]
+    check_subnets("accept-routes", accepted_networks, options.overlay_net)
+
+    destinations = [rule.destination for rule in options.allow if rule.destination]
+    check_subnets("allow", destinations, options.overlay_net)
+
+    if options.address is not None and any(options.address in network for network in accepted_networks):
+        raise ValueError(f"--address {options.address} is inside a subnet of --accept-routes; choose another")
+
+
+def _check_names_are_authenticated(options: StartOptions) -> None:
     """Raise ValueError if an unapproved node could take the name of an allowed peer or gateway."""
-    unsigned = options.unsigned
-    if unsigned and not options.owner:
+    if options.unsigned and not options.owner:
         raise ValueError("--unsigned requires --owner; set both or neither")
+
+    are_all_unsigned = "" in options.unsigned  # see `parse_unsigned`
     if options.allow and not options.owner:
         raise ValueError("--allow requires --owner, or any node could take an allowed name; see docs/guides/owner.md")
-    if options.allow and "" in unsigned:
+    if options.allow and are_all_unsigned:
         raise ValueError(
             "--allow protects nothing with --unsigned all, because any node could take an allowed name; set only one "
             "of them"
         )
-    if gateways and not options.owner:
+
+    gateways: list[str] = []
+    for subnet in options.accept_routes:
+        gateways += subnet.gateways
+    if not gateways:
+        return
+    if not options.owner:
         raise ValueError("naming gateways in --accept-routes requires --owner; remove the names")
-    if gateways and any(not name or matches_name(gateways, name) for name in unsigned):
+    if are_all_unsigned or any(matches_name(gateways, name) for name in options.unsigned):
         raise ValueError(
             "a gateway in --accept-routes is also in --unsigned, so any node could take its place; remove it from one "
             "of them"
@@ -215,22 +239,37 @@ def _check_guests(options: StartOptions) -> None:
     if options.guests and not (options.owner and options.overlay_net.version == 4):
         raise ValueError("--guests requires --owner and an IPv4 overlay net; see docs/guides/phones.md")
     for guest in options.guests:
-        if guest.address in options.overlay_net:
-            raise ValueError(f"--guests: {guest} is in the overlay net; guests need a network of their own")
-        accepted = next((one for one in options.accept_routes if guest.address in one.network), None)
-        if (accepted is not None) == any(guest.address in one.network for one in options.routes):
-            raise ValueError(
-                f"--guests: {guest} must be in a subnet of either --accept-routes or --routes; list its network in one"
-            )
-        if accepted is not None and (not accepted.gateways or any("*" in name for name in accepted.gateways)):
-            raise ValueError(
-                f"--guests: other nodes could pose as {guest.name}; accept its network only from the node that "
-                f"serves it, as in --accept-routes {accepted.network}=hub1"
-            )
+        _check_guest(guest, options)
+
+
+def _check_guest(guest: GuestAddress, options: StartOptions) -> None:
+    """Raise ValueError unless the guest is either in one of this node's own subnets, or in one that it accepts only
+    from gateways that are listed by their full names."""
+    if guest.address in options.overlay_net:
+        raise ValueError(f"--guests: {guest} is in the overlay net; guests need a network of their own")
+
+    accepted_subnet = next((subnet for subnet in options.accept_routes if guest.address in subnet.network), None)
+    is_accepted = accepted_subnet is not None
+    is_advertised = any(guest.address in route.network for route in options.routes)
+    if is_accepted == is_advertised:  # both or neither
+        raise ValueError(
+            f"--guests: {guest} must be in a subnet of either --accept-routes or --routes; list its network in one"
+        )
+    if accepted_subnet is None:
+        return
+
+    has_wildcard = any("*" in name for name in accepted_subnet.gateways)
+    if has_wildcard or not accepted_subnet.gateways:
+        raise ValueError(
+            f"--guests: other nodes could pose as {guest.name}; accept its network only from the node that "
+            f"serves it, as in --accept-routes {accepted_subnet.network}=hub1"
+        )
 
 
 def _check_address_range(options: StartOptions) -> None:
-    addresses, net = options.address_range, options.overlay_net
+    """Raise ValueError if --address-range is set without an owner, or is not inside the overlay net."""
+    addresses = options.address_range
+    net = options.overlay_net
     if addresses is None:
         return
     if not options.owner:
@@ -240,6 +279,7 @@ def _check_address_range(options: StartOptions) -> None:
 
 
 def _check_static_address(address: Address | None, net: Network, *, is_allowed: bool) -> None:
+    """Raise ValueError if --address is set although that isn't allowed, or to an address that no node can have."""
     if address is None:
         return
     if not is_allowed:

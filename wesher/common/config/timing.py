@@ -10,8 +10,8 @@ MAX_HANDSHAKE_AGE_S: Final = 180.0
 """WireGuard does not use the keys of an older handshake, so the tunnel may no longer work."""
 
 MAX_DEFERRAL_S: Final = 8.0
-"""A name is written after this long even if its tunnel doesn't work. It is enough to repeat a lost handshake, or to
-give up a direct path for a relay."""
+"""A node's name goes into the hosts file after this long even if its tunnel doesn't work. It is enough to repeat a lost
+handshake, or to give up a direct path for a relay."""
 
 USUAL_ROUND_TRIP_S: Final = 0.3
 
