@@ -23,29 +23,46 @@ def ask_name_servers(host: str, *, ignored: Address) -> list[Address]:
     """Return the addresses that the DNS has for `host`, other than `ignored`. This blocks while the servers answer."""
     with suppress(OSError):
         upstreams = files.read_upstreams(may_list_directories=False)  # which the agent's sandbox forbids
-        resolvers = [*dict.fromkeys([*upstreams, *files.read_resolvers()])]
+        resolvers = list(dict.fromkeys(upstreams + files.read_resolvers()))
         for name in _expand(host):
-            answers = [_ask(resolvers, name, version) for version in (4, 6)]
-            if found := [address for answer in answers for address in answer if address != ignored]:
-                return found
+            answers = _ask(resolvers, name, version=4) + _ask(resolvers, name, version=6)
+            addresses = [address for address in answers if address != ignored]
+            if addresses:
+                return addresses
     return []
 
 
 def _expand(host: str) -> list[str]:
     """Return the names to try in turn, as resolv.conf(5) has it with the default `ndots`."""
-    *_, search = ["", *re.findall(r"^(?:search|domain)[ \t]+([^;#\n]*)", read_text("/etc/resolv.conf"), re.MULTILINE)]
-    domains = [domain.strip(".") for domain in search.split()] or [socket.gethostname().partition(".")[2]]
-    qualified = [f"{host}.{domain}" for domain in domains if domain and domain.isascii()]
-    return [host, *qualified] if "." in host else [*qualified, host]
+    qualified_names = [f"{host}.{domain}" for domain in _read_search_domains() if domain and domain.isascii()]
+    if "." in host:
+        return [host, *qualified_names]
+    return [*qualified_names, host]
+
+
+def _read_search_domains() -> list[str]:
+    """Return the domains in the last `search` or `domain` line of resolv.conf, or else that of this host's name."""
+    lines = re.findall(r"^(?:search|domain)[ \t]+([^;#\n]*)", read_text("/etc/resolv.conf"), re.MULTILINE)
+    domains = lines[-1].split() if lines else []
+    if domains:
+        return [domain.strip(".") for domain in domains]
+    _, _, host_domain = socket.gethostname().partition(".")
+    return [host_domain]
 
 
 def _ask(resolvers: list[files.Resolver], name: str, version: int) -> list[Address]:
-    """Raises TimeoutError if no server responds, since the other names would fare no better."""
+    """Return the addresses of this IP version that the `resolvers` have for `name`.
+
+    Raises TimeoutError if none of them responds to a query for IPv4, since other names would fare no better.
+    """
     message = encode_query(name, version, secrets.randbits(16))
     query = parse_query(message)
     if query is None:  # the name is too long
         return []
-    response = ask_in_turn(query, message, socket.SOCK_DGRAM, resolvers, lambda one: not one.is_failure)
-    if response is None and version == 4:
+
+    response = ask_in_turn(query, message, socket.SOCK_DGRAM, resolvers, lambda candidate: not candidate.is_failure)
+    if response is not None:
+        return list(response.addresses)
+    if version == 4:
         raise TimeoutError
-    return [] if response is None else list(response.addresses)
+    return []

@@ -53,19 +53,25 @@ def find_own_line(host: str, interface: str) -> Address | None:
 
 
 def read_resolvers() -> list[Resolver]:
-    """Return this host's DNS servers, such as the stub of systemd-resolved. Raises OSError."""
-    return _read_servers("/etc/resolv.conf", _NAMESERVER)[:_MAX_RESOLVERS] or [Resolver("127.0.0.1")]
+    """Return this host's DNS servers, such as the stub of systemd-resolved. Raises OSError if resolv.conf exists but
+    can't be read."""
+    resolvers = _read_servers("/etc/resolv.conf", _NAMESERVER)
+    if not resolvers:
+        return [Resolver("127.0.0.1")]
+    return resolvers[:_MAX_RESOLVERS]
 
 
 def read_upstreams(*, may_list_directories: bool = True) -> list[Resolver]:
     """Return the servers behind the resolver on this host, as far as we may read its files."""
-    found = []
-    for pattern, line in _UPSTREAM_FILES.items():
-        for path in sorted(glob.glob(pattern)) if may_list_directories else [pattern]:
+    upstreams = []
+    for path_pattern, line_pattern in _UPSTREAM_FILES.items():
+        paths = sorted(glob.glob(path_pattern)) if may_list_directories else [path_pattern]
+        for path in paths:
             with suppress(OSError):
-                found += _read_servers(path, line)
-    return found[:_MAX_RESOLVERS]
+                upstreams += _read_servers(path, line_pattern)
+    return upstreams[:_MAX_RESOLVERS]
 
 
-def _read_servers(path: str, line: re.Pattern[str]) -> list[Resolver]:
-    return [Resolver(address, int(port or DNS_PORT)) for address, port in line.findall(read_text(path))]
+def _read_servers(path: str, line_pattern: re.Pattern[str]) -> list[Resolver]:
+    """Return the servers in a file. The two groups of `line_pattern` are an address and a port, which may be empty."""
+    return [Resolver(address, int(port or DNS_PORT)) for address, port in line_pattern.findall(read_text(path))]

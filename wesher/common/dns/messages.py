@@ -54,14 +54,16 @@ def parse_query(message: bytes) -> Query | None:
         parsed = from_wire(message, question_only=True)
     except DNSException:
         return None
+
     (question,) = parsed.question
-    if (
-        parsed.flags & flags.QR
-        or parsed.opcode()
-        or not message.startswith(question.name.to_wire() or b"", _HEADER_BYTES)
-    ):
+    if parsed.flags & flags.QR or parsed.opcode():  # a response, or an operation other than a query
         return None
-    name = b".".join(label.replace(b".", b"\\.") for label in question.name.labels[:-1])
+    uncompressed_name = question.name.to_wire() or b""
+    if not message.startswith(uncompressed_name, _HEADER_BYTES):
+        return None
+
+    labels = question.name.labels[:-1]  # the last one is the root's, and empty
+    name = b".".join(label.replace(b".", b"\\.") for label in labels)
     return Query(name.lower().decode("latin-1"), question.rdtype, question.rdclass, parsed)
 
 
@@ -69,28 +71,41 @@ def parse_response(query: Query, message: bytes) -> Response | None:
     """Return the response, or None unless the message is a well-formed one to `query`."""
     parser = Parser(message)
     try:
-        number, bits, questions, answers, _, _ = parser.get_struct("!6H")
-        if number != query.parsed.id or not bits & flags.QR or questions > 1:
+        message_id, header_flags, question_count, answer_count, _, _ = parser.get_struct("!6H")
+        is_response = bool(header_flags & flags.QR)
+        if message_id != query.parsed.id or not is_response or question_count > 1:
             return None
-        if bits & flags.TC:  # it may end in the middle of a record, and the client has to ask again anyway
+        if header_flags & flags.TC:  # truncated, perhaps in the middle of a record; the client has to ask again anyway
             return Response(encode_response(query, flags.TC))
-        records = [*_read_answers(parser, questions, answers)]
+
+        records = list(_read_answers(parser, question_count, answer_count))
         addresses = [ip_address(data) for kind, data in records if kind in ADDRESS_TYPES.values()]
     except (DNSException, ValueError):
         return None
-    code = rcode.from_flags(bits, 0)
-    is_referral = not records and not bits & (flags.AA | flags.RA)  # "ask somebody else"
-    is_failure = is_referral if code == rcode.NOERROR else code != rcode.NXDOMAIN
-    has_alias = any(kind == rdatatype.CNAME for kind, _ in records)
-    return Response(message, is_failure, addresses, has_alias, is_unknown_name=code == rcode.NXDOMAIN)
+
+    code = rcode.from_flags(header_flags, 0)
+    is_unknown_name = code == rcode.NXDOMAIN
+    if code == rcode.NOERROR:
+        # An empty answer that is neither authoritative nor from a recursive server only means "ask somebody else".
+        is_failure = not records and not header_flags & (flags.AA | flags.RA)
+    else:
+        is_failure = not is_unknown_name
+
+    return Response(
+        message,
+        is_failure=is_failure,
+        addresses=addresses,
+        has_alias=any(kind == rdatatype.CNAME for kind, _ in records),
+        is_unknown_name=is_unknown_name,
+    )
 
 
-def _read_answers(parser: Parser, questions: int, answers: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and the data of the first records in the answer section. Raises DNSException."""
-    for _ in range(questions):
+def _read_answers(parser: Parser, question_count: int, answer_count: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the data of the first records in the answer section. Raises DNSException for a bad one."""
+    for _ in range(question_count):
         parser.get_name(decompress=True)
         parser.get_struct("!2H")  # type and class
-    for _ in range(min(answers, _MAX_ANSWERS_READ)):
+    for _ in range(min(answer_count, _MAX_ANSWERS_READ)):
         parser.get_name(decompress=True)
         kind, _class, _ttl, length = parser.get_struct("!2HIH")
         yield kind, parser.get_bytes(length)
@@ -108,6 +123,7 @@ def encode_response(query: Query, flags_and_code: int, addresses: Sequence[Addre
     """Return a response with `addresses`, which must be of the type asked for."""
     response = make_response(query.parsed, recursion_available=True)
     response.flags |= flags_and_code
-    if records := [GenericRdata(query.class_, query.type, address.packed) for address in addresses]:
+    records = [GenericRdata(query.class_, query.type, address.packed) for address in addresses]
+    if records:
         response.answer.append(rrset.from_rdata_list(response.question[0].name, _TTL_S, records))
     return response.to_wire(want_shuffle=False)

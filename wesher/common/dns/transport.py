@@ -6,8 +6,8 @@ import selectors
 import socket
 import struct
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import Final, cast
 
 from wesher.common.dns.files import Resolver
@@ -27,31 +27,51 @@ def ask_in_turn(
     resolvers: Sequence[Resolver],
     is_good: Callable[[Response], bool],
 ) -> Response | None:
-    """Return the first good response, or else the last one, or None if there was none.
+    """Send `message`, the encoded `query`, to one resolver after another. Return the first good response, or else the
+    last one, or None if there was none.
 
     The next resolver is asked as soon as those before it have failed, or are slow. A slow one can still win.
     """
-    unasked, last = list(resolvers), None
+    unasked = list(resolvers)
+    last_response = None
     deadline = time.monotonic() + _TIMEOUT_S
-    with ExitStack() as sockets, selectors.PollSelector() as waiting:
-        while (unasked or waiting.get_map()) and time.monotonic() < deadline:
+
+    with ExitStack() as sockets, selectors.PollSelector() as awaited:
+        while (unasked or awaited.get_map()) and time.monotonic() < deadline:
             if unasked:
+                resolver = unasked.pop(0)
                 try:
-                    waiting.register(_send_query(sockets, unasked.pop(0), message, kind), selectors.EVENT_READ)
+                    upstream = _send_query(sockets, resolver, message, kind)
+                    awaited.register(upstream, selectors.EVENT_READ)
                 except OSError:
                     continue
-            remaining_s = deadline - time.monotonic()
-            for key, _ in waiting.select(min(_HEAD_START_S, remaining_s) if unasked else remaining_s):
-                upstream = waiting.unregister(key.fileobj).fileobj
-                with suppress(OSError):
-                    last = parse_response(query, receive(cast(socket.socket, upstream))) or last
-                if last is not None and is_good(last):
-                    return last
-    return last
+
+            wait_s = deadline - time.monotonic()
+            if unasked:
+                wait_s = min(_HEAD_START_S, wait_s)
+            for response in _await_responses(awaited, query, wait_s):
+                if is_good(response):
+                    return response
+                last_response = response
+    return last_response
+
+
+def _await_responses(awaited: selectors.BaseSelector, query: Query, wait_s: float) -> Iterator[Response]:
+    """Wait until some of the `awaited` sockets are readable, and yield their well-formed responses to `query`. Each
+    socket is read only once, and is then no longer awaited."""
+    for key, _ in awaited.select(wait_s):
+        upstream = cast(socket.socket, key.fileobj)
+        awaited.unregister(upstream)
+        try:
+            response = parse_response(query, receive(upstream))
+        except OSError:
+            continue
+        if response is not None:
+            yield response
 
 
 def _send_query(sockets: ExitStack, resolver: Resolver, message: bytes, kind: socket.SocketKind) -> socket.socket:
-    """Send `message` from a new socket, which `sockets` closes. Raises OSError."""
+    """Send `message` from a new socket, which `sockets` closes, and return that socket. Raises OSError if it fails."""
     family, *_, address = socket.getaddrinfo(*resolver, flags=socket.AI_NUMERICHOST)[0]
     upstream = sockets.enter_context(socket.socket(family, kind))
     upstream.settimeout(_HEAD_START_S)
@@ -61,11 +81,14 @@ def _send_query(sockets: ExitStack, resolver: Resolver, message: bytes, kind: so
 
 
 def send(connection: socket.socket, message: bytes) -> None:
-    connection.sendall(message if connection.type == socket.SOCK_DGRAM else _LENGTH.pack(len(message)) + message)
+    if connection.type == socket.SOCK_DGRAM:
+        connection.sendall(message)
+    else:
+        connection.sendall(_LENGTH.pack(len(message)) + message)
 
 
 def receive(connection: socket.socket) -> bytes:
-    """Return one message. Raises OSError."""
+    """Return one message. Raises OSError if the connection fails, times out or is closed early."""
     if connection.type == socket.SOCK_DGRAM:
         return connection.recv(MAX_MESSAGE_BYTES)
     (length,) = _LENGTH.unpack(_receive_exactly(connection, _LENGTH.size))
@@ -75,7 +98,8 @@ def receive(connection: socket.socket) -> bytes:
 def _receive_exactly(connection: socket.socket, length: int) -> bytes:
     data = b""
     while len(data) < length:
-        if not (piece := connection.recv(length - len(data))):
+        piece = connection.recv(length - len(data))
+        if not piece:
             raise ConnectionResetError
         data += piece
     return data
