@@ -64,22 +64,32 @@ class _Channel:
         self._lock = threading.Lock()
 
     def call(self, number: int, record: bytes) -> Any:
-        """Return the function's result, or raise its exception. Several threads can wait at once."""
+        """Have root call the delegated function `number` with `record`, and return its result or raise its exception.
+        Several threads can wait at once, because each result arrives on a socket of its own."""
         with self._lock:
             self._connection.send(number.to_bytes(_NUMBER_BYTES) + record)
-            fds = socket.recv_fds(self._connection, 1, 1)[1]
-        if not fds:  # root's process has been killed
+            _, reply_fds, _, _ = socket.recv_fds(self._connection, 1, 1)
+        if not reply_fds:  # root's process has been killed
             os._exit(1)
-        with socket.socket(fileno=fds[0]) as reply, reply.makefile("rb") as rest:
-            first, fds, _, _ = socket.recv_fds(reply, 1, 1)
-            if not first:  # Ctrl-C has interrupted root, whose signal would go on to interrupt our cleanup
-                if threading.current_thread() is threading.main_thread():
-                    signal.signal(signal.SIGINT, lambda *_: None)  # with SIG_IGN, one that is pending is an error
-                raise KeyboardInterrupt
-            result = pickle.loads(first + rest.read())  # noqa: S301 - from root
-        if isinstance(result, Exception):
-            raise result
-        return socket.socket(fileno=fds[0]) if fds else result
+        return _receive_result(reply_fds[0])
+
+
+def _receive_result(reply_fd: int) -> Any:
+    """Return the result that root's `_answer` sends on this socket, or raise it if it is an exception. Raises
+    KeyboardInterrupt if root closes the socket without a result."""
+    with socket.socket(fileno=reply_fd) as reply, reply.makefile("rb") as stream:
+        first_byte, result_fds, _, _ = socket.recv_fds(reply, 1, 1)
+        if not first_byte:  # Ctrl-C has interrupted root, whose signal would go on to interrupt our cleanup
+            if threading.current_thread() is threading.main_thread():
+                signal.signal(signal.SIGINT, lambda *_: None)  # with SIG_IGN, one that is pending is an error
+            raise KeyboardInterrupt
+        result = pickle.loads(first_byte + stream.read())  # noqa: S301 - from root
+
+    if isinstance(result, Exception):
+        raise result
+    if result_fds:  # the result is a socket
+        return socket.socket(fileno=result_fds[0])
+    return result
 
 
 @dataclass(slots=True)
@@ -99,8 +109,14 @@ _delegated: Final[list[_Delegated]] = []
 def delegate(function: Callable[..., _T], *arguments: Hashable) -> Callable[[], _T]:
     """Return a stand-in for `function(*arguments)`, which root runs on the reader's behalf. The result must be a socket
     or fit in a pickle. This only works before the fork; afterwards, the reader makes the call itself."""
-    call = delegate_with_record(lambda _: function(*arguments))
-    return lambda: function(*arguments) if _process.is_opening else call(b"")
+    call_in_root = delegate_with_record(lambda _: function(*arguments))
+
+    def call() -> _T:
+        if _process.is_opening:  # this reader is still root
+            return function(*arguments)
+        return call_in_root(b"")
+
+    return call
 
 
 def delegate_with_record(function: Callable[[bytes], _T], *, is_slow: bool = False) -> Callable[[bytes], _T]:
@@ -111,7 +127,7 @@ def delegate_with_record(function: Callable[[bytes], _T], *, is_slow: bool = Fal
 
     def call(record: bytes) -> _T:
         channel = _process.channel
-        if channel is None or number >= channel.count:
+        if channel is None or number >= channel.count:  # this is not a reader, or it was forked before the delegation
             return function(record)
         result: _T = channel.call(number, record)
         return result
@@ -123,7 +139,8 @@ def delegate_with_record(function: Callable[[bytes], _T], *, is_slow: bool = Fal
 def read_without_root(late_imports: Sequence[str]) -> Iterator[None]:
     """Within the block, root's first connection to the agent starts a reader, which exits at the end of the block.
     `late_imports` are the modules that it may load on demand."""
-    _process.needs_reader, _process.late_imports = _is_root(), late_imports
+    _process.needs_reader = _is_root()
+    _process.late_imports = late_imports
     try:
         with _exit_if_reader():
             yield
@@ -143,9 +160,12 @@ def drop_root_after_opening() -> Iterator[None]:
     if not _process.needs_reader:
         yield
         return
+
     _process.needs_reader = False
-    if (status := _fork(_process.late_imports)) is not None:
-        sys.exit(status)
+    reader_status = _fork(_process.late_imports)
+    if reader_status is not None:  # this is root's process
+        sys.exit(reader_status)
+
     _process.is_opening = True
     try:
         yield
@@ -159,12 +179,15 @@ def call_in_reader(function: Callable[[], bytes]) -> bytes:
     memory, and can't count on importing anything. Raises UserError if it fails."""
     if not _is_root():
         return function()
+
     results: list[bytes] = []
-    send = delegate_with_record(results.append)
+    send_to_root = delegate_with_record(results.append)
     with _exit_if_reader():
-        if _fork(()) is None:
+        is_reader = _fork(()) is None
+        if is_reader:
             _drop_root()
-            send(function())
+            send_to_root(function())
+
     if not results:
         raise UserError("the process that reads the agent's data has failed; please report this")
     return results[0]
@@ -175,33 +198,35 @@ def _is_root() -> bool:
 
 
 def _fork(late_imports: Sequence[str]) -> int | None:
-    """Return None in the new reader, which is still root. In root's process, serve it and return its exit status."""
-    for name in ("array", "wesher.common.host.users", *(() if _is_installation_public() else late_imports)):
-        import_module(name)
+    """Fork a reader, and return in both processes. The reader, which is still root, gets None. Root's process serves it
+    until it exits, and gets its exit status. Raises UserError if the fork fails."""
+    _import_ahead(late_imports)
     try:
         roots_end, readers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        interrupted, interrupt = os.pipe()
+        interrupt_read_fd, interrupt_write_fd = os.pipe()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, there is no exit status to wait for
         pid = os.fork()
     except OSError as failure:
         raise UserError(f"cannot start a process without privileges: {failure.strerror}; try again") from None
+
     if pid == 0:
         _process.channel = _Channel(readers_end, len(_delegated))
         with _exit_on_failure():
             roots_end.close()
-            _detach(readers_end.fileno(), interrupted)
+            _detach(readers_end.fileno(), interrupt_read_fd)
         return None
+
     readers_end.close()
-    with roots_end, open(interrupted, "rb"), open(interrupt, "wb", buffering=0) as pipe:
-        try:
-            _serve(roots_end)
-        except KeyboardInterrupt:  # the reader gets one chance to finish by itself
-            pipe.write(b"!")
-            _serve(roots_end)
-        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    if status < 0:
-        raise SystemExit(f"wesher: error: the process that reads the agent's data was killed by signal {-status}")
-    return status
+    return _serve_until_exit(pid, roots_end, interrupt_read_fd, interrupt_write_fd)
+
+
+def _import_ahead(late_imports: Sequence[str]) -> None:
+    """Import the modules that the reader needs, and its `late_imports` too if it couldn't read them without root."""
+    names = ["array", "wesher.common.host.users"]
+    if not _is_installation_public():
+        names += late_imports
+    for name in names:
+        import_module(name)
 
 
 def _is_installation_public() -> bool:
@@ -220,16 +245,23 @@ def _is_installation_public() -> bool:
 # --- The reader's side
 
 
-def _detach(channel: int, interrupted: int) -> None:
+def _detach(channel_fd: int, interrupt_fd: int) -> None:
     """Give up the terminal and root's files. With a descriptor of the terminal, even in another session, the reader
     could catch a password. Root's process interrupts it through a pipe, because that takes no CAP_KILL."""
     os.setsid()
-    sys.stdout, sys.stderr = _TextOutput(sys.stdout, _print_output), _TextOutput(sys.stderr, _print_error)
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for fd in {*map(int, os.listdir("/proc/self/fd"))} - {channel, interrupted, nothing}:
-        os.dup2(nothing, fd)  # the object that owns a closed descriptor would later close its successor
+    stdout = _TextOutput(sys.stdout, _print_output)
+    stderr = _TextOutput(sys.stderr, _print_error)
+    sys.stdout = stdout
+    sys.stderr = stderr
+
+    # Descriptors are replaced rather than closed, because the object that owns one would later close its successor.
+    null_fd = os.open(os.devnull, os.O_RDWR)
+    open_fds = {int(name) for name in os.listdir("/proc/self/fd")}
+    for fd in open_fds - {channel_fd, interrupt_fd, null_fd}:
+        os.dup2(null_fd, fd)
+
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal_when_pipe_closes(interrupted, os.getpid(), signal.SIGINT)
+    signal_when_pipe_closes(interrupt_fd, os.getpid(), signal.SIGINT)
 
 
 def _drop_root() -> None:
@@ -241,7 +273,8 @@ def _drop_root() -> None:
 
 @contextmanager
 def _exit_on_failure() -> Iterator[None]:
-    """An exception won't do, because a command could catch it and then read with its privileges intact."""
+    """Exit the process at once if the block fails. An exception won't do, because a command could catch it and then
+    read with its privileges intact."""
     try:
         yield
     except BaseException as failure:
@@ -254,7 +287,8 @@ def _exit_on_failure() -> Iterator[None]:
 
 @contextmanager
 def _exit_if_reader() -> Iterator[None]:
-    """Keep a reader from running on past the block, into code that is root's."""
+    """Exit at the end of the block if this process is a reader by then, so that it can't run on into code that is
+    root's. The exit status is 0, that of a SystemExit, or 1 after any other exception."""
     status = 1
     try:
         yield
@@ -284,10 +318,11 @@ class _Output(io.RawIOBase):
         return self._is_terminal
 
     def write(self, data: ReadableBuffer) -> int:
-        """Split long output between lines, so that root sees each character and escape sequence whole."""
+        """Send root as much of `data` as fits in a record, and return how many bytes that was. Long output is split
+        between lines, so that root sees each character and escape sequence whole."""
         piece = bytes(memoryview(data)[:_MAX_RECORD_BYTES])
-        if len(piece) == _MAX_RECORD_BYTES:
-            piece = piece[: piece.rfind(b"\n") + 1] or piece
+        if len(piece) == _MAX_RECORD_BYTES and b"\n" in piece:
+            piece = piece[: piece.rindex(b"\n") + 1]
         self._send(piece)
         return len(piece)
 
@@ -304,16 +339,37 @@ class _TextOutput(io.TextIOWrapper):
 # --- Root's side
 
 
+def _serve_until_exit(pid: int, connection: socket.socket, interrupt_read_fd: int, interrupt_write_fd: int) -> int:
+    """Serve the reader `pid`, pass Ctrl-C on to it through the pipe, and return its exit status. This closes the
+    connection and both ends of the pipe. Raises SystemExit if the reader was killed by a signal."""
+    with connection, open(interrupt_read_fd, "rb"), open(interrupt_write_fd, "wb", buffering=0) as interrupt_pipe:
+        try:
+            _serve(connection)
+        except KeyboardInterrupt:  # the reader gets one chance to finish by itself
+            interrupt_pipe.write(b"!")
+            _serve(connection)
+        _, wait_status = os.waitpid(pid, 0)
+        status = os.waitstatus_to_exitcode(wait_status)
+
+    if status < 0:
+        raise SystemExit(f"wesher: error: the process that reads the agent's data was killed by signal {-status}")
+    return status
+
+
 def _serve(connection: socket.socket) -> None:
     """Run the reader's requests until it exits, or asks for a function that doesn't exist."""
-    offered = [*_delegated]
+    offered = list(_delegated)
     with suppress(OSError, IndexError):
         while request := connection.recv(_NUMBER_BYTES + _MAX_RECORD_BYTES):
-            function, is_slow = offered[int.from_bytes(request[:_NUMBER_BYTES])]
+            number = int.from_bytes(request[:_NUMBER_BYTES])
             record = request[_NUMBER_BYTES:]
+            function, is_slow = offered[number]
+
+            # Each request gets a socket of its own for the result.
             reply, readers_end = socket.socketpair()
             with readers_end:
                 socket.send_fds(connection, [b"."], [readers_end.fileno()])
+
             if is_slow and threading.active_count() < _MAX_THREADS:
                 threading.Thread(target=_answer, args=(function, record, reply), daemon=True).start()
             else:
@@ -322,11 +378,14 @@ def _serve(connection: socket.socket) -> None:
 
 
 def _answer(function: Callable[[bytes], object], record: bytes, reply: socket.socket) -> None:
+    """Call `function` with `record`, and send its result or exception through `reply`. A result that is a socket is
+    passed as a file descriptor."""
     with reply, suppress(OSError):  # the reader has been interrupted
         try:
             result = function(record)
         except Exception as failure:
             result = failure
+
         if isinstance(result, socket.socket):
             with result:
                 socket.send_fds(reply, [pickle.dumps(None)], [result.fileno()])
@@ -335,7 +394,8 @@ def _answer(function: Callable[[bytes], object], record: bytes, reply: socket.so
 
 
 def _print(stream: TextIO, data: bytes) -> None:
-    text = _CONTROL_CHARACTER.sub(lambda found: found[1] or "?", data.decode("utf-8", "replace"))
+    """Print the reader's output, with `?` for each control character that it may not use."""
+    text = _CONTROL_CHARACTER.sub(lambda match: match[1] or "?", data.decode("utf-8", "replace"))
     try:
         stream.buffer.write(text.encode())
         stream.buffer.flush()

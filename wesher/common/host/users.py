@@ -63,42 +63,60 @@ class Credentials:
 
         The bounding set is emptied too, so file capabilities grant a later program nothing. Without CAP_SETUID, the
         process must already have this uid, and only drops capabilities, from the bounding set too if it can. Raises
-        OSError.
+        OSError if any step fails.
         """
-        if not has_capability(SETUID):
-            if self.uid != os.getuid():
-                raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
-            if has_capability(SETPCAP):
-                _limit_bounding_set(capabilities)
-            set_capabilities(capabilities, capabilities)
-            _set_ambient(capabilities)
-            return
+        if has_capability(SETUID):
+            self._change_user(capabilities)
+        elif self.uid == os.getuid():
+            _limit_capabilities(capabilities)
+        else:
+            raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+
+    def _change_user(self, capabilities: Collection[int]) -> None:
+        """Take this uid and gid, which must not be root's, and keep only `capabilities`."""
         if not (0 < self.uid <= MAX_ID and 0 < self.gid <= MAX_ID):
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+
         os.setgroups([])
         os.setresgid(self.gid, self.gid, self.gid)
-        set_capabilities({*capabilities, SETPCAP, SETUID}, capabilities)
+
+        # Emptying the bounding set takes SETPCAP, and changing the uid takes SETUID.
+        set_capabilities({*capabilities, SETPCAP, SETUID}, inheritable=capabilities)
         _limit_bounding_set(())
         prctl.set_keepcaps(True)
         os.setresuid(self.uid, self.uid, self.uid)
-        set_capabilities({*capabilities, SETPCAP}, capabilities)
+
+        # Leaving uid 0 clears the effective and ambient sets, so fill them again. The securebits take SETPCAP.
+        set_capabilities({*capabilities, SETPCAP}, inheritable=capabilities)
         _set_ambient(capabilities)
         check_libc_result(LIBC.prctl(_PR_SET_SECUREBITS, _SECUREBITS, 0, 0, 0))
-        set_capabilities(capabilities, capabilities)
+
+        set_capabilities(capabilities, inheritable=capabilities)
+
+
+def _limit_capabilities(capabilities: Collection[int]) -> None:
+    """Keep only `capabilities`, without changing the user. The bounding set is limited too if we may do that."""
+    if has_capability(SETPCAP):
+        _limit_bounding_set(capabilities)
+    set_capabilities(capabilities, inheritable=capabilities)
+    _set_ambient(capabilities)
 
 
 def drop_all_privileges() -> None:
-    """Give up every capability for good, and become `nobody` if this is root. Raises OSError."""
-    (Credentials(_NOBODY, _NOBODY) if os.getuid() == 0 else Credentials(os.getuid(), os.getgid())).assume()
+    """Give up every capability for good, and become `nobody` if this is root. Raises OSError if any step fails."""
+    is_root = os.getuid() == 0
+    user = Credentials(_NOBODY, _NOBODY) if is_root else Credentials(os.getuid(), os.getgid())
+    user.assume()
     set_no_new_privs()
 
 
 def leave_root() -> None:
     """Become the readers' user for good, without groups or capabilities, and keep other processes out of our memory.
-    Where root can't change its uid, as in some containers, it only gives up the rest. Raises OSError."""
+    Where root can't change its uid, as in some containers, it only gives up the rest. Raises OSError on failure."""
     prctl.set_dumpable(False)
     if has_capability(SETPCAP):
         _limit_bounding_set(())
+
     reader = choose_reader()
     if has_capability(SETGID):
         with suppress(PermissionError):  # a user namespace can forbid it
@@ -106,6 +124,7 @@ def leave_root() -> None:
         os.setresgid(reader.gid, reader.gid, reader.gid)
     if has_capability(SETUID):
         os.setresuid(reader.uid, reader.uid, reader.uid)
+
     drop_privileges()
 
 
@@ -119,8 +138,8 @@ def choose_guests_user() -> Credentials:
 
 def _choose_id(wanted: int, map_name: str) -> int:
     """Return `wanted` or, in a user namespace that lacks it, the nearest lower id."""
-    mapped = (min(wanted, ids[-1]) for ids in _read_mapped_ids(map_name) if ids[0] <= wanted)
-    return max(mapped, default=0)
+    candidates = [min(wanted, id_range[-1]) for id_range in _read_mapped_ids(map_name) if id_range[0] <= wanted]
+    return max(candidates, default=0)
 
 
 def has_capability(capability: int) -> bool:
@@ -141,9 +160,10 @@ def set_resource_limits(max_open_fds: int, *, allow_threads: bool = False) -> No
         resource.setrlimit(name, (0, 0))
     if not allow_threads:
         resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    most = max_open_fds if hard == resource.RLIM_INFINITY else min(max_open_fds, hard)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    fd_limit = max_open_fds if hard_limit == resource.RLIM_INFINITY else min(max_open_fds, hard_limit)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (fd_limit, fd_limit))
 
 
 def set_no_new_privs() -> None:
@@ -172,11 +192,11 @@ def _set_ambient(capabilities: Collection[int]) -> None:
         check_libc_result(LIBC.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, capability, 0, 0))
 
 
-def _limit_bounding_set(kept: Collection[int]) -> None:
+def _limit_bounding_set(kept_capabilities: Collection[int]) -> None:
     with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
-        last = int(file.read())
-    for capability in range(min(last, prctl.CAP_LAST_CAP) + 1):
-        if capability not in kept:
+        last_capability = int(file.read())
+    for capability in range(min(last_capability, prctl.CAP_LAST_CAP) + 1):
+        if capability not in kept_capabilities:
             prctl.capbset_drop(capability)
 
 
@@ -185,7 +205,8 @@ class BadUsers(Exception):
 
 
 def resolve_users(text: str) -> tuple[Credentials, Credentials]:
-    """Return the users of agent and helper from `AGENT[:HELPER]`, each a name or a uid. Raises BadUsers."""
+    """Return the users of agent and helper from `AGENT[:HELPER]`, each a name or a uid. Raises BadUsers if one is
+    unknown or root, or if both are the same."""
     agent, helper = _look_up_users(text, _split_names(text))
     if agent.uid == helper.uid:
         raise _make_same_user_error(text)
@@ -193,47 +214,60 @@ def resolve_users(text: str) -> tuple[Credentials, Credentials]:
 
 
 def resolve_agent_user(text: str) -> Credentials:
-    """Return only the agent's user, for an agent whose helper is already running. Raises BadUsers."""
-    return _look_up_users(text, _split_names(text)[:1])[0]
+    """Return only the agent's user, for an agent whose helper is already running. Raises BadUsers if it is unknown or
+    root."""
+    agent_name, _ = _split_names(text)
+    (agent,) = _look_up_users(text, [agent_name])
+    return agent
 
 
 def resolve_helper_service_users(
     text: str, agent_uid: int | None, *, can_change_user: bool
 ) -> tuple[Credentials, Credentials]:
-    """Return the users of agent and helper, for a helper that is a service of its own. Raises BadUsers.
+    """Return the users of agent and helper, for a helper that is a service of its own. Raises BadUsers if a name in
+    `text`, the value of --user, is needed but unusable.
 
     Without CAP_SETUID, the helper stays the current user. Names are looked up only if needed, because those users may
     exist only in another container.
     """
     if agent_uid is None and can_change_user:
         return resolve_users(text)
+
     agent = resolve_agent_user(text) if agent_uid is None else _look_up_uid(agent_uid)
-    helper = (
-        _look_up_users(text, _split_names(text)[1:])[0] if can_change_user else Credentials(os.getuid(), os.getgid())
-    )
+    if can_change_user:
+        _, helper_name = _split_names(text)
+        (helper,) = _look_up_users(text, [helper_name])
+    else:
+        helper = Credentials(os.getuid(), os.getgid())
     return agent, helper
 
 
 def _split_names(text: str) -> tuple[str, str]:
     agent, _, helper = text.partition(":")
-    return agent, helper or DEFAULT_USERS.partition(":")[2]
+    _, _, default_helper = DEFAULT_USERS.partition(":")
+    return agent, helper or default_helper
 
 
 def _look_up_users(text: str, names: Sequence[str]) -> list[Credentials]:
-    """Raises BadUsers if one of `names` is unknown, root or unmapped. `text`, the value of --user, is for errors."""
-    found = [_look_up_user(name) for name in names]
-    missing = [name for name, identity in zip(names, found, strict=True) if identity is None]
-    if missing:
-        commands = "; ".join(f"useradd --system --no-create-home --shell /usr/sbin/nologin {name}" for name in missing)
-        raise BadUsers(f"no such user: {', '.join(missing)}; create it with: {commands}")
-    users = [identity for identity in found if identity is not None]
-    if any(0 in (user.uid, user.gid) for user in users):
+    """Return the user for each of `names`. Raises BadUsers if one is unknown, is root, or has a uid that this user
+    namespace lacks. `text`, the value of --user, is for the errors."""
+    users = []
+    missing_names = []
+    for name in names:
+        user = _look_up_user(name)
+        if user is None:
+            missing_names.append(name)
+        else:
+            users.append(user)
+
+    if missing_names:
+        raise _make_missing_users_error(missing_names)
+    if any(user.uid == 0 or user.gid == 0 for user in users):
         raise _make_same_user_error(text)
-    unknown = [str(user.uid) for user in users if not _is_uid_mapped(user.uid)]
-    if unknown:
-        raise BadUsers(
-            f"--user {text}: this container has no uid {', '.join(unknown)}; use lower numbers, such as 901:902"
-        )
+
+    unmapped_uids = ", ".join(str(user.uid) for user in users if not _is_uid_mapped(user.uid))
+    if unmapped_uids:
+        raise BadUsers(f"--user {text}: this container has no uid {unmapped_uids}; use lower numbers, such as 901:902")
     return users
 
 
@@ -243,6 +277,7 @@ def _is_uid_mapped(uid: int) -> bool:
 
 
 def _read_mapped_ids(map_name: str) -> list[range]:
+    """Return the ranges of ids that this user namespace has. `map_name` is `uid_map` or `gid_map`."""
     try:
         with open(f"/proc/self/{map_name}", encoding="ascii") as file:
             return [range(int(first), int(first) + int(count)) for first, _, count in map(str.split, file)]
@@ -250,16 +285,23 @@ def _read_mapped_ids(map_name: str) -> list[range]:
         return [range(MAX_ID + 1)]
 
 
+def _make_missing_users_error(names: Sequence[str]) -> BadUsers:
+    commands = "; ".join(f"useradd --system --no-create-home --shell /usr/sbin/nologin {name}" for name in names)
+    return BadUsers(f"no such user: {', '.join(names)}; create it with: {commands}")
+
+
 def _make_same_user_error(text: str) -> BadUsers:
     return BadUsers(f"--user {text}: agent and helper need two different users; neither may be root")
 
 
 def _look_up_user(name: str) -> Credentials | None:
+    """Return the user with this name or uid, or None for an unknown name. Raises BadUsers if the uid is too high."""
     if name.isascii() and name.isdigit():
         uid = int(name[:11])
         if uid > MAX_ID:
             raise BadUsers(f"--user: {name} is not a valid uid; the highest is {MAX_ID}")
         return _look_up_uid(uid)
+
     try:
         entry = pwd.getpwnam(name)
     except KeyError:
