@@ -51,6 +51,7 @@ _FOREIGN_ADDRESS_ERRNOS: Final = (errno.EINVAL, errno.ENETUNREACH, errno.EADDRNO
 
 # From rtnetlink(7) and netdevice(7).
 _GET_LINK: Final = 18
+_IFINFOMSG_BYTES: Final = 16  # the header before a link's attributes
 _IFLA_NAME: Final = 3
 _IFLA_MASTER: Final = 10
 _IFLA_LINKINFO: Final = 18
@@ -83,14 +84,20 @@ def find_source_address(target: Address) -> Address | None:
     try:
         with _open_udp_socket(target) as sock:
             sock.connect((str(target), DISCARD_PORT))
-            return ip_address(str(sock.getsockname()[0]).partition("%")[0])
+            return _get_local_address(sock)
     except OSError:
         return None
 
 
+def _get_local_address(sock: socket.socket) -> Address:
+    host = str(sock.getsockname()[0])
+    address, _, _zone = host.partition("%")
+    return ip_address(address)
+
+
 def connect_on_loopback(port: int) -> socket.socket:
-    """Return a non-blocking UDP socket that sends to `port` on 127.0.0.1, and receives only from there. Raises
-    OSError."""
+    """Return a non-blocking UDP socket that sends to `port` on 127.0.0.1, and receives only from there. Raises OSError
+    if it can't be created or connected."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
     try:
         sock.connect(("127.0.0.1", port))
@@ -105,13 +112,14 @@ def find_ipv6_sender() -> Address | None:
     `find_source_address`, this may be a temporary address (RFC 8981), because WireGuard states no preference."""
     with suppress(OSError), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
         sock.connect((str(DEFAULT_ROUTE_TARGETS[1]), DISCARD_PORT))
-        return ip_address(str(sock.getsockname()[0]).partition("%")[0])
+        return _get_local_address(sock)
     return None
 
 
 def find_default_route_sources() -> list[Address]:
     """Return the source addresses of packets that take a default route, IPv4 first."""
-    return [source for target in DEFAULT_ROUTE_TARGETS if (source := find_source_address(target)) is not None]
+    sources = [find_source_address(target) for target in DEFAULT_ROUTE_TARGETS]
+    return [source for source in sources if source is not None]
 
 
 def is_of_this_host(address: Address) -> bool:
@@ -122,10 +130,12 @@ def is_of_this_host(address: Address) -> bool:
     """
     if isinstance(address, IPv6Address):
         return find_source_address(address) == address
-    chosen = struct.pack("=i4s4s", 0, address.packed, bytes(4))
+
+    packet_info = struct.pack("=i4s4s", 0, address.packed, bytes(4))  # struct in_pktinfo, with the source address
+    send_from_address = (socket.IPPROTO_IP, IP_PKTINFO, packet_info)
     with _open_udp_socket(address) as sock:
         try:
-            sock.sendmsg([], [(socket.IPPROTO_IP, IP_PKTINFO, chosen)], _ROUTE_ONLY, (str(address), DISCARD_PORT))
+            sock.sendmsg([], [send_from_address], _ROUTE_ONLY, (str(address), DISCARD_PORT))
         except OSError as error:
             return error.errno not in _FOREIGN_ADDRESS_ERRNOS
     return True
@@ -171,25 +181,36 @@ class InterfaceAddress:
 
 
 def find_guest_interfaces() -> dict[str, bool]:
-    """Map each interface to whether it connects only this host's containers and virtual machines. Raises OSError."""
-    links: dict[int, tuple[str, str]] = {}
-    ports: defaultdict[int, list[tuple[str, str]]] = defaultdict(list)
+    """Map each interface to whether it connects only this host's containers and virtual machines. Raises OSError if
+    netlink fails, as it does in the agent's sandbox."""
+    links_by_index: dict[int, tuple[str, str]] = {}
+    ports_by_bridge: defaultdict[int, list[tuple[str, str]]] = defaultdict(list)
+
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as netlink:
-        for message in netlink.dump(_GET_LINK, bytes(16), bytes):
-            link = attributes(message, 16)
+        for message in netlink.dump(_GET_LINK, bytes(_IFINFOMSG_BYTES), bytes):
+            link = attributes(message, _IFINFOMSG_BYTES)
             name = os.fsdecode(link[_IFLA_NAME].rstrip(b"\0"))  # it may have any bytes except "/" and space
-            kind = attributes(link.get(_IFLA_LINKINFO, b"")).get(_IFLA_INFO_KIND, b"").rstrip(b"\0").decode("ascii")
-            links[struct.unpack_from("=i", message, 4)[0]] = name, kind
+            link_info = attributes(link.get(_IFLA_LINKINFO, b""))
+            kind = link_info.get(_IFLA_INFO_KIND, b"").rstrip(b"\0").decode("ascii")
+            (index,) = struct.unpack_from("=i", message, 4)  # ifi_index
+
+            links_by_index[index] = (name, kind)
             if _IFLA_MASTER in link:
-                ports[unpack_int(link[_IFLA_MASTER])].append((name, kind))
-    return {name: is_host_only(kind, ports[index]) for index, (name, kind) in links.items()}
+                bridge_index = unpack_int(link[_IFLA_MASTER])
+                ports_by_bridge[bridge_index].append((name, kind))
+
+    return {name: is_host_only(kind, ports_by_bridge[index]) for index, (name, kind) in links_by_index.items()}
 
 
 def is_host_only(kind: str, ports: Collection[tuple[str, str]]) -> bool:
     """Return whether a link of this kind reaches no other host. `ports` are the name and kind of a bridge's ports."""
-    return kind == "dummy" or (
-        kind == "bridge"
-        and all(port in _GUEST_LINK_KINDS and not name.startswith(_ETHERNET_NAME_PREFIXES) for name, port in ports)
+    if kind == "dummy":
+        return True
+    if kind != "bridge":
+        return False
+    return all(
+        port_kind in _GUEST_LINK_KINDS and not port_name.startswith(_ETHERNET_NAME_PREFIXES)
+        for port_name, port_kind in ports
     )
 
 
@@ -217,35 +238,48 @@ class InterfaceReader:
         self._guests = guests
         self._overlay = overlay
         self._buffer = array("B", bytes(_MAX_IPV4_ADDRESSES * _IFREQ.size))
-        self._before: tuple[bytes, bytes] | None = None
-        self._found: list[InterfaceAddress] = []
+        self._parsed_tables: tuple[bytes, bytes] | None = None  # the kernel's tables that `_addresses` come from
+        self._addresses: list[InterfaceAddress] = []
         self._ipv6_table = _open_ipv6_table()
 
     def read(self) -> list[InterfaceAddress]:
-        """Return the current addresses, IPv4 first."""
+        """Return the current addresses, IPv4 first. The kernel's tables are only parsed if they have changed."""
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
-            request = _IFCONF.pack(len(self._buffer), self._buffer.buffer_info()[0])
-            size, _ = _IFCONF.unpack(fcntl.ioctl(sock, SIOCGIFCONF, request))
-            ipv4_list, ipv6_list = self._buffer[:size].tobytes(), b""
-            if self._ipv6_table is not None:
-                self._ipv6_table.seek(0)
-                ipv6_list = self._ipv6_table.read()
-            if self._before != (ipv4_list, ipv6_list):
+            ipv4_table = self._read_ipv4_table(sock)
+            ipv6_table = self._read_ipv6_table()
+            if self._parsed_tables != (ipv4_table, ipv6_table):
                 with suppress(OSError):  # an address has just disappeared; the next call tries again
-                    self._found = [*self._parse_ipv4(sock, ipv4_list), *self._parse_ipv6(sock, ipv6_list)]
-                    self._before = ipv4_list, ipv6_list
-        return self._found
+                    self._addresses = [*self._parse_ipv4(sock, ipv4_table), *self._parse_ipv6(sock, ipv6_table)]
+                    self._parsed_tables = (ipv4_table, ipv6_table)
+        return self._addresses
 
     def close(self) -> None:
         if self._ipv6_table is not None:
             self._ipv6_table.close()
 
-    def _parse_ipv4(self, sock: socket.socket, entries: bytes) -> Iterator[InterfaceAddress]:
-        for label, end, address in _IFREQ.iter_unpack(entries):
-            mask = _IFREQ.unpack(fcntl.ioctl(sock, SIOCGIFNETMASK, _IFREQ.pack(label, end, address)))[2]
-            name = os.fsdecode(label.partition(b"\0")[0].partition(b":")[0])
+    def _read_ipv4_table(self, sock: socket.socket) -> bytes:
+        """Return a struct ifreq for each IPv4 address. The kernel writes them into our buffer."""
+        buffer_address, _ = self._buffer.buffer_info()
+        request = _IFCONF.pack(len(self._buffer), buffer_address)
+        size, _ = _IFCONF.unpack(fcntl.ioctl(sock, SIOCGIFCONF, request))
+        return self._buffer[:size].tobytes()
+
+    def _read_ipv6_table(self) -> bytes:
+        if self._ipv6_table is None:
+            return b""
+        self._ipv6_table.seek(0)
+        return self._ipv6_table.read()
+
+    def _parse_ipv4(self, sock: socket.socket, table: bytes) -> Iterator[InterfaceAddress]:
+        for label, family_and_port, address in _IFREQ.iter_unpack(table):
+            request = _IFREQ.pack(label, family_and_port, address)
+            _, _, netmask = _IFREQ.unpack(fcntl.ioctl(sock, SIOCGIFNETMASK, request))
+
+            alias, _, _ = label.partition(b"\0")  # such as eth0 or eth0:1
+            interface, _, _ = alias.partition(b":")
+            name = os.fsdecode(interface)
             if name != self._overlay:
-                prefix = int.from_bytes(mask).bit_count()
+                prefix = int.from_bytes(netmask).bit_count()
                 yield InterfaceAddress(name, ip_address(address), prefix, self._classify(sock, name))
 
     def _parse_ipv6(self, sock: socket.socket, table: bytes) -> Iterator[InterfaceAddress]:
@@ -254,18 +288,19 @@ class InterfaceReader:
             address, index, prefix, _, flags = (int(number, 16) for number in numbers)
             name = os.fsdecode(label)
             if name != self._overlay:
-                kind, is_transient = self._classify(sock, name), bool(flags & _TRANSIENT)
-                yield InterfaceAddress(name, IPv6Address(address), prefix, kind, is_transient, index)
+                kind = self._classify(sock, name)
+                is_transient = bool(flags & _TRANSIENT)
+                yield InterfaceAddress(name, IPv6Address(address), prefix, kind, is_transient=is_transient, index=index)
 
     def _classify(self, sock: socket.socket, name: str) -> InterfaceKind:
         """Return the kind of an interface. One that appeared after startup is presumed to be a VPN or for containers,
         unless it is named like an Ethernet port."""
-        (flags,) = struct.unpack_from(
-            "=H", fcntl.ioctl(sock, SIOCGIFFLAGS, _IFREQ.pack(os.fsencode(name), b"", b"")), 16
-        )
-        is_guest = self._guests.get(name)
+        answer = fcntl.ioctl(sock, SIOCGIFFLAGS, _IFREQ.pack(os.fsencode(name), b"", b""))
+        (flags,) = struct.unpack_from("=H", answer, 16)  # they follow the name
         if flags & _LOOPBACK or not flags & _UP or name == GUESTS_INTERFACE:
             return InterfaceKind.UNUSABLE
+
+        is_guest = self._guests.get(name)  # None if it appeared after startup
         if flags & (_POINT_TO_POINT | _NO_ARP) and not is_guest:
             return InterfaceKind.POINT_TO_POINT
         if is_guest is None:

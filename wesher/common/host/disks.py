@@ -18,19 +18,27 @@ def find_read_only_mount(*paths: str) -> str:
     for path in paths:
         with suppress(OSError):
             directory, options = _find_mount(os.path.realpath(path))
-            if "emergency_ro" in options or ("ro" in options and os.statvfs(path).f_flag & os.ST_RDONLY):
+            if "emergency_ro" in options:
+                return directory
+            if "ro" in options and os.statvfs(path).f_flag & os.ST_RDONLY:
                 return directory
     return ""
 
 
 def _find_mount(path: str) -> tuple[str, list[str]]:
-    """Return the mount point and options of `path`, as the init process sees them. Raises OSError."""
-    rows = (line.split(" ") for line in read_text("/proc/1/mounts").split("\n") if line)
-    mounts = {_unescape(row[1]): row[3].split(",") for row in rows}
-    while path not in mounts and path != "/":
+    """Return the mount point and options of `path`, as the init process sees them. Raises OSError if we may not read
+    its list of mounts."""
+    options_by_mount = {}
+    for line in read_text("/proc/1/mounts").split("\n"):
+        if line:
+            columns = line.split(" ")  # device, mount point, type, options, ...
+            options_by_mount[_unescape(columns[1])] = columns[3].split(",")
+
+    while path not in options_by_mount and path != "/":
         path = os.path.dirname(path)
-    return path, mounts.get(path, [])
+    return path, options_by_mount.get(path, [])
 
 
 def _unescape(field: str) -> str:
+    """Decode the octal escapes with which the kernel writes spaces and the like in a mount point."""
     return re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), field)

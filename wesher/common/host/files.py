@@ -61,7 +61,7 @@ def write_file(
     overwrite: bool = True,
     locked: bool = False,
 ) -> None:
-    """Write a file atomically, even if the process is killed. Raises OSError.
+    """Write a file atomically, even if the process is killed. Raises OSError if any step fails.
 
     mode         the default is private, and needs no chmod, which the agent's sandbox forbids
     temporary    the name until the file is complete; the default is PATH.new
@@ -82,16 +82,23 @@ def write_file(
 @contextmanager
 def prepare_file(path: str, text: str, *, mode: int = 0o644, owner: int | None = None) -> Iterator[Callable[[], None]]:
     """Write `text` to a temporary file, and yield a function that puts it in place. That step needs no free space, so
-    several files can be changed together. An existing file keeps its owner and mode, since it may hold a key.
-    A new one belongs to the caller, or to the user and group with the id `owner`. Raises OSError."""
+    several files can be changed together. If the file has this text already, the function does nothing.
+
+    An existing file keeps its owner and mode, since it may hold a key. A new one belongs to the caller, or to the user
+    and group with the id `owner`. Raises OSError if the file can't be read or written.
+    """
     if os.path.exists(path) and read_text(path) == text:
         yield lambda: None
         return
-    temporary, ids = f"{path}.new", (os.geteuid(), os.getegid()) if owner is None else (owner, owner)
+
+    uid_and_gid = (os.geteuid(), os.getegid()) if owner is None else (owner, owner)
     with suppress(FileNotFoundError):
-        found = os.stat(path)
-        mode, ids = found.st_mode & 0o777, (found.st_uid, found.st_gid)
-    with _stage(temporary, text.encode("utf-8", "surrogateescape"), mode=mode, owner=ids):
+        existing = os.stat(path)
+        mode = existing.st_mode & 0o777
+        uid_and_gid = (existing.st_uid, existing.st_gid)
+
+    temporary = f"{path}.new"
+    with _stage(temporary, text.encode("utf-8", "surrogateescape"), mode=mode, owner=uid_and_gid):
         yield partial(os.rename, temporary, path)
 
 
@@ -105,15 +112,19 @@ def _stage(
     durable: bool = True,
     locked: bool = False,
 ) -> Iterator[None]:
-    """Write the file `temporary`, and remove that name again when the context exits."""
+    """Write the file `temporary`, for the block to rename or link, and remove that name again when the block exits. If
+    `locked` is set and the block succeeds, the file stays open and locked instead, and nothing is removed."""
     _remove_if_present(temporary)  # left by a killed process, perhaps another user's
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+
     with ExitStack() as cleanup:
         cleanup.callback(os.close, fd)
         cleanup.callback(_remove_if_present, temporary)
+
         if locked:  # while the file is still private, because any reader's lock would keep ours out
             fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.set_inheritable(fd, True)
+
         with open(fd, "wb", closefd=False) as file:
             file.write(content)
         if owner is not None:
@@ -122,6 +133,7 @@ def _stage(
             os.fchmod(fd, mode)
         if durable:
             os.fsync(fd)
+
         yield
         if locked:
             cleanup.pop_all()  # closing the file would release the lock
@@ -132,7 +144,9 @@ def find_lock_holder(fd: int) -> int | None:
     because every user can take one."""
     answer = fcntl.fcntl(fd, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0))
     kind, *_, pid = _FLOCK.unpack(answer)
-    return None if kind == fcntl.F_UNLCK else max(int(pid), 0)
+    if kind == fcntl.F_UNLCK:
+        return None
+    return max(int(pid), 0)
 
 
 def _remove_if_present(path: str) -> None:
@@ -141,7 +155,7 @@ def _remove_if_present(path: str) -> None:
 
 
 def sync_directory(path: str) -> None:
-    """Make the names in a directory survive a power failure. Raises OSError."""
+    """Make the names in a directory survive a power failure. Raises OSError if it can't be opened or synced."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

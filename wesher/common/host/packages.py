@@ -32,7 +32,8 @@ def wrap_in_retries(command: Sequence[str]) -> list[str]:
 
 
 def run_package_manager(*command: str) -> str:
-    """Run dpkg or rpm on this host once its lock is free, and return its warnings. Raises UserError or OSError."""
+    """Run dpkg or rpm on this host once its lock is free, and return its warnings. Raises UserError if it fails, or
+    OSError if the shell can't be started or times out."""
     done = run_program(*wrap_in_retries(command), timeout_s=_LOCK_WAIT_S + PROGRAM_TIMEOUT_S)
     if done.returncode != 0:
         raise UserError(f"{command[0]} failed: {' '.join(done.stderr.split())}")

@@ -35,7 +35,9 @@ def has_processes(uid: int) -> bool:
     for process in list_processes():
         with suppress(OSError), open(f"{process.directory}/status", "rb") as file:
             status = file.read()
-            if b"\nUid:\t%d\t" % uid in status and not (b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status):
+            is_of_user = b"\nUid:\t%d\t" % uid in status
+            has_exited = b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status
+            if is_of_user and not has_exited:
                 return True
     return False
 

@@ -28,16 +28,23 @@ ProgramResult = subprocess.CompletedProcess[str]
 
 def find_program(name: str) -> str | None:
     """Return the path of the program that `run_program` would run, or None if it is not installed."""
-    paths = (os.path.join(directory, name) for directory in BASE_ENVIRONMENT["PATH"].split(":"))
-    return next((path for path in paths if os.access(path, os.X_OK)), None)
+    for directory in BASE_ENVIRONMENT["PATH"].split(":"):
+        path = os.path.join(directory, name)
+        if os.access(path, os.X_OK):
+            return path
+    return None
 
 
 def find_own_command() -> str:
     """Return the command that runs this wesher. It is a path only if it must be, because a name survives an upgrade."""
-    own = os.path.abspath(sys.argv[0])
-    if own.endswith("wesher/__main__.py"):
-        own = os.path.join(os.path.dirname(sys.executable), "wesher")
-    return "wesher" if os.path.realpath(find_program("wesher") or "") == os.path.realpath(own) else own
+    running_path = os.path.abspath(sys.argv[0])
+    if running_path.endswith("wesher/__main__.py"):
+        running_path = os.path.join(os.path.dirname(sys.executable), "wesher")
+
+    installed_path = find_program("wesher") or ""
+    if os.path.realpath(installed_path) == os.path.realpath(running_path):
+        return "wesher"
+    return running_path
 
 
 def make_start_command(settings_file: str) -> str:
@@ -70,7 +77,8 @@ def run_program(
 
 
 def start_detached(*command: str) -> None:
-    """Start a program that outlives this process and its terminal, and discard its output. Raises OSError."""
+    """Start a program that outlives this process and its terminal, and discard its output. Raises OSError if it can't
+    be started."""
     nothing = subprocess.DEVNULL
     subprocess.Popen(  # noqa: S603 - found in a fixed PATH
         command, stdin=nothing, stdout=nothing, stderr=nothing, env=BASE_ENVIRONMENT, cwd="/", start_new_session=True
@@ -78,8 +86,11 @@ def start_detached(*command: str) -> None:
 
 
 def run_untrusted(*command: str, user: Credentials, given: bytes, timeout_s: float, max_output_bytes: int) -> bytes:
-    """Run a program that an attacker might take over, and return its standard output. It gets a session of its own, or
-    it could type commands into root's terminal. Raises OSError, or ValueError if the output is too long."""
+    """Run a program that an attacker might take over as `user`, with `given` as its input, and return its standard
+    output. It gets a session of its own, or it could type commands into root's terminal.
+
+    Raises OSError if it can't be run or times out, and ValueError if the output is too long.
+    """
     with subprocess.Popen(  # noqa: S603 - an absolute path and an empty environment
         command,
         stdin=subprocess.PIPE,
@@ -103,11 +114,15 @@ def run_untrusted(*command: str, user: Credentials, given: bytes, timeout_s: flo
 
 
 def _read_to_end(fd: int, deadline: float, max_bytes: int) -> bytes:
-    """Raises TimeoutError at `deadline`, and ValueError after more than `max_bytes`."""
+    """Return everything that arrives on `fd` until it is closed. Raises TimeoutError at `deadline`, and ValueError
+    after more than `max_bytes`."""
     output = b""
     while len(output) <= max_bytes:
-        if not select.select([fd], [], [], max(0.0, deadline - time.monotonic()))[0]:
+        remaining_s = max(0.0, deadline - time.monotonic())
+        readable, _, _ = select.select([fd], [], [], remaining_s)
+        if not readable:
             raise TimeoutError
+
         piece = os.read(fd, 1 << 16)
         if not piece:
             return output

@@ -10,13 +10,19 @@ from typing import BinaryIO
 
 
 def write_installer(release: str, token: str, output: BinaryIO) -> None:
-    """Write a script that installs `release` and joins with `token`, unless that is empty. Raises OSError.
+    """Write a script that installs `release` and joins with `token`, unless that is empty. Raises OSError if the
+    release can't be read, or `output` can't be written.
 
-    If the reader goes away, such as an ssh that can't connect, it has said why, and click exits quietly on the EPIPE.
+    If the program that reads `output` goes away, such as an ssh that can't connect, it has said why, and click exits
+    quietly on the EPIPE.
     """
     header = Path(release, "header.sh").read_bytes()
     output.write(header.replace(b"\ntoken=", f"\ntoken={shlex.quote(token)}".encode(), 1))
+
     # Level 1 is a tenth larger than the default, and three times as fast.
-    with gzip.GzipFile("", "wb", 1, output) as packed, tarfile.open(fileobj=packed, mode="w|") as archive:
+    with (
+        gzip.GzipFile(filename="", mode="wb", compresslevel=1, fileobj=output) as packed,
+        tarfile.open(fileobj=packed, mode="w|") as archive,
+    ):
         archive.add(release, ".")
     output.flush()

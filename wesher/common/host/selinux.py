@@ -7,7 +7,7 @@ from contextlib import suppress
 
 
 def is_active() -> bool:
-    """Permissive counts too, because one command makes it enforcing."""
+    """Return whether SELinux is enabled. Permissive mode counts too, because one command makes it enforcing."""
     return os.path.exists("/sys/fs/selinux/enforce")
 
 
@@ -21,5 +21,8 @@ def skip_denied_transitions() -> None:
         return
     with suppress(OSError), open("/proc/thread-self/status", "rb") as status:
         if b"NoNewPrivs:\t1\n" in status:
-            with open("/proc/thread-self/attr/current", "rb") as own, open("/proc/thread-self/attr/exec", "wb") as new:
-                new.write(own.read())
+            with (
+                open("/proc/thread-self/attr/current", "rb") as current_context,
+                open("/proc/thread-self/attr/exec", "wb") as exec_context,
+            ):
+                exec_context.write(current_context.read())

@@ -21,9 +21,13 @@ def obey_stop_signals(*, is_daemon: bool) -> None:
     The kernel discards any signal that process 1 neither handles nor blocks, so in a container, the default action
     takes a handler. A daemon then exits with status 0, as it does when it is stopped later on.
     """
+
+    def exit_at_once(number: int, _frame: object) -> None:
+        os._exit(0 if is_daemon else 128 + number)
+
     if os.getpid() == 1:
         for number in _STOP_SIGNALS:
-            signal.signal(number, lambda received, _: os._exit(0 if is_daemon else 128 + received))
+            signal.signal(number, exit_at_once)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
 
 
@@ -36,7 +40,7 @@ def signal_when_pipe_closes(end: int, pid: int, number: int) -> None:
 
 
 def ignore_signals() -> None:
-    """From now on, neither a key nor a lost terminal stops this process or its children. This is for commands that must
-    finish even if they cut off the login that started them."""
+    """Keep keys such as Ctrl-C, a lost terminal and SIGTERM from stopping this process or its children. This is for
+    commands that must finish even if they cut off the login that started them."""
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)

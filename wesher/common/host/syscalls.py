@@ -52,11 +52,14 @@ def signal_pidfd(pidfd: int, number: int) -> None:
 
 def exchange_socket_option(sock: socket.socket, level: int, option: int, request: bytes) -> bytes:
     """Like getsockopt, for an option whose buffer holds a request on the way in. Raises OSError."""
-    buffer, size = ctypes.create_string_buffer(request, len(request)), ctypes.c_uint(len(request))
+    buffer = ctypes.create_string_buffer(request, len(request))
+    size = ctypes.c_uint(len(request))
     check_libc_result(LIBC.getsockopt(sock.fileno(), level, option, buffer, ctypes.byref(size)))
     return buffer.raw
 
 
 def _check_fd(result: int) -> int:
+    """Return a file descriptor that the C library has returned. Raises OSError if it is negative, which means
+    failure."""
     check_libc_result(min(result, 0))
     return result

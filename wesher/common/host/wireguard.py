@@ -31,33 +31,49 @@ class PeerParser:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._known: dict[bytes, PeerStatus] = {}
+        self._status_by_part: dict[bytes, PeerStatus] = {}  # a cache of the last description's parts
 
     def parse(self, description: bytes) -> dict[bytes, PeerStatus]:
-        """Return each peer's status by public key. Raises ValueError: wireguard-go faces the network, and may lie."""
-        is_kernel = self._backend is Backend.KERNEL
-        parts = (
-            [part for _, part in each_attribute(description)] if is_kernel else description.split(b"\npublic_key=")[1:]
-        )
-        parse_part = _parse_element if is_kernel else _parse_section
-        statuses = [self._known.get(part) or parse_part(part) for part in parts]
-        self._known = dict(zip(parts, statuses, strict=True))
-        found: dict[bytes, PeerStatus] = {}
-        for status in statuses:
-            first = found.setdefault(status.public_key, status)
-            if first is not status:  # the kernel continues a peer with many allowed IPs in the next element
-                found[status.public_key] = replace(first, allowed_ips=first.allowed_ips | status.allowed_ips)
-        return found
+        """Return each peer's status by public key. Raises ValueError if the description is malformed, because
+        wireguard-go faces the network, and may lie."""
+        if self._backend is Backend.KERNEL:
+            parts = [part for _, part in each_attribute(description)]
+            parse_part = _parse_element
+        else:
+            parts = description.split(b"\npublic_key=")[1:]
+            parse_part = _parse_section
+
+        statuses = [self._status_by_part.get(part) or parse_part(part) for part in parts]
+        self._status_by_part = dict(zip(parts, statuses, strict=True))
+        return _index_by_key(statuses)
+
+
+def _index_by_key(statuses: list[PeerStatus]) -> dict[bytes, PeerStatus]:
+    """Return the statuses by public key. The kernel continues a peer with many allowed IPs in the next element, so
+    several statuses with the same key are merged."""
+    peers: dict[bytes, PeerStatus] = {}
+    for status in statuses:
+        earlier = peers.get(status.public_key)
+        if earlier is None:
+            peers[status.public_key] = status
+        else:
+            peers[status.public_key] = replace(earlier, allowed_ips=earlier.allowed_ips | status.allowed_ips)
+    return peers
 
 
 def parse_peers(description: bytes, backend: Backend) -> dict[bytes, PeerStatus]:
     return PeerParser(backend).parse(description)
 
 
-def _parse_element(element: bytes) -> PeerStatus:
+def _parse_element(element: bytes, /) -> PeerStatus:
+    """Parse the kernel's netlink attributes about one peer."""
     peer = attributes(element)
-    networks = (attributes(one) for _, one in each_attribute(peer.get(wireguard.ALLOWED_IPS, b"")))
-    endpoint, port = _unpack_endpoint(peer[wireguard.ENDPOINT]) if wireguard.ENDPOINT in peer else (None, 0)
+    endpoint: Address | None = None
+    port = 0
+    if wireguard.ENDPOINT in peer:
+        endpoint, port = _unpack_endpoint(peer[wireguard.ENDPOINT])
+
+    networks = (attributes(network) for _, network in each_attribute(peer.get(wireguard.ALLOWED_IPS, b"")))
     return PeerStatus(
         public_key=peer[wireguard.PEER_KEY],
         endpoint=endpoint,
@@ -67,7 +83,8 @@ def _parse_element(element: bytes) -> PeerStatus:
         tx_bytes=unpack_int(peer.get(_TX_BYTES, b"")),
         keepalive_s=unpack_int(peer.get(wireguard.KEEPALIVE, b"")),
         allowed_ips=frozenset(
-            (ip_address(one[wireguard.IP_ADDRESS]), unpack_int(one[wireguard.IP_PREFIX])) for one in networks
+            (ip_address(network[wireguard.IP_ADDRESS]), unpack_int(network[wireguard.IP_PREFIX]))
+            for network in networks
         ),
     )
 
@@ -78,19 +95,26 @@ def _unpack_endpoint(sockaddr: bytes) -> tuple[Address, int]:
     return ip_address(address), int.from_bytes(port, "big")
 
 
-def _parse_section(section: bytes) -> PeerStatus:
-    """Parse the UAPI's lines about one peer, from the value of `public_key` on."""
+def _parse_section(section: bytes, /) -> PeerStatus:
+    """Parse wireguard-go's NAME=VALUE lines about one peer, from the value of `public_key` on."""
     key, *lines = section.decode("ascii").split()
     pairs = [line.split("=", 1) for line in lines]
-    fields = dict(pairs)
+    fields = dict(pairs)  # only `allowed_ip` can be repeated
+
     public_key = bytes.fromhex(key)
     if len(public_key) != 32:
         raise ValueError("the public key has the wrong length")
+
     host, _, port = fields.get("endpoint", ":0").rpartition(":")  # 192.0.2.1:51820 or [fe80::1%eth0]:51820
+    endpoint = None
+    if host:
+        address, _, _zone = host.strip("[]").partition("%")
+        endpoint = _parse_address(address)
+
     networks = (value.split("/") for name, value in pairs if name == "allowed_ip")
     return PeerStatus(
         public_key=public_key,
-        endpoint=_parse_address(host.strip("[]").partition("%")[0]) if host else None,
+        endpoint=endpoint,
         port=_parse_unsigned(port, bits=16),
         last_handshake=_parse_unsigned(fields.get("last_handshake_time_sec", "0")),
         rx_bytes=_parse_unsigned(fields.get("rx_bytes", "0")),
@@ -101,7 +125,8 @@ def _parse_section(section: bytes) -> PeerStatus:
 
 
 def _parse_address(text: str) -> Address:
-    """This is several times faster than `ip_address(text)`, which matters with thousands of peers."""
+    """Parse an IP address. This is several times faster than `ip_address(text)`, which matters with thousands of
+    peers."""
     try:
         return ip_address(inet_pton(AF_INET6 if ":" in text else AF_INET, text))
     except OSError:

@@ -36,13 +36,18 @@ def encode_view(serial: int, body: bytes) -> bytes:
 def request_view(path: str, timeout_s: float, max_bytes: int) -> bytes | None:
     """Return the JSON of a view written since this call began, or None if the agent is still starting.
 
-    Raises ConnectionRefusedError if the agent is gone, TimeoutError, any other OSError, or ValueError.
+    Raises ConnectionRefusedError if the agent is gone, TimeoutError if it doesn't write a view in time, another OSError
+    if the file can't be read, and ValueError if it is too long or not a regular file.
     """
     deadline = time.monotonic() + timeout_s
-    line = former = _read_line(path, max_bytes)
+    old_line = _read_line(path, max_bytes)  # opening the file asks the agent for a new line
+
+    line = old_line
     while line != STARTING:
-        if line != former and (body := _decode_view(line)):
-            return body
+        if line != old_line:
+            body = _decode_view(line)
+            if body:
+                return body
         if time.monotonic() >= deadline:
             raise TimeoutError
         time.sleep(_POLL_INTERVAL_S)
@@ -51,13 +56,16 @@ def request_view(path: str, timeout_s: float, max_bytes: int) -> bytes | None:
 
 
 def _decode_view(line: bytes) -> bytes | None:
-    checksum, _, body = line.removesuffix(b"\n").partition(b" ")[2].partition(b" ")
+    """Return the JSON in a line, or None if its checksum is wrong, as it is while the line is being written."""
+    _serial, _, after_serial = line.removesuffix(b"\n").partition(b" ")
+    checksum, _, body = after_serial.partition(b" ")
     return body if checksum == b"%08x" % crc32(body) else None
 
 
 def _read_line(path: str, max_bytes: int) -> bytes:
-    """A compromised agent may have replaced the file with a link to one of the user's, or with a FIFO."""
-    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
+    """Return the file's first line. Raises ConnectionRefusedError if no agent holds its lock, and ValueError if the
+    line is too long or the file is not a regular one."""
+    with open(path, "rb", opener=_open_distrustfully) as file:
         if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             raise ValueError("not a regular file")
         if find_lock_holder(file.fileno()) is None:
@@ -66,3 +74,9 @@ def _read_line(path: str, max_bytes: int) -> bytes:
     if len(line) > max_bytes:
         raise ValueError(f"more than {max_bytes >> 20} MiB")
     return line
+
+
+def _open_distrustfully(path: str, flags: int) -> int:
+    """Open a file without following a link or blocking. A compromised agent may have replaced it with a link to one of
+    the user's files, or with a FIFO."""
+    return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)

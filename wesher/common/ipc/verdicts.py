@@ -32,10 +32,15 @@ def format_verdicts(verdicts: Verdicts, expires_at: float) -> str:
 
 def find_verdict(text: str, interface: str, subnet: Network, now: float) -> Fault:
     """Return why the subnet isn't forwarded, or Fault.ACCEPTED if it is. `text` is empty if there is no file."""
-    expiry, _, rest = text.partition("\n")
-    codes = dict(line.rpartition(" ")[::2] for line in rest.splitlines())
+    first_line, _, verdict_lines = text.partition("\n")
+    codes = {}
+    for line in verdict_lines.splitlines():
+        interface_and_subnet, _, code = line.rpartition(" ")
+        codes[interface_and_subnet] = code
+
     try:
         verdict = Fault[codes[f"{interface} {subnet}"]]
-        return verdict if now < float(expiry) else Fault.GATEWAY_UNWATCHED
+        expires_at = float(first_line)
     except (KeyError, ValueError):
         return Fault.GATEWAY_NOT_SET_UP
+    return verdict if now < expires_at else Fault.GATEWAY_UNWATCHED
