@@ -17,7 +17,7 @@ from base64 import b64encode
 from collections.abc import Callable
 from dataclasses import MISSING, fields, is_dataclass
 from functools import cache
-from types import UnionType
+from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from wesher.common.wording.text import Name
@@ -46,52 +46,86 @@ def parse_json(text: bytes | bytearray, kind: type[_T]) -> _T:
     check_limits(text)
     value = json.loads(text.decode("ascii"))
     try:
-        found: _T = _get_reader(cast("Any", kind))(value)
+        result: _T = _get_reader(cast("Any", kind))(value)
     except (KeyError, TypeError, ValueError) as error:
         raise WrongForm(str(error)) from None
-    return found
+    return result
 
 
 @cache
 def _get_reader(kind: Any) -> Callable[[Any], Any]:
-    """Return the function that converts a JSON value to a `kind`, or raises KeyError, TypeError or ValueError."""
+    """Return the function that converts a JSON value to the type `kind`. That function raises KeyError, TypeError or
+    ValueError if the value doesn't fit."""
+    if is_dataclass(kind):
+        return _make_object_reader(kind)
+
+    origin = get_origin(kind) or kind  # such as `tuple` for `tuple[int, ...]`
     arguments = get_args(kind)
-    match get_origin(kind) or kind:
-        case _ if is_dataclass(kind):
-            return _make_object_reader(kind)
-        case origin if origin is Annotated:
-            sent = int if arguments[0] is int else str
-            return lambda value: arguments[1](_check_type(value, sent))
-        case origin if origin in (Union, UnionType) and len(arguments) == 2 and arguments[1] is type(None):
-            read = _get_reader(arguments[0])
-            return lambda value: None if value is None else read(value)
-        case origin if origin is tuple and arguments[1:] == (...,):
-            read = _get_reader(arguments[0])
-            return lambda value: tuple(map(read, _check_type(value, list)))
-        case origin if origin is tuple:
-            readers = [*map(_get_reader, arguments)]
-            return lambda value: tuple(read(item) for read, item in zip(readers, _check_type(value, list), strict=True))
-        case origin if origin is Literal:
-            return lambda value: arguments[arguments.index(_check_type(value, str))]
-        case origin if origin is bool:
-            return lambda value: _check_type(value, bool)
-        case origin if origin is int:
-            return lambda value: _require_unsigned(value, int)
-        case origin if origin is float:
-            return lambda value: _require_unsigned(value, int, float)
+    if origin is Annotated:
+        return _make_annotated_reader(base=arguments[0], convert=arguments[1])
+    if origin in (Union, UnionType) and arguments[1:] == (NoneType,):
+        return _make_optional_reader(arguments[0])
+    if origin is tuple:
+        return _make_tuple_reader(arguments)
+    if origin is Literal:
+        return _make_choice_reader(arguments)
+
+    if origin is bool:
+        return lambda value: _check_type(value, bool)
+    if origin is int:
+        return lambda value: _require_unsigned(value, int)
+    if origin is float:
+        return lambda value: _require_unsigned(value, int, float)
     raise AssertionError(f"{kind} has no check")
 
 
+def _make_annotated_reader(base: Any, convert: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Return the reader for `Annotated[base, convert]`. An int is sent as a number, and anything else as a string."""
+    json_type = int if base is int else str
+    return lambda value: convert(_check_type(value, json_type))
+
+
+def _make_optional_reader(kind: Any) -> Callable[[Any], Any]:
+    """Return the reader for `kind | None`."""
+    read = _get_reader(kind)
+    return lambda value: None if value is None else read(value)
+
+
+def _make_tuple_reader(item_kinds: tuple[Any, ...]) -> Callable[[Any], Any]:
+    """Return the reader for a tuple of any length, `tuple[X, ...]`, or for one of fixed length, `tuple[X, Y]`."""
+    if item_kinds[1:] == (...,):
+        read_item = _get_reader(item_kinds[0])
+        return lambda value: tuple(map(read_item, _check_type(value, list)))
+
+    readers = [_get_reader(kind) for kind in item_kinds]
+
+    def read_fixed_tuple(value: Any) -> Any:
+        _check_type(value, list)
+        return tuple(read(item) for read, item in zip(readers, value, strict=True))
+
+    return read_fixed_tuple
+
+
+def _make_choice_reader(choices: tuple[Any, ...]) -> Callable[[Any], Any]:
+    """Return the reader for a `Literal` of these strings. `index` raises ValueError for any other string."""
+    return lambda value: choices[choices.index(_check_type(value, str))]
+
+
 def _make_object_reader(kind: Any) -> Callable[[Any], Any]:
+    """Return the reader for a dataclass. A field's key in JSON is its name without any trailing underscore."""
     hints = get_type_hints(kind, include_extras=True)
-    readers = [(field.name, field.name.rstrip("_"), _get_reader(hints[field.name])) for field in fields(kind)]
-    optional = {field.name for field in fields(kind) if field.default is not MISSING}
+    field_readers = [(field.name, field.name.rstrip("_"), _get_reader(hints[field.name])) for field in fields(kind)]
+    required_names = {field.name for field in fields(kind) if field.default is MISSING}
 
-    def read(value: Any) -> Any:
+    def read_object(value: Any) -> Any:
         _check_type(value, dict)
-        return kind(**{at: read(value[key]) for at, key, read in readers if key in value or at not in optional})
+        arguments = {}
+        for name, key, read_field in field_readers:
+            if key in value or name in required_names:  # a required field that is missing raises KeyError
+                arguments[name] = read_field(value[key])
+        return kind(**arguments)
 
-    return read
+    return read_object
 
 
 def _check_type(value: Any, *kinds: type) -> Any:
@@ -122,12 +156,17 @@ def to_json(value: Any) -> Any:
 
 
 def check_limits(text: bytes | bytearray) -> None:
-    """Raise ValueError if `text` exceeds a limit. It need not be valid JSON."""
+    """Count the tokens and nesting levels of `text`, which need not be valid JSON. Raises ValueError if it has too many
+    of either."""
     depth = 0
-    for count, piece in enumerate(_TOKEN.finditer(text), start=1):
+    for count, token in enumerate(_TOKEN.finditer(text), start=1):
         if count > MAX_TOKENS:
             raise ValueError(f"more than {MAX_TOKENS} values and brackets")
-        first = text[piece.start()]
-        depth += (first in b"[{") - (first in b"]}")
+
+        first_byte = text[token.start()]
+        if first_byte in b"[{":
+            depth += 1
+        elif first_byte in b"]}":
+            depth -= 1
         if depth > MAX_NESTING:
             raise ValueError("nested too deeply")

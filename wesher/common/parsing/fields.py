@@ -23,14 +23,14 @@ def _read_name(text: str) -> Name:
 
 
 def read_address(text: str) -> IPv4Address | IPv6Address:
-    """Raises ValueError."""
+    """Parse an IP address. Raises ValueError if it is invalid, or has a zone."""
     if "%" in text:  # a zone can be arbitrary text
         raise ValueError("an address with a zone")
     return ip_address(text)
 
 
 def read_network(text: str) -> Network:
-    """Raises ValueError."""
+    """Parse a subnet. Raises ValueError if it is invalid, has a zone, or is not in canonical form."""
     network = ip_network(text)
     if "%" in text or str(network) != text:  # a zone can be arbitrary text
         raise ValueError("a subnet with a zone, or not in canonical form")
@@ -43,6 +43,7 @@ def _read_endpoint(text: str) -> Endpoint:
 
 
 def make_pattern_validator(pattern: str) -> Callable[[str], str]:
+    """Return a function that returns a text if all of it matches `pattern`, and otherwise raises ValueError."""
     compiled = re.compile(pattern)
 
     def read(text: str) -> str:
@@ -58,7 +59,8 @@ def read_base64(text: str) -> bytes:
 
 
 def _read_32_bytes(text: str) -> bytes:
-    if len(data := read_base64(text)) != 32:
+    data = read_base64(text)
+    if len(data) != 32:
         raise ValueError("not 32 bytes")
     return data
 

@@ -62,7 +62,7 @@ class ReportedStep:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Steps:
-    """The answer to each of these requests. For ExamineRoute, `gateway` is the node that leads to the address."""
+    """The answer to each of these requests. For ExamineRoute, `gateway` is the node that routes to the address."""
 
     steps: tuple[ReportedStep, ...]
     gateway: MemberName | None = None

@@ -11,7 +11,6 @@ A node may be hostile, so each field of an answer has a type that checks it (par
 import json
 import re
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Annotated, Any, Final, Literal
 
 from privhelper.addressing import Network
@@ -57,12 +56,17 @@ def _check_guests(text: str) -> str:
     return text
 
 
+def _read_path_reason(text: str) -> str | None:
+    """Return `text` if it is a PathReason, and otherwise None, because a later version may have more."""
+    return text if text in PATH_REASONS else None
+
+
 Box = Annotated[bytes, read_base64]
 Expiry = Annotated[int, check_expiry]
 GuestsText = Annotated[str, _check_guests]
 Key = Annotated[bytes, parse_public_key]
 Text = Annotated[str, replace_unprintable]
-KnownReason = Annotated[PathReason | None, {one: one for one in PATH_REASONS}.get]  # a later version may have more
+KnownReason = Annotated[PathReason | None, _read_path_reason]
 RulesText = Annotated[str, _check_rules]
 Variable = Annotated[str, make_pattern_validator("WESHER_[A-Z_]{1,32}")]
 Values = tuple[tuple[Variable, Text], ...]
@@ -215,7 +219,7 @@ class Running:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """`networks` are those that the host is probably attached to."""
+    """The answer to GetFacts: how a host is set up. `networks` are those that it is probably attached to."""
 
     version: Version
     name: MemberName
@@ -271,8 +275,9 @@ class Deliver:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GetPlan:
-    """`values` are what the mesh file has for this node, and `non_relays` the nodes that it keeps from relaying. The
-    rules may end the connections from the names and addresses in `cut_off`."""
+    """Ask what would change if the node took `values`, which are what the mesh file has for it. `non_relays` are the
+    nodes that the file keeps from relaying. The rules may end the connections from the names and addresses in
+    `cut_off`."""
 
     values: Values
     non_relays: tuple[MemberName, ...] = ()
@@ -281,7 +286,8 @@ class GetPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """`present` has the value of each setting that would change, or would start or stop coming from the file."""
+    """The answer to GetPlan. `present` has the value of each setting that would change, or would start or stop coming
+    from the file."""
 
     present: Values
     warnings: tuple[Text, ...] = ()
@@ -290,7 +296,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Apply(GetPlan):
-    """The node refuses unless its plan still has this `digest`."""
+    """Carry out a plan. The node refuses unless its plan still has this `digest`."""
 
     digest: Text
     may_open: bool = False
@@ -365,7 +371,8 @@ class AdmitProbe:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeAdmission:
-    """`public_key` is that of the guests' interface, or None if the mesh has none that is up on this node."""
+    """The answer to AdmitProbe. `public_key` is that of the guests' interface, or None if the mesh has none that is up
+    on this node."""
 
     public_key: Key | None
     port: int = 0  # that of the last ServeGuests
@@ -411,7 +418,8 @@ class NewKeys:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeIdentity(NewIdentity):
-    """With an owner, `statements` revoke the old key, approve the new one, and revoke that, in this order."""
+    """Give the node a new name or address. With an owner, `statements` revoke the old key, approve the new one, and
+    revoke that, in this order."""
 
     statements: tuple[Statement, ...] = ()
 
@@ -423,7 +431,7 @@ class GetIdentity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """`failure` says why the last change since boot was rolled back."""
+    """The answer to GetIdentity. `failure` says why the last change since boot was rolled back."""
 
     name: MemberName
     address: Address
@@ -439,13 +447,20 @@ class Trying:
 
 
 def encode(message: object) -> bytes:
-    return _PREFIX + f"{type(message).__name__} {json.dumps(to_json(message))}\n".encode("ascii")
+    """Return the line for `message`, which is one of the dataclasses of a request or an answer."""
+    kind = type(message).__name__
+    body = json.dumps(to_json(message))
+    return _PREFIX + f"{kind} {body}\n".encode("ascii")
 
 
 def decode(output: bytes, *kinds: type) -> Any:
-    """Return the message in `output`, which must be of one of these kinds. Raises ValueError."""
-    ((kind, text),) = re.findall(rb"(?m)^%s(\w+) (.*)$" % _PREFIX, output)
-    parsers = {one.__name__.encode("ascii"): partial(parse_json, kind=one) for one in kinds}
-    if kind not in parsers:
+    """Return the message in `output`. Raises ValueError unless there is exactly one, and it is a valid message of one
+    of these `kinds`."""
+    messages = re.findall(rb"(?m)^%s(\w+) (.*)$" % _PREFIX, output)
+    (message,) = messages  # raises ValueError for none or several
+    kind_name, body = message
+
+    kinds_by_name = {kind.__name__.encode("ascii"): kind for kind in kinds}
+    if kind_name not in kinds_by_name:
         raise ValueError("an unexpected message")
-    return parsers[kind](text)
+    return parse_json(body, kinds_by_name[kind_name])

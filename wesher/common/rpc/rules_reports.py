@@ -28,7 +28,8 @@ class ReportedRules:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AskedMember:
-    """`rules` is None if it hasn't answered. `is_live` is what gossip says after the attempt."""
+    """A member that was asked for its rules. `rules` is None if it hasn't answered. `is_live` is what gossip says after
+    the attempt."""
 
     name: MemberName
     is_live: bool
