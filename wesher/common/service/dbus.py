@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
+from io import BufferedReader
 from typing import Any, Final
 
 from jeepney import DBusAddress, HeaderFields, MessageType, Parser, message_bus, new_method_call
@@ -16,28 +17,45 @@ from jeepney import DBusAddress, HeaderFields, MessageType, Parser, message_bus,
 _PRIVATE_SOCKET: Final = "/run/systemd/private"
 _SYSTEM_BUS: Final = "/run/dbus/system_bus_socket"
 _TIMEOUT_S: Final = 25.0  # the usual limit of a D-Bus call
-_HELLO_SERIAL, _CALL_SERIAL = 1, 2
+_HELLO_SERIAL: Final = 1
+_CALL_SERIAL: Final = 2
 
 
 def call_systemd(path: str, interface: str, method: str, *arguments: str) -> Any:
-    """Return the first value of the reply, in which a variant is a pair of signature and value. Raises OSError."""
+    """Call a method, and return the first value of its reply, in which a variant is a pair of signature and value.
+    Raises OSError if systemd can't be reached, or replies with an error."""
     is_direct = os.geteuid() == 0
     target = DBusAddress(path, "org.freedesktop.systemd1", interface)
-    call = new_method_call(target, method, "s" * len(arguments), arguments)
+    signature = "s" * len(arguments)
+    call = new_method_call(target, method, signature, arguments)
+
     with socket.socket(socket.AF_UNIX) as sock, sock.makefile("rb") as stream:
         sock.settimeout(_TIMEOUT_S)
         sock.connect(_PRIVATE_SOCKET if is_direct else _SYSTEM_BUS)
-        sock.sendall(f"\0AUTH EXTERNAL {str(os.geteuid()).encode().hex()}\r\nBEGIN\r\n".encode())
-        if not stream.readline().startswith(b"OK "):
-            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+        _authenticate(sock, stream)
+
         if not is_direct:
             sock.sendall(message_bus.Hello().serialise(_HELLO_SERIAL))
         sock.sendall(call.serialise(_CALL_SERIAL))
-        parser = Parser()
-        while data := stream.read1():
-            for message in parser.feed(data):  # signals may arrive first
-                if message.header.fields.get(HeaderFields.reply_serial) == _CALL_SERIAL:
-                    if message.header.message_type is MessageType.error:
-                        raise OSError(errno.EIO, message.body[0])
-                    return message.body[0]
+        return _read_reply(stream)
+
+
+def _authenticate(sock: socket.socket, stream: BufferedReader) -> None:
+    """Identify this process by its uid. Raises PermissionError if that is refused."""
+    hex_uid = str(os.geteuid()).encode().hex()
+    sock.sendall(f"\0AUTH EXTERNAL {hex_uid}\r\nBEGIN\r\n".encode())
+    if not stream.readline().startswith(b"OK "):
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+
+
+def _read_reply(stream: BufferedReader) -> Any:
+    """Return the first value of the reply to our call. Raises OSError if that is an error, or never comes."""
+    parser = Parser()
+    while data := stream.read1():
+        for message in parser.feed(data):
+            if message.header.fields.get(HeaderFields.reply_serial) != _CALL_SERIAL:
+                continue  # signals may arrive first
+            if message.header.message_type is MessageType.error:
+                raise OSError(errno.EIO, message.body[0])
+            return message.body[0]
     raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))

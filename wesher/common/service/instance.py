@@ -38,7 +38,8 @@ class Settings:
         return self.get_explicit(name) or OPTIONS_BY_NAME[name].default
 
     def parse(self, name: str) -> Any:
-        """Return the option's value, or None if it has neither a text nor a default. Raises ValueError."""
+        """Return the option's value, or None if it has neither a text nor a default. Raises ValueError if it is
+        invalid."""
         text = self.get_text(name)
         return OPTIONS_BY_NAME[name].parse(text) if text else None
 
@@ -49,9 +50,14 @@ class Settings:
         return None
 
     def list_destinations(self) -> list[Destination]:
-        """An invalid option counts as unset, since no agent starts with it."""
-        cluster_port = self.parse_if_valid("cluster-port") or Settings({}).parse("cluster-port")
-        return list_destinations(cluster_port, self.parse_if_valid("join") or (), self.parse_if_valid("routes") or ())
+        """Return where these settings make the agent open TCP connections. An invalid option counts as unset, since no
+        agent starts with it."""
+        cluster_port = self.parse_if_valid("cluster-port")
+        if cluster_port is None:
+            cluster_port = Settings({}).parse("cluster-port")  # the default
+        contacts = self.parse_if_valid("join") or ()
+        routes = self.parse_if_valid("routes") or ()
+        return list_destinations(cluster_port, contacts, routes)
 
     @property
     def state_file(self) -> str:
@@ -60,25 +66,30 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """`name` is `lab` for wesher@lab, and "" for wesher.service."""
+    """One installed mesh. `name` is `lab` for wesher@lab, and "" for wesher.service."""
 
     name: str = ""
 
     @classmethod
     def of_unit(cls, unit: str) -> Instance:
         """Return the instance whose agent is `unit`. Raises CommandError for any other service."""
-        found = re.fullmatch(r"wesher(?:@([^/]+))?", unit.removesuffix(".service"))
-        if found is None:
+        match = re.fullmatch(r"wesher(?:@([^/]+))?", unit.removesuffix(".service"))
+        if match is None:
             raise CommandError(f"{unit} is not one of wesher's services; use wesher or wesher@NAME")
-        return cls(found[1] or "")
+        return cls(match[1] or "")
 
     def get_unit(self, part: str = "") -> str:
         """Return the name, without `.service`, of the agent's unit or of another `part`, such as `privhelper`."""
-        return f"wesher{part and '-'}{part}{self.name and '@'}{self.name}"
+        unit = "wesher"
+        if part:
+            unit += f"-{part}"
+        if self.name:
+            unit += f"@{self.name}"
+        return unit
 
     @property
     def _suffix(self) -> str:
-        return self.name and f"-{self.name}"
+        return f"-{self.name}" if self.name else ""
 
     @property
     def settings_file(self) -> str:
@@ -93,7 +104,8 @@ class Instance:
         return f"/run/wesher{self._suffix}.lock"
 
     def read_settings(self) -> Settings:
-        """Return what the file says, on top of what the units derive from the instance's name. Raises UserError."""
+        """Return what the settings file says, on top of what the units derive from the instance's name. Raises
+        UserError if the file exists but can't be read."""
         try:
             with open(self.settings_file, encoding="utf-8", errors="replace") as file:
                 text = file.read()
@@ -101,14 +113,16 @@ class Instance:
             text = ""
         except OSError as error:
             raise UserError(f"{self.settings_file} cannot be read: {error.strerror}; use sudo") from None
-        derived = {
-            OPTIONS_BY_NAME[name].env_var: f"{OPTIONS_BY_NAME[name].default}{self._suffix}"
-            for name in ("key-dir", "state-dir", "runtime-dir")
-        }
-        return Settings({"WESHER_INTERFACE": self.name, **derived, **read_variables(text)})
+
+        derived_variables = {"WESHER_INTERFACE": self.name}
+        for name in ("key-dir", "state-dir", "runtime-dir"):
+            option = OPTIONS_BY_NAME[name]
+            derived_variables[option.env_var] = f"{option.default}{self._suffix}"
+        return Settings(derived_variables | read_variables(text))
 
 
 def read_variables(text: str) -> dict[str, str]:
     """Parse an environment file. A backslash doesn't continue a comment, as in systemd 254 and later."""
-    lines = re.sub(r"(?m)^[ \t]*[#;].*", "", text).replace("\\\n", "")
-    return {name: value for name, _, value in _ASSIGNMENT.findall(lines)}
+    without_comments = re.sub(r"(?m)^[ \t]*[#;].*", "", text)
+    joined_lines = without_comments.replace("\\\n", "")
+    return {name: value for name, _, value in _ASSIGNMENT.findall(joined_lines)}

@@ -70,7 +70,8 @@ class _Content:
 
 @dataclass(frozen=True, slots=True)
 class RunningHelper:
-    """`settings` are by option name. `pid` is 0 if the helper is in another PID namespace, such as a container's."""
+    """A helper that holds the lock on its settings file. `settings` are by option name. `pid` is 0 if the helper is in
+    another PID namespace, such as a container's."""
 
     pid: int
     settings: Mapping[str, str]
@@ -90,8 +91,10 @@ def find_helper_service(interface: str) -> str:
 
 def find_helper_of_service(service: str) -> RunningHelper | None:
     """Return the helper that a systemd service such as wesher-privhelper@lab runs, whatever its interface is."""
-    running = (RunningHelper(pid, settings) for settings, pid in _read_files_of(service) if pid is not None)
-    return next(running, None)
+    for settings, pid in _read_files_of(service):
+        if pid is not None:
+            return RunningHelper(pid, settings)
+    return None
 
 
 def list_former_interfaces(service: str) -> list[str]:
@@ -100,6 +103,7 @@ def list_former_interfaces(service: str) -> list[str]:
 
 
 def _read_files_of(service: str) -> Iterator[tuple[dict[str, str], int | None]]:
+    """Yield the settings in each file that a helper of `service` has written, and its pid, or None if it has exited."""
     _, at, instance = service.partition("@")
     for path in glob(f"{SETTINGS_DIRECTORY}{at}{instance}/{_get_namespace_prefix()}*.json"):
         content, pid = _read_with_pid(path)
@@ -120,26 +124,30 @@ def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: st
     the file, so call this after `install_fds`.
     """
     path = _locate(interface)
-    content = {
-        "settings": [*settings.items(), ("service", parse_service(_read_own_cgroup()))],
-        "hosts_files": sorted({*list_hosts_files(interface), *([hosts_file] if hosts_file else [])}),
-    }
+    directory = os.path.dirname(path)
+
+    service = parse_service(_read_own_cgroup())
+    hosts_files = set(list_hosts_files(interface))
+    if hosts_file:
+        hosts_files.add(hosts_file)
+    content = {"settings": [*settings.items(), ("service", service)], "hosts_files": sorted(hosts_files)}
+
     try:
         with umask(0o022):
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-        _remove_files_of_former_namespaces(os.path.dirname(path))
+            os.makedirs(directory, exist_ok=True)
+        _remove_files_of_former_namespaces(directory)
         write_file(path, json.dumps(content).encode("ascii"), mode=0o644, durable=False, locked=True)
     except OSError as error:
         messages.warn(
-            f"cannot write to {os.path.dirname(path)}: {error.strerror}; commands such as `wesher invite` will take "
+            f"cannot write to {directory}: {error.strerror}; commands such as `wesher invite` will take "
             "the helper's settings from their own environment"
         )
 
 
 def parse_service(cgroup: str) -> str:
     """Return the wesher service that the text of /proc/self/cgroup names, or ""."""
-    found = re.search(rf"/({_SERVICE})\.service$", cgroup, re.MULTILINE | re.ASCII)
-    return "" if found is None else found[1]
+    match = re.search(rf"/({_SERVICE})\.service$", cgroup, re.MULTILINE | re.ASCII)
+    return "" if match is None else match[1]
 
 
 def _read_own_cgroup() -> str:
@@ -149,9 +157,10 @@ def _read_own_cgroup() -> str:
 
 
 def locate_directory(interface: str) -> str:
-    """The helper of wesher@NAME has a directory that no other can write."""
-    own = f"{SETTINGS_DIRECTORY}@{interface}"
-    return own if os.path.isdir(own) else SETTINGS_DIRECTORY
+    """Return the directory for the settings file of `interface`. The helper of wesher@NAME has one of its own, which no
+    other helper can write."""
+    instance_directory = f"{SETTINGS_DIRECTORY}@{interface}"
+    return instance_directory if os.path.isdir(instance_directory) else SETTINGS_DIRECTORY
 
 
 def _locate(interface: str) -> str:
@@ -165,8 +174,11 @@ def _get_namespace_prefix() -> str:
 def _remove_files_of_former_namespaces(directory: str) -> None:
     """Remove other namespaces' unlocked files. A restarted container gets a new namespace, but keeps its volume."""
     for name in os.listdir(directory):
+        if not name.endswith(".json") or name.startswith(_get_namespace_prefix()):
+            continue
         path = f"{directory}/{name}"
-        if name.endswith(".json") and not name.startswith(_get_namespace_prefix()) and _read_with_pid(path)[1] is None:
+        _, pid = _read_with_pid(path)
+        if pid is None:
             with suppress(FileNotFoundError):
                 os.unlink(path)
 
@@ -188,18 +200,28 @@ def _open_trusted(path: str) -> int:
     a container's volume, which everyone can write, unless this is the agent's container and mounts it read-only.
     """
     directory, name = os.path.split(path)
-    volume = os.path.dirname(directory)
-    is_shared = _can_others_write(os.stat(volume))
-    if is_shared and is_in_container():
-        is_shared = not os.statvfs(volume).f_flag & os.ST_RDONLY
+    is_parent_shared = _is_shared_volume(os.path.dirname(directory))
+
     directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         info = os.fstat(directory_fd)
-        if _can_others_write(info) or (is_shared and info.st_uid not in (0, os.geteuid())):
+        if _can_others_write(info):
+            raise PermissionError(directory)
+        if is_parent_shared and info.st_uid not in (0, os.geteuid()):  # anybody could have created it
             raise PermissionError(directory)
         return os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory_fd)
     finally:
         os.close(directory_fd)
+
+
+def _is_shared_volume(path: str) -> bool:
+    """Return whether other users can create entries in the directory. A container's read-only mount doesn't count."""
+    if not _can_others_write(os.stat(path)):
+        return False
+    if is_in_container():
+        is_read_only = os.statvfs(path).f_flag & os.ST_RDONLY
+        return not is_read_only
+    return True
 
 
 def _can_others_write(info: os.stat_result) -> bool:
@@ -213,26 +235,32 @@ class ConfiguredSettings:
     def __init__(self, interface: str) -> None:
         helper = find_helper(interface)
         self._is_running = helper is not None
-        self._settings = dict(_read_with_pid(_locate(interface))[0].settings) if helper is None else helper.settings
+        if helper is not None:
+            self._settings = helper.settings
+        else:
+            content, _ = _read_with_pid(_locate(interface))  # what the last helper has left behind, if anything
+            self._settings = dict(content.settings)
 
     def find(self, name: str) -> str | None:
         """Return a setting as text, or None unless a running helper has published it."""
         return self.recall(name) if self._is_running else None
 
     def recall(self, name: str) -> str | None:
-        """Like `find`, even if the helper has exited. An agent can end its helper and go on answering, and must not
-        gain the defaults by that."""
+        """Like `find`, even if the helper has exited. A compromised agent can make its helper exit and go on answering,
+        and that must not make commands fall back to the defaults."""
         return self._settings.get(name)
 
     def get_text(self, name: str) -> str:
         """Return an option as text: the last helper's value, or else the environment's, or else the default."""
-        if (published := self.recall(name)) is not None:
+        published = self.recall(name)
+        if published is not None:
             return published
         return Settings(os.environ).get_text(name)
 
     def get(self, name: str, reported: object) -> Any:
         """Return the parsed option. Raises CommandError if it differs from the value that the agent has `reported`."""
-        option, text = OPTIONS_BY_NAME[name], self.get_text(name)
+        option = OPTIONS_BY_NAME[name]
+        text = self.get_text(name)
         value = option.parse(text) if text else ""
         if value != reported:
             raise CommandError(

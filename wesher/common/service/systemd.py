@@ -82,41 +82,81 @@ class Service:
 def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
     """Return the service `name`, with or without `.service`, combined with its helper's service if it has one.
 
-    `edit` may drop lines from the text of each environment file. Raises NoUnit, or UserError for a reserved name.
+    `edit` may drop lines from the text of each environment file. Raises NoUnit if the options can't be determined, or
+    UserError for a reserved name.
     """
     name = name.removesuffix(".service")
     if re.fullmatch(r"wesher@priv(-.*)?", name):
         raise UserError(f"{name} would share its user and directories with a helper; choose another name for the mesh")
-    settings, helper = read_properties(name), None
-    words, variables = read_command(settings, edit)
+
+    properties = read_properties(name)
+    words, variables = read_command(properties, edit)
+
+    helper_properties = None
     helper_words: list[str] = []
-    users = settings["User"]  # empty for root
-    socket = extract_option("--helper-socket", words)[0] or variables.get("WESHER_HELPER_SOCKET")
-    if socket:
-        base, at, instance = name.partition("@")
-        helper = read_properties(f"{base}-privhelper{at}{instance}")
-        helper_words, helper_variables = read_command(helper, edit)
-        variables = {**helper_variables, "WESHER_LISTEN": socket, **variables}
-        users = f"{users}:{helper['User']}" if users and helper["User"] else ""
+    helper_socket = _find_helper_socket(words, variables)
+    if helper_socket:
+        helper_properties = read_properties(_name_helper_service(name))
+        helper_words, helper_variables = read_command(helper_properties, edit)
+        variables = {**helper_variables, "WESHER_LISTEN": helper_socket, **variables}
+
+    # User= and LoadCredential= stand in for options that aren't set.
+    users = _describe_users(properties, helper_properties)
     if users:
         variables.setdefault("WESHER_USER", users)
-    has_key = "WESHER_CLUSTER_KEY" in variables or any(word.startswith("--cluster-key") for word in words)
-    credential = _find_key_credential(settings)
-    if credential is not None and not has_key:
-        variables.setdefault("WESHER_CLUSTER_KEY_FILE", credential)
-    ours = {name: value for name, value in variables.items() if name.startswith("WESHER_")}
-    return Service([word for word in words if word != "agent"], ours, settings, helper, helper_words)
+    key_credential = _find_key_credential(properties)
+    if key_credential is not None and not _has_cluster_key(words, variables):
+        variables.setdefault("WESHER_CLUSTER_KEY_FILE", key_credential)
+
+    return Service(
+        words=[word for word in words if word != "agent"],
+        variables={variable: value for variable, value in variables.items() if variable.startswith("WESHER_")},
+        settings=properties,
+        helper=helper_properties,
+        helper_words=helper_words,
+    )
+
+
+def _find_helper_socket(words: Sequence[str], variables: Mapping[str, str]) -> str | None:
+    argument, _ = extract_option("--helper-socket", words)
+    return argument or variables.get("WESHER_HELPER_SOCKET")
+
+
+def _name_helper_service(agent_service: str) -> str:
+    """Return wesher-privhelper for wesher, and wesher-privhelper@lab for wesher@lab."""
+    base, at, instance = agent_service.partition("@")
+    return f"{base}-privhelper{at}{instance}"
+
+
+def _describe_users(agent: _Settings, helper: _Settings | None) -> str:
+    """Return the User= of the services as a value of --user, or "" if one has none, and so starts as root."""
+    agent_user: str = agent["User"]
+    if helper is None:
+        return agent_user
+    if agent_user and helper["User"]:
+        return f"{agent_user}:{helper['User']}"
+    return ""
+
+
+def _has_cluster_key(words: Sequence[str], variables: Mapping[str, str]) -> bool:
+    return "WESHER_CLUSTER_KEY" in variables or any(word.startswith("--cluster-key") for word in words)
 
 
 def describe_misplaced_settings(service: Service) -> list[str]:
     """Return a warning for each option that other units need, but that the daemon gets from a drop-in instead of the
-    settings file. Raises NoUnit."""
+    settings file. Raises NoUnit as `read_command` does."""
     try:
         instance = Instance.of_unit(service.settings["Id"])
     except UserError:  # the administrator's own unit, which pulls in no others
         return []
-    in_file, warnings = instance.read_settings(), {}
-    for unit in filter(None, (service.settings, service.helper)):
+    in_file = instance.read_settings()
+
+    units = [service.settings]
+    if service.helper:
+        units.append(service.helper)
+
+    warnings = {}  # by option, so that one which both units set is reported once
+    for unit in units:
         words, variables = read_command(unit)
         in_unit = Settings(variables | _convert_arguments(words))
         for name, purpose in _FILE_ONLY_OPTIONS.items():
@@ -126,7 +166,7 @@ def describe_misplaced_settings(service: Service) -> list[str]:
                     f"{name} is set in {unit['Id']} or a drop-in, which is ignored for {purpose}; remove it there, "
                     f"and put {OPTIONS_BY_NAME[name].env_var}={text} in {instance.settings_file}"
                 )
-    return [*warnings.values()]
+    return list(warnings.values())
 
 
 def find_read_only_obstacle(service: Service) -> Diagnosis | None:
@@ -142,12 +182,16 @@ def find_read_only_obstacle(service: Service) -> Diagnosis | None:
 
 
 def _convert_arguments(words: Sequence[str]) -> dict[str, str]:
+    """Return the WESHER_ variables that these command-line arguments stand for."""
     variables = {}
     for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS):
         flag = f"--{option.name}"
-        value = extract_option(flag, words)[0] if option.metavar else "1" * (flag in words)
-        if value:
-            variables[option.env_var] = value
+        if option.metavar:
+            value, _ = extract_option(flag, words)
+            if value:
+                variables[option.env_var] = value
+        elif flag in words:  # a switch
+            variables[option.env_var] = "1"
     return variables
 
 
@@ -157,12 +201,14 @@ def extract_option(option: str, words: Sequence[str]) -> tuple[str | None, list[
         if word == option and i + 1 < len(words):
             return words[i + 1], [*words[:i], *words[i + 2 :]]
         if word.startswith(f"{option}="):
-            return word.partition("=")[2], [*words[:i], *words[i + 1 :]]
+            _, _, value = word.partition("=")
+            return value, [*words[:i], *words[i + 1 :]]
     return None, list(words)
 
 
 def read_properties(name: str) -> _Settings:
-    """Return the properties of the service `name`, which systemd loads if necessary. Raises NoUnit."""
+    """Return the properties of the service `name`, which systemd loads if necessary. Raises NoUnit if it can't be
+    loaded, or systemd can't be queried."""
     settings = _load_unit(name)
     if settings["LoadState"] != "loaded":
         raise NoUnit(
@@ -173,6 +219,7 @@ def read_properties(name: str) -> _Settings:
 
 
 def _load_unit(name: str) -> _Settings:
+    """Return the properties of the service `name`, even if it doesn't exist. Raises NoUnit if the query fails."""
     from wesher.common.service.dbus import call_systemd  # noqa: PLC0415 - most users of this module don't need jeepney
 
     try:
@@ -201,6 +248,7 @@ def read_command(settings: _Settings, edit: Callable[[str], str] = str) -> tuple
 
 
 def _read_environment_file(path: str, *, is_optional: bool) -> str:
+    """Return the file's text, or "" if it is optional and missing. Raises NoUnit if it can't be read otherwise."""
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read()
@@ -214,20 +262,24 @@ def _read_environment_file(path: str, *, is_optional: bool) -> str:
 
 def _expand_variables(words: Sequence[str], variables: Mapping[str, str]) -> list[str]:
     """Expand variables as systemd does: the word $NAME is split into words, and ${NAME} is replaced in place."""
-    found: list[str] = []
+    expanded_words: list[str] = []
     for word in words:
         if re.fullmatch(r"\$\w+", word):
-            found += variables.get(word[1:], "").split()
+            expanded_words += variables.get(word[1:], "").split()
         else:
-            found.append(re.sub(r"\$\{(\w+)\}", lambda match: variables.get(match[1], ""), word))
-    return found
+            expanded_words.append(re.sub(r"\$\{(\w+)\}", lambda match: variables.get(match[1], ""), word))
+    return expanded_words
 
 
 def _find_key_credential(settings: _Settings) -> str | None:
     """Return the path of the credential `cluster-key`, or None if there is no such file."""
-    credentials = [path for name, path in settings["LoadCredential"] if name == "cluster-key"]
-    paths = (os.path.join(directory, path) for path in credentials for directory in _CREDENTIAL_DIRECTORIES)
-    return next(filter(os.path.exists, paths), None)
+    sources = [source for name, source in settings["LoadCredential"] if name == "cluster-key"]
+    for source in sources:
+        for directory in _CREDENTIAL_DIRECTORIES:
+            path = os.path.join(directory, source)  # an absolute source stays as it is
+            if os.path.exists(path):
+                return path
+    return None
 
 
 def has_systemd() -> bool:
@@ -240,24 +292,30 @@ def has_systemd() -> bool:
 
 def is_unbooted_image() -> bool:
     """Return whether systemd is installed but not running, as in a chroot or while a container image is built."""
-    return not has_systemd() and any(map(os.path.exists, ("/usr/lib/systemd/systemd", "/lib/systemd/systemd")))
+    if has_systemd():
+        return False
+    return os.path.exists("/usr/lib/systemd/systemd") or os.path.exists("/lib/systemd/systemd")
 
 
 def can_run_services() -> bool:
     """Return whether this host was booted with a systemd that supports the units."""
-    version = has_systemd() and re.search(r"\d+", run_program("systemctl", "--version").stdout)
-    return bool(version and int(version[0]) >= MIN_SYSTEMD_VERSION)
+    if not has_systemd():
+        return False
+    version = re.search(r"\d+", run_program("systemctl", "--version").stdout)
+    return version is not None and int(version[0]) >= MIN_SYSTEMD_VERSION
 
 
 def is_installed(name: str) -> bool:
-    """Return whether systemd has the service `name`. Raises NoUnit."""
+    """Return whether systemd has the service `name`. Raises NoUnit if systemd can't be queried."""
     return bool(_load_unit(name)["LoadState"] != "not-found")
 
 
 def find_instance_with_wireguard_go(interface: str) -> Instance | None:
     """Return the installed instance whose wireguard-go service is running on `interface`, if there is one."""
+    if not has_systemd():
+        return None
     with suppress(UserError):
-        for instance in (Instance(), Instance(interface)) if has_systemd() else ():
+        for instance in (Instance(), Instance(interface)):
             if instance.read_settings().get_text("interface") == interface:
                 state = show_unit(instance.get_unit("wireguard-go"), "ActiveState")["ActiveState"]
                 return instance if state == "active" else None
@@ -272,33 +330,48 @@ def describe_stopped_service(instance: str) -> str:
     """
     if not has_systemd():
         return ""
-    names = ("Id", "LoadState", "ActiveState", "SubState", "UnitFileState")
-    unit, state = Instance(instance).get_unit(), ""
+
+    unit = Instance(instance).get_unit()
+    property_names = ("Id", "LoadState", "ActiveState", "SubState", "UnitFileState")
+    try:
+        description = describe_service(show_unit(unit, *property_names, timeout_s=_SHOW_TIMEOUT_S))
+    except UserError:
+        return ""
+    if not description:
+        return ""
+
     with suppress(UserError, NoUnit):
-        state = describe_service(show_unit(unit, *names, timeout_s=_SHOW_TIMEOUT_S))
-        if state and (obstacle := find_read_only_obstacle(read_service(unit))):
+        obstacle = find_read_only_obstacle(read_service(unit))
+        if obstacle:
             return f"{unit}.service cannot start because {obstacle}"
-    return state
+    return description
 
 
 def describe_service(service: Mapping[str, str]) -> str:
-    """Like `describe_stopped_service`, given the service's properties."""
+    """Return the state of a stopped service and how to start it, given its properties. The result is "" if the service
+    is running or not installed."""
     if service.get("LoadState") != "loaded" or service["ActiveState"] == "active":
         return ""
-    name, state = service["Id"].removesuffix(".service"), service["ActiveState"]
+
+    name = service["Id"].removesuffix(".service")
+    state = service["ActiveState"]
     if service.get("SubState") == "auto-restart":
         state = "restarting"
-    is_new = state == "inactive" and service["UnitFileState"] != "enabled"  # starting it would create a new mesh
-    if is_new and "@" in name:  # systemd loads any instance, even a misspelled one
-        return ""
-    text = _STATES.get("new" if is_new else state, _IN_TRANSITION).format(name=name, state=state)
+    elif state == "inactive" and service["UnitFileState"] != "enabled":
+        if "@" in name:  # systemd loads any instance, even a misspelled one
+            return ""
+        state = "new"  # starting it would create a new mesh
+
+    text = _STATES.get(state, _IN_TRANSITION).format(name=name, state=state)
     return f"{name}.service {text}"
 
 
 def show_unit(unit: str, *names: str, timeout_s: float = PROGRAM_TIMEOUT_S) -> dict[str, str]:
-    """Return some of a unit's properties as text, without the cost of importing a D-Bus client. Raises UserError."""
-    shown = systemctl("show", f"--property={','.join(names)}", "--", unit, timeout_s=timeout_s)
-    return dict.fromkeys(names, "") | dict(line.split("=", 1) for line in shown.splitlines())
+    """Return some of a unit's properties as text, without the cost of importing a D-Bus client. A property that systemd
+    leaves out is "". Raises UserError if systemctl fails."""
+    output = systemctl("show", "--property=" + ",".join(names), "--", unit, timeout_s=timeout_s)
+    properties = dict(line.split("=", 1) for line in output.splitlines())
+    return dict.fromkeys(names, "") | properties
 
 
 def systemctl(*arguments: str, timeout_s: float = PROGRAM_TIMEOUT_S) -> str:
