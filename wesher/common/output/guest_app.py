@@ -30,7 +30,8 @@ _WINDOWS_DEVICE: Final = re.compile(r"(con|prn|aux|nul|com[1-9]|lpt[1-9])\.", re
 
 
 class AppSettings(NamedTuple):
-    """`peer_key` and `endpoint` are those of the serving node. `private_key` is "" if only the device has it."""
+    """What a guest's WireGuard app needs. `peer_key` and `endpoint` are those of the serving node. `private_key` is ""
+    if only the device has it."""
 
     private_key: str
     address: Address
@@ -41,17 +42,33 @@ class AppSettings(NamedTuple):
     has_exit: bool
 
     def format(self) -> str:
-        routed, dns = [*self.reach], ""
-        if self.name_server:
-            routed, dns = [*routed, ip_network(self.name_server)], f"DNS = {self.name_server}, {DOMAIN}\n"
-        if self.has_exit:  # the exit carries no IPv6, but that must not go around the tunnel
-            routed = [ip_network("0.0.0.0/0"), ip_network("::/0")]
-        key = f"PrivateKey = {self.private_key}" if self.private_key else "# Keep the device's own PrivateKey here."
-        return (
-            f"[Interface]\n{key}\nAddress = {ip_network(self.address)}\nMTU = {GUEST_MTU_BYTES}\n{dns}\n"
-            f"[Peer]\nPublicKey = {self.peer_key}\nEndpoint = {self.endpoint}\n"
-            f"AllowedIPs = {', '.join(map(str, routed))}\nPersistentKeepalive = {_KEEPALIVE_S}\n"
+        """Return the settings as a configuration file of wg-quick."""
+        allowed_ips = ", ".join(str(network) for network in self._list_routed_networks())
+        key_line = (
+            f"PrivateKey = {self.private_key}" if self.private_key else "# Keep the device's own PrivateKey here."
         )
+
+        lines = ["[Interface]", key_line, f"Address = {ip_network(self.address)}", f"MTU = {GUEST_MTU_BYTES}"]
+        if self.name_server:
+            lines.append(f"DNS = {self.name_server}, {DOMAIN}")
+        lines += [
+            "",
+            "[Peer]",
+            f"PublicKey = {self.peer_key}",
+            f"Endpoint = {self.endpoint}",
+            f"AllowedIPs = {allowed_ips}",
+            f"PersistentKeepalive = {_KEEPALIVE_S}",
+        ]
+        return "\n".join(lines) + "\n"
+
+    def _list_routed_networks(self) -> list[Network]:
+        """Return the networks that the guest sends through the tunnel."""
+        if self.has_exit:  # the exit carries no IPv6, but that must not go around the tunnel
+            return [ip_network("0.0.0.0/0"), ip_network("::/0")]
+        networks = list(self.reach)
+        if self.name_server:
+            networks.append(ip_network(self.name_server))
+        return networks
 
 
 def is_importable(path: str) -> bool:
@@ -79,7 +96,9 @@ def draw_qr_code(text: str) -> str:
 def draw_qr_code_for_terminal(text: str) -> str:
     """Return a blank line and the QR code. Raises CommandError if the terminal is too narrow for it."""
     picture = draw_qr_code(text)
-    width, room = len(click.unstyle(picture.partition("\n")[0])), os.get_terminal_size(sys.stdout.fileno()).columns
-    if 0 < room < width:
-        raise CommandError(f"the QR code needs {width} columns, but this terminal has {room}; make it wider")
+    first_line, _, _ = picture.partition("\n")
+    width = len(click.unstyle(first_line))
+    columns = os.get_terminal_size(sys.stdout.fileno()).columns  # 0 if it is unknown
+    if 0 < columns < width:
+        raise CommandError(f"the QR code needs {width} columns, but this terminal has {columns}; make it wider")
     return f"\n{picture}"

@@ -73,10 +73,13 @@ class StandardError(logging.Handler):
 
 
 def _format_text(record: logging.LogRecord) -> str:
+    """Return the record as a line of text, followed by its traceback if it has one."""
     line = f"{record.levelname} {record.name}: {record.getMessage()}"
     if not is_journal():
         seconds, milliseconds = _split_time(record)
-        line = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds)) + f",{milliseconds:03d} {line}"
+        local_time = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+        line = f"{local_time},{milliseconds:03d} {line}"
+
     lines = [line]
     if record.exc_info:
         lines += _format_traceback(record).split("\n")
@@ -84,14 +87,18 @@ def _format_text(record: logging.LogRecord) -> str:
 
 
 def _format_json(record: logging.LogRecord) -> str:
+    """Return the record as a JSON object on one line, without its empty fields."""
     entry = {}
     if not is_journal():
         seconds, milliseconds = _split_time(record)
         entry["time"] = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + f".{milliseconds:03d}Z"
-    _, entry["level"] = _LEVELS.get(record.levelno, _ERROR)
+
+    _, level_name = _LEVELS.get(record.levelno, _ERROR)
+    entry["level"] = level_name
     entry["logger"] = record.name
     entry["message"] = record.getMessage()
     entry["exception"] = _format_traceback(record)
+
     text = json.dumps({name: value for name, value in entry.items() if value})
     # json.dumps doesn't escape DEL, and the log process (`cat -v`) would turn it into ^?, which means something else.
     return text.replace("\x7f", "\\u007f")

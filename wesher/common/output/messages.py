@@ -62,7 +62,9 @@ def _print_message(kind: str, text: str, priority: Priority) -> None:
 def explain_open_error(error: OSError, path: str) -> str:
     """Return why `path` can't be opened. With O_NOFOLLOW, the kernel's own text for a symlink is the misleading "Too
     many levels of symbolic links"."""
-    return "it is a symbolic link" if os.path.islink(path) else error.strerror or str(error)
+    if os.path.islink(path):
+        return "it is a symbolic link"
+    return error.strerror or str(error)
 
 
 def get_journal_environment(fd: int) -> dict[str, str]:

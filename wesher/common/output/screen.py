@@ -49,7 +49,7 @@ def is_animated(stream: TextIO) -> bool:
 
 
 def has_colours(stream: TextIO) -> bool:
-    """See https://no-color.org."""
+    """Return whether `stream` is a terminal that can show colours, and the user wants them (https://no-color.org)."""
     return stream.isatty() and os.environ.get("TERM") not in ("dumb", "unknown") and not os.environ.get("NO_COLOR")
 
 
@@ -60,29 +60,40 @@ def paint(text: str, colour: Colour | None) -> str:
 def paint_labels(text: str, stream: TextIO) -> str:
     """Colour the `error:` or `warning:` with which a line begins, perhaps after the name of a program or node."""
 
-    def replace(found: re.Match[str]) -> str:
-        return (found[1] or "") + paint(f"{found[2]}:", Colour.WRONG if found[2] == "error" else Colour.DOUBTFUL)
+    def paint_label(match: re.Match[str]) -> str:
+        prefix, label = match.groups(default="")
+        colour = Colour.WRONG if label == "error" else Colour.DOUBTFUL
+        return prefix + paint(f"{label}:", colour)
 
-    return _LABEL.sub(replace, text) if has_colours(stream) else text
+    return _LABEL.sub(paint_label, text) if has_colours(stream) else text
 
 
 def format_prose(text: str, stream: TextIO) -> str:
     """Wrap and colour each line for `stream`. One that is indented by four spaces is a command, and stays whole."""
     width = measure_width(stream)
-    lines = (part for line in text.split("\n") for part in wrap(line, None if line.startswith("    ") else width))
+    lines = []
+    for line in text.split("\n"):
+        if line.startswith("    "):
+            lines.append(line)
+        else:
+            lines += wrap(line, width)
     return paint_labels("\n".join(lines), stream)
 
 
 @contextmanager
 def progress(activity: str, *, is_logged: bool = False) -> Iterator[None]:
-    """Show the activity and its elapsed time on standard error while it lasts. If that is no terminal, print one line
-    if it `is_logged`. The block must not start the command's reader, and may only print within `making_room`."""
+    """Show the activity and its elapsed time on standard error while the block runs. If that is not a terminal, print
+    one line if `is_logged` is set, and otherwise nothing.
+
+    The block must not start the command's reader (host/reader.py), and may only print within `making_room`.
+    """
     if not is_animated(sys.stderr):
         if is_logged:
             with suppress(OSError):
                 print(f"{activity} ...", file=sys.stderr, flush=True)
         yield
         return
+
     is_over = threading.Event()
     threading.Thread(target=_spin, args=(activity, is_over), daemon=True).start()
     try:
@@ -103,19 +114,24 @@ def making_room() -> Iterator[None]:
 
 
 def _spin(activity: str, is_over: threading.Event) -> None:
+    """Keep redrawing the progress line until `is_over` is set. This runs in a thread of its own."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # or the command could no longer defer them
     began = time.monotonic()
+
     for frame in cycle("-\\|/"):
         time.sleep(_REDRAW_INTERVAL_S)
-        minutes, seconds = divmod(int(time.monotonic() - began), 60)
+        total_minutes, seconds = divmod(int(time.monotonic() - began), 60)
+        hours, minutes = divmod(total_minutes, 60)
         with _lock:
             if is_over.is_set():
                 return
             _is_drawn.set()
-            _draw(f"{frame} {activity} {minutes // 60}:{minutes % 60:02}:{seconds:02}")
+            _draw(f"{frame} {activity} {hours}:{minutes:02}:{seconds:02}")
 
 
 def _draw(line: str) -> None:
-    """A line that wraps can't be replaced, and a lost terminal must not stop the work halfway."""
-    with suppress(OSError):
-        print(ERASE_LINE + line[: (measure_width(sys.stderr) or 80) - 1], end="", file=sys.stderr, flush=True)
+    """Replace the progress line with `line`. It is cut to the terminal's width, since one that wraps can't be
+    replaced."""
+    with suppress(OSError):  # a lost terminal must not stop the work halfway
+        width = measure_width(sys.stderr) or 80
+        print(ERASE_LINE + line[: width - 1], end="", file=sys.stderr, flush=True)

@@ -63,6 +63,15 @@ _STEPS: Final = {
     ),
 }
 
+
+class _Step(NamedTuple):
+    """A parsed step in square brackets. `kind` is a key of _STEPS."""
+
+    kind: str
+    options: list[str]
+    value: str = ""
+
+
 _MESH_WIDE_OPTIONS: Final = {"--overlay-net", "--cluster-port", "--wireguard-port"}
 """Changing one cuts a node off until the others have followed, which `wesher set` only allows with --force."""
 
@@ -91,61 +100,98 @@ class Setup:
         """Spell out the steps in square brackets. Fields in braces stay, so that no value can pass for a step."""
         text, *pieces = template.split("[")
         for piece in pieces:
-            step, _, rest = piece.partition("]")
-            text += self._word_step(step) + rest
+            step, _, following_text = piece.partition("]")
+            text += self._word_step(step) + following_text
         return text
 
     def adapt_commands(self, text: str) -> str:
         """Make each command that starts with `sudo` fit this host. Doing that twice changes nothing more."""
         adapted, *commands = text.split("sudo ")
         for command in commands:
-            is_for_this_host = not (_is_part_of_word(adapted[-1:]) or adapted.endswith((".", "ssh HOST ")))
-            adapted += "sudo " if self.needs_sudo or not is_for_this_host else ""
+            is_end_of_name = _is_part_of_word(adapted[-1:]) or adapted.endswith(".")
+            is_for_other_host = adapted.endswith("ssh HOST ")
+            if self.needs_sudo or is_end_of_name or is_for_other_host:
+                adapted += "sudo "
             adapted += self._select_mesh(command)
         return adapted
 
     @property
     def _unit(self) -> str:
-        """The agent's service."""
+        """The agent's service, or "" if wesher runs by hand or in containers."""
+        if self.is_container:
+            return ""
         name, at, instance = self.service.partition("@")
-        return "" if self.is_container else f"{name.removesuffix('-privhelper')}{at}{instance}"
+        return name.removesuffix("-privhelper") + at + instance
 
-    def _word_step(self, step: str) -> str:
-        match step.split():
-            case ["without", *options]:
-                kind, value = "without", ""
-            case [option, value]:
-                kind, options, value = "add" if value.startswith("+") else "set", [option], value.removeprefix("+")
-            case _:
-                kind, options, value = step, [], ""
-        by_hand, as_service, in_containers = _STEPS[kind]
-        names = [option.removeprefix("--") for option in options]
-        return (in_containers if self.is_container else as_service if self._unit else by_hand).format(
+    def _word_step(self, text: str) -> str:
+        """Spell out one step, given as the text between its square brackets, for the way wesher runs here."""
+        step = _parse_step(text)
+        wordings = _STEPS[step.kind]
+        if self.is_container:
+            template = wordings.in_containers
+        elif self._unit:
+            template = wordings.as_service
+        else:
+            template = wordings.by_hand
+
+        _, at, instance = self._unit.partition("@")
+        names = [option.removeprefix("--") for option in step.options]
+        variables = ["WESHER_" + name.upper().replace("-", "_") for name in names]
+        needs_force = any(option in _MESH_WIDE_OPTIONS for option in step.options)
+        return template.format(
             unit=self._unit,
-            instance="".join(self._unit.partition("@")[1:]),
-            options=", ".join(options),
-            settings="= ".join(names),
-            variables=", ".join(f"WESHER_{name.upper().replace('-', '_')}" for name in names),
-            force="--force " if _MESH_WIDE_OPTIONS.intersection(options) else "",
-            value=value,
+            instance=at + instance,
+            options=", ".join(step.options),
+            settings="= ".join(names),  # the template has the `=` after the last name
+            variables=", ".join(variables),
+            force="--force " if needs_force else "",
+            value=step.value,
         )
 
     def _select_mesh(self, command: str) -> str:
         """Add the option without which a command of wesher would act on the first mesh, unless it has one."""
-        is_second = "@" in self._unit or self.interface != _DEFAULT_INTERFACE
-        unit_option = f" --unit {self._unit or f'wesher@{self.interface}'}"
-        options = dict.fromkeys(_COMMANDS_WITH_INTERFACE, self.interface_option)
-        options["join"] = options["set"] = unit_option if is_second else ""
-        options["check"] = options["set"] if self._unit else self.interface_option  # only the service knows its ports
-        for name, option in options.items():
-            before, found, rest = command.partition(f"wesher {name}")
-            if found and not before and not _is_part_of_word(rest[:1]):
-                return command if rest.startswith((" --interface", " --unit")) else f"{found}{option}{rest}"
+        for name, option in self._list_mesh_options().items():
+            prefix = f"wesher {name}"
+            if not command.startswith(prefix):
+                continue
+            arguments = command.removeprefix(prefix)
+            if _is_part_of_word(arguments[:1]):  # another command, whose name only starts like this one's
+                continue
+            if arguments.startswith((" --interface", " --unit")):
+                return command
+            return prefix + option + arguments
         return command
+
+    def _list_mesh_options(self) -> dict[str, str]:
+        """Return, for each command of wesher, the option that selects this mesh, or "" if it needs none."""
+        is_second_mesh = "@" in self._unit or self.interface != _DEFAULT_INTERFACE
+        unit_option = ""
+        if is_second_mesh:
+            unit = self._unit or f"wesher@{self.interface}"
+            unit_option = f" --unit {unit}"
+
+        options = dict.fromkeys(_COMMANDS_WITH_INTERFACE, self.interface_option)
+        options["join"] = unit_option
+        options["set"] = unit_option
+        options["check"] = unit_option if self._unit else self.interface_option  # only the service knows its ports
+        return options
+
+
+def _parse_step(text: str) -> _Step:
+    """Parse what is between the square brackets of a step. The module's docstring lists the forms."""
+    match text.split():
+        case ["without", *options]:
+            return _Step("without", options)
+        case [option, value] if value.startswith("+"):
+            return _Step("add", [option], value.removeprefix("+"))
+        case [option, value]:
+            return _Step("set", [option], value)
+        case _:
+            return _Step(text, [])
 
 
 def _is_part_of_word(character: str) -> bool:
-    """A node may well be called no-sudo."""
+    """Return whether a name can contain `character`. That includes dashes: a node may well be called no-sudo."""
     return character.isalnum() or character in ("-", "_")
 
 

@@ -629,10 +629,11 @@ class Diagnosis(NamedTuple):
     def remedy(self) -> str:
         """The fix, worded for this host."""
         setup = get_setup()
-        return setup.adapt_commands(setup.expand_steps(self.fault.remedy).format_map(self.values))
+        template = setup.expand_steps(self.fault.remedy)
+        return setup.adapt_commands(template.format_map(self.values))
 
     def __str__(self) -> str:
-        return "; ".join(filter(None, (self.cause, self.remedy)))
+        return "; ".join(part for part in (self.cause, self.remedy) if part)
 
     def __bool__(self) -> bool:
         return self.fault is not Fault.ACCEPTED
@@ -666,22 +667,36 @@ def read_reason(text: str) -> Explanation:
 
 def read_fault(text: str) -> Diagnosis:
     """Parse a fault that the agent sent. An unknown code or a malformed value yields Fault.UNKNOWN."""
-    code, *words = text.split(" ") if text else ["ACCEPTED"]
+    if not text:
+        return Fault.ACCEPTED()
+
+    code, *words = text.split(" ")
     fault = Fault.__members__.get(code, Fault.UNKNOWN)
     try:
-        return fault(**{field: _read_value(field, word) for field, word in zip(fault.fields, words, strict=True)})
+        values = {field: _read_value(field, word) for field, word in zip(fault.fields, words, strict=True)}
+        return fault(**values)
     except (KeyError, ValueError):
         return Fault.UNKNOWN()
 
 
 def _read_value(field: str, word: str) -> object:
-    kind = field.rpartition("_")[2]
+    """Return the value of `field` that the agent has sent as `word`. Raises ValueError if that has the wrong form, and
+    KeyError if the agent may not send such a field at all."""
+    _, _, kind = field.rpartition("_")
     if kind == "names":
-        names, _, more = word.partition("+")
-        return NameList(tuple(str(_read_value("name", name)) for name in names.split(",")), int(more or 0))
+        return _read_name_list(word)
     if re.fullmatch(_FORMS[kind], word) is None:
         raise ValueError(field)
-    return strerror(int(word)) if kind == "error" else word
+    if kind == "error":
+        return strerror(int(word))
+    return word
+
+
+def _read_name_list(word: str) -> NameList:
+    """Decode what `encode_names` returns. Raises ValueError if it is malformed."""
+    listed_names, _, more = word.partition("+")
+    names = tuple(str(_read_value("name", name)) for name in listed_names.split(","))
+    return NameList(names, int(more or 0))
 
 
 class NameList(NamedTuple):
@@ -691,13 +706,19 @@ class NameList(NamedTuple):
     more: int
 
     def __format__(self, _: str) -> str:
-        return ", ".join(self.names) + (f" and {self.more} more" if self.more else "")
+        text = ", ".join(self.names)
+        if self.more:
+            text += f" and {self.more} more"
+        return text
 
 
 def encode_names(names: Iterable[str], limit: int = 3) -> str:
     """Encode node or host names for a `names` field, as in "a,b,c+2"."""
-    shown = [*map(escape_name, names)]
-    return ",".join(shown[:limit]) + (f"+{len(shown) - limit}" if len(shown) > limit else "")
+    escaped_names = [escape_name(name) for name in names]
+    text = ",".join(escaped_names[:limit])
+    if len(escaped_names) > limit:
+        text += f"+{len(escaped_names) - limit}"
+    return text
 
 
 class CommandRefused(Exception):

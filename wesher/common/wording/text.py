@@ -22,6 +22,8 @@ SHOWN_NAME: Final = r"(?:[0-9A-Za-z._:-]{1,255}|'(?:[0-9A-Za-z._:-]|\\[tnr]|\\x[
 _MAX_COLUMN_CHARS: Final = 64
 """The limit for padding a column, so that one absurdly long name doesn't widen every row."""
 
+_COLUMN_GAP_CHARS: Final = 2  # the spaces that `format_table` puts between columns
+
 _UNPRINTABLE: Final = re.compile(r"[^ -~]")
 _UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 
@@ -39,8 +41,15 @@ def escape_name(text: str) -> str:
     """Return a node's name as it is always displayed. Nodes choose their own names and could hide a command in one, so
     anything but letters, digits and `._:-` is escaped, and the result quoted: 'a\\x20b'."""
     name = text.encode("utf-8", "surrogateescape")
-    escaped = _UNSAFE_BYTE.sub(lambda match: _SHORT_ESCAPES.get(match[0], b"\\x%02x" % match[0][0]), name)
-    return text if name and name == escaped else f"'{escaped.decode('ascii')}'"
+    escaped = _UNSAFE_BYTE.sub(_escape_byte, name)
+    if name and name == escaped:
+        return text
+    return f"'{escaped.decode('ascii')}'"
+
+
+def _escape_byte(match: re.Match[bytes]) -> bytes:
+    byte = match[0]
+    return _SHORT_ESCAPES.get(byte, b"\\x%02x" % ord(byte))
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -55,14 +64,20 @@ class Name:
     @property
     def argument(self) -> str:
         """The name, quoted as the last argument of a command that the user can paste into bash."""
-        word = f"${self}" if str(self).startswith("'") else str(self)
-        return f"-- {word}" if self.raw.startswith("-") else word
+        word = str(self)
+        if word.startswith("'"):  # bash decodes the escapes in $'...'
+            word = f"${word}"
+        if self.raw.startswith("-"):  # or it would pass for an option
+            word = f"-- {word}"
+        return word
 
 
 def abbreviate_list(texts: Sequence[object], limit: int = 8, separator: str = ", ", last: str = " and ") -> str:
     """Join the first `limit` texts and count the rest, as in "a, b and 3 more"."""
-    more = f"{last}{len(texts) - limit} more" if len(texts) > limit else ""
-    return separator.join(map(str, texts[:limit])) + more
+    joined = separator.join(str(text) for text in texts[:limit])
+    if len(texts) > limit:
+        joined += f"{last}{len(texts) - limit} more"
+    return joined
 
 
 class Colour(StrEnum):
@@ -100,13 +115,21 @@ def format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 def drop_columns(rows: Sequence[Sequence[str]], by_priority: Sequence[str], max_width: int) -> list[list[str]]:
     """Return the table without the columns that don't fit in `max_width` characters. The first row holds the headings,
     and `by_priority` lists them with the most useful first."""
-    widths = dict(zip(rows[0], _measure_columns(rows), strict=True))
-    room, kept = max_width + 2, set()
+    headings = rows[0]
+    widths = dict(zip(headings, _measure_columns(rows), strict=True))
+
+    kept_headings = set()
+    room = max_width + _COLUMN_GAP_CHARS  # the last column needs no gap
     for heading in by_priority:
-        if widths[heading] + 2 <= room:
-            room -= widths[heading] + 2
-            kept.add(heading)
-    return [[cell for cell, heading in zip(row, rows[0], strict=True) if heading in kept] for row in rows]
+        needed_room = widths[heading] + _COLUMN_GAP_CHARS
+        if needed_room <= room:
+            room -= needed_room
+            kept_headings.add(heading)
+
+    narrow_rows = []
+    for row in rows:
+        narrow_rows.append([cell for cell, heading in zip(row, headings, strict=True) if heading in kept_headings])
+    return narrow_rows
 
 
 def _measure_columns(rows: Sequence[Sequence[str]]) -> list[int]:
@@ -119,33 +142,48 @@ def fold(parts: Sequence[str], max_width: int | None, separator: str = " ", inde
     if max_width is None:
         yield separator.join(parts)
         return
-    line, stands_alone = parts[0], False
+
+    line = parts[0]
+    has_long_part = False  # whether `line` has a part that is too long to share it
     for part in parts[1:]:
-        if len(line) + len(separator) + len(part) <= max_width and not stands_alone:
+        is_fitting = len(line) + len(separator) + len(part) <= max_width
+        if is_fitting and not has_long_part:
             line += separator + part
-        else:
-            yield line
-            stands_alone = indent + len(part) > max_width
-            line = " " * (2 if stands_alone else indent) + part.lstrip()
+            continue
+
+        yield line
+        has_long_part = indent + len(part) > max_width
+        line_indent = 2 if has_long_part else indent
+        line = " " * line_indent + part.lstrip()
     yield line
 
 
 def split_words(text: str) -> list[str]:
     """Split a message at the spaces where a line may end. A command counts as one word, so that it can be copied."""
-    words, start = [], 0
-    for found in re.finditer(_COMMAND, text):
-        words += [*re.findall(_WORD, text[start : found.start(1)]), found[1]]
-        start = found.end()
-    return [*words, *re.findall(_WORD, text[start:])]
+    words = []
+    prose_start = 0
+    for match in re.finditer(_COMMAND, text):
+        command_start = match.start(1)
+        words += re.findall(_WORD, text[prose_start:command_start])
+        words.append(match[1])
+        prose_start = match.end()
+    words += re.findall(_WORD, text[prose_start:])
+    return words
 
 
 def wrap(text: str, max_width: int | None, label: str = "") -> list[str]:
     """Break a message into lines. The first starts with `label`, and the others are indented to match."""
     if max_width is None or len(label + text) <= max_width:
         return [label + text]
-    first, *rest = split_words(text) or [""]
-    margin = label + text[: -len(text.lstrip())]
-    return [*fold([margin + first, *rest], max_width, indent=len(label) or len(margin) + 2)]
+
+    words = split_words(text)
+    if not words:
+        return [label]
+
+    indentation = text.removesuffix(text.lstrip())
+    words[0] = label + indentation + words[0]
+    indent = len(label) if label else len(indentation) + 2
+    return list(fold(words, max_width, indent=indent))
 
 
 def format_columns(
@@ -153,12 +191,14 @@ def format_columns(
 ) -> Iterator[Line]:
     """Yield a table without headings, whose last column has messages. Each row's colour is for its first cell."""
     widths = _measure_columns(rows)
-    for (*cells, text), colour in zip(rows, colours, strict=True):
-        first, *rest = wrap(
-            text, max_width, "".join(f"{cell:{width}}  " for cell, width in zip(cells, widths, strict=False))
-        )
-        yield [Span(cells[0], colour), Span(first.removeprefix(cells[0]))]
-        yield from rest
+    for row, colour in zip(rows, colours, strict=True):
+        *cells, message = row
+        label = "".join(f"{cell:{width}}  " for cell, width in zip(cells, widths, strict=False))
+        first_line, *other_lines = wrap(message, max_width, label)
+
+        first_cell = cells[0]
+        yield [Span(first_cell, colour), Span(first_line.removeprefix(first_cell))]
+        yield from other_lines
 
 
 def shorten(text: str, max_chars: int) -> str:
