@@ -60,8 +60,9 @@ def parse_changes(words: Sequence[str], settings: Mapping[str, str] = {}) -> dic
     """Return the changes that NAME=VALUE words ask for. NAME+=VALUE adds to a list in `settings`, and NAME-=VALUE
     removes from it.
 
-    Raises ValueError if a word is malformed, if words contradict each other, or if they remove the last access rule
-    without saying `allow=`. Whether a value suits its option is left to `check_settings`.
+    Raises ValueError if a word is malformed or removes an item that isn't there, if words contradict each other, or if
+    they remove the last access rule without saying `allow=`. Whether a value suits its option is left to
+    `check_settings`.
     """
     changes: dict[str, str] = {}
     for word in words:

@@ -195,7 +195,8 @@ def _check_pinned_options(options: StartOptions) -> None:
 
 
 def _check_routed_subnets(options: StartOptions) -> None:
-    """Raise ValueError if a subnet of --accept-routes or --allow clashes with the overlay net or with --address."""
+    """Raise ValueError if a subnet of --accept-routes or --allow can't be routed through the overlay, or if one of
+    --accept-routes contains --address."""
     accepted_networks = [subnet.network for subnet in options.accept_routes]
     check_subnets("accept-routes", accepted_networks, options.overlay_net)
 

@@ -288,7 +288,7 @@ def _exit_on_failure() -> Iterator[None]:
 @contextmanager
 def _exit_if_reader() -> Iterator[None]:
     """Exit at the end of the block if this process is a reader by then, so that it can't run on into code that is
-    root's. The exit status is 0, that of a SystemExit, or 1 after any other exception."""
+    root's. The exit status is 0 if the block ends normally, the number in a SystemExit, and otherwise 1."""
     status = 1
     try:
         yield

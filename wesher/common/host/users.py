@@ -83,7 +83,7 @@ class Credentials:
         # Emptying the bounding set takes SETPCAP, and changing the uid takes SETUID.
         set_capabilities({*capabilities, SETPCAP, SETUID}, inheritable=capabilities)
         _limit_bounding_set(())
-        prctl.set_keepcaps(True)
+        prctl.set_keepcaps(True)  # or leaving uid 0 would clear the permitted set
         os.setresuid(self.uid, self.uid, self.uid)
 
         # Leaving uid 0 clears the effective and ambient sets, so fill them again. The securebits take SETPCAP.

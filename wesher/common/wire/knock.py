@@ -1,7 +1,7 @@
 """What nodes of a mesh with an owner exchange outside envelopes, protected only by the cluster key.
 
-A node *knocks* to ask another for its certificate. The answer comes from that node's *door* (swim/door.py), which is as
-far as a node without a valid certificate gets.
+A node *knocks* to ask another for its certificate. The answer comes from that node's *door* (swim/door.py), which keeps
+nodes that aren't members away from gossip.
 
     knock           f1 | the WireGuard key of the node that knocks, 32
     request         the same, followed by | its gossip key, 32 | its name      a knock that also asks for approval
