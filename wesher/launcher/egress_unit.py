@@ -1,6 +1,8 @@
 """wesher-egress.service, which loads the agent's egress table and has systemd keep the socket that owns it.
 
-Where a table can't have an owner, the unit keeps running instead, and loads it again whenever it has been removed.
+The egress table (sandbox/egress.py) limits where the agent can connect. A table that a netlink socket owns is safe from
+other programs. Where a table can't have an owner, the unit keeps running instead, and loads it again whenever it has
+been removed.
 """
 
 from __future__ import annotations
@@ -23,28 +25,52 @@ from wesher.launcher.nftables import delete_if_present, has_table
 from wesher.launcher.sandbox.egress import Egress, delete_table, load_owned_table, load_table, name_table, open_owner
 from wesher.launcher.sockets import take_listen_fds, wait_for_barrier
 
-_PAUSE_S: Final = 0.05  # between two tests, however many changes there are
+_PAUSE_S: Final = 0.05  # between two checks for the table, however often the firewall changes
 
 
 def confine_agent(unit: str) -> bool:
-    """Load the table for the agent of `unit`, or remove the last one. Return whether there is one now. Raises
-    NoUnit or UserError if the unit's settings can't be read, which leaves the last table in place."""
-    manager, stored = ServiceManager(os.environ), take_listen_fds(os.environ, os.getpid())
-    owner = socket.socket(fileno=stored[0][1]) if stored else None
-    egress, table = _read_needs(unit), name_table(unit)  # not named after the interface, which may have changed
+    """Load the egress table for the agent of `unit`, or remove the last one if it should have none. Return whether
+    there is one now. If the table can't have an owner, this keeps it loaded and never returns.
+
+    Raises NoUnit or UserError if the unit's settings can't be read, which leaves the last table in place.
+    """
+    manager = ServiceManager(os.environ)
+    owner = _take_stored_owner()
+    egress = _read_needs(unit)
+    table = name_table(unit)  # not named after the interface, which may have changed
+
     if egress is None:
         delete_if_present(table, owner)
-    elif (owner := owner or open_owner()) is not None:
-        if not stored:
-            manager.send("FDSTORE=1\nFDPOLL=0", [owner.fileno()])
+    elif owner is None:
+        owner = _open_and_store_owner(manager)
+
+    if egress is not None and owner is not None:
         if load_owned_table(egress, owner, table):
             _report(manager, "the table is loaded")
             return True
         if load_table(egress):
             _report(manager, "watching the table")
             _keep_loaded(egress)
+
     _report(manager, "there is no table")
     return False
+
+
+def _take_stored_owner() -> socket.socket | None:
+    """Return the socket that owns the last run's table, if systemd has kept one."""
+    stored = take_listen_fds(os.environ, os.getpid())
+    if not stored:
+        return None
+    _, fd = stored[0]
+    return socket.socket(fileno=fd)
+
+
+def _open_and_store_owner(manager: ServiceManager) -> socket.socket | None:
+    """Return a new socket to own the table, which systemd keeps open from now on, or None after a warning."""
+    owner = open_owner()
+    if owner is not None:
+        manager.send("FDSTORE=1\nFDPOLL=0", [owner.fileno()])
+    return owner
 
 
 def _report(manager: ServiceManager, status: str) -> None:
@@ -53,6 +79,7 @@ def _report(manager: ServiceManager, status: str) -> None:
 
 
 def _keep_loaded(egress: Egress) -> NoReturn:
+    """Load the table again whenever it has been removed, until SIGTERM arrives. Then delete it."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     try:
         while True:
@@ -66,13 +93,23 @@ def _keep_loaded(egress: Egress) -> NoReturn:
 
 
 def _read_needs(unit: str) -> Egress | None:
-    """Return None if the agent gets no table from here. That includes a single command, which loads its own, and
-    invalid settings, which the agent reports."""
+    """Return where the agent of `unit` must be able to connect, or None if it gets no table from here.
+
+    That is so with --sandbox off, if wesher runs as a single command, which loads its own table, and if the settings
+    are invalid, which the agent reports.
+    """
     service = read_service(unit)
     options = service.options
-    interface, wireguard_port = options.parse_if_valid("interface"), options.parse_if_valid("wireguard-port")
-    sandbox = Service(*read_command(service.settings), service.settings, None).options.get_text("sandbox")  # its own
-    if service.helper is None or not (interface and wireguard_port) or sandbox == SANDBOX_OFF:
+    interface = options.parse_if_valid("interface")
+    wireguard_port = options.parse_if_valid("wireguard-port")
+
+    # `options` includes the helper's, but only the agent's own --sandbox counts.
+    words, variables = read_command(service.settings)
+    sandbox = Service(words, variables, service.settings, helper=None).options.get_text("sandbox")
+    if service.helper is None or sandbox == SANDBOX_OFF:
         return None
+    if not interface or not wireguard_port:
+        return None
+
     agent = resolve_agent_user(service.settings["User"] or options.get_text("user"))
     return Egress(agent.uid, interface, wireguard_port, options.list_destinations())

@@ -14,10 +14,10 @@ from __future__ import annotations
 import os
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from enum import IntEnum, IntFlag
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper.access import DELETE_ELEMENTS, DELETE_TABLE, commit, encode_table, encode_text
 from privhelper.addressing import Address, Network
@@ -120,6 +120,15 @@ class RouteKey(IntFlag):
     INPUT_INTERFACE = 8
 
 
+class Chain(NamedTuple):
+    """A chain and its rules, for `add_chain` and `add_rule`."""
+
+    name: str
+    rules: Sequence[bytes]
+    hook: Hook | None = None
+    priority: int = 0
+
+
 # --- Asking the kernel
 
 
@@ -128,7 +137,7 @@ def open_netfilter() -> closing[Netlink]:
 
 
 def read_set_names(table: str) -> set[str]:
-    """Return the sets of a table, which need not exist. Raises OSError."""
+    """Return the names of a table's sets, or none if it doesn't exist. Raises OSError if the kernel refuses."""
 
     def read_name(body: bytes) -> str:
         return attributes(body, _NFGENMSG_BYTES)[_SET_NAME].rstrip(b"\0").decode()
@@ -139,11 +148,11 @@ def read_set_names(table: str) -> set[str]:
 
 
 def read_chain_names(table: str) -> set[str]:
-    """Like `read_set_names`. The kernel lists the chains of all tables."""
+    """Return the names of a table's chains, or none if it doesn't exist. Raises OSError if the kernel refuses."""
 
     def read_name(body: bytes) -> str | None:
         fields = attributes(body, _NFGENMSG_BYTES)
-        is_wanted = fields[_CHAIN_TABLE].rstrip(b"\0") == table.encode()
+        is_wanted = fields[_CHAIN_TABLE].rstrip(b"\0") == table.encode()  # the kernel lists those of all tables
         return fields[_CHAIN_NAME].rstrip(b"\0").decode() if is_wanted else None
 
     with open_netfilter() as netfilter:
@@ -151,7 +160,7 @@ def read_chain_names(table: str) -> set[str]:
 
 
 def has_table(table: str) -> bool:
-    """Raises OSError."""
+    """Return whether the table exists, without making the kernel load nftables. Raises OSError if it refuses."""
     if not _is_loaded():  # asking would load it
         return False
     with open_netfilter() as netfilter:
@@ -167,10 +176,12 @@ def delete_if_present(table: str, owner: socket.socket | None = None) -> None:
 
 
 def _is_loaded() -> bool:
-    """A part that is built into the kernel is not among the modules, but nfnetlink always has a socket."""
+    """Return whether nftables is loaded as a module, or seems to be built into the kernel."""
     protocols = {line.split()[1] for line in read_text("/proc/net/netlink").splitlines()}
     modules = {line.split()[0] for line in read_text("/proc/modules").splitlines()}
-    return "nf_tables" in modules or (str(NETLINK_NETFILTER) in protocols and "nfnetlink" not in modules)
+    # A part that is built into the kernel is not among the modules, but nfnetlink always has a socket.
+    is_built_in = str(NETLINK_NETFILTER) in protocols and "nfnetlink" not in modules
+    return "nf_tables" in modules or is_built_in
 
 
 # --- Changes, for `commit`
@@ -185,7 +196,7 @@ def delete_table(table: str) -> Change:
 
 
 def add_chain(table: str, chain: str, hook: Hook | None = None, priority: int = 0) -> Change:
-    """Without a `hook`, the chain only sees the packets that another one sends there."""
+    """Add a chain. Without a `hook`, it only sees the packets that another one sends there."""
     body = encode_table(table) + encode_text(_CHAIN_NAME, chain)
     if hook is not None:
         body += nested(_CHAIN_HOOK, _number(_HOOK_HOOKNUM, hook), _number(_HOOK_PRIORITY, priority))
@@ -214,18 +225,21 @@ def add_address_set(table: str, name: str, net: Network, set_id: int) -> Change:
 
 def add_pair_set(table: str, name: str, net: Network, set_id: int, timeout_ms: int) -> Change:
     """Like `add_address_set`, for pairs of addresses that rules add with `update_set`, and that expire."""
-    kind = _ADDRESS_TYPES[net.version]
-    return _add_expiring_set(table, name, kind << _TYPE_BITS | kind, 2 * net.max_prefixlen // 8, set_id, timeout_ms)
+    address_type = _ADDRESS_TYPES[net.version]
+    key_type = address_type << _TYPE_BITS | address_type
+    key_bytes = 2 * net.max_prefixlen // 8
+    return _add_expiring_set(table, name, key_type, key_bytes, set_id, timeout_ms)
 
 
 def add_endpoint_set(table: str, name: str, net: Network, set_id: int, timeout_ms: int) -> Change:
     """Like `add_pair_set`, for an address and a port, which is padded to a whole register."""
-    kind = _ADDRESS_TYPES[net.version] << _TYPE_BITS | _PORT_TYPE
-    return _add_expiring_set(table, name, kind, net.max_prefixlen // 8 + 4, set_id, timeout_ms)
+    key_type = _ADDRESS_TYPES[net.version] << _TYPE_BITS | _PORT_TYPE
+    key_bytes = net.max_prefixlen // 8 + 4
+    return _add_expiring_set(table, name, key_type, key_bytes, set_id, timeout_ms)
 
 
-def _add_expiring_set(table: str, name: str, kind: int, key_bytes: int, set_id: int, timeout_ms: int) -> Change:
-    fields = _number(_SET_KEY_TYPE, kind) + _number(_SET_KEY_LEN, key_bytes)
+def _add_expiring_set(table: str, name: str, key_type: int, key_bytes: int, set_id: int, timeout_ms: int) -> Change:
+    fields = _number(_SET_KEY_TYPE, key_type) + _number(_SET_KEY_LEN, key_bytes)
     fields += _number(_SET_FLAGS, _SET_HAS_TIMEOUT | _SET_EVAL) + attribute(_SET_TIMEOUT, timeout_ms.to_bytes(8))
     return _add_set(table, name, fields, set_id)
 
@@ -236,8 +250,8 @@ def _add_set(table: str, name: str, fields: bytes, set_id: int) -> Change:
 
 
 def fill_set(table: str, name: str, addresses: Iterable[Address]) -> Change:
-    """An IPv4 address takes 16 bytes, and there is room for 64 kB."""
-    elements = (nested(_LIST_ELEM, _data(_SET_ELEM_KEY, one.packed)) for one in addresses)
+    """Add `addresses` to a set. An IPv4 address takes 16 bytes of the message, and there is room for 64 kB."""
+    elements = (nested(_LIST_ELEM, _data(_SET_ELEM_KEY, address.packed)) for address in addresses)
     body = encode_text(_SET_ELEM_LIST_SET, name) + nested(_SET_ELEM_LIST_ELEMENTS, *elements)
     return Change(_NEWSETELEM, encode_table(table) + body, CREATE)
 
@@ -299,15 +313,17 @@ def match_icmp(net: Network) -> bytes:
 
 def match_field(field: tuple[int, int], value: int, comparison: Comparison = Comparison.EQUAL) -> bytes:
     """udp length VALUE, or another `field` of the transport header"""
-    return _load(_TRANSPORT_HEADER, field) + compare(value.to_bytes(field[1]), comparison)
+    _, length = field
+    return _load(_TRANSPORT_HEADER, field) + compare(value.to_bytes(length), comparison)
 
 
 def match_ports(protocol: int, first: int, last: int) -> bytes:
     """tcp dport FIRST-LAST"""
     if first == last:
         return match_protocol(protocol) + match_field(DESTINATION_PORT, first)
-    is_above = match_field(DESTINATION_PORT, first, Comparison.AT_LEAST)
-    return match_protocol(protocol) + is_above + compare(last.to_bytes(2), Comparison.AT_MOST)
+    at_least_first = match_field(DESTINATION_PORT, first, Comparison.AT_LEAST)
+    at_most_last = compare(last.to_bytes(2), Comparison.AT_MOST)  # the port is still in the register
+    return match_protocol(protocol) + at_least_first + at_most_last
 
 
 def match_other_tcp_flags(mask: int, flags: int) -> bytes:
@@ -348,7 +364,7 @@ def match_without_label(label: bytes) -> bytes:
 
 def load_source(net: Network, *, is_second: bool = False) -> bytes:
     """ip saddr. If it `is_second`, it completes a pair with the address that was loaded before."""
-    return _load(_NETWORK_HEADER, _SOURCE[net.version], _choose_register(net, is_second))
+    return _load(_NETWORK_HEADER, _SOURCE[net.version], _choose_register(net, is_second=is_second))
 
 
 def load_destination(net: Network) -> bytes:
@@ -363,7 +379,7 @@ def load_port(field: tuple[int, int], *, after: Network) -> bytes:
 
 def load_tracked_source(net: Network, direction: Direction, *, is_second: bool = False) -> bytes:
     """ct DIRECTION ip saddr"""
-    register = _number(_CT_DREG, _choose_register(net, is_second))
+    register = _number(_CT_DREG, _choose_register(net, is_second=is_second))
     key = _number(_CT_KEY, _CT_KEY_SRC_IP if net.version == 4 else _CT_KEY_SRC_IP6)
     return _expression("ct", register, key, attribute(_CT_DIRECTION, bytes([direction])))
 
@@ -448,8 +464,11 @@ def _load_tracked(key: int) -> bytes:
     return _expression("ct", _number(_CT_DREG, _REG_1), _number(_CT_KEY, key))
 
 
-def _choose_register(net: Network, is_second: bool) -> int:
-    return _REG32_00 + net.max_prefixlen // 32 if is_second else _REG_1
+def _choose_register(net: Network, *, is_second: bool) -> int:
+    """Return the register to load into. The second part of a pair follows an address of the IP version of `net`."""
+    if is_second:
+        return _REG32_00 + net.max_prefixlen // 32
+    return _REG_1
 
 
 def _lack_bits(bits: bytes) -> bytes:
@@ -457,6 +476,7 @@ def _lack_bits(bits: bytes) -> bytes:
 
 
 def _mask(bits: bytes, flipped: bytes = b"") -> bytes:
+    """Return the expression that turns the loaded value into `(value & bits) ^ flipped`."""
     registers = _number(_BITWISE_SREG, _REG_1), _number(_BITWISE_DREG, _REG_1)
     operands = _data(_BITWISE_MASK, bits), _data(_BITWISE_XOR, flipped or bytes(len(bits)))
     return _expression("bitwise", *registers, _number(_BITWISE_LEN, len(bits)), *operands)

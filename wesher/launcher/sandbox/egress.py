@@ -50,21 +50,17 @@ from wesher.common.host.programs import find_program, run_program
 from wesher.common.host.users import Credentials, act_as
 from wesher.common.output import messages
 from wesher.launcher import nftables as nft
-from wesher.launcher.nftables import Comparison, Hook, TableFlag
+from wesher.launcher.nftables import Chain, Comparison, Hook, TableFlag
 
-METADATA_SERVICES: Final = tuple(
-    map(
-        ip_network,
-        (
-            *("169.254.0.0/16", "fe80::/10"),  # most clouds
-            "fd00:ec2::/32",  # AWS
-            "168.63.129.16",  # Azure
-            "fd20:ce::254",  # Google
-            "100.100.100.200",  # Alibaba
-            "192.0.0.192",  # Oracle
-            "fd00:42::42",  # Scaleway
-        ),
-    )
+METADATA_SERVICES: Final = (
+    ip_network("169.254.0.0/16"),  # most clouds
+    ip_network("fe80::/10"),  # most clouds
+    ip_network("fd00:ec2::/32"),  # AWS
+    ip_network("168.63.129.16"),  # Azure
+    ip_network("fd20:ce::254"),  # Google
+    ip_network("100.100.100.200"),  # Alibaba
+    ip_network("192.0.0.192"),  # Oracle
+    ip_network("fd00:42::42"),  # Scaleway
 )
 
 NO_TABLE_STATUS: Final = os.EX_UNAVAILABLE
@@ -84,7 +80,7 @@ _TCP_SYN, _TCP_ACK = 2, 16
 _WIREGUARD_TYPE: Final = (8, 4)  # the offset from the UDP header, and the length
 _WIREGUARD_RESPONSE, _WIREGUARD_DATA = 0x02000000, 0x04000000
 
-# nft saves names without quotes, so in a saved ruleset these lose their trailing space (see `_list_changes`).
+# nft saves names without quotes, so in a saved ruleset these lose their trailing space (see `_list_chains`).
 _JUDGE_CHAIN, _REFUSE_CHAIN = "judge ", "refuse "
 _PERMIT_CHAIN: Final = "permit"
 
@@ -106,7 +102,8 @@ class Egress:
 def name_table(name: str) -> str:
     """Return the name of the table for an interface or a unit. Its trailing space has the same purpose as in
     wireguard/access_names.py."""
-    return f"wesher-egress/{re.sub(r'[^A-Za-z0-9_.-]', '_', name)} "
+    safe_name = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
+    return f"wesher-egress/{safe_name} "
 
 
 def load_owned_table(egress: Egress, owner: socket.socket, table: str) -> bool:
@@ -121,14 +118,18 @@ def load_owned_table(egress: Egress, owner: socket.socket, table: str) -> bool:
 
 
 def _can_save_owned_tables() -> bool:
-    """Before 0.9.9, nft lists such a table with a syntax error, which would keep a saved ruleset from loading."""
-    return find_program("nft") is None or not re.search(r" v0\.([0-8]\.|9\.[0-8]\b)", run_program("nft", "-v").stdout)
+    """Return whether the installed nft, if any, can save a ruleset that has an owned table. Before 0.9.9, it lists such
+    a table with a syntax error, which would keep the saved ruleset from loading."""
+    if find_program("nft") is None:
+        return True
+    version = run_program("nft", "-v").stdout
+    return not re.search(r" v0\.([0-8]\.|9\.[0-8]\b)", version)
 
 
 def load_table(egress: Egress) -> bool:
     """Load a table that stays until it is deleted. Return False after a warning if the kernel refuses it."""
     table = name_table(egress.interface)
-    nft.delete_if_present(table.rstrip())
+    nft.delete_if_present(table.rstrip())  # a copy from a saved ruleset
     try:
         with nft.open_netfilter() as netfilter:
             commit(netfilter, _list_changes(egress, table, TableFlag(0)))
@@ -154,8 +155,11 @@ def delete_table(interface: str) -> None:
 
 
 def delete_table_after_agent(interface: str, uid_text: str) -> None:
-    """Delete a plain table, unless the agent's user keeps running something: a hostile agent may only pretend to leave.
-    `uid_text` is empty if a service manager has stopped the agent."""
+    """Wait briefly for the agent's user to have no processes left, and then delete the table of `load_table`. If that
+    user keeps running something, the table stays, because a hostile agent may only pretend to leave.
+
+    `uid_text` is the agent's uid, or empty if a service manager has stopped the agent.
+    """
     deadline = time.monotonic() + _EXIT_TIMEOUT_S
     while uid_text.isdigit() and has_processes(int(uid_text)):
         if time.monotonic() > deadline:
@@ -181,6 +185,7 @@ def is_confined(uid: int) -> bool | None:
             sender = socket.socket(type=socket.SOCK_DGRAM)
     except OSError:
         return None
+
     with sender:
         try:
             sender.sendto(b"", (str(LOOPBACK), 1))  # no table permits that port
@@ -190,42 +195,60 @@ def is_confined(uid: int) -> bool | None:
 
 
 def _list_changes(egress: Egress, table: str, flags: TableFlag) -> Iterator[Change]:
-    """Yield the changes that create the table, or replace it.
+    """Yield the changes that create the table, or replace it."""
+    chains = _list_chains(egress)
 
-    A copy in a saved ruleset would go on enforcing the ports of its day. So the two chains that decide anything each
-    have a twin without the trailing space, which nothing uses. In a copy, the twins merge, and the first rule accepts.
-    """
-    is_agent = nft.match_user(egress.uid)
-    is_filtered = [is_agent + nft.match_protocol(protocol) for protocol in (IPPROTO_TCP, IPPROTO_UDP)]
-    chains = (
-        (_JUDGE_CHAIN.rstrip(), None, 0, [nft.accept()]),
-        (_REFUSE_CHAIN.rstrip(), None, 0, [nft.accept()]),
-        (_PERMIT_CHAIN, None, 0, [nft.change_mark(_MARK, is_set=True)]),
-        (_JUDGE_CHAIN, None, 0, [*_list_verdicts(egress)]),
-        (_REFUSE_CHAIN, None, 0, [nft.match_without_mark(_MARK) + nft.count_and_drop()]),
-        ("mark_permitted", Hook.OUTPUT, _PRIORITY, [one + nft.go_to(_JUDGE_CHAIN) for one in is_filtered]),
-        ("drop_unmarked", Hook.OUTPUT, _PRIORITY + 1, [one + nft.go_to(_REFUSE_CHAIN) for one in is_filtered]),
-        ("remove_mark", Hook.OUTPUT, _PRIORITY + 2, [is_agent + nft.change_mark(_MARK, is_set=False)]),
-        ("note_callers", Hook.INPUT, _PRIORITY, [*_list_caller_rules(egress)]),
-    )
-    yield from (nft.add_table(table, flags), nft.delete_table(table), nft.add_table(table, flags))
+    # Deleting a table that doesn't exist would fail, so it is added first.
+    yield nft.add_table(table, flags)
+    yield nft.delete_table(table)
+    yield nft.add_table(table, flags)
+
     for set_id, family in enumerate(_FAMILIES):
         yield nft.add_endpoint_set(table, _name_callers(family), family, set_id, _CALLERS_TIMEOUT_MS)
-    for chain, hook, priority, _ in chains:
-        yield nft.add_chain(table, chain, hook, priority)
-    for chain, _, _, rules in chains:
-        for rule in rules:
-            yield nft.add_rule(table, chain, rule)
+    for chain in chains:
+        yield nft.add_chain(table, chain.name, chain.hook, chain.priority)
+    for chain in chains:
+        for rule in chain.rules:
+            yield nft.add_rule(table, chain.name, rule)
+
+
+def _list_chains(egress: Egress) -> list[Chain]:
+    """Return the table's chains, with their rules.
+
+    A copy of the table in a saved ruleset would go on enforcing outdated ports. To make such a copy harmless, the two
+    chains that decide anything have names that end in a space, and each has an unused twin without the space, which
+    accepts everything. nft saves names without quotes, so in a copy the twins merge, and the first rule accepts.
+    """
+    is_agent = nft.match_user(egress.uid)
+    tcp_and_udp = [is_agent + nft.match_protocol(protocol) for protocol in (IPPROTO_TCP, IPPROTO_UDP)]
+    go_to_judge = [conditions + nft.go_to(_JUDGE_CHAIN) for conditions in tcp_and_udp]
+    go_to_refuse = [conditions + nft.go_to(_REFUSE_CHAIN) for conditions in tcp_and_udp]
+    return [
+        Chain(_JUDGE_CHAIN.rstrip(), [nft.accept()]),
+        Chain(_REFUSE_CHAIN.rstrip(), [nft.accept()]),
+        Chain(_PERMIT_CHAIN, [nft.change_mark(_MARK, is_set=True)]),
+        Chain(_JUDGE_CHAIN, list(_list_verdicts(egress))),
+        Chain(_REFUSE_CHAIN, [nft.match_without_mark(_MARK) + nft.count_and_drop()]),
+        Chain("mark_permitted", go_to_judge, Hook.OUTPUT, _PRIORITY),
+        Chain("drop_unmarked", go_to_refuse, Hook.OUTPUT, _PRIORITY + 1),
+        Chain("remove_mark", [is_agent + nft.change_mark(_MARK, is_set=False)], Hook.OUTPUT, _PRIORITY + 2),
+        Chain("note_callers", list(_list_caller_rules(egress)), Hook.INPUT, _PRIORITY),
+    ]
 
 
 def _list_verdicts(egress: Egress) -> Iterator[bytes]:
-    """Yield the rules for the table at the top of this module."""
-    permit, refuse = nft.go_to(_PERMIT_CHAIN), nft.leave_chain()
-    is_udp, loopback = nft.match_protocol(IPPROTO_UDP), ip_network(LOOPBACK)
-    _, *others = egress.destinations
-    local = [one for one in others if one.is_health_check or (one.address is not None and one.address.is_loopback)]
+    """Yield the rules that permit or refuse a packet of the agent, as in the table at the top of this module."""
+    permit = nft.go_to(_PERMIT_CHAIN)
+    refuse = nft.leave_chain()  # unmarked, so a later chain drops it
+    is_udp = nft.match_protocol(IPPROTO_UDP)
+    loopback = ip_network(LOOPBACK)
+    destinations = egress.destinations[1:]  # the first is the cluster port
+    local = [destination for destination in destinations if _may_be_on_this_host(destination)]
+    remote = [destination for destination in destinations if destination not in local]
 
-    yield nft.match_protocol(IPPROTO_TCP) + nft.match_other_tcp_flags(_TCP_SYN | _TCP_ACK, _TCP_SYN) + permit
+    # What the agent may reach even on this host.
+    opens_no_connection = nft.match_other_tcp_flags(_TCP_SYN | _TCP_ACK, _TCP_SYN)
+    yield nft.match_protocol(IPPROTO_TCP) + opens_no_connection + permit
     yield _record_carrier(egress)
     for port in (egress.cluster_port, DNS_PORT):
         yield nft.match_field(nft.DESTINATION_PORT, port) + permit
@@ -235,6 +258,7 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
         yield _match_destination(destination) + permit
     yield _match_network(loopback) + is_udp + _match_caller(loopback) + permit
 
+    # Nothing else on this host, no broadcast and no metadata service. Callers may be anywhere else.
     yield nft.match_output("lo") + refuse  # IP_PKTINFO gets a packet for any address delivered here
     yield nft.match_unless_unicast() + refuse
     for network in METADATA_SERVICES:
@@ -242,33 +266,50 @@ def _list_verdicts(egress: Egress) -> Iterator[bytes]:
     for family in _FAMILIES:
         yield nft.match_family(family) + is_udp + _match_caller(family) + permit
 
+    # What it may only reach outside the tunnels.
     yield nft.match_output(egress.interface) + refuse
-    for destination in (one for one in others if one not in local):
+    for destination in remote:
         yield _match_destination(destination) + permit
     yield nft.match_ports(IPPROTO_UDP, MIN_NAT_PORT, _LAST_PORT) + permit
 
 
-def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
-    """Yield the rules that record who has sent from an unusual port, as a node behind NAT or `wesher why` does.
-    Connection tracking knows that too, but turning it on would change how the whole host behaves under load.
+def _may_be_on_this_host(destination: Destination) -> bool:
+    """Return whether this is a health check, which may be anywhere, or a contact on loopback."""
+    if destination.is_health_check:
+        return True
+    return destination.address is not None and destination.address.is_loopback
 
-    The agent can have WireGuard send to a service on loopback or on a peer, so an answer from there makes no caller."""
-    usual = egress.cluster_port, egress.wireguard_port
-    is_unusual = b"".join(nft.match_field(nft.SOURCE_PORT, port, Comparison.NOT_EQUAL) for port in usual)
+
+def _list_caller_rules(egress: Egress) -> Iterator[bytes]:
+    """Yield the rules that record *callers*, which the agent may then answer: those who have sent to gossip or
+    WireGuard from an unusual port, as a node behind NAT or `wesher why` does.
+
+    Connection tracking knows them too, but turning it on would change how the whole host behaves under load. The agent
+    can have WireGuard send to a service on loopback or on a peer, so an answer from there makes no caller.
+    """
+    usual_ports = egress.cluster_port, egress.wireguard_port
+    is_from_unusual_port = b"".join(
+        nft.match_field(nft.SOURCE_PORT, port, Comparison.NOT_EQUAL) for port in usual_ports
+    )
     is_from_outside = b"".join(nft.match_input(name, Comparison.NOT_EQUAL) for name in ("lo", egress.interface))
-    is_low = nft.match_protocol(IPPROTO_UDP) + nft.match_field(nft.SOURCE_PORT, MIN_NAT_PORT - 1, Comparison.AT_MOST)
-    for conditions in (
-        _match_udp_port(egress.cluster_port) + is_unusual,
-        _match_udp_port(egress.wireguard_port) + is_unusual + is_from_outside,
-        is_low + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_RESPONSE) + is_from_outside,  # the operator's own VPN
-        is_low + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_DATA) + is_from_outside,
-    ):
+    is_from_low_port = nft.match_protocol(IPPROTO_UDP)
+    is_from_low_port += nft.match_field(nft.SOURCE_PORT, MIN_NAT_PORT - 1, Comparison.AT_MOST)
+
+    kinds_of_call = (
+        _match_udp_port(egress.cluster_port) + is_from_unusual_port,
+        _match_udp_port(egress.wireguard_port) + is_from_unusual_port + is_from_outside,
+        # The operator's own VPN.
+        is_from_low_port + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_RESPONSE) + is_from_outside,
+        is_from_low_port + nft.match_field(_WIREGUARD_TYPE, _WIREGUARD_DATA) + is_from_outside,
+    )
+    for conditions in kinds_of_call:
         for family in _FAMILIES:
             yield conditions + _record_caller(family)
 
 
 def _record_carrier(egress: Egress) -> bytes:
-    """A carrier is one of the agent's own sockets, which talks to WireGuard on loopback."""
+    """Return the rule that records a carrier as a caller. A carrier takes WireGuard's packets to a relay over TCP, and
+    talks to WireGuard on loopback from one of the agent's own sockets."""
     loopback = ip_network(LOOPBACK)
     return _match_udp_port(egress.wireguard_port) + _match_network(loopback) + _record_caller(loopback)
 
@@ -291,11 +332,15 @@ def _list_resolvers() -> Iterator[Destination]:
 
 
 def _match_destination(destination: Destination) -> bytes:
-    """A contact at a known address may really gossip at its port. For all others, only TCP is needed."""
+    """Return the conditions for a packet to `destination`. A contact at a known address may really gossip at its port,
+    so UDP matches too. For all others, only TCP is needed."""
     port, address, is_health_check = destination
-    is_tcp = nft.match_protocol(IPPROTO_TCP) if is_health_check or address is None else b""
-    is_there = b"" if address is None else _match_network(ip_network(address.packed))
-    return is_there + is_tcp + nft.match_field(nft.DESTINATION_PORT, port)
+    conditions = b""
+    if address is not None:
+        conditions += _match_network(ip_network(address.packed))
+    if is_health_check or address is None:
+        conditions += nft.match_protocol(IPPROTO_TCP)
+    return conditions + nft.match_field(nft.DESTINATION_PORT, port)
 
 
 def _match_network(network: Network) -> bytes:

@@ -24,11 +24,14 @@ def name_set(pinned: Pinned, pattern: str) -> str:
     if "+" in pattern:
         # A group's names wouldn't fit into the 255 bytes that the kernel allows. Two groups with the same hash would
         # have each other's rights, and so would a node whose name reads like one, but no escaped name contains `_g`.
-        return f"ipv{pinned.overlay_net.version}_names_group_{sha256(pattern.encode()).hexdigest()}"
-    escaped = re.sub(r"[^a-z0-9]", lambda found: f"_{ord(found[0]):02x}", pattern.lower())
+        digest = sha256(pattern.encode()).hexdigest()
+        return f"ipv{pinned.overlay_net.version}_names_group_{digest}"
+    escaped = re.sub(r"[^a-z0-9]", lambda match: f"_{ord(match[0]):02x}", pattern.lower())
     return f"ipv{pinned.overlay_net.version}_{escaped}"
 
 
 def name_guest_set(addresses: Iterable[Address]) -> str:
-    """A set of guests is named after its content, so it never changes, and is replaced together with its rules."""
-    return f"guests_{sha256(b''.join(sorted(one.packed for one in addresses))).hexdigest()}"
+    """Return the name of the set for these guests. It is a hash of the content, so a set never changes, and is replaced
+    together with its rules."""
+    content = b"".join(sorted(address.packed for address in addresses))
+    return f"guests_{sha256(content).hexdigest()}"

@@ -37,7 +37,7 @@ import errno
 import os
 import socket
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from ipaddress import ip_network
@@ -55,7 +55,7 @@ from wesher.common.config.guests import GuestAddress, leave_out_guests, list_adm
 from wesher.common.config.options import DISCARD_PORT, join_ports
 from wesher.common.host.netfilter import NETLINK_NETFILTER
 from wesher.launcher import nftables as nft
-from wesher.launcher.nftables import Comparison, Direction, Hook, RouteKey, State, TableFlag
+from wesher.launcher.nftables import Chain, Comparison, Direction, Hook, RouteKey, State, TableFlag
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.access_names import name_guest_set, name_set, name_table
 from wesher.launcher.wireguard.trusted_links import TRUSTED_GROUP, TRUSTED_PREFIXES, is_lookalike
@@ -101,12 +101,14 @@ def open_access_table(
         if stored is not None:
             manager.send(f"FDSTOREREMOVE=1\nFDNAME={STORED_FD_NAME}")
         return None
+
     has_store = has_successor and "NOTIFY_SOCKET" in os.environ
     flags = choose_table_flags(has_store=has_store)
     try:
         owner = stored or connect(NETLINK_NETFILTER)
         if has_store and stored is None:
             manager.send(f"FDSTORE=1\nFDNAME={STORED_FD_NAME}\nFDPOLL=0", [owner.fileno()])
+
         owner.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         if guests:
             commit(Netlink(owner), _add_guest_sets(pinned, guests, flags))
@@ -123,9 +125,14 @@ def empty_sets(owner: socket.socket, pinned: Pinned) -> None:
 
 
 def choose_table_flags(*, has_store: bool) -> TableFlag:
-    """Return the flags that make a table outlive the helper on this kernel, by trying them. Raises LaunchError."""
-    table, persistent = f"wesher-probe-{os.getpid()}", TableFlag.OWNER | TableFlag.PERSIST
-    for flags in (persistent, TableFlag.OWNER) if has_store else (persistent,):
+    """Return the flags that make a table outlive the helper on this kernel, by trying them. Raises LaunchError if none
+    do. `has_store` means that systemd will keep the table's socket open, so the kernel needn't keep the table."""
+    table = f"wesher-probe-{os.getpid()}"
+    candidates = [TableFlag.OWNER | TableFlag.PERSIST]
+    if has_store:
+        candidates.append(TableFlag.OWNER)
+
+    for flags in candidates:
         try:
             with nft.open_netfilter() as netfilter:
                 commit(netfilter, [nft.add_table(table, flags), nft.delete_table(table)])
@@ -134,6 +141,7 @@ def choose_table_flags(*, has_store: bool) -> TableFlag:
                 raise _make_nftables_error(error) from None
         else:
             return flags
+
     raise LaunchError(
         "--allow needs nftables in Linux 6.9, or in Linux 5.12 with wesher's systemd units, because its rules would "
         "otherwise vanish in a crash; upgrade the kernel, or run wesher as a service"
@@ -149,16 +157,24 @@ def _make_nftables_error(error: OSError) -> LaunchError:
 
 def _select_guests(pinned: Pinned, guests: Sequence[GuestAddress]) -> dict[AccessRule, list[Address]]:
     """Return the rules that name guests of other nodes, with their addresses."""
-    remote = [one for one in guests if covers(pinned.accepted_subnets, one.address)]
-    return {rule: [one.address for one in named] for rule in pinned.allow if (named := list_admitted([rule], remote))}
+    remote_guests = [guest for guest in guests if covers(pinned.accepted_subnets, guest.address)]
+    addresses_by_rule: dict[AccessRule, list[Address]] = {}
+    for rule in pinned.allow:
+        admitted = list_admitted([rule], remote_guests)
+        if admitted:
+            addresses_by_rule[rule] = [guest.address for guest in admitted]
+    return addresses_by_rule
 
 
 def _add_guest_sets(pinned: Pinned, guests: Sequence[GuestAddress], flags: TableFlag) -> Iterator[Change]:
-    """These take up to 256 kB, so they get a message of their own. They have no effect until a rule refers to them."""
+    """Yield the changes that create and fill the guests' sets that the table lacks. These take up to 256 kB, so they
+    get a message of their own. They have no effect until a rule refers to them."""
     table = name_table(pinned.interface)
     wanted = {name_guest_set(addresses): addresses for addresses in _select_guests(pinned, guests).values()}
     yield nft.add_table(table, flags)
-    for set_id, name in enumerate(sorted(wanted.keys() - nft.read_set_names(table))):
+
+    missing = wanted.keys() - nft.read_set_names(table)
+    for set_id, name in enumerate(sorted(missing)):
         yield nft.add_address_set(table, name, pinned.overlay_net, set_id)
         yield nft.fill_set(table, name, wanted[name])
 
@@ -166,41 +182,67 @@ def _add_guest_sets(pinned: Pinned, guests: Sequence[GuestAddress], flags: Table
 def _list_changes(
     pinned: Pinned, cluster_port: int, guests: Sequence[GuestAddress], flags: TableFlag
 ) -> Iterator[Change]:
-    """Yield the changes that create the table, or replace the rules of an existing one. A pattern that stays keeps the
-    addresses in its set, so that a restart loses none of their packets. Guests' names are no part of a pattern."""
-    table, overlay = name_table(pinned.interface), pinned.overlay_net
-    guest_nets, admitted = select_guest_nets(pinned.accepted_subnets, guests), _select_guests(pinned, guests)
-    pinned = replace(pinned, allow=leave_out_guests(pinned.allow, guests))
-    port_lists = dict.fromkeys(rule.ports for rule in pinned.allow if rule.ports)
-    chains = (
-        ("from_tunnels", Hook.PREROUTING, _PRIORITY, _list_incoming_rules(pinned, cluster_port, admitted, guest_nets)),
-        ("to_tunnels", Hook.POSTROUTING, _PRIORITY, [_label_backward_connections(pinned)]),
-        ("forged_sources", Hook.PREROUTING, _EARLY_PRIORITY, _drop_forged_sources(pinned, guest_nets)),
-        ("from_outside", Hook.PREROUTING, _PRIORITY, _list_outside_rules(pinned)),
-        (_OWN_ADDRESS_CHAIN, None, 0, _list_own_address_rules(pinned)),
-        *((_name_port_chain(ports), None, 0, _list_port_rules(ports)) for ports in port_lists),
-    )
-    yield nft.add_table(table, flags)
-    for chain, hook, priority, _ in chains:
-        yield nft.add_chain(table, chain, hook, priority)
-        yield nft.flush_chain(table, chain)
-    for chain in nft.read_chain_names(table).difference(name for name, *_ in chains):
-        yield nft.delete_chain(table, chain)
+    """Yield the changes that create the table, or replace the rules of an existing one."""
+    table = name_table(pinned.interface)
+    guest_nets = select_guest_nets(pinned.accepted_subnets, guests)
+    guests_by_rule = _select_guests(pinned, guests)
+    # Guests have sets of their own, so their names are left out of the patterns for nodes.
+    pinned_without_guests = replace(pinned, allow=leave_out_guests(pinned.allow, guests))
+    chains = _list_chains(pinned_without_guests, cluster_port, guests_by_rule, guest_nets)
 
-    guest_sets = map(name_guest_set, admitted.values())
-    wanted = {_name_twins(pinned), *guest_sets, *(name_set(pinned, rule.pattern) for rule in pinned.allow)}
+    yield nft.add_table(table, flags)
+    for chain in chains:
+        yield nft.add_chain(table, chain.name, chain.hook, chain.priority)
+        yield nft.flush_chain(table, chain.name)
+    wanted_names = [chain.name for chain in chains]
+    for obsolete_name in nft.read_chain_names(table).difference(wanted_names):
+        yield nft.delete_chain(table, obsolete_name)
+
+    yield from _list_set_changes(table, pinned_without_guests, guests_by_rule.values())
+
+    for chain in chains:
+        for rule in chain.rules:
+            yield nft.add_rule(table, chain.name, rule)
+
+
+def _list_chains(
+    pinned: Pinned,
+    cluster_port: int,
+    guests_by_rule: Mapping[AccessRule, Sequence[Address]],
+    guest_nets: Sequence[Network],
+) -> list[Chain]:
+    """Return the table's chains with their rules: five fixed ones, and one for each distinct list of ports."""
+    incoming_rules = list(_list_incoming_rules(pinned, cluster_port, guests_by_rule, guest_nets))
+    chains = [
+        Chain("from_tunnels", incoming_rules, Hook.PREROUTING, _PRIORITY),
+        Chain("to_tunnels", [_label_backward_connections(pinned)], Hook.POSTROUTING, _PRIORITY),
+        Chain("forged_sources", _drop_forged_sources(pinned, guest_nets), Hook.PREROUTING, _EARLY_PRIORITY),
+        Chain("from_outside", _list_outside_rules(pinned), Hook.PREROUTING, _PRIORITY),
+        Chain(_OWN_ADDRESS_CHAIN, list(_list_own_address_rules(pinned))),
+    ]
+
+    port_lists = dict.fromkeys(rule.ports for rule in pinned.allow if rule.ports)
+    for ports in port_lists:
+        chains.append(Chain(_name_port_chain(ports), _list_port_rules(ports)))
+    return chains
+
+
+def _list_set_changes(table: str, pinned: Pinned, guest_sets: Iterable[Sequence[Address]]) -> Iterator[Change]:
+    """Yield the changes that delete the sets that no rule needs any more, and add the missing ones. A pattern that
+    stays keeps the addresses in its set, so that a restart loses none of their packets."""
+    twins = _name_twins(pinned)
+    wanted = {twins}
+    wanted.update(name_guest_set(addresses) for addresses in guest_sets)
+    wanted.update(name_set(pinned, rule.pattern) for rule in pinned.allow)
     present = nft.read_set_names(table)
+
     for name in present - wanted:
         yield nft.delete_set(table, name)
     for set_id, name in enumerate(sorted(wanted - present)):
-        if name == _name_twins(pinned):
-            yield nft.add_pair_set(table, name, overlay, set_id, _TWINS_TIMEOUT_MS)
+        if name == twins:
+            yield nft.add_pair_set(table, name, pinned.overlay_net, set_id, _TWINS_TIMEOUT_MS)
         else:
-            yield nft.add_address_set(table, name, overlay, set_id)
-
-    for chain, _, _, rules in chains:
-        for rule in rules:
-            yield nft.add_rule(table, chain, rule)
+            yield nft.add_address_set(table, name, pinned.overlay_net, set_id)
 
 
 def _name_twins(pinned: Pinned) -> str:
@@ -222,24 +264,40 @@ def _label_backward_connections(pinned: Pinned) -> bytes:
 
 
 def _list_incoming_rules(
-    pinned: Pinned, cluster_port: int, guests: Mapping[AccessRule, Sequence[Address]], guest_nets: Sequence[Network]
-) -> list[bytes]:
-    overlay, local = pinned.overlay_net, nft.match_local_route(RouteKey.DESTINATION)
-    is_ping = local + nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, _ECHO_REQUEST[overlay.version])
-    return [
-        nft.match_input(pinned.interface, Comparison.NOT_EQUAL) + nft.accept(),
-        # A compromised agent can swap addresses with a peer, which could then send the replies to its own flows.
-        nft.match_state(State.NEW) + nft.set_label(_MAYBE_INBOUND),
-        *(conditions + nft.accept() for conditions in (_match_reply(), *_list_errors(pinned), is_ping)),
-        *(_admit(overlay, name_guest_set(addresses), rule) for rule, addresses in guests.items()),
-        *(_match_source(net) + nft.count_and_drop() for net in guest_nets),
-        *(conditions + nft.accept() for conditions in _list_requests(pinned, cluster_port)),
-        *(_admit(overlay, name_set(pinned, rule.pattern), rule) for rule in pinned.allow),
-        nft.count_and_drop(),
-    ]
+    pinned: Pinned,
+    cluster_port: int,
+    guests_by_rule: Mapping[AccessRule, Sequence[Address]],
+    guest_nets: Sequence[Network],
+) -> Iterator[bytes]:
+    """Yield the rules for packets from a tunnel, as in the first table at the top of this module."""
+    overlay = pinned.overlay_net
+    yield nft.match_input(pinned.interface, Comparison.NOT_EQUAL) + nft.accept()
+    # A compromised agent can swap addresses with a peer, which could then send the replies to its own flows.
+    yield nft.match_state(State.NEW) + nft.set_label(_MAYBE_INBOUND)
+
+    # Replies, ICMP errors and pings, from anybody.
+    yield _match_reply() + nft.accept()
+    for conditions in _list_errors(pinned):
+        yield conditions + nft.accept()
+    is_ping = nft.match_icmp(overlay) + nft.match_field(nft.ICMP_TYPE, _ECHO_REQUEST[overlay.version])
+    yield nft.match_local_route(RouteKey.DESTINATION) + is_ping + nft.accept()
+
+    # Guests.
+    for rule, addresses in guests_by_rule.items():
+        yield _admit(overlay, name_guest_set(addresses), rule)
+    for net in guest_nets:
+        yield _match_source(net) + nft.count_and_drop()
+
+    # Nodes.
+    for conditions in _list_requests(pinned, cluster_port):
+        yield conditions + nft.accept()
+    for rule in pinned.allow:
+        yield _admit(overlay, name_set(pinned, rule.pattern), rule)
+    yield nft.count_and_drop()
 
 
 def _match_reply() -> bytes:
+    """Return the conditions for a reply in a flow that this side is known to have started."""
     is_reply = nft.match_state(State.ESTABLISHED) + nft.match_direction(Direction.REPLY)
     return is_reply + nft.match_without_label(_MAYBE_INBOUND)
 
@@ -247,20 +305,26 @@ def _match_reply() -> bytes:
 def _list_errors(pinned: Pinned) -> Iterator[bytes]:
     """Yield the conditions under which an ICMP error is accepted. It could lower the path MTU to the far end of the
     flow that it quotes, so that end must be the sender, or in a subnet, where any router on the way may complain."""
-    overlay, twins = pinned.overlay_net, _name_twins(pinned)
+    overlay = pinned.overlay_net
     sender = nft.load_source(overlay)
-    is_from_overlay = nft.match_family(overlay) + nft.match_icmp(overlay) + sender + nft.compare_network(overlay)
+    is_icmp_from_overlay = nft.match_family(overlay) + nft.match_icmp(overlay) + sender + nft.compare_network(overlay)
+
+    # nftables can't compare two fields. So the rule adds the pair (sender, sender) to a set, and then looks up the
+    # pair (sender, far end), which it only finds if the two are equal.
+    twins = _name_twins(pinned)
     add_twin = sender + nft.load_source(overlay, is_second=True) + nft.update_set(twins)
+
     for direction in Direction:
-        related = nft.match_state(State.RELATED) + nft.match_direction(direction)
-        is_own = sender + nft.load_tracked_source(overlay, direction, is_second=True) + nft.look_up(twins)
-        yield related + is_from_overlay + add_twin + is_own
+        is_related = nft.match_state(State.RELATED) + nft.match_direction(direction)
+        is_sender_far_end = sender + nft.load_tracked_source(overlay, direction, is_second=True) + nft.look_up(twins)
+        yield is_related + is_icmp_from_overlay + add_twin + is_sender_far_end
+
         for subnet in pinned.accepted_subnets:
             far_end = nft.load_tracked_source(subnet, direction)
-            is_behind = far_end + nft.compare_network(subnet)
-            if subnet.version == overlay.version:
-                is_behind += far_end + nft.compare_network(overlay, Comparison.NOT_EQUAL)
-            yield related + nft.match_icmp(subnet) + is_behind
+            is_in_subnet = far_end + nft.compare_network(subnet)
+            if subnet.version == overlay.version:  # the subnet may contain the overlay net
+                is_in_subnet += far_end + nft.compare_network(overlay, Comparison.NOT_EQUAL)
+            yield is_related + nft.match_icmp(subnet) + is_in_subnet
 
 
 def _list_requests(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
@@ -275,22 +339,29 @@ def _list_requests(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
 
 
 def _admit(overlay: Network, set_name: str, rule: AccessRule) -> bytes:
-    """Nodes and guests share a chain with the rule's ports, which keeps the largest table within one message."""
+    """Return the nftables rule that grants the addresses in a set what the access `rule` allows. Nodes and guests share
+    a chain with the rule's ports, which keeps the largest table within one message."""
     # The helper withdraws an address by adding and deleting it in one transaction. A lookup that overlaps the commit
-    # can find it even if it never was in the set, but the next lookup begins after the commit, and doesn't.
-    named = nft.match_family(overlay) + 2 * (nft.load_source(overlay) + nft.look_up(set_name))
+    # can find it even if it never was in the set. So there is a second one, which begins after the commit, and doesn't.
+    is_in_set = nft.load_source(overlay) + nft.look_up(set_name)
+    conditions = nft.match_family(overlay) + is_in_set + is_in_set
     if rule.destination is not None:
-        named += nft.load_destination(overlay) + nft.compare_network(rule.destination)
-    return named + (nft.jump(_name_port_chain(rule.ports)) if rule.ports else nft.accept())
+        conditions += nft.load_destination(overlay) + nft.compare_network(rule.destination)
+
+    verdict = nft.jump(_name_port_chain(rule.ports)) if rule.ports else nft.accept()
+    return conditions + verdict
 
 
 def _name_port_chain(ports: Ports) -> str:
-    return f"ports_{join_ports(ports).replace('+', '_')}"
+    return "ports_" + join_ports(ports).replace("+", "_")
 
 
 def _list_port_rules(ports: Ports) -> list[bytes]:
-    protocols = socket.IPPROTO_TCP, socket.IPPROTO_UDP
-    return [nft.match_ports(protocol, first, last) + nft.accept() for first, last in ports for protocol in protocols]
+    rules = []
+    for first, last in ports:
+        for protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
+            rules.append(nft.match_ports(protocol, first, last) + nft.accept())
+    return rules
 
 
 def _match_source(net: Network) -> bytes:
@@ -303,16 +374,19 @@ def _drop_forged_sources(pinned: Pinned, guest_nets: Sequence[Network]) -> list[
     is_outside = nft.match_input(pinned.interface, Comparison.NOT_EQUAL)
     is_tunnelled = nft.match_route_through(RouteKey.SOURCE, pinned.interface)
     as_peer = _match_source(pinned.overlay_net) + is_tunnelled + nft.match_local_route(RouteKey.DESTINATION)
-    as_guests = (_match_source(net) + is_tunnelled for net in guest_nets)
-    return [is_outside + conditions + nft.count_and_drop() for conditions in (as_peer, *as_guests)]
+
+    rules = [is_outside + as_peer + nft.count_and_drop()]
+    for net in guest_nets:
+        rules.append(is_outside + _match_source(net) + is_tunnelled + nft.count_and_drop())
+    return rules
 
 
 def _list_outside_rules(pinned: Pinned) -> list[bytes]:
     """Return the rules that pick out the packets for the overlay address that didn't come through a tunnel."""
     rules = [nft.match_input(name) + nft.accept() for name in (pinned.interface, "lo")]
-    for own in _list_own_addresses(pinned):
-        is_for_own = nft.match_family(own) + nft.load_destination(own) + nft.compare(own.network_address.packed)
-        rules.append(is_for_own + nft.go_to(_OWN_ADDRESS_CHAIN))
+    for address in _list_own_addresses(pinned):
+        is_for_address = nft.load_destination(address) + nft.compare(address.network_address.packed)
+        rules.append(nft.match_family(address) + is_for_address + nft.go_to(_OWN_ADDRESS_CHAIN))
     return rules
 
 
@@ -325,22 +399,21 @@ def _list_own_addresses(pinned: Pinned) -> list[Network]:
     return sorted(map(ip_network, present | possible), key=str)
 
 
-def _list_own_address_rules(pinned: Pinned) -> list[bytes]:
-    """Return the rules for those packets. They don't ask whether the node has the address at the moment, because a
-    container's port stays published there when it hasn't."""
+def _list_own_address_rules(pinned: Pinned) -> Iterator[bytes]:
+    """Yield the rules for packets for the overlay address that didn't come through a tunnel. They don't ask whether the
+    node has the address at the moment, because a container's port stays published there when it hasn't."""
     # An address that the node doesn't use may belong to a peer, or to another interface of this host.
-    is_not_own = (
-        nft.match_route_through(RouteKey.DESTINATION, pinned.interface),
-        nft.match_local_route(RouteKey.DESTINATION | RouteKey.INPUT_INTERFACE),
-    )
-    is_trusted = (
-        _match_reply() + nft.match_route_through(RouteKey.SOURCE, pinned.interface, Comparison.NOT_EQUAL),
-        nft.match_input_group(TRUSTED_GROUP),
-    )
-    lookalikes = [name for _, name in socket.if_nameindex() if is_lookalike(name)]
-    return [
-        *(conditions + nft.accept() for conditions in (*is_not_own, *is_trusted)),
-        *(nft.match_input(name) + nft.count_and_drop() for name in lookalikes),
-        *(nft.match_input_prefix(prefix) + nft.accept() for prefix in TRUSTED_PREFIXES),
-        nft.count_and_drop(),
-    ]
+    yield nft.match_route_through(RouteKey.DESTINATION, pinned.interface) + nft.accept()
+    yield nft.match_local_route(RouteKey.DESTINATION | RouteKey.INPUT_INTERFACE) + nft.accept()
+
+    is_from_outside = nft.match_route_through(RouteKey.SOURCE, pinned.interface, Comparison.NOT_EQUAL)
+    yield _match_reply() + is_from_outside + nft.accept()
+
+    # Trusted interfaces (trusted_links.py).
+    yield nft.match_input_group(TRUSTED_GROUP) + nft.accept()
+    for _, name in socket.if_nameindex():
+        if is_lookalike(name):
+            yield nft.match_input(name) + nft.count_and_drop()
+    for prefix in TRUSTED_PREFIXES:
+        yield nft.match_input_prefix(prefix) + nft.accept()
+    yield nft.count_and_drop()

@@ -48,10 +48,13 @@ def find_untrusted_bridges(ip_version: int) -> dict[str, Diagnosis]:
     """Return a fault for each bridge, by name, that seems to have only containers or virtual machines but isn't
     trusted. That is too weak a guess to let it in, and keeping it out may be intended. Raises OSError."""
     with closing(InterfaceReader(find_guest_interfaces(), overlay="")) as interfaces:
-        local = [one for one in interfaces.read() if one.kind is InterfaceKind.GUESTS]
-    names = (one.interface for one in local if one.address.version == ip_version and not one.address.is_link_local)
-    return {
-        name: Fault.BRIDGE_NOT_TRUSTED(bridge=shlex.quote(name), group=TRUSTED_GROUP)
-        for name in names
-        if os.path.isdir(f"/sys/class/net/{name}/bridge") and not is_trusted(name)
-    }
+        entries = [entry for entry in interfaces.read() if entry.kind is InterfaceKind.GUESTS]
+
+    faults = {}
+    for entry in entries:
+        if entry.address.version != ip_version or entry.address.is_link_local:
+            continue
+        name = entry.interface
+        if os.path.isdir(f"/sys/class/net/{name}/bridge") and not is_trusted(name):
+            faults[name] = Fault.BRIDGE_NOT_TRUSTED(bridge=shlex.quote(name), group=TRUSTED_GROUP)
+    return faults
