@@ -32,12 +32,14 @@ _RESOLV_CONF: Final = "/etc/resolv.conf"
 
 
 def build_grants(config: AgentConfig) -> Grants:
-    resolver = os.path.dirname(_RESOLV_CONF), os.path.dirname(os.path.realpath(_RESOLV_CONF))
+    """Return the files and TCP ports that Landlock allows the agent, by the table at the top of this module."""
+    resolver_directories = os.path.dirname(_RESOLV_CONF), os.path.dirname(os.path.realpath(_RESOLV_CONF))
+    ports = {destination.port for destination in config.destinations}
     return Grants(
-        read=(*resolver, GATEWAY_DIR) if config.routes else resolver,
+        read=(*resolver_directories, GATEWAY_DIR) if config.routes else resolver_directories,
         write=(os.path.dirname(config.state_file),),
         remove=(config.runtime_dir,),
-        tcp_ports=sorted({DNS_PORT, *(one.port for one in config.destinations)}),
+        tcp_ports=sorted(ports | {DNS_PORT}),
     )
 
 

@@ -68,12 +68,12 @@ def get_abi_version() -> int:
 
 def list_missing_features(version: int) -> list[str]:
     """Return what ABI `version` cannot restrict, for the log. `version` must not be 0."""
-    found = []
+    missing = []
     if version < _TRUNCATE_MIN_ABI:
-        found.append("landlock for truncate(2) (Linux 6.2)")
+        missing.append("landlock for truncate(2) (Linux 6.2)")
     if version < _TCP_MIN_ABI:
-        found.append("landlock for TCP (Linux 6.7)")
-    return found
+        missing.append("landlock for TCP (Linux 6.7)")
+    return missing
 
 
 def make_ruleset(grants: Grants) -> int:
@@ -86,6 +86,7 @@ def make_ruleset(grants: Grants) -> int:
         (grants.write, _WRITE),
         (grants.remove, AccessFS.REMOVE_FILE),
     )
+
     with Ruleset(handled_net=_TCP, scoped=scopes) as ruleset:
         for paths, access in rights:
             for path in paths:

@@ -50,10 +50,11 @@ class PreparedSandbox:
 
 
 def check_kernel_support(mode: str) -> None:
-    """Raise NoSandbox if this kernel lacks a layer that `mode` requires."""
+    """Check that this kernel has seccomp and Landlock if `mode` is strict, and raise NoSandbox if it doesn't."""
     if mode != SANDBOX_STRICT:
         return
-    for layer, is_available in (("seccomp", seccomp.is_available()), ("landlock", landlock.get_abi_version() > 0)):
+    layers = {"seccomp": seccomp.is_available(), "landlock": landlock.get_abi_version() > 0}
+    for layer, is_available in layers.items():
         if not is_available:
             raise NoSandbox(
                 f"this kernel has no {layer}, or it is disabled here (by the lsm= boot option or a container's "
@@ -67,14 +68,17 @@ def list_missing_features() -> list[str]:
     if not users.is_mdwe_supported():
         missing.append(_MDWE)
     version = landlock.get_abi_version()
-    return missing + (landlock.list_missing_features(version) if version else ["landlock"])
+    missing += landlock.list_missing_features(version) if version else ["landlock"]
+    return missing
 
 
 def prepare_sandbox(mode: str, profile: Profile, grants: Grants) -> PreparedSandbox:
     """Build a sandbox that allows only `grants` and the system calls of `profile`. Raises NoSandbox."""
     check_kernel_support(mode)
     if mode == SANDBOX_OFF:
-        return PreparedSandbox(None, None, False, "sandbox off: neither seccomp nor landlock restricts this process")
+        warning = "sandbox off: neither seccomp nor landlock restricts this process"
+        return PreparedSandbox(ruleset=None, program=None, is_strict=False, remark=warning)
+
     missing = list_missing_features()
 
     def raise_or_note_missing(layer: str, error: OSError) -> None:
@@ -93,13 +97,19 @@ def prepare_sandbox(mode: str, profile: Profile, grants: Grants) -> PreparedSand
             program = seccomp.make_filter(profile)
         except OSError as error:
             raise_or_note_missing("seccomp", error)
+
     remark = f"sandbox without {', '.join(missing)}" if missing else None
-    return PreparedSandbox(ruleset, program, mode == SANDBOX_STRICT, remark)
+    return PreparedSandbox(ruleset=ruleset, program=program, is_strict=mode == SANDBOX_STRICT, remark=remark)
 
 
 def enter_sandbox(prepared: PreparedSandbox) -> Sequence[str]:
     """Enter the sandbox before exec'ing a program that can't do so itself. Return warnings. Raises NoSandbox."""
     sandbox = Sandbox(
-        prepared.ruleset, prepared.program, seccomp.resolve_syscall_number("seccomp") or 0, is_strict=prepared.is_strict
+        ruleset=prepared.ruleset,
+        program=prepared.program,
+        seccomp=seccomp.resolve_syscall_number("seccomp") or 0,
+        is_strict=prepared.is_strict,
     )
-    return [remark for remark in (sandbox.restrict_files(), sandbox.restrict_calls()) if remark is not None]
+    files_remark = sandbox.restrict_files()
+    calls_remark = sandbox.restrict_calls()
+    return [remark for remark in (files_remark, calls_remark) if remark is not None]

@@ -15,6 +15,7 @@ import fcntl
 import os
 import socket
 import termios
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Literal
 
@@ -55,11 +56,24 @@ Profile = tuple[SyscallRule, ...]
 
 
 def _make_rules(calls: str, *when: tuple[int, Comparison, int], error_number: int | None = None) -> Profile:
+    """Return a rule for each of the space-separated `calls`, with the conditions `when`."""
     return tuple(SyscallRule(call, when, error_number) for call in calls.split())
 
 
-def _make_rules_by_value(call: str, argument: int, numbers: tuple[int, ...]) -> Profile:
-    return tuple(SyscallRule(call, ((argument, "==", number),)) for number in numbers)
+def _make_rules_by_value(
+    call: str, argument: int, numbers: Iterable[int], *, error_number: int | None = None
+) -> Profile:
+    """Return the rules that match `call` if the argument at the position `argument` is one of `numbers`."""
+    return tuple(SyscallRule(call, ((argument, "==", number),), error_number) for number in numbers)
+
+
+def _make_socket_rules(domain: int, kind: int, protocols: tuple[int, ...]) -> Profile:
+    """Return the rules that allow creating a socket of this kind, with or without SOCK_NONBLOCK and SOCK_CLOEXEC."""
+    rules: list[SyscallRule] = []
+    for flags in (0, socket.SOCK_NONBLOCK, socket.SOCK_CLOEXEC, socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC):
+        for protocol in protocols:
+            rules += _make_rules("socket", (0, "==", domain), (1, "==", kind | flags), (2, "==", protocol))
+    return tuple(rules)
 
 
 _PROT_EXEC: Final = 4
@@ -129,24 +143,13 @@ AGENT_PROFILE: Final[Profile] = (
     # asyncio calls listen(2) again on listening sockets, so pretend that it succeeds. With the real call, an attacker
     # could get a port past Landlock, or shorten the control socket's backlog.
     *_make_rules("listen", error_number=0),
-    *(
-        row
-        for domain in (socket.AF_INET, socket.AF_INET6)
-        for kind, protocols in (
-            (socket.SOCK_STREAM, (0, socket.IPPROTO_TCP)),
-            (socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
-        )
-        for flags in (0, socket.SOCK_NONBLOCK, socket.SOCK_CLOEXEC, socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
-        for protocol in protocols
-        for row in _make_rules("socket", (0, "==", domain), (1, "==", kind | flags), (2, "==", protocol))
-    ),
+    *_make_socket_rules(socket.AF_INET, socket.SOCK_STREAM, (0, socket.IPPROTO_TCP)),
+    *_make_socket_rules(socket.AF_INET, socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
+    *_make_socket_rules(socket.AF_INET6, socket.SOCK_STREAM, (0, socket.IPPROTO_TCP)),
+    *_make_socket_rules(socket.AF_INET6, socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
     # All other domains. The resolver tries a netlink socket, and a unix socket to a cache, but works without them.
     *_make_rules("socket", (0, "<", socket.AF_INET), error_number=errno.EAFNOSUPPORT),
-    *(
-        row
-        for domain in range(socket.AF_INET + 1, socket.AF_INET6)
-        for row in _make_rules("socket", (0, "==", domain), error_number=errno.EAFNOSUPPORT)
-    ),
+    *_make_rules_by_value("socket", 0, range(socket.AF_INET + 1, socket.AF_INET6), error_number=errno.EAFNOSUPPORT),
     *_make_rules("socket", (0, ">", socket.AF_INET6), error_number=errno.EAFNOSUPPORT),
     *_make_rules("socketpair", error_number=errno.EAFNOSUPPORT),
     *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_ERROR)),
@@ -208,32 +211,19 @@ WIREGUARD_GO_PROFILE: Final[Profile] = (
     # It watches its UAPI socket, and exits when that is removed.
     *_make_rules("inotify_init inotify_init1 inotify_add_watch inotify_rm_watch"),
     *_make_rules("bind getsockname getpeername accept4 shutdown"),
-    *(
-        row
-        for domain, kind, protocols in (
-            (socket.AF_INET, socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
-            (socket.AF_INET6, socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
-            (socket.AF_NETLINK, socket.SOCK_RAW, (0,)),  # rtnetlink: changes to its link, and routes to peers
-        )
-        for flags in (0, socket.SOCK_NONBLOCK, socket.SOCK_CLOEXEC, socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
-        for protocol in protocols
-        for row in _make_rules("socket", (0, "==", domain), (1, "==", kind | flags), (2, "==", protocol))
-    ),
+    *_make_socket_rules(socket.AF_INET, socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
+    *_make_socket_rules(socket.AF_INET6, socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
+    *_make_socket_rules(socket.AF_NETLINK, socket.SOCK_RAW, (0,)),  # rtnetlink: its link's changes, and routes to peers
     *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET)),
-    *(
-        row
-        for level, options in (
-            (socket.SOL_SOCKET, (socket.SO_BROADCAST, socket.SO_RCVBUF, socket.SO_SNDBUF)),
-            (socket.IPPROTO_IP, (IP_PKTINFO,)),
-            (socket.IPPROTO_IPV6, (socket.IPV6_V6ONLY, socket.IPV6_RECVPKTINFO)),
-        )
-        for option in options
-        for row in _make_rules("setsockopt", (1, "==", level), (2, "==", option))
-    ),
+    *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_BROADCAST)),
+    *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_RCVBUF)),
+    *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_SNDBUF)),
+    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IP), (2, "==", IP_PKTINFO)),
+    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IPV6), (2, "==", socket.IPV6_V6ONLY)),
+    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IPV6), (2, "==", socket.IPV6_RECVPKTINFO)),
     *_make_rules_by_value("ioctl", 1, (TUNGETIFF, TUNSETOFFLOAD, SIOCGIFMTU, SIOCGIFINDEX)),
-    *_make_rules(
-        "ioctl", (1, "==", SIOCSIFMTU), error_number=0
-    ),  # the helper sets the MTU, and this needs a capability
+    # Pretend that setting the MTU succeeds. The real call needs a capability, and the helper sets the MTU anyway.
+    *_make_rules("ioctl", (1, "==", SIOCSIFMTU), error_number=0),
 )
 """wireguard-go needs UDP, the TUN device, its UAPI socket and Go's threads. The filter is loaded before the exec."""
 
