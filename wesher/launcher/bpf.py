@@ -40,6 +40,7 @@ def encode_return(result: int) -> bytes:
 
 
 def attach(sock: socket.socket, option: int, program: Sequence[bytes]) -> None:
-    """Set a socket option that takes a program. Raises OSError."""
+    """Attach `program` to the socket, through the socket option `option`. Raises OSError if the kernel refuses."""
     code = array("B", b"".join(program))
-    sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("HP", len(program), code.buffer_info()[0]))
+    code_address, _ = code.buffer_info()
+    sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("HP", len(program), code_address))  # struct sock_fprog

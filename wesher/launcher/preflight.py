@@ -39,9 +39,10 @@ class Preflight:
     def check_overlay(self) -> str | None:
         """Return a warning about this host's networks in the overlay net, or None. Raises LaunchError if fatal."""
         with _convert_to_launch_error():
-            around = surroundings(read_networks(self.routing, self._pinned.overlay_net), self._pinned.overlay_net)
-            missing_ipv6 = links.find_ipv6_remedy(self.routing, self._pinned.interface)
-            return overlay_check.check_overlay(self._pinned, around, ipv6_remedy=missing_ipv6)
+            host = read_networks(self.routing, self._pinned.overlay_net)
+            around = surroundings(host, self._pinned.overlay_net)
+            ipv6_remedy = links.find_ipv6_remedy(self.routing, self._pinned.interface)
+            return overlay_check.check_overlay(self._pinned, around, ipv6_remedy=ipv6_remedy)
 
     def find_local_networks(self, accepted: Network) -> list[Network]:
         """Return the networks inside `accepted` to which this host has a route outside the tunnels."""
@@ -49,19 +50,20 @@ class Preflight:
             host = read_networks(self.routing, accepted)
         tunnels = {link.index for link in host.links if link.name == self._pinned.interface}
         routes = [route for route in host.routes if route.kind == UNICAST and not route.links & tunnels]
-        inside = [route.destination for route in routes if route.destination.overlaps(accepted)]
-        return [network for network in inside if network.prefixlen >= accepted.prefixlen]
+        overlapping = [route.destination for route in routes if route.destination.overlaps(accepted)]
+        return [network for network in overlapping if network.prefixlen >= accepted.prefixlen]
 
     def has_stale_link(self, *, in_kernel: bool) -> bool:
-        """Return whether an earlier run left a link of this name. Raises LaunchError if the link is not wesher's, as is
-        always the case without `in_kernel`."""
+        """Return whether an earlier run left a link of this name. Raises LaunchError if there is one that isn't
+        wesher's. With wireguard-go (not `in_kernel`), that goes for any existing link."""
         name = self._pinned.interface
         with _convert_to_launch_error():
-            found = links.find_link(self.routing, name)
-            if found is None:
+            link = links.find_link(self.routing, name)
+            if link is None:
                 return False
+
             # A TUN link disappears with its process, so it can't be a leftover of ours.
-            if not in_kernel or found.kind == links.TUN:
+            if not in_kernel or link.kind == links.TUN:
                 raise wireguard_go.make_taken_error(name) from FileExistsError(errno.EEXIST, name)  # for wesher check
             try:
                 return links.find_stale_link(self.routing, name, self.is_stale_without_alias) is not None
@@ -73,24 +75,28 @@ class Preflight:
         LaunchError if it would have no WireGuard, or if another kind of link has the name."""
         name = self._pinned.interface
         with _convert_to_launch_error():
-            found = links.find_link(self.routing, name)
-        if found is not None and found.kind not in (links.TUN, links.WIREGUARD):
+            link = links.find_link(self.routing, name)
+        if link is not None and link.kind not in (links.TUN, links.WIREGUARD):
             raise LaunchError(str(Fault.INTERFACE_EXISTS(name=name)))
-        is_tun = found is not None and found.kind == links.TUN
+
+        is_tun = link is not None and link.kind == links.TUN
         if wireguard_mode == "userspace" and not is_tun:
             raise LaunchError(str(Fault.NO_WIREGUARD_GO(interface=name)))
         if is_tun and wireguard_mode != "kernel":
             return links.TUN
+
         in_kernel = predict_kernel_wireguard()
-        if in_kernel is False:
+        if in_kernel is None:
+            return None
+        if not in_kernel:
             raise make_no_wireguard_error(wireguard_mode, name)
-        return links.WIREGUARD if in_kernel else None
+        return links.WIREGUARD
 
     def is_helper_link(self) -> bool:
         """Return whether the link has wesher's alias, and so belongs to a helper that is or was running."""
         with _convert_to_launch_error():
-            found = links.find_link(self.routing, self._pinned.interface)
-        return found is not None and found.alias == ALIAS
+            link = links.find_link(self.routing, self._pinned.interface)
+        return link is not None and link.alias == ALIAS
 
     def delete_stale_link(self) -> None:
         """Delete the link if an earlier run left it. Raises LaunchError if the link is not wesher's."""
@@ -111,7 +117,8 @@ class Preflight:
             try:
                 links.check_port(self._pinned.wireguard_port)
             except OSError as error:
-                if error.errno != errno.EADDRINUSE or time.monotonic() >= deadline or not wireguard_go.is_any_running():
+                may_wait = error.errno == errno.EADDRINUSE and time.monotonic() < deadline
+                if not may_wait or not wireguard_go.is_any_running():
                     raise make_port_error(self._pinned.wireguard_port, error) from None
             else:
                 return

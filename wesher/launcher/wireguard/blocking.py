@@ -44,6 +44,7 @@ def restore_blocks_and_open_record(routing: Netlink, pinned: Pinned, key_dir: st
         reason = f"{path}: {error.strerror}" if isinstance(error, OSError) else str(error)
         messages.warn(f"blocked addresses will be forgotten at the next reboot: {reason}")
         return None
+
     _block_all(Routes(routing, pinned), addresses)
     return fd
 
@@ -60,7 +61,8 @@ def open_names_record(pinned: Pinned, key_dir: str, helper: Credentials) -> int 
 
 
 def _open_record(path: str, pinned: Pinned, helper: Credentials, line_bytes: int) -> int:
-    """Open or create a record. On a read-only disk, what it already has must stay in force. Raises OSError."""
+    """Open or create a record as the user `helper`, and return its file descriptor. On a read-only disk, warn and open
+    it for reading, because what it already has must stay in force. Raises OSError."""
     with act_as(helper):
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, 0o600)
@@ -69,6 +71,7 @@ def _open_record(path: str, pinned: Pinned, helper: Credentials, line_bytes: int
                 raise
             messages.warn(f"new nodes will not be recorded for the next boot: {path}: {error.strerror}")
             return os.open(path, os.O_RDONLY | _OPEN_FLAGS)
+
         sync_directory(os.path.dirname(path))
         _reserve_room(fd, pinned, line_bytes)
     return fd
@@ -84,6 +87,7 @@ def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
     with closing(open_rtnetlink()) as routing:
         routes = Routes(routing, pinned)
         _block_all(routes, pinned.accepted_subnets)
+
         recorded = _read_recorded_addresses(_locate_record(key_dir, pinned.interface))
         inside = [address for address in recorded if address in pinned.overlay_net]
         _block_all(routes, inside if is_net_known else recorded)
@@ -91,13 +95,18 @@ def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
 
 
 def find_former_interface(key_dir: str, interface: str) -> str | None:
-    """Return the interface's name before a rename: if `interface` has no record, the only name whose record has
-    addresses, or else None. A mesh that was run by hand doesn't count, because it unblocks them when it stops."""
+    """Return the name that `interface` had before a rename, or None if there is no sign of one.
+
+    A rename shows in that `interface` has no record, while exactly one other name has a record with addresses. A mesh
+    that was run by hand doesn't count, because it unblocks them when it stops.
+    """
     with suppress(OSError):
-        if not has_record(key_dir, interface):
-            names = [name.removesuffix(_SUFFIX) for name in os.listdir(key_dir) if name.endswith(_SUFFIX)]
-            used = [name for name in names if _read_recorded_addresses(_locate_record(key_dir, name))]
-            return used[0] if len(used) == 1 else None
+        if has_record(key_dir, interface):
+            return None
+        names = [name.removesuffix(_SUFFIX) for name in os.listdir(key_dir) if name.endswith(_SUFFIX)]
+        names_with_addresses = [name for name in names if _read_recorded_addresses(_locate_record(key_dir, name))]
+        if len(names_with_addresses) == 1:
+            return names_with_addresses[0]
     return None
 
 
@@ -121,13 +130,19 @@ def _locate_record(key_dir: str, interface: str) -> str:
 
 
 def _reserve_room(fd: int, pinned: Pinned, line_bytes: int) -> None:
-    """Keep an agent from releasing names by filling the disk, which it could do anyway in a mesh without an owner.
-    There is room for --max-peers nodes with a tunnel and as many without, but a small disk keeps most of its space."""
-    if pinned.owners:
-        with suppress(OSError):  # not every file system can do this
-            disk = os.fstatvfs(fd)
-            room_bytes = min(2 * pinned.max_peers * line_bytes, disk.f_bavail * disk.f_frsize // 8)
-            preallocate(fd, os.fstat(fd).st_size + room_bytes)
+    """In a mesh with an owner, allocate disk space for the record, so that an agent can't release names by filling the
+    disk. Without an owner, it could release them anyway.
+
+    There is room for --max-peers nodes with a tunnel and as many without, but a small disk keeps most of its space.
+    """
+    if not pinned.owners:
+        return
+    with suppress(OSError):  # not every file system can do this
+        disk = os.fstatvfs(fd)
+        free_bytes = disk.f_bavail * disk.f_frsize
+        wanted_bytes = 2 * pinned.max_peers * line_bytes
+        room_bytes = min(wanted_bytes, free_bytes // 8)
+        preallocate(fd, os.fstat(fd).st_size + room_bytes)
 
 
 def _read_recorded_addresses(path: str) -> Collection[Address]:

@@ -37,45 +37,63 @@ class WrittenName:
 
 
 def list_written_names(interface: str, hosts_files: Collection[str]) -> list[WrittenName]:
-    """Return the lines of the other nodes. Raises OSError."""
+    """Return the lines that wesher has written to `hosts_files` for the other nodes. Raises OSError."""
     with closing(open_rtnetlink()) as routing:
-        link, own = find_link(routing, interface), _list_own_addresses(routing, interface)
-        return [
-            WrittenName(name, address, path, link is not None and link.index in _find_next_links(routing, address))
-            for path in hosts_files
-            for name, address in parse_hosts(read_text(path), interface).items()
-            if address not in own
-        ]
+        link = find_link(routing, interface)
+        own_addresses = _list_own_addresses(routing, interface)
+
+        written = []
+        for path in hosts_files:
+            for name, address in parse_hosts(read_text(path), interface).items():
+                if address in own_addresses:
+                    continue
+                has_tunnel = link is not None and link.index in _find_next_links(routing, address)
+                written.append(WrittenName(name=name, address=address, path=path, has_tunnel=has_tunnel))
+        return written
 
 
 def restore_names(pinned: Pinned, key_dir: str) -> bool:
-    """Write the recorded names as the helper would, and return whether any was missing. A name must never point to an
-    open address, so this leaves out those that aren't blocked. Raises OSError."""
-    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+    """Write the recorded names to the hosts file as the helper would, and return whether any was missing. Raises
+    OSError.
+
+    Names whose addresses aren't blocked are left out, because packets for those would be sent unencrypted.
+    """
     with closing(open_rtnetlink()) as routing:
-        blocked, own = read_blocked(routing, pinned.interface), _list_own_addresses(routing, pinned.interface)
+        blocked = read_blocked(routing, pinned.interface)
+        own_addresses = _list_own_addresses(routing, pinned.interface)
+    own_address = next((address for address in own_addresses if address in blocked), None)
+
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
     with (
         open(os.open(locate_names_record(key_dir, pinned.interface), flags), "rb") as record,
         open(pinned.hosts_file, "r+b", 0) as file,
     ):
         hosts = HostsFile(file.fileno(), pinned.hosts_file, make_banner(pinned.interface), socket.gethostname())
         names = Names(pinned, hosts, Record(record.fileno(), NAMES_LINE_BYTES))
-        names.release(*names.entries.keys() - blocked)
-        return names.write(held=(), own=next((address for address in own if address in blocked), None))
+        unblocked = names.entries.keys() - blocked
+        names.release(*unblocked)
+        return names.write(held=(), own=own_address)
 
 
 def _list_own_addresses(routing: Netlink, interface: str) -> list[Address]:
     link = find_link(routing, interface)
-    return [one.local for one in rtnetlink.read_addresses(routing) if link is not None and one.index == link.index]
+    addresses = rtnetlink.read_addresses(routing)
+    if link is None:
+        return []
+    return [address.local for address in addresses if address.index == link.index]
 
 
 def _find_next_links(routing: Netlink, address: Address) -> list[int]:
+    """Return the indexes of the links through which packets for `address` leave."""
     route = routing.ask(rtnetlink.GET_ROUTE, rtnetlink.encode_route(address))
-    return [] if route is None else rtnetlink.next_hops(attributes(route, rtnetlink.ROUTE.size))[0]
+    if route is None:
+        return []
+    links, _ = rtnetlink.next_hops(attributes(route, rtnetlink.ROUTE.size))
+    return links
 
 
 def erase_from_record(key_dir: str, interface: str, address: Address) -> bool:
-    """Blank the line for `address`, and return whether there was one. Raises OSError.
+    """Blank the line for `address` in the helper's record of names, and return whether there was one. Raises OSError.
 
     The directory belongs to the helper's user, who must not be able to make root write to another file.
     """
@@ -83,8 +101,10 @@ def erase_from_record(key_dir: str, interface: str, address: Address) -> bool:
     with suppress(FileNotFoundError), open(path, "r+b", 0, opener=open_regular_file) as file:
         info = os.fstat(file.fileno())
         content = os.pread(file.fileno(), min(info.st_size, MAX_LINES * NAMES_LINE_BYTES), 0)
-        start = f"{address} ".encode("ascii")
-        offsets = [at for at in range(0, len(content), NAMES_LINE_BYTES) if content.startswith(start, at)]
+
+        prefix = f"{address} ".encode("ascii")
+        line_offsets = range(0, len(content), NAMES_LINE_BYTES)
+        offsets = [offset for offset in line_offsets if content.startswith(prefix, offset)]
         for offset in offsets:
             os.pwrite(file.fileno(), b" " * (NAMES_LINE_BYTES - 1), offset)
         os.fdatasync(file.fileno())

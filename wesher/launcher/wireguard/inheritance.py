@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterable
 from dataclasses import dataclass
 from ipaddress import ip_network
 
@@ -12,6 +13,7 @@ from privhelper.netlink import Netlink
 from privhelper.options import Pinned
 from privhelper.routes import Routes
 from privhelper.wireguard import Device, KernelDevice, UserspaceDevice
+from wesher.common.host.peer_status import PeerStatus
 from wesher.common.host.wireguard import parse_peers
 from wesher.launcher.wireguard.link import WireGuardLink
 
@@ -27,29 +29,44 @@ class Inheritance:
 def take_inheritance(routing: Netlink, generic: Netlink | None, pinned: Pinned, link: WireGuardLink) -> Inheritance:
     """Read what is on the link, and make sure that all its addresses are blocked, as the helper takes for granted.
     Tunnel routes into a former overlay net are removed. Raises OSError."""
-    net, routes = pinned.overlay_net, Routes(routing, pinned, link.index)
-    found = find_own_routes(read_networks(routing, net, link.index), pinned, link.index)
+    net = pinned.overlay_net
+    routes = Routes(routing, pinned, link.index)
+    present = find_own_routes(read_networks(routing, net, link.index), pinned, link.index)
+
     try:
         statuses = parse_peers(_open_device(generic, pinned, link).read().peers, link.backend)
-        allowed_ips = {
-            key: tuple(ip_network(pair, strict=False) for pair in status.allowed_ips)
-            for key, status in statuses.items()
-        }
+        allowed_ips = {key: _parse_allowed_ips(status) for key, status in statuses.items()}
     except ValueError:
         raise OSError(errno.EPROTO, "wireguard-go reports invalid peers") from None
-    peers = {
-        key: next((ip for ip, length in status.allowed_ips if length == ip.max_prefixlen and ip in net), None)
-        for key, status in statuses.items()
-    }
-    on_link = (*found.addresses, *found.routed, *peers.values())
+    peers = {key: _find_overlay_address(status, net) for key, status in statuses.items()}
+
+    on_link = (*present.addresses, *present.routed, *peers.values())
     in_use = {address for address in on_link if address is not None and address in net}
-    for address in found.routed - in_use:
+    for address in present.routed - in_use:
         routes.remove_tunnel(address)
-    for address in in_use - found.blocked:
+    for address in in_use - present.blocked:
         routes.block(address, is_tunnelled=True)
-    own_address = min(found.addresses, key=lambda address: (address not in net, address.packed), default=None)
-    blocked = tuple(address for address in found.blocked | in_use if address in net)
-    return Inheritance(own_address, peers, allowed_ips, blocked)
+
+    own_address = _choose_own_address(present.addresses, net)
+    blocked = tuple(address for address in present.blocked | in_use if address in net)
+    return Inheritance(address=own_address, peers=peers, allowed_ips=allowed_ips, blocked=blocked)
+
+
+def _parse_allowed_ips(peer: PeerStatus) -> tuple[Network, ...]:
+    return tuple(ip_network(pair, strict=False) for pair in peer.allowed_ips)
+
+
+def _find_overlay_address(peer: PeerStatus, net: Network) -> Address | None:
+    """Return the first of the peer's allowed IPs that is a single address in the overlay net, if any is."""
+    for address, prefix_length in peer.allowed_ips:
+        if prefix_length == address.max_prefixlen and address in net:
+            return address
+    return None
+
+
+def _choose_own_address(link_addresses: Iterable[Address], net: Network) -> Address | None:
+    """Return the link's lowest address in the overlay net, or else its lowest address, or None if it has none."""
+    return min(link_addresses, key=lambda address: (address not in net, address.packed), default=None)
 
 
 def _open_device(generic: Netlink | None, pinned: Pinned, link: WireGuardLink) -> Device:

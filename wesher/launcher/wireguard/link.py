@@ -88,12 +88,13 @@ def find_link(routing: Netlink, name: str) -> HostLink | None:
 def find_stale_link(routing: Netlink, name: str, is_stale_without_alias: Callable[[int], bool]) -> HostLink | None:
     """Return the link called `name` if an earlier run left it. Raises FileExistsError if it isn't wesher's.
     `is_stale_without_alias` is asked about a link that lacks wesher's alias."""
-    found = find_link(routing, name)
-    if found is None:
+    link = find_link(routing, name)
+    if link is None:
         return None
-    if found.kind != WIREGUARD or (found.alias != ALIAS and not is_stale_without_alias(found.index)):
+    is_ours = link.kind == WIREGUARD and (link.alias == ALIAS or is_stale_without_alias(link.index))
+    if not is_ours:
         raise FileExistsError(errno.EEXIST, str(Fault.INTERFACE_EXISTS(name=name)))
-    return found
+    return link
 
 
 def delete_stale_link(routing: Netlink, name: str, is_stale_without_alias: Callable[[int], bool]) -> None:
@@ -112,7 +113,9 @@ def find_wireguard_family() -> int | None:
     request = _GENERIC_HEADER.pack(_GET_FAMILY, 1) + attribute(_FAMILY_NAME, WIREGUARD.encode("ascii") + b"\0")
     with closing(open_generic_netlink()) as generic:
         answer = generic.ask(_CONTROLLER, request)
-    return None if answer is None else unpack_int(attributes(answer, _GENERIC_HEADER.size)[_FAMILY_ID])
+    if answer is None:
+        return None
+    return unpack_int(attributes(answer, _GENERIC_HEADER.size)[_FAMILY_ID])
 
 
 def has_kernel_wireguard() -> bool:
@@ -129,13 +132,15 @@ def is_unconfigured(index: int) -> bool:
 def find_working_link(routing: Netlink, pinned: Pinned) -> tuple[WireGuardLink, bytes] | None:
     """Return the kernel link that the previous helper has left, and its private key, if it has the right port. Its
     tunnels are working, so the next helper takes it over. Raises OSError."""
-    found = find_link(routing, pinned.interface)
-    if found is None or (found.kind, found.alias) != (WIREGUARD, ALIAS):
+    link = find_link(routing, pinned.interface)
+    if link is None or link.kind != WIREGUARD or link.alias != ALIAS:
         return None
-    family, (first, *_) = _read_kernel_device(found.index)
-    if PUBLIC_KEY not in first or unpack_int(first[LISTEN_PORT]) != pinned.wireguard_port:
+
+    family, parts = _read_kernel_device(link.index)
+    device, *_ = parts  # the other parts only have more peers
+    if PUBLIC_KEY not in device or unpack_int(device[LISTEN_PORT]) != pinned.wireguard_port:
         return None
-    return WireGuardLink(Backend.KERNEL, found.index, first[PUBLIC_KEY], family), first[PRIVATE_KEY]
+    return WireGuardLink(Backend.KERNEL, link.index, device[PUBLIC_KEY], family), device[PRIVATE_KEY]
 
 
 def _read_kernel_device(index: int) -> tuple[int, Sequence[dict[int, bytes]]]:
@@ -160,6 +165,7 @@ def check_port(port: int) -> None:
             if error.errno == errno.EAFNOSUPPORT:
                 continue
             raise
+
         with probe:
             if family == socket.AF_INET6:
                 probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
@@ -169,43 +175,46 @@ def check_port(port: int) -> None:
 def find_ipv6_remedy(routing: Netlink, name: str) -> str | None:
     """Return how to enable IPv6 for the link called `name`, or None if it will have IPv6. A new link gets its setting
     from `default`, whatever `all` says. An existing TUN link has its own setting."""
-    found = find_link(routing, name)
-    link = name if found is not None and found.kind == TUN else "default"
+    link = find_link(routing, name)
+    section = name if link is not None and link.kind == TUN else "default"
     try:
-        with open(f"/proc/sys/net/ipv6/conf/{link}/disable_ipv6", encoding="ascii") as file:
-            return None if file.read().strip() == "0" else f"sysctl net.ipv6.conf.{link}.disable_ipv6=0"
+        with open(f"/proc/sys/net/ipv6/conf/{section}/disable_ipv6", encoding="ascii") as file:
+            is_enabled = file.read().strip() == "0"
     except OSError:
         return "boot without ipv6.disable=1"
+    return None if is_enabled else f"sysctl net.ipv6.conf.{section}.disable_ipv6=0"
 
 
 def read_host_resolvers() -> Sequence[Address]:
-    found: list[Address] = []
+    resolvers: list[Address] = []
     for path in RESOLVER_FILES:
         try:
             with open(path, encoding="utf-8", errors="replace") as file:
-                found += parse_resolv_conf(file.read(65536))
+                resolvers += parse_resolv_conf(file.read(65536))
         except OSError:
             continue
-    return found
+    return resolvers
 
 
 def parse_resolv_conf(resolv_conf: str) -> Sequence[Address]:
     """Return the resolvers in the text of a resolv.conf, skipping invalid addresses."""
-    found = []
+    resolvers = []
     for line in resolv_conf.splitlines():
         fields = line.split()
         if len(fields) > 1 and fields[0] == "nameserver":
             try:
-                found.append(ip_address(fields[1].split("%")[0]))
+                resolvers.append(ip_address(fields[1].split("%")[0]))
             except ValueError:
                 continue
-    return found
+    return resolvers
 
 
 def read_userspace_device(uapi: socket.socket, pinned: Pinned) -> tuple[int, bytes]:
     """Return the port and the private key (b"" for none) of the wireguard-go behind `uapi`. Raises OSError."""
-    own, _ = UserspaceDevice(uapi, pinned).read_sections()
-    return int(own.get(b"listen_port", b"0")), bytes.fromhex(own.get(b"private_key", b"").decode("ascii"))
+    device, _ = UserspaceDevice(uapi, pinned).read_sections()
+    port = int(device.get(b"listen_port", b"0"))
+    private_key = bytes.fromhex(device.get(b"private_key", b"").decode("ascii"))
+    return port, private_key
 
 
 def locate_uapi_socket(interface: str) -> str:
@@ -229,12 +238,14 @@ def is_stale_go_link(host: HostNetworks, pinned: Pinned, index: int, *, proc_dir
     Nothing on the link says who created it, but its only address is derived from this host's name, and no other program
     would give a tunnel that address.
     """
-    found = next((link for link in host.links if link.index == index), None)
-    if found is None or found.name != pinned.interface or found.alias:
+    link = next((link for link in host.links if link.index == index), None)
+    if link is None or link.name != pinned.interface or link.alias:
         return False
-    own = derive(pinned.overlay_net, pinned.node_name.encode("ascii"), 0)
+
+    derived = derive(pinned.overlay_net, pinned.node_name.encode("ascii"), 0)
     addresses = {(address.local, address.prefix) for address in host.addresses if address.index == index}
-    return addresses == {(own, own.max_prefixlen)} and not _is_go_wesher_running(proc_directory)
+    has_only_derived_address = addresses == {(derived, derived.max_prefixlen)}
+    return has_only_derived_address and not _is_go_wesher_running(proc_directory)
 
 
 def _is_go_wesher_running(proc_directory: str) -> bool:
@@ -250,7 +261,10 @@ def find_route_interface(address: Address) -> str:
     header = ROUTE.pack(FAMILY[address.version], address.max_prefixlen, *bytes(6), 0)
     with closing(open_rtnetlink()) as routing:
         route = routing.ask(GET_ROUTE, header + attribute(RTA_DST, address.packed))
-    return "" if route is None else socket.if_indextoname(unpack_int(attributes(route, ROUTE.size)[RTA_OIF]))
+    if route is None:
+        return ""
+    index = unpack_int(attributes(route, ROUTE.size)[RTA_OIF])
+    return socket.if_indextoname(index)
 
 
 def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> list[int]:
@@ -261,14 +275,28 @@ def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> lis
     """
     if not overlay_addrs:
         return []
-    family, length = FAMILY[overlay_addrs[0].version], overlay_addrs[0].max_prefixlen
-    header = ROUTE.pack(family, length, 0, 0, 0, 0, 0, 0, _WITH_TABLE)
+    family = FAMILY[overlay_addrs[0].version]
+    header = ROUTE.pack(family, overlay_addrs[0].max_prefixlen, 0, 0, 0, 0, 0, 0, _WITH_TABLE)
+
     with closing(open_rtnetlink()) as routing:
         link = find_link(routing, interface)
-        answers = [routing.ask(GET_ROUTE, header + attribute(RTA_DST, address.packed)) for address in overlay_addrs]
+        routes = [routing.ask(GET_ROUTE, header + attribute(RTA_DST, address.packed)) for address in overlay_addrs]
         rules = routing.dump(GET_RULE, ROUTE.pack(family, *bytes(7), 0), lambda body: attributes(body, ROUTE.size))
-    routes = [attributes(answer, ROUTE.size) for answer in answers if answer is not None]
-    diverted = [route for route in routes if link is not None and unpack_int(route.get(RTA_OIF, b"")) != link.index]
-    tables = {route.get(RTA_TABLE) for route in diverted}
-    numbers = {unpack_int(rule.get(RTA_PRIORITY, b"")) for rule in rules if rule.get(RTA_TABLE) in tables}
-    return sorted(number for number in numbers if 0 < number < RULE_PRIORITY)
+    if link is None:
+        return []
+
+    tables = _find_diverting_tables(routes, link.index)
+    priorities = {unpack_int(rule.get(RTA_PRIORITY, b"")) for rule in rules if rule.get(RTA_TABLE) in tables}
+    return sorted(priority for priority in priorities if 0 < priority < RULE_PRIORITY)
+
+
+def _find_diverting_tables(routes: Sequence[bytes | None], link_index: int) -> set[bytes | None]:
+    """Return the RTA_TABLE attributes of those `routes` that don't leave through the link. None is not a route."""
+    tables = set()
+    for body in routes:
+        if body is None:
+            continue
+        route = attributes(body, ROUTE.size)
+        if unpack_int(route.get(RTA_OIF, b"")) != link_index:
+            tables.add(route.get(RTA_TABLE))
+    return tables

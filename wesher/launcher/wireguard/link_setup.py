@@ -61,15 +61,18 @@ def take_over_userspace_link(
     """Flush wireguard-go's link, set its key, and bring it up. If the previous helper left it with the right key and
     port, its tunnels are working, so nothing is changed. Raises OSError."""
     port, private = read_userspace_device(uapi, pinned)
-    has_key = bool(private) if node_key is None else private == node_key
+    has_right_key = bool(private) if node_key is None else private == node_key  # without a node key, any will do
+
     with _convert_errors_and_mute_log(pinned.interface), IPRoute() as routing:
         (link,) = routing.link("get", ifname=pinned.interface)
-        if has_key and port == pinned.wireguard_port and link.get_attr("IFLA_IFALIAS") == ALIAS:
+        if has_right_key and port == pinned.wireguard_port and link.get_attr("IFLA_IFALIAS") == ALIAS:
             public = bytes(PrivateKey(private).public_key)
             return WireGuardLink(Backend.USERSPACE, link["index"], public, uapi=uapi, keep=keep)
+
         private, public = _make_key_pair(node_key)
         index = configure_link(routing, pinned)
         empty_link(routing, index)
+
         device = UserspaceDevice(uapi, pinned)
         device.clear()
         device.exchange("set=1", f"private_key={private.hex()}", f"listen_port={pinned.wireguard_port}")
@@ -99,12 +102,14 @@ def empty_link(routing: IPRoute, index: int) -> None:
 
 
 def disconnect_link(interface: str) -> bool:
-    """End the tunnels of a link that has no helper, and return whether there was one. wireguard-go would exit without
-    its link, so that one is only emptied and brought down. It loses its alias, which makes the next launcher reset it.
-    Raises OSError."""
+    """End the tunnels of a link that has no helper, and return whether there was such a link. Raises OSError.
+
+    A kernel link is deleted. wireguard-go would exit without its link, so that one is only emptied and brought down. It
+    also loses its alias, which makes the next launcher reset it.
+    """
     with _convert_errors_and_mute_log(interface), IPRoute() as routing:
         for link in routing.get_links():
-            if (link.get_attr("IFLA_IFNAME"), link.get_attr("IFLA_IFALIAS")) != (interface, ALIAS):
+            if link.get_attr("IFLA_IFNAME") != interface or link.get_attr("IFLA_IFALIAS") != ALIAS:
                 continue
             if link.get_nested("IFLA_LINKINFO", "IFLA_INFO_KIND") == WIREGUARD:
                 routing.link("del", index=link["index"])

@@ -61,6 +61,7 @@ def attach_loop_filter(routing: Netlink, pinned: Pinned, link: int) -> None:
         attribute(_TCA_BPF_OPS, b"".join(program)),
         attribute(_TCA_BPF_FLAGS, u32(_TCA_BPF_FLAG_ACT_DIRECT)),
     )
+
     qdisc = _TCMSG.pack(link, _CLSACT_HANDLE, _TC_H_CLSACT, 0) + attribute(_TCA_KIND, b"clsact\0")
     position = _TCMSG.pack(link, _HANDLE, _INGRESS_HOOK, _PRIORITY << 16 | socket.htons(_ETH_P_ALL))
     with suppress(OSError):
@@ -69,15 +70,18 @@ def attach_loop_filter(routing: Netlink, pinned: Pinned, link: int) -> None:
 
 
 def _compile(pinned: Pinned) -> list[bytes]:
-    """Return the program. It covers every address that the node can move to after an address conflict."""
+    """Return the filter's BPF program. It covers every address that the node can move to after an address conflict."""
     protocol_at, destination_at, ports_at = _OFFSETS[pinned.overlay_net.version]
+    own_addresses = {own_address(pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)}
+
     drop_if_ours = []
-    for address in {own_address(pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)}:
-        words = struct.iter_unpack("!I", address.packed)
-        is_destination = [Field(LOAD_WORD, destination_at + 4 * i, word) for i, (word,) in enumerate(words)]
+    for address in own_addresses:
+        is_destination = []
+        for offset in range(0, len(address.packed), 4):  # BPF compares four bytes at a time
+            word = int.from_bytes(address.packed[offset : offset + 4], "big")
+            is_destination.append(Field(LOAD_WORD, destination_at + offset, word))
         drop_if_ours += encode_if_all(is_destination, [encode_return(_TC_ACT_SHOT)], _SKF_NET_OFF)
-    is_wireguard = [
-        Field(LOAD_BYTE, protocol_at, socket.IPPROTO_UDP),
-        Field(LOAD_WORD, ports_at, pinned.wireguard_port << 16 | pinned.wireguard_port),
-    ]
+
+    both_ports = pinned.wireguard_port << 16 | pinned.wireguard_port  # source and destination
+    is_wireguard = [Field(LOAD_BYTE, protocol_at, socket.IPPROTO_UDP), Field(LOAD_WORD, ports_at, both_ports)]
     return [*encode_if_all(is_wireguard, drop_if_ours, _SKF_NET_OFF), encode_return(_TC_ACT_UNSPEC)]

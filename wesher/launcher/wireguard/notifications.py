@@ -22,8 +22,8 @@ _WHOLE_PACKET: Final = 0xFFFF_FFFF
 
 
 def subscribe_to_changes(routing: Netlink) -> socket.socket:
-    """Return the socket. The kernel drops the notifications about routes that were changed through `routing`, which the
-    helper would only read and ignore, two for each new peer."""
+    """Return a netlink socket that receives the kernel's notifications, except about routes that were changed through
+    `routing`. The helper would only read and ignore those, two for each new peer."""
     changes = connect(socket.NETLINK_ROUTE, GROUPS)
     changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # capped by net.core.rmem_max
     with suppress(PermissionError):  # root in an unprivileged container can't exceed the cap
@@ -34,7 +34,8 @@ def subscribe_to_changes(routing: Netlink) -> socket.socket:
 
 
 def _compile(port: int) -> list[bytes]:
-    """BPF loads numbers in network byte order, while netlink has them in the host's."""
+    """Return a BPF program that drops the notifications about routes that the netlink socket `port` has changed."""
+    # BPF loads numbers in network byte order, while netlink has them in the host's.
     is_ours = bpf.Field(bpf.LOAD_WORD, _PORT_OFFSET, socket.htonl(port))
     program = []
     for kind in (NEW_ROUTE, DELETE_ROUTE):

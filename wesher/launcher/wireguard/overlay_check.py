@@ -14,10 +14,10 @@ on the LAN may have advertised it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from ipaddress import ip_network
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
 from privhelper.options import Pinned
 from privhelper.rules import Surroundings, own_address, possible_addresses
 
@@ -35,26 +35,21 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
             f"the overlay net {net} needs IPv6, which is disabled on its interface; enable it ({ipv6_remedy}), or use "
             "an IPv4 --overlay-net"
         )
-    found = (*surroundings.networks, *map(ip_network, surroundings.needed), *surroundings.lans)
     if net in surroundings.networks:
         raise OverlayConflict(f"the overlay net {net} is also a network of this host; choose a different --overlay-net")
-    own = own_address(pinned, 0)
-    covering = min((network for network in found if own in network), key=lambda net: net.prefixlen, default=None)
-    possible = possible_addresses(pinned, surroundings)
-    if covering is not None and not possible:
-        fix = f"choose a different {'--overlay-net' if pinned.address is None else '--address'}"
-        if pinned.address_range is not None:
-            fix = "have the owner revoke the token, and create one with a --range outside that network"
-        raise OverlayConflict(
-            f"overlay address {own} of {pinned.node_name} lies in this host's network {covering}; {fix}"
-        )
+
+    inside = (*surroundings.networks, *map(ip_network, surroundings.needed), *surroundings.lans)
+    displaced_address = _check_own_address(pinned, surroundings, inside)
+
     warnings = []
-    if found:
-        moves = "" if covering is None or own in possible else f", and this node cannot use its first address, {own}"
-        warnings.append(
-            f"networks of this host lie inside the overlay net {net}: {_format_widest(found)}; nodes with an address "
-            f"there are refused{moves}"
+    if inside:
+        warning = (
+            f"networks of this host lie inside the overlay net {net}: {_format_widest(inside)}; nodes with an address "
+            "there are refused"
         )
+        if displaced_address is not None:
+            warning += f", and this node cannot use its first address, {displaced_address}"
+        warnings.append(warning)
     if surroundings.doubtful:
         warnings.append(
             f"networks that probably come from DHCP or a router fill much of the overlay net {net}: "
@@ -63,11 +58,40 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
     return "; ".join(warnings) or None
 
 
+def _check_own_address(pinned: Pinned, surroundings: Surroundings, host_networks: Sequence[Network]) -> Address | None:
+    """Return this node's first address if one of `host_networks` keeps the node from using it, or else None. Raises
+    OverlayConflict if the node then has no other address to move to."""
+    first_address = own_address(pinned, 0)
+    covering = [network for network in host_networks if first_address in network]
+    possible = possible_addresses(pinned, surroundings)
+    if not covering or first_address in possible:
+        return None
+    if possible:
+        return first_address
+
+    if pinned.address_range is not None:
+        fix = "have the owner revoke the token, and create one with a --range outside that network"
+    elif pinned.address is not None:
+        fix = "choose a different --address"
+    else:
+        fix = "choose a different --overlay-net"
+    widest = min(covering, key=lambda network: network.prefixlen)
+    raise OverlayConflict(
+        f"overlay address {first_address} of {pinned.node_name} lies in this host's network {widest}; {fix}"
+    )
+
+
 def _format_widest(networks: Iterable[Network]) -> str:
     """Return the eight widest networks as text, leaving out those that lie inside another."""
-    found: list[Network] = []
-    for network in sorted(set(networks), key=lambda network: (network.network_address, network.prefixlen)):
-        if not found or network.network_address not in found[-1]:
-            found.append(network)
-    found.sort(key=lambda network: network.prefixlen)
-    return ", ".join(map(str, found[:8])) + (" …" if len(found) > 8 else "")
+    # In this order, a network comes right before those that lie inside it.
+    in_order = sorted(set(networks), key=lambda network: (network.network_address, network.prefixlen))
+    outermost: list[Network] = []
+    for network in in_order:
+        if not outermost or network.network_address not in outermost[-1]:
+            outermost.append(network)
+
+    outermost.sort(key=lambda network: network.prefixlen)
+    text = ", ".join(map(str, outermost[:8]))
+    if len(outermost) > 8:
+        text += " …"
+    return text

@@ -48,10 +48,12 @@ def unblock_as_root(interface: str) -> bool:
     # If the helper is process 1, we are in its container, and would be killed along with it.
     if not has_capability(NET_ADMIN) or _find_helper_pid(interface) == 1:
         return False
+
     if not (blocking_routes or rules):
         if find_helper(interface) is None:  # names outlive a reboot, which the routes don't
             _clear_names(interface)
         return False
+
     try:
         _stop_and_unblock(interface)
     except OSError as error:
@@ -84,7 +86,8 @@ def _clear_names(interface: str) -> None:
     """Remove the hosts lines that helpers have left, or programs would keep using the unblocked addresses.
     Raises UnblockError."""
     pinned = parse_arguments([f"--interface={interface}"], os.environ).pinned
-    for path in dict.fromkeys((*list_hosts_files(interface), pinned.hosts_file)):
+    paths = [*list_hosts_files(interface), pinned.hosts_file]
+    for path in dict.fromkeys(paths):
         try:
             remove_names(path, make_banner(interface))
         except OSError as error:
@@ -96,7 +99,8 @@ def _clear_names(interface: str) -> None:
 
 def describe_blocked(interface: str) -> list[str]:
     """Return a line that explains how to unblock the addresses of `interface`, or no line if none is blocked."""
-    if not _read_leftovers(interface)[0]:
+    blocking_routes, _ = _read_leftovers(interface)
+    if not blocking_routes:
         return []
     return [
         "the nodes' overlay addresses stay blocked and their names held, so that nothing is sent to them unencrypted; "
@@ -130,7 +134,9 @@ def remove_former_subnets(routing: Netlink, pinned: Pinned, link: int) -> None:
 
     def select_stale(body: bytes) -> bytes | None:
         subnet = _get_tunnelled_subnet(body, link)
-        return None if subnet is None or subnet in pinned.accepted_subnets else body
+        if subnet is None or subnet in pinned.accepted_subnets:
+            return None
+        return body
 
     _delete(routing, rtnetlink.DELETE_ROUTE, rtnetlink.read_routes(routing, select_stale))
 
@@ -179,18 +185,25 @@ def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None)
 
 
 def _read_direct_routes(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
+    """Return the netlink messages of the direct routes of `interface`, except those to the subnets that `kept` accepts.
+    A direct route takes an accepted subnet's packets to a local link instead of a tunnel."""
     metric = attribute(rtnetlink.RTA_PRIORITY, u32(DIRECT_METRIC))
 
     def select_stale(body: bytes) -> bytes | None:
         if metric not in body:  # not parsed: a router has a million routes
             return None
-        is_own = unpack_instance(attributes(body, rtnetlink.ROUTE.size)) == instance_number(interface)
-        return body if is_own and (kept is None or rtnetlink.destination(body) not in kept.accepted_subnets) else None
+        is_ours = unpack_instance(attributes(body, rtnetlink.ROUTE.size)) == instance_number(interface)
+        if not is_ours:
+            return None
+        is_kept = kept is not None and rtnetlink.destination(body) in kept.accepted_subnets
+        return None if is_kept else body
 
     return rtnetlink.read_routes(routing, select_stale)
 
 
 def _read_own_rules(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
+    """Return the netlink messages of the routing rules of `interface`, except the one for `kept`'s overlay net."""
+
     def select_stale(body: bytes) -> bytes | None:
         if not routes.is_own_rule(body, interface):
             return None
@@ -214,14 +227,17 @@ def _stop_helper(interface: str) -> None:
     pid = _find_helper_pid(interface)
     if not pid:
         return
+
     with suppress(ProcessLookupError):  # it has exited by itself
-        process = open_pidfd(pid)
+        pidfd = open_pidfd(pid)
         try:
-            if pid == _find_helper_pid(interface):  # the pid may have been reused before we opened it
-                signal_pidfd(process, signal.SIGTERM)
-                if not select.select([process], [], [], _STOP_TIMEOUT_S)[0]:
-                    raise UnblockError(
-                        f"the helper of {interface} did not stop within {_STOP_TIMEOUT_S:.0f} s; see its log"
-                    )
+            if pid != _find_helper_pid(interface):  # the pid may have been reused before we opened it
+                return
+            signal_pidfd(pidfd, signal.SIGTERM)
+            exited, _, _ = select.select([pidfd], [], [], _STOP_TIMEOUT_S)
+            if not exited:
+                raise UnblockError(
+                    f"the helper of {interface} did not stop within {_STOP_TIMEOUT_S:.0f} s; see its log"
+                )
         finally:
-            os.close(process)
+            os.close(pidfd)

@@ -90,8 +90,9 @@ def start(
         _confine(program, user, sandbox_mode, with_parent=parent)
 
     fds = [open_dev_null(), log_fd, log_fd, tun, listener]
-    # The helper stops wireguard-go by deleting its link, which the program would log as an error.
-    pid = spawn([program, "--foreground", interface], _build_environment(logs=log_level == "debug"), fds, before_exec)
+    # wireguard-go is usually kept silent, because it logs an error when the helper stops it by deleting its link.
+    environment = _build_environment(logs_errors=log_level == "debug")
+    pid = spawn([program, "--foreground", interface], environment, fds, before_exec)
     os.close(tun)
     os.close(listener)
     return pid, socket.socket(fileno=connection)
@@ -110,9 +111,9 @@ def start_detached(interface: str, user: Credentials, port: int, sandbox_mode: s
         os.chdir("/")
         _confine(program, user, sandbox_mode, capabilities=capabilities)
 
-    nothing = open_dev_null()  # our own streams may be root's terminal, or a pipe that our caller reads to its end
-    fds = [nothing, nothing, nothing, tun, listener]
-    spawn([program, "--foreground", interface], _build_environment(logs=False), fds, before_exec)
+    dev_null = open_dev_null()  # our own streams may be root's terminal, or a pipe that our caller reads to its end
+    fds = [dev_null, dev_null, dev_null, tun, listener]
+    spawn([program, "--foreground", interface], _build_environment(logs_errors=False), fds, before_exec)
 
 
 def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> NoReturn:
@@ -120,14 +121,18 @@ def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> N
     service manager gets READY=1 before the exec, because the link exists and the UAPI listens by then."""
     program = find_program()
     tun = _create_tun(interface, _choose_tun_flags(program))
-    # A container starts as the same user as the helper's, which is uid 0 if the engine gives no other a capability.
+
+    # In a container, the helper runs as the user that this process started as. That is uid 0 if the container engine
+    # gives no other user a capability.
     helper = Credentials(os.getuid(), os.getgid()) if is_in_container() else user
     listener, connection = _open_uapi(interface, helper, is_readable=helper != user)
     os.close(connection)
     ServiceManager(os.environ).ready(f"serving {interface}")
+
     install_fds([open_dev_null(), os.dup(1), os.dup(2), tun, listener])
     _confine(program, user, sandbox_mode)
-    os.execve(program, [program, "--foreground", interface], _build_environment(logs=True))  # noqa: S606 - a clean environment
+    environment = _build_environment(logs_errors=True)
+    os.execve(program, [program, "--foreground", interface], environment)  # noqa: S606 - a clean environment
 
 
 def _confine(
@@ -140,15 +145,19 @@ def _confine(
     """
     is_filtered = mode != SANDBOX_OFF and seccomp.is_available()
     profile = BUNDLED_WIREGUARD_GO_PROFILE if _contains(program, _BUNDLED_SUFFIX) else WIREGUARD_GO_PROFILE
+
     user.assume(capabilities if is_filtered else (NET_ADMIN, *capabilities))
     if with_parent is not None:
         set_parent_death_signal()
-        if os.getppid() != with_parent:
+        if os.getppid() != with_parent:  # it has died already, so no signal will come
             os._exit(1)
+
     if not is_filtered:
         set_no_new_privs()
         return
-    libraries = (f"{release}/lib",) if (release := find_release()) else _LIBRARIES
+
+    release = find_release()
+    libraries = (f"{release}/lib",) if release else _LIBRARIES
     prepared = prepare_sandbox(mode, profile, Grants(read=_READ_AT_START, execute=(program, *libraries)))
     if capabilities:  # `drop_privileges` lets none survive the exec
         set_no_new_privs()
@@ -158,12 +167,12 @@ def _confine(
     enter_sandbox(prepared)
 
 
-def _build_environment(*, logs: bool) -> dict[str, str]:
+def _build_environment(*, logs_errors: bool) -> dict[str, str]:
     return BASE_ENVIRONMENT | {
         "WG_TUN_FD": "3",
         "WG_UAPI_FD": "4",
         "WG_PROCESS_FOREGROUND": "1",
-        "LOG_LEVEL": "error" if logs else "silent",
+        "LOG_LEVEL": "error" if logs_errors else "silent",
     }
 
 
@@ -187,21 +196,25 @@ def is_faulty(interface: str) -> bool:
     programs = list(_find_running_programs(interface))
     with suppress(LaunchError):
         programs.append(_locate_program())
+
     for program in programs:
         with suppress(OSError):
-            if _contains(program, _FLAG_READING_FUNCTION) and not _contains(program, _BUNDLED_SUFFIX):
+            has_offloads = _contains(program, _FLAG_READING_FUNCTION)
+            if has_offloads and not _contains(program, _BUNDLED_SUFFIX):
                 return True
     return False
 
 
 def _find_running_programs(interface: str) -> Iterator[str]:
+    """Yield a path to the program of each wireguard-go that serves `interface` in our network namespace."""
     for process in list_processes():
         with suppress(OSError):
-            if (
-                process.read_name() == "wireguard-go"
-                and os.path.samefile(f"{process.directory}/ns/net", "/proc/self/ns/net")
-                and interface.encode() in Path(process.directory, "cmdline").read_bytes().split(b"\0")
-            ):
+            if process.read_name() != "wireguard-go":
+                continue
+            if not os.path.samefile(f"{process.directory}/ns/net", "/proc/self/ns/net"):
+                continue
+            arguments = Path(process.directory, "cmdline").read_bytes().split(b"\0")
+            if interface.encode() in arguments:
                 yield f"{process.directory}/exe"
 
 
@@ -219,7 +232,9 @@ def read_version(program: str) -> str:
 
 
 def _locate_program() -> str:
-    if release := find_release():
+    """Return the path of our release's own wireguard-go, or else the host's. Raises LaunchError if there is none."""
+    release = find_release()
+    if release:
         return f"{release}/bin/wireguard-go"
     program = shutil.which("wireguard-go", path=BASE_ENVIRONMENT["PATH"])
     if program is None:
@@ -249,13 +264,10 @@ def _open_tun() -> int:
 def _choose_tun_flags(program: str) -> int:
     """Return the TUNSETIFF flags that this release of wireguard-go expects. Runs `program` to ask for its version."""
     release = re.search(r"\bv?0\.0\.([0-9]{8})", _run_version_command(program))
-    if (
-        release is None
-        or int(release[1]) > _LAST_RELEASE_WITH_PACKET_INFO
-        or _contains(program, _FLAG_READING_FUNCTION)
-    ):
-        return _IFF_TUN | _IFF_NO_PI | _IFF_VNET_HDR
-    return _IFF_TUN
+    claims_to_be_old = release is not None and int(release[1]) <= _LAST_RELEASE_WITH_PACKET_INFO
+    if claims_to_be_old and not _contains(program, _FLAG_READING_FUNCTION):
+        return _IFF_TUN
+    return _IFF_TUN | _IFF_NO_PI | _IFF_VNET_HDR
 
 
 def _contains(program: str, text: bytes) -> bool:
@@ -289,19 +301,47 @@ def make_taken_error(interface: str) -> LaunchError:
     instance = find_instance_with_wireguard_go(interface)
     if instance is None:
         return LaunchError(str(Fault.INTERFACE_EXISTS(name=interface)))
-    unit, provider = instance.get_unit(), instance.get_unit("wireguard-go")
+    unit = instance.get_unit()
+    provider = instance.get_unit("wireguard-go")
     return LaunchError(str(Fault.INTERFACE_OF_SERVICE(name=interface, unit=unit, provider=provider)))
 
 
 def _open_uapi(interface: str, helper: Credentials, *, is_readable: bool = False) -> tuple[int, int]:
-    """Return a UAPI listener and a connection to it. Only the helper's uid may connect, because a client can read the
-    private key. wg(8) looks for the socket at this path, and wireguard-go exits if the path disappears. The socket has
-    a temporary name until it listens, because wg(8) removes a socket that refuses a connection.
+    """Create the UAPI socket, through which wireguard-go is configured, and return the file descriptors of the listener
+    and of a connection to it. Raises LaunchError if it can't be created.
+
+    Only the helper's uid may connect, because a client can read the private key. wg(8) looks for the socket at this
+    path, and wireguard-go exits if the path disappears. The socket has a temporary name until it listens, because wg(8)
+    removes a socket that refuses a connection.
 
     `is_readable` lets a wireguard-go with another uid watch the path. Connecting would take write permission.
     """
     path = locate_uapi_socket(interface)
-    unready = f"{path}.new"
+    temporary_path = f"{path}.new"
+    _prepare_uapi_directory(helper)
+
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        with suppress(FileNotFoundError):
+            os.unlink(temporary_path)
+        # The directory may belong to another user. Unlike chmod, bind doesn't follow a symbolic link.
+        with umask(0o133 if is_readable else 0o177):
+            listener.bind(temporary_path)
+        listener.listen(4)
+
+        # Connect before the chown: root may lack CAP_DAC_OVERRIDE, and then cannot connect later.
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        connection.connect(temporary_path)
+        if helper.uid != os.geteuid():  # a systemd unit may forbid even a chown that changes nothing
+            os.chown(temporary_path, helper.uid, helper.gid, follow_symlinks=False)
+        os.rename(temporary_path, path)  # this replaces only a dead socket, because the link did not exist
+    except OSError as error:
+        raise LaunchError(f"wireguard-go's socket {path} cannot be created: {error.strerror}") from None
+    return listener.detach(), connection.detach()
+
+
+def _prepare_uapi_directory(helper: Credentials) -> None:
+    """As root, create UAPI_DIRECTORY and set its mode. As any other user, raise LaunchError unless it is writable."""
     if os.geteuid() == 0:
         os.makedirs(UAPI_DIRECTORY, mode=0o755, exist_ok=True)
         # systemd-tmpfiles makes the directory sticky, so that the helper's user can write to it too. That must stay.
@@ -309,19 +349,3 @@ def _open_uapi(interface: str, helper: Credentials, *, is_readable: bool = False
             os.chmod(UAPI_DIRECTORY, 0o755)  # noqa: S103 - as wg(8) does; the sockets in it are private
     else:
         check_uapi_directory(helper)
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        with suppress(FileNotFoundError):
-            os.unlink(unready)
-        # The directory may belong to another user. Unlike chmod, bind doesn't follow a symbolic link.
-        with umask(0o133 if is_readable else 0o177):
-            listener.bind(unready)
-        listener.listen(4)
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        connection.connect(unready)  # before the chown: root may lack CAP_DAC_OVERRIDE, and then cannot connect later
-        if helper.uid != os.geteuid():  # a systemd unit may forbid even a chown that changes nothing
-            os.chown(unready, helper.uid, helper.gid, follow_symlinks=False)
-        os.rename(unready, path)  # this replaces only a dead socket, because the link did not exist
-    except OSError as error:
-        raise LaunchError(f"wireguard-go's socket {path} cannot be created: {error.strerror}") from None
-    return listener.detach(), connection.detach()
