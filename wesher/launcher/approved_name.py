@@ -8,8 +8,8 @@
 
 The name selects the node's access rules in a mesh file, and the agent may be compromised. So a token, which anybody may
 have stolen, only confirms a name that root has given the node. An agent can also hide a certificate, so root remembers
-having seen one, and takes a tunnel to a certified node as proof too. A reader (host/reader.py) parses the file and
-checks the signatures.
+having seen one, and takes a tunnel to a certified node as proof too. Root doesn't parse the file or check the
+signatures itself: a *reader* does, which is a child process without privileges (host/reader.py).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def find_kept_name(key_dir: str, interface: str, state_file: str, owners: tuple[
 def record_kept_name(
     key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network, configured: str = ""
 ) -> None:
-    """Bring the record up to date. `configured` is the value of --node-name."""
+    """Record the name by the table above next to the node key. `configured` is the value of --node-name."""
     name, is_approved = _choose_name(key_dir, interface, state_file, owners, net, configured)
     record_name(key_dir, interface, name, is_approved=is_approved)
 
@@ -57,19 +57,29 @@ def record_kept_name(
 def _choose_name(
     key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network, configured: str = ""
 ) -> RecordedName:
+    """Return the name by the table above, and whether it is known to be approved."""
     recorded = read_record(key_dir, interface)
     verdict = _ask_reader(key_dir, interface, state_file, owners, net, (recorded.name, configured))
-    if verdict == _NO_CERTIFICATE and not (recorded.is_approved or _has_had_certified_peer(key_dir, interface)):
-        return RecordedName()
-    with suppress(ValueError):
+
+    if verdict == _NO_CERTIFICATE:
+        was_approved = recorded.is_approved or _has_had_certified_peer(key_dir, interface)
+        if not was_approved:
+            return RecordedName()
+
+    try:
         return RecordedName(parse_node_name(verdict), is_approved=True)
-    return recorded
+    except ValueError:  # the verdict is not a name
+        return recorded
 
 
 def _ask_reader(
-    key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network, given: Collection[str]
+    key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network, token_names: Collection[str]
 ) -> str:
-    """Return the name that an owner has signed, or that a token has if it is among the `given` ones."""
+    """Return the name that the state file's certificate gives this node, as a reader finds it.
+
+    An owner may have signed any name, but a token only counts for one of `token_names`. Return _NO_CERTIFICATE if no
+    statement in the file mentions the node's key, and _NO_VERDICT in every other case, including errors.
+    """
     read_files = delegate(_read_files, key_dir, interface, state_file)  # after the fork, which would copy the node key
 
     def judge() -> str:
@@ -78,11 +88,12 @@ def _ask_reader(
             saved = parse_state(content) if content else None
         except (OSError, LaunchError, StateError):  # the start reports these
             return _NO_VERDICT
+
         if public_key is None or saved is None or saved.local_node is None:
             return _NO_VERDICT
         if not any(public_key in signed.statement for signed in saved.statements):
             return _NO_CERTIFICATE
-        return find_approved_name(saved.statements, public_key, owners, net, given) or _NO_VERDICT
+        return find_approved_name(saved.statements, public_key, owners, net, token_names) or _NO_VERDICT
 
     try:
         return call_in_reader(lambda: judge().encode("ascii")).decode("ascii")
@@ -91,12 +102,16 @@ def _ask_reader(
 
 
 def _has_had_certified_peer(key_dir: str, interface: str) -> bool:
-    """Ask the helper's record of names. Such a node only tells of itself to one that is approved."""
+    """Return whether the helper's record of names lists a peer with a certificate. That shows that this node has been
+    approved, because such a peer only reveals itself to approved nodes."""
     with suppress(OSError), act_as_owner(key_dir):
         fd = os.open(locate_names_record(key_dir, interface), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         with open(fd, "rb"):
-            admissions = {word for line in Record(fd, NAMES_LINE_BYTES).saved for word in line.split()[2:3]}
-        return bool(admissions - {Admission.UNSIGNED})
+            lines = Record(fd, NAMES_LINE_BYTES).saved
+        for line in lines:
+            fields = line.split()  # the address, the name, the admission, and keys
+            if len(fields) > 2 and fields[2] != Admission.UNSIGNED:
+                return True
     return False
 
 
@@ -110,7 +125,9 @@ def _read_files(key_dir: str, interface: str, state_file: str) -> tuple[bytes | 
 def read_public_key(key_dir: str, interface: str) -> bytes | None:
     """Return the public half of the node key, or None if there is no file. Raises OSError or LaunchError."""
     key = read_private_key(key_dir, interface)
-    return key and crypto_scalarmult_base(key)
+    if key is None:
+        return None
+    return crypto_scalarmult_base(key)
 
 
 def read_private_key(key_dir: str, interface: str) -> bytes | None:

@@ -31,21 +31,31 @@ _LEGACY_FILE_NAME: Final = "state.json"  # the Go wesher 0.2.6's, which wesher/a
 def check_installation_readable(executable: str, users: Sequence[Credentials]) -> None:
     """Raise LaunchError if one of `users` can't run `executable` or load the modules that this process has loaded. The
     usual causes are a private parent directory such as /root, and an installation under umask 077."""
+    for path, bits in _collect_needed_permissions(executable).items():
+        info = os.stat(path)
+        if not all(has_permission(info, user, bits) for user in users):
+            distinct_uids = dict.fromkeys(str(user.uid) for user in users)
+            uids = " and ".join(distinct_uids)
+            raise LaunchError(f"uid {uids} cannot run wesher: no permission for {path}; {_suggest_fix(path)}")
+
+
+def _collect_needed_permissions(executable: str) -> dict[str, int]:
+    """Return the bits for `has_permission`, by path, that it takes to run `executable` and load our modules."""
     needed: dict[str, int] = {}
     for path in (executable, os.path.realpath(executable)):
-        needed.update(dict.fromkeys(list_path_prefixes(path), stat.S_IXOTH))
+        for prefix in list_path_prefixes(path):
+            needed[prefix] = stat.S_IXOTH
+
     for path in _list_module_files():
         directory = os.path.dirname(path)
-        for part in list_path_prefixes(directory):
-            needed.setdefault(part, stat.S_IXOTH)
-        needed[directory], needed[path] = stat.S_IROTH | stat.S_IXOTH, stat.S_IROTH  # Python lists a module's directory
-    if sys.prefix != sys.base_prefix:
+        for prefix in list_path_prefixes(directory):
+            needed.setdefault(prefix, stat.S_IXOTH)
+        needed[directory] = stat.S_IROTH | stat.S_IXOTH  # Python lists a module's directory
+        needed[path] = stat.S_IROTH
+
+    if sys.prefix != sys.base_prefix:  # in a virtual environment
         needed[f"{sys.prefix}/pyvenv.cfg"] = stat.S_IROTH
-    for part, bits in needed.items():
-        info = os.stat(part)
-        if not all(has_permission(info, user, bits) for user in users):
-            uids = " and ".join(dict.fromkeys(str(user.uid) for user in users))
-            raise LaunchError(f"uid {uids} cannot run wesher: no permission for {part}; {_suggest_fix(part)}")
+    return needed
 
 
 def _list_module_files() -> Iterator[str]:
@@ -60,10 +70,10 @@ def _suggest_fix(unreadable: str) -> str:
     """Return how to make the path readable. Inside a Python installation, the fix covers all of it."""
     roots = [sys.prefix] if sys.prefix != sys.base_prefix else []
     roots += [path for path in sys.path if os.path.basename(path) in ("site-packages", "dist-packages")]
-    root = next((root for root in roots if f"{unreadable}/".startswith(f"{root}/")), None)
-    if root is None:
-        return "install wesher where every user can read and execute it"
-    return f"run: chmod -R a+rX {root}"
+    for root in roots:
+        if f"{unreadable}/".startswith(f"{root}/"):
+            return f"run: chmod -R a+rX {root}"
+    return "install wesher where every user can read and execute it"
 
 
 def list_path_prefixes(path: str) -> list[str]:
@@ -92,10 +102,13 @@ def hand_over_state(directory: str, file: str, agent: Credentials, *, dry_run: b
         fd = _create_and_open_directory(directory, agent, 0o700, _is_state_file_name, dry_run=dry_run)
         if fd is None:
             return False
+
         for path in (file, f"{directory}/{_LEGACY_FILE_NAME}"):
-            if (file_fd := _open_state_file(fd, path, agent)) is not None:
+            file_fd = _open_state_file(fd, path, agent)
+            if file_fd is not None:
                 _hand_over_and_close(file_fd, path, agent, 0o600, dry_run=dry_run)
                 break
+
         _hand_over_and_close(fd, directory, agent, 0o700, dry_run=dry_run)
     return True
 
@@ -108,7 +121,11 @@ def _act_as_directory_owner(directory: str, user: Credentials) -> Iterator[None]
         is_owner = os.lstat(directory).st_uid == user.uid
     except OSError:
         is_owner = False
-    with act_as(user) if is_owner and not has_capability(DAC_OVERRIDE) else nullcontext():
+
+    if is_owner and not has_capability(DAC_OVERRIDE):
+        with act_as(user):
+            yield
+    else:
         yield
 
 
@@ -121,10 +138,14 @@ def _open_state_file(directory_fd: int, path: str, agent: Credentials) -> int | 
     except OSError as error:
         reason = explain_open_error(error, path)
         raise LaunchError(f"state file {path} cannot be opened: {reason}; move it away") from None
-    info, may_be_roots = os.fstat(fd), os.fstat(directory_fd).st_uid == 0
+
+    info = os.fstat(fd)
+    is_in_roots_directory = os.fstat(directory_fd).st_uid == 0
     if not stat.S_ISREG(info.st_mode) or info.st_nlink != 1:
         raise LaunchError(f"state file {path} is not a regular file, or has hard links; replace it with a copy")
-    if info.st_uid != agent.uid and not (may_be_roots and info.st_uid == 0):
+
+    allowed_owners = (agent.uid, 0) if is_in_roots_directory else (agent.uid,)
+    if info.st_uid not in allowed_owners:
         raise LaunchError(
             f"state file {path} belongs to uid {info.st_uid}; move it away, or run: chown {agent.uid} {path}"
         )
@@ -153,7 +174,8 @@ def hand_over_keys(path: str, helper: Credentials, *, dry_run: bool = False) -> 
 def _create_and_open_directory(
     path: str, user: Credentials, mode: int, is_ours: Callable[[str], bool], *, dry_run: bool
 ) -> int | None:
-    """Like `_open_existing_directory`, but create `path` if it is missing. A dry run returns None instead."""
+    """Create the directory `path` if it is missing, and open it with `_open_existing_directory`. A dry run returns None
+    instead of creating it. Raises LaunchError if it can't be created or isn't safe to give to `user`."""
     try:
         if not dry_run:
             os.makedirs(os.path.dirname(path) or "/", mode=0o755, exist_ok=True)
@@ -172,25 +194,32 @@ def _create_and_open_directory(
 
 def _check_creatable(path: str) -> None:
     """Raise the OSError that creating `path` would."""
-    above = next(part for part in reversed(list_path_prefixes(os.path.dirname(path))) if os.path.lexists(part))
-    if not os.path.isdir(above):
+    ancestors = list_path_prefixes(os.path.dirname(path))
+    nearest_existing = next(ancestor for ancestor in reversed(ancestors) if os.path.lexists(ancestor))
+    if not os.path.isdir(nearest_existing):
         raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-    if os.statvfs(above).f_flag & os.ST_RDONLY:
+    if os.statvfs(nearest_existing).f_flag & os.ST_RDONLY:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-    if not os.access(above, os.W_OK | os.X_OK):
+    if not os.access(nearest_existing, os.W_OK | os.X_OK):
         raise OSError(errno.EACCES, os.strerror(errno.EACCES))
 
 
 def _open_existing_directory(path: str, user: Credentials, is_ours: Callable[[str], bool]) -> int:
-    """Raises LaunchError if the directory isn't safe to give to `user`. If root owns it, every name in it must satisfy
-    `is_ours`, or `--state-dir /etc` would give away the system."""
+    """Return a file descriptor for the directory. Raises LaunchError if it can't be opened or isn't safe to give to
+    `user`.
+
+    If root owns it, every name in it must satisfy `is_ours`, or `--state-dir /etc` would give away the system.
+    """
     try:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     except OSError as error:
         reason = explain_open_error(error, path)
         raise LaunchError(f"directory {path} cannot be used: {reason}; fix that, or choose another") from None
+
     owner = os.fstat(fd).st_uid
-    if owner not in (0, user.uid) or (owner == 0 and not all(map(is_ours, os.listdir(fd)))):
+    has_foreign_owner = owner not in (0, user.uid)
+    has_foreign_files = owner == 0 and not all(is_ours(name) for name in os.listdir(fd))
+    if has_foreign_owner or has_foreign_files:
         raise LaunchError(
             f"directory {path} belongs to uid {owner} and may hold other programs' files; choose another, or run: "
             f"chown {user.uid} {path}"
@@ -199,14 +228,19 @@ def _open_existing_directory(path: str, user: Credentials, is_ours: Callable[[st
 
 
 def _hand_over_and_close(fd: int, path: str, user: Credentials, mode: int, *, dry_run: bool) -> None:
-    """Correct the mode and owner, then close `fd`. Raises LaunchError. What is already right is left alone, because the
-    file system may be read-only, which is the only error that a dry run detects."""
+    """Give the open file or directory `fd` this `mode` and owner, then close it. Raises LaunchError if that fails.
+
+    What is already right is left alone, because the file system may be read-only. That is the only error that a dry run
+    detects.
+    """
     info = os.fstat(fd)
     has_mode = stat.S_IMODE(info.st_mode) == mode
     has_owner = (info.st_uid, info.st_gid) == (user.uid, user.gid)
+
     try:
         if dry_run:
-            if not (has_mode and has_owner) and os.fstatvfs(fd).f_flag & os.ST_RDONLY:
+            needs_change = not (has_mode and has_owner)
+            if needs_change and os.fstatvfs(fd).f_flag & os.ST_RDONLY:
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS))
             return
         if not has_mode:  # first, because after the chown root would need CAP_FOWNER
@@ -252,6 +286,7 @@ def open_hosts_file(path: str) -> int:
     except OSError as error:
         reason = explain_open_error(error, path)
         raise HostsFileUnavailable(f"{path} cannot be opened ({reason})") from None
+
     info = os.fstat(fd)
     if not stat.S_ISREG(info.st_mode) or info.st_uid not in (0, os.geteuid()):
         os.close(fd)
@@ -278,7 +313,9 @@ def remove_names(path: str, banner: bytes) -> None:
     if not os.path.isfile(path):
         return
     with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-        if not re.search(re.escape(banner) + rb"(?!\S)", file.read(MAX_FILE) or b""):
-            return
+        content = file.read(MAX_FILE) or b""
+    if not re.search(re.escape(banner) + rb"(?!\S)", content):
+        return
+
     with open(path, "r+b") as file:
         HostsFile(file.fileno(), path, banner).write({}, at_exit=True)

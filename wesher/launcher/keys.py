@@ -58,6 +58,7 @@ def read_key_file(path: str, warn: Callable[[str], None] = messages.warn) -> byt
             text = _decode_text(file.read(4096))
     except OSError as error:
         raise BadKeyFile(f"cluster key file {path} cannot be read: {error.strerror}") from None
+
     if stat.S_ISREG(mode) and mode & stat.S_IROTH:
         warn(f"every user can read the cluster key in {path}; run: chmod 600 {path}")
     if "\n" in text.strip():
@@ -98,18 +99,25 @@ def open_node_keys(pinned: Pinned, directory: str, helper: Credentials, link_key
     with an owner adopts `link_key`, the private key of a working link. Raises LaunchError."""
     if not pinned.owners:
         return NodeKeys()
+
     hand_over_keys(directory, helper)
     with act_as(helper):
         path = locate_node_key(directory, pinned.interface)
-        revoked = f"{directory}/{pinned.interface}.revoked"
-        # After the first start, a missing file means that the operator wants a new key, not the link's old one.
+        revoked_path = f"{directory}/{pinned.interface}.revoked"
+
         private_key = read_node_key(path, helper)
         if private_key is None:
-            record_name(directory, pinned.interface, "")  # first, or a crash could leave it to the new key
-            private_key = _create_node_key(path, b"" if os.path.lexists(revoked) else link_key)
+            # Remove the old key's name first, or a crash could leave it to the new key.
+            record_name(directory, pinned.interface, "")
+            # After the first start, a missing file means that the operator wants a new key, not the link's old one.
+            is_first_start = not os.path.lexists(revoked_path)
+            private_key = _create_node_key(path, link_key if is_first_start else b"")
+
         if not read_recorded_name(directory, pinned.interface):
             record_name(directory, pinned.interface, pinned.node_name)
-        return NodeKeys(private_key, *_open_revoked_keys(revoked, pinned), path)
+
+        revoked, revoked_fd = _open_revoked_keys(revoked_path, pinned)
+        return NodeKeys(private_key=private_key, revoked=revoked, revoked_fd=revoked_fd, path=path)
 
 
 def locate_node_key(directory: str, interface: str) -> str:
@@ -117,7 +125,8 @@ def locate_node_key(directory: str, interface: str) -> str:
 
 
 def read_node_key(path: str, helper: Credentials) -> bytes | None:
-    """Return the node key, or None if there is no file. Raises LaunchError, even if only `helper` couldn't read it."""
+    """Return the node key, or None if there is no file. Raises LaunchError if the file is damaged or unreadable, even
+    if we can read it and only the user `helper` couldn't."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
             if not has_permission(os.fstat(file.fileno()), helper, stat.S_IROTH):
@@ -126,10 +135,12 @@ def read_node_key(path: str, helper: Credentials) -> bytes | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
-        reason = _explain_open_error(error, path, helper) if isinstance(error, OSError) else str(error)
-        # A key that merely can't be opened is still the one that the owner has approved.
-        is_damaged = isinstance(error, ValueError)
-        fix = "restore it, or move it away and have a new key approved" if is_damaged else "fix that"
+        if isinstance(error, OSError):
+            reason = _explain_open_error(error, path, helper)
+            fix = "fix that"  # a key that merely can't be opened is still the one that the owner has approved
+        else:
+            reason = str(error)
+            fix = "restore it, or move it away and have a new key approved"
         raise LaunchError(f"node key {path} cannot be read: {reason}; {fix}") from None
 
 
@@ -142,6 +153,7 @@ def _explain_open_error(error: OSError, path: str, helper: Credentials) -> str:
 
 
 def _parse_private_key(text: bytes) -> bytes:
+    """Return the key in `text`, clamped. Raises ValueError unless it is 32 bytes in base64, and not all zero."""
     with suppress(ValueError):
         key = base64.b64decode(text.strip(), validate=True)
         if len(key) == 32 and any(key):
@@ -181,12 +193,15 @@ def _open_revoked_keys(path: str, pinned: Pinned) -> tuple[frozenset[bytes], int
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_DSYNC | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
     try:
         fd = os.open(path, flags, 0o600)
-        found = _REVOCATION.findall(os.pread(fd, _MAX_REVOKED_BYTES, 0))
+        revocations = _REVOCATION.findall(os.pread(fd, _MAX_REVOKED_BYTES, 0))
     except OSError as error:
         reason = messages.explain_open_error(error, path)
         raise LaunchError(f"the file of revoked keys {path} cannot be opened: {reason}; fix that") from None
-    lines = ((bytes.fromhex(key.decode()), bytes.fromhex(signature.decode())) for key, signature in found)
-    owners, net = pinned.owners, pinned.overlay_net
-    return frozenset(
-        key for key, signature in lines if is_signed(owners, net, revocation_statement(key), signature)
-    ), fd
+
+    revoked = set()
+    for key_hex, signature_hex in revocations:
+        key = bytes.fromhex(key_hex.decode())
+        signature = bytes.fromhex(signature_hex.decode())
+        if is_signed(pinned.owners, pinned.overlay_net, revocation_statement(key), signature):
+            revoked.add(key)
+    return frozenset(revoked), fd

@@ -20,7 +20,8 @@ REPORTED_FOR_S: Final = 86400.0  # after the last one, so that a nightly job sta
 
 
 def open_removals(interface: str) -> int | None:
-    """Return the file descriptor for the helper, or None. The launcher warns of that directory elsewhere."""
+    """Open or create the file for the helper to append to, and return its file descriptor. Return None if that fails,
+    without a warning, because the launcher warns about that directory elsewhere."""
     with suppress(OSError), umask(0o022):
         os.makedirs(locate_directory(interface), exist_ok=True)
         return _open(interface, os.O_CREAT)
@@ -28,13 +29,15 @@ def open_removals(interface: str) -> int | None:
 
 
 def count_removal(interface: str) -> None:
-    """This doesn't create the file, because a rewrite during the boot is over before ordinary services start."""
+    """Add one to the count, if the file exists. This doesn't create it, because a rewrite of the hosts file during the
+    boot is over before ordinary services start."""
     with suppress(OSError), open(_open(interface), "ab", 0) as file:
         file.write(b"!")
 
 
 def find_repeated_removals(interface: str) -> Iterator[Diagnosis]:
-    """With a suffix, a missing name only makes a connection fail for a moment."""
+    """Yield a fault if the names have been removed repeatedly, and recently. There is none with --hosts-suffix, because
+    a missing name then only makes a connection fail for a moment."""
     path = _locate(interface)
     with suppress(OSError):
         info = os.stat(path)
@@ -44,7 +47,8 @@ def find_repeated_removals(interface: str) -> Iterator[Diagnosis]:
 
 
 def _open(interface: str, flags: int = 0) -> int:
-    """The directory may belong to the helper's user, who must not be able to make root write to another file."""
+    """Open the file for appending, unless it is a link. The directory may belong to the helper's user, who must not be
+    able to make root write to another file."""
     return open_regular_file(_locate(interface), os.O_WRONLY | os.O_APPEND | flags, 0o644)
 
 

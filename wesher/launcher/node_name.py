@@ -20,7 +20,7 @@ _APPROVED: Final = "approved"  # the second line of the file
 
 
 class RecordedName(NamedTuple):
-    """`is_approved` means that root has seen a certificate for the name and the key."""
+    """The content of INTERFACE.name. `is_approved` means that root has seen a certificate for the name and the key."""
 
     name: str = ""
     is_approved: bool = False
@@ -32,11 +32,12 @@ def read_recorded_name(key_dir: str, interface: str) -> str:
 
 
 def read_record(key_dir: str, interface: str) -> RecordedName:
+    """Return the record, or an empty one if it is missing or invalid, or if its key has been deleted."""
     with suppress(OSError, ValueError), act_as_owner(key_dir):
-        os.lstat(f"{key_dir}/{interface}.key")
+        os.lstat(f"{key_dir}/{interface}.key")  # raises if the key has been deleted
         with open(os.open(_locate(key_dir, interface), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-            name, *rest = os.read(file.fileno(), 100).decode("ascii").splitlines()
-            return RecordedName(parse_node_name(name), _APPROVED in rest)
+            name, *other_lines = os.read(file.fileno(), 100).decode("ascii").splitlines()
+            return RecordedName(parse_node_name(name), is_approved=_APPROVED in other_lines)
     return RecordedName()
 
 
@@ -47,9 +48,11 @@ def record_name(key_dir: str, interface: str, name: str, *, is_approved: bool = 
         with suppress(FileNotFoundError), act_as_owner(key_dir):
             if not name:
                 os.unlink(path)
-            elif (name, is_approved) != read_record(key_dir, interface):
-                lines = (name, _APPROVED) if is_approved else (name,)
-                write_file(path, "".join(f"{line}\n" for line in lines).encode("ascii"))
+            elif read_record(key_dir, interface) != RecordedName(name, is_approved):
+                text = f"{name}\n"
+                if is_approved:
+                    text += f"{_APPROVED}\n"
+                write_file(path, text.encode("ascii"))
     except OSError as error:
         messages.warn(
             f"cannot record this node's name in {path}: {error.strerror}; fix that before you rename the host"
@@ -61,6 +64,7 @@ def _locate(key_dir: str, interface: str) -> str:
 
 
 def act_as_owner(directory: str) -> AbstractContextManager[None]:
-    """Root may lack the capability to enter another user's directory, and mustn't leave files of its own there."""
+    """Return a context in which root acts as the user who owns `directory`. Root may lack the capability to enter
+    another user's directory, and mustn't leave files of its own there."""
     info = os.lstat(directory)
     return act_as(Credentials(info.st_uid, info.st_gid))
