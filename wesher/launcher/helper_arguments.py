@@ -78,23 +78,22 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
         environment = unquote_variables(environment)
     except ValueError as error:
         parser.error(str(error))
-    groups = {group: parser.add_argument_group(group) for group in OptionGroup}
-    for option in _OPTIONS:
-        _add_option(parser, groups[option.group].add_argument, option, environment)
-    options = StartOptions.from_values(vars(parser.parse_args(argv)))
-    options = replace(options, routes=Settings(environment).parse_if_valid("routes") or ())  # guests may be in those
+    options = _parse_options(parser, argv, environment)
+
     try:
-        kept_name = read_recorded_name(options.key_dir, options.interface) if options.owner else ""
-        pinned = build_pinned(options.node_name or kept_name or NODE_NAME_OPTION.parse(socket.gethostname()), options)
+        pinned = build_pinned(_choose_node_name(options), options)
         cluster_port = environment.get("WESHER_CLUSTER_PORT", "") if pinned.allow else ""
-        if cluster_port:  # the rules keep it open
+        if cluster_port:  # the access rules keep this port open, so it must be valid
             parse_port(cluster_port)
     except ValueError as error:
         parser.error(str(error))
+
     unknown = find_unknown_variables(environment)
     if unknown:
         names = printable(", ".join(unknown))
         messages.warn(f"unknown environment variables are ignored: {names}")
+
+    contacts = Settings(environment).parse_if_valid("join") or ()
     return HelperArguments(
         pinned=pinned,
         wireguard_mode=options.wireguard,
@@ -108,8 +107,28 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
         log_format=options.log_format,
         guests=options.guests,
         allowed_cluster_port=cluster_port,
-        port_contacts=tuple(contact for contact in Settings(environment).parse_if_valid("join") or () if contact.port),
+        port_contacts=tuple(contact for contact in contacts if contact.port),
     )
+
+
+def _parse_options(
+    parser: argparse.ArgumentParser, argv: Sequence[str], environment: Mapping[str, str]
+) -> StartOptions:
+    """Add the helper's options to `parser`, and return their values along with the agent's --routes."""
+    groups = {group: parser.add_argument_group(group) for group in OptionGroup}
+    for option in _OPTIONS:
+        _add_option(parser, groups[option.group].add_argument, option, environment)
+    options = StartOptions.from_values(vars(parser.parse_args(argv)))
+
+    routes = Settings(environment).parse_if_valid("routes") or ()  # guests may be in those
+    return replace(options, routes=routes)
+
+
+def _choose_node_name(options: StartOptions) -> str:
+    """Return --node-name, or else the name that is recorded with the node key, or else the host name. Raises ValueError
+    if the host name is needed and isn't a valid node name."""
+    recorded_name = read_recorded_name(options.key_dir, options.interface) if options.owner else ""
+    return options.node_name or recorded_name or NODE_NAME_OPTION.parse(socket.gethostname())
 
 
 class _Parser(argparse.ArgumentParser):
@@ -131,7 +150,7 @@ def _add_option(
             raise argparse.ArgumentTypeError(str(error)) from None
 
     from_environment = environment.get(option.env_var, "")
-    if option.metavar is None:
+    if option.metavar is None:  # a switch
         if from_environment.lower() not in (*TRUE_VALUES, *FALSE_VALUES):
             parser.error(f"{option.env_var}: '{from_environment}' is not a valid boolean; use 1 or 0")
         is_on = from_environment.lower() in TRUE_VALUES

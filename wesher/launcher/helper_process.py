@@ -16,6 +16,7 @@ from privhelper.configuration import CONFIGURATION_FD, Configuration
 from privhelper.host_networks import ALIAS
 from privhelper.hosts import OLD_BANNER, HostsFile
 from privhelper.log import Log
+from privhelper.netlink import Netlink
 from privhelper.options import Pinned
 from privhelper.rtnetlink import read_links
 from privhelper.sandbox import NET_ADMIN, NoSandbox
@@ -35,16 +36,14 @@ from wesher.launcher.keys import NodeKeys
 from wesher.launcher.name_removals import open_removals
 from wesher.launcher.sandbox.egress import Egress
 from wesher.launcher.sandbox.landlock import Grants
-from wesher.launcher.sandbox.prepare import (
-    prepare_sandbox,
-)
+from wesher.launcher.sandbox.prepare import PreparedSandbox, prepare_sandbox
 from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, reopen_for_append
 from wesher.launcher.wireguard.access_names import name_set, name_table
 from wesher.launcher.wireguard.access_table import empty_sets, open_access_table
 from wesher.launcher.wireguard.blocking import open_names_record, restore_blocks_and_open_record
 from wesher.launcher.wireguard.held_names import disable_lines_outside
-from wesher.launcher.wireguard.inheritance import take_inheritance
+from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link import (
     WireGuardLink,
     delete_link,
@@ -97,7 +96,8 @@ class HelperConfig:
 
 
 def exec_helper(config: HelperConfig) -> NoReturn:
-    """Run `_set_up_and_exec`. If it raises LaunchError, NoSandbox or OSError, delete the kernel link and re-raise."""
+    """Finish the setup, and replace this process with the helper. If that raises LaunchError, NoSandbox or OSError,
+    delete the kernel link and re-raise."""
     try:
         _set_up_and_exec(config)
     except (LaunchError, OSError, NoSandbox):
@@ -114,93 +114,35 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     prepared = prepare_sandbox(config.sandbox, HELPER_PROFILE, Grants(signals=True))
     routing = open_rtnetlink()
     changes = subscribe_to_changes(routing)
+
     hosts_fd = config.hosts_fd if config.pinned.etc_hosts else None
-    if hosts_fd is not None:
-        disable_lines_outside(config.pinned, hosts_fd)
-    # After a change of --overlay-net or --accept-routes, the helper wouldn't see the routes that block the old ones.
-    unblock_addresses(routing, config.pinned.interface, kept=config.pinned)
-    remove_former_subnets(routing, config.pinned, config.link.index)
-    attach_loop_filter(routing, config.pinned, config.link.index)
-    record = restore_blocks_and_open_record(routing, config.pinned, config.key_dir, config.user)
-    has_names = record is not None and hosts_fd is not None
-    is_alone = not any(link.alias == ALIAS and link.index != config.link.index for link in read_links(routing))
-    if hosts_fd is not None and is_alone:
-        _remove_old_names(hosts_fd, config.pinned.hosts_file)
+    blocked_fd = _update_routes_and_names(config, routing, hosts_fd)
+
     generic = open_generic_netlink() if config.link.uapi is None else None
     inheritance = take_inheritance(routing, generic, config.pinned, config.link)
-    cluster_port = int(config.cluster_port or OPTIONS_BY_NAME["cluster-port"].default) if config.pinned.allow else 0
-    netfilter = open_access_table(
-        config.pinned, cluster_port, config.stored_netfilter, has_successor=config.has_successor, guests=config.guests
-    )
-    for_nodes = replace(config.pinned, allow=leave_out_guests(config.pinned.allow, config.guests))
-    # The helper withdraws a peer's rights by its address, which it doesn't know for one of a former overlay net.
-    if netfilter is not None and (not inheritance.peers or None in inheritance.peers.values()):
-        empty_sets(netfilter, for_nodes)
-    opened = {
+    pinned_without_guests = replace(config.pinned, allow=leave_out_guests(config.pinned.allow, config.guests))
+    netfilter = _update_access_rules(config, pinned_without_guests, inheritance)
+
+    optional_fds = {
         "netfilter": _get_fileno(netfilter),
         "routing": routing.socket.detach(),
         "changes": changes.detach(),
         "wireguard": generic.socket.detach() if generic is not None else _get_fileno(config.link.uapi),
         "agent": _get_fileno(config.agent_connection),
         "listener": _get_fileno(config.listener),
-        "hosts": hosts_fd,
-        "hosts watch": None if hosts_fd is None else _watch_hosts_file(config.pinned.hosts_file),
-        "removals": None if hosts_fd is None else open_removals(config.pinned.interface),
-        "revoked": config.node_keys.revoked_fd,
-        "blocked": record,
-        "names": open_names_record(config.pinned, config.key_dir, config.user) if has_names else None,
+        **_open_helper_files(config, hosts_fd, blocked_fd),
     }
-    given_fds = {name: fd for name, fd in opened.items() if fd is not None}
-    first = CONFIGURATION_FD + 1
+    named_fds = {name: fd for name, fd in optional_fds.items() if fd is not None}
+
     environment = build_main_environment(config.log_fd)
-    start = Configuration(
-        pinned=for_nodes,
-        link=config.link.index,
-        keeps_link=config.link.keep,
-        public_key=config.link.public_key,
-        family=config.link.family,
-        resolvers=tuple(read_host_resolvers()),
-        host_name=socket.gethostname(),
-        link_address=inheritance.address,
-        blocked=inheritance.blocked,
-        inherited=inheritance.peers,
-        inherited_ips=inheritance.allowed_ips,
-        descriptors={name: first + i for i, name in enumerate(given_fds)},
-        revoked=config.node_keys.revoked,
-        greeting=encode_greeting(
-            config.pinned,
-            config.link,
-            config.node_keys.private_gossip_key,
-            config.egress,
-            has_hosts_file=hosts_fd is not None,
-            guests=config.guests,
-        ),
-        agent_uid=config.agent_uid,
-        linger=config.linger,
-        has_successor=config.has_successor,
-        children=len(config.child_pids),
-        access_table=name_table(config.pinned.interface),
-        access_sets={rule.pattern: name_set(for_nodes, rule.pattern) for rule in for_nodes.allow},
-        log=Log(config.log_level, config.log_format == "json", JOURNAL in environment, bool(config.child_pids)),
-        sandbox=prepared.to_sandbox(first + len(given_fds)),
-        remark=prepared.remark,
+    configuration = _build_configuration(
+        config, pinned_without_guests, inheritance, prepared, named_fds, is_journal=JOURNAL in environment
     )
-    # Logging must never block the helper. If the terminal is paused or the reader is slow, lines are dropped.
-    output = reopen_for_append(config.log_fd, os.O_NONBLOCK)
-    configuration = make_memfd("wesher-helper", encode_configuration(start))
-    install_fds(
-        [
-            open_dev_null(),
-            open_dev_null(),
-            output,
-            configuration,
-            *given_fds.values(),
-            *prepared.list_fds(),
-            *config.kept_open_fds,
-        ]
-    )
-    hosts_file = config.pinned.hosts_file if "hosts" in given_fds else None
+    _install_helper_fds(config, configuration, prepared, named_fds)
+
+    hosts_file = config.pinned.hosts_file if hosts_fd is not None else None
     publish_settings(config.pinned.interface, _collect_settings(config), hosts_file)
+
     spawn.block_signals()
     config.user.assume([NET_ADMIN])
     if config.sandbox != SANDBOX_OFF:
@@ -208,8 +150,134 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     exec_python_module(HELPER_MODULE, environment, f"--interface={config.pinned.interface}")  # only for ps(1)
 
 
+def _update_routes_and_names(config: HelperConfig, routing: Netlink, hosts_fd: int | None) -> int | None:
+    """Remove the routes and names that earlier settings have left, attach the loop filter, and block the recorded
+    addresses. Return the file descriptor of their record, or None if it can't be opened."""
+    pinned = config.pinned
+    if hosts_fd is not None:
+        disable_lines_outside(pinned, hosts_fd)
+    # After a change of --overlay-net or --accept-routes, the helper wouldn't see the routes that block the old ones.
+    unblock_addresses(routing, pinned.interface, kept=pinned)
+    remove_former_subnets(routing, pinned, config.link.index)
+
+    attach_loop_filter(routing, pinned, config.link.index)
+    blocked_fd = restore_blocks_and_open_record(routing, pinned, config.key_dir, config.user)
+
+    has_other_mesh = any(link.alias == ALIAS and link.index != config.link.index for link in read_links(routing))
+    if hosts_fd is not None and not has_other_mesh:
+        _remove_old_names(hosts_fd, pinned.hosts_file)
+    return blocked_fd
+
+
+def _update_access_rules(
+    config: HelperConfig, pinned_without_guests: Pinned, inheritance: Inheritance
+) -> socket.socket | None:
+    """Write the nftables table of --allow, and return the socket that owns it. Without --allow, remove any old table
+    and return None."""
+    cluster_port = 0
+    if config.pinned.allow:
+        cluster_port = int(config.cluster_port or OPTIONS_BY_NAME["cluster-port"].default)
+    netfilter = open_access_table(
+        config.pinned, cluster_port, config.stored_netfilter, has_successor=config.has_successor, guests=config.guests
+    )
+    if netfilter is None:
+        return None
+
+    # The helper withdraws a peer's rights by its address, which it doesn't know for one of a former overlay net.
+    has_peer_without_address = None in inheritance.peers.values()
+    if not inheritance.peers or has_peer_without_address:
+        empty_sets(netfilter, pinned_without_guests)
+    return netfilter
+
+
+def _open_helper_files(config: HelperConfig, hosts_fd: int | None, blocked_fd: int | None) -> dict[str, int | None]:
+    """Open the helper's remaining files, and return the file descriptors of all, by the names that it knows them by.
+    None stands for a file that it has to do without."""
+    watch_fd = removals_fd = names_fd = None
+    if hosts_fd is not None:
+        watch_fd = _watch_hosts_file(config.pinned.hosts_file)
+        removals_fd = open_removals(config.pinned.interface)
+        if blocked_fd is not None:
+            names_fd = open_names_record(config.pinned, config.key_dir, config.user)
+
+    return {
+        "hosts": hosts_fd,
+        "hosts watch": watch_fd,
+        "removals": removals_fd,
+        "revoked": config.node_keys.revoked_fd,
+        "blocked": blocked_fd,
+        "names": names_fd,
+    }
+
+
+def _build_configuration(
+    config: HelperConfig,
+    pinned_without_guests: Pinned,
+    inheritance: Inheritance,
+    prepared: PreparedSandbox,
+    named_fds: Mapping[str, int],
+    *,
+    is_journal: bool,
+) -> Configuration:
+    """Return what the helper reads when it starts. File descriptors appear with the numbers that `_install_helper_fds`
+    will give them."""
+    first_fd = CONFIGURATION_FD + 1
+    resolvers = tuple(read_host_resolvers())
+    host_name = socket.gethostname()
+    greeting = encode_greeting(
+        config.pinned,
+        config.link,
+        config.node_keys.private_gossip_key,
+        config.egress,
+        has_hosts_file="hosts" in named_fds,
+        guests=config.guests,
+    )
+    patterns = [rule.pattern for rule in pinned_without_guests.allow]
+    log = Log(
+        config.log_level, is_json=config.log_format == "json", is_journal=is_journal, is_shared=bool(config.child_pids)
+    )
+
+    return Configuration(
+        pinned=pinned_without_guests,
+        link=config.link.index,
+        keeps_link=config.link.keep,
+        public_key=config.link.public_key,
+        family=config.link.family,
+        resolvers=resolvers,
+        host_name=host_name,
+        link_address=inheritance.address,
+        blocked=inheritance.blocked,
+        inherited=inheritance.peers,
+        inherited_ips=inheritance.allowed_ips,
+        descriptors={name: number for number, name in enumerate(named_fds, start=first_fd)},
+        revoked=config.node_keys.revoked,
+        greeting=greeting,
+        agent_uid=config.agent_uid,
+        linger=config.linger,
+        has_successor=config.has_successor,
+        children=len(config.child_pids),
+        access_table=name_table(config.pinned.interface),
+        access_sets={pattern: name_set(pinned_without_guests, pattern) for pattern in patterns},
+        log=log,
+        sandbox=prepared.to_sandbox(first_fd + len(named_fds)),
+        remark=prepared.remark,
+    )
+
+
+def _install_helper_fds(
+    config: HelperConfig, configuration: Configuration, prepared: PreparedSandbox, named_fds: Mapping[str, int]
+) -> None:
+    """Renumber this process's file descriptors as the helper expects them, and close all others."""
+    # Logging must never block the helper. If the terminal is paused or the reader is slow, lines are dropped.
+    log_fd = reopen_for_append(config.log_fd, os.O_NONBLOCK)
+    configuration_fd = make_memfd("wesher-helper", encode_configuration(configuration))
+    standard_streams = [open_dev_null(), open_dev_null(), log_fd]
+    install_fds([*standard_streams, configuration_fd, *named_fds.values(), *prepared.list_fds(), *config.kept_open_fds])
+
+
 def _watch_hosts_file(path: str) -> int | None:
-    """A write counts only once its file is closed, so that the helper doesn't meddle with a half-written one."""
+    """Return an inotify file descriptor that reports changes to the file, or None after a warning. A write counts only
+    once its file is closed, so that the helper doesn't meddle with a half-written one."""
     try:
         return watch_file(path, IN_CLOSE_WRITE | IN_ATTRIB)
     except OSError as error:
@@ -218,7 +286,8 @@ def _watch_hosts_file(path: str) -> int | None:
 
 
 def _remove_old_names(hosts_fd: int, path: str) -> None:
-    """Remove the lines of the Go wesher 0.2. They name no interface, so they are ours only if we are alone."""
+    """Remove the lines of the Go wesher 0.2 from the hosts file. They name no interface, so only call this if the host
+    has no other mesh that they could belong to."""
     with suppress(OSError):  # the agent reports a hosts file that can't be written
         if OLD_BANNER in os.pread(hosts_fd, os.fstat(hosts_fd).st_size, 0):
             HostsFile(hosts_fd, path, OLD_BANNER).write({}, at_exit=True)
@@ -234,24 +303,28 @@ def encode_greeting(
     guests: tuple[GuestAddress, ...] = (),
 ) -> bytes:
     """Return what the helper tells each agent (`PinnedPolicy` in agent/tunnels/helper_client.py)."""
+    destinations = () if egress is None else egress.destinations
     state = {
         "backend": link.backend,
         "public_key": link.public_key,
         "has_hosts_file": has_hosts_file,
         "private_gossip_key": private_gossip_key,
         "guests": ",".join(map(str, guests)),
-        "destinations": [] if egress is None else [*map(str, egress.destinations)],
+        "destinations": [str(destination) for destination in destinations],
     }
     return _encode_json(asdict(replace(pinned, hosts_file="")) | state)
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
+    """Return the JSON that the helper reads with `Configuration.from_json`."""
     values = asdict(configuration)
-    return _encode_json(values | {name: list(values[name].items()) for name in ("inherited", "inherited_ips")})
+    for name in ("inherited", "inherited_ips"):  # their keys are bytes, which can't be the keys of a JSON object
+        values[name] = list(values[name].items())
+    return _encode_json(values)
 
 
 def _encode_json(values: Mapping[str, object]) -> bytes:
-    """Bytes become hex, sets become lists, and addresses become text."""
+    """Return `values` as JSON, in which bytes become hex, sets become lists, and addresses become text."""
 
     def convert(value: object) -> object:
         if isinstance(value, frozenset):
@@ -262,8 +335,9 @@ def _encode_json(values: Mapping[str, object]) -> bytes:
 
 
 def _collect_settings(config: HelperConfig) -> dict[str, str]:
-    """Return what root's commands must not learn from the agent: the settings that all nodes share, the accepted
-    subnets and, in a mesh with an owner, the access rules, what the owner signs and where the node key is."""
+    """Return the settings to publish for root's commands, which must not learn them from the agent: the settings that
+    all nodes share, the accepted subnets and, in a mesh with an owner, the access rules, what the owner signs and where
+    the node key is."""
     pinned = config.pinned
     settings: dict[str, object] = {
         "interface": pinned.interface,
@@ -277,6 +351,7 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
         "confined-uid": "" if config.egress is None else config.egress.uid,
         "hosts-file-id": identify_file(pinned.hosts_file),
     }
+
     if pinned.accept_routes:
         settings["accept-routes"] = describe_value(pinned.accept_routes)
     if pinned.allow:
@@ -284,21 +359,27 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
     if config.guests:
         settings["guests"] = describe_value(config.guests)
     if pinned.owners:
-        from wesher.common.wire.envelope import GossipKey  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
-
-        gossip_key = GossipKey(config.node_keys.private_gossip_key).public_key
-        settings |= {
-            "owner": describe_value(pinned.owners),
-            "unsigned": "all" if "" in pinned.unsigned else ",".join(pinned.unsigned),
-            "address": pinned.address or "",
-            "address-range": pinned.address_range or "",
-            "public-key": base64.b64encode(config.link.public_key).decode("ascii"),
-            "gossip-key": base64.b64encode(gossip_key).decode("ascii"),
-            "key-file": config.node_keys.path,
-        }
+        settings |= _collect_owner_settings(config)
     if config.cluster_port:
         settings["cluster-port"] = config.cluster_port
     return {name: str(value) for name, value in settings.items()}
+
+
+def _collect_owner_settings(config: HelperConfig) -> dict[str, object]:
+    """Return the settings that only exist in a mesh with an owner."""
+    from wesher.common.wire.envelope import GossipKey  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
+
+    pinned = config.pinned
+    gossip_key = GossipKey(config.node_keys.private_gossip_key).public_key
+    return {
+        "owner": describe_value(pinned.owners),
+        "unsigned": "all" if "" in pinned.unsigned else ",".join(pinned.unsigned),
+        "address": pinned.address or "",
+        "address-range": pinned.address_range or "",
+        "public-key": base64.b64encode(config.link.public_key).decode("ascii"),
+        "gossip-key": base64.b64encode(gossip_key).decode("ascii"),
+        "key-file": config.node_keys.path,
+    }
 
 
 def exec_python_module(module: str, environment: Mapping[str, str], *arguments: str) -> NoReturn:

@@ -13,7 +13,7 @@ import socket
 import stat
 import sys
 from contextlib import closing, suppress
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
@@ -53,10 +53,20 @@ from wesher.launcher.wireguard.backend import make_no_wireguard_error
 log = logging.getLogger("helper")
 
 
+class _InheritedFds(NamedTuple):
+    """What the service manager has passed to this process. Each is None if it hasn't."""
+
+    listener: socket.socket | None  # for agents
+    hosts_fd: int | None
+    netfilter: socket.socket | None  # the previous helper's, which owns the table of --allow
+
+
 def main() -> NoReturn:
+    """Become the helper, or print why that failed and exit with status 1."""
     obey_stop_signals(is_daemon=True)
     update_setup(is_container=is_in_container())
     arguments = parse_arguments(sys.argv[1:], os.environ)
+
     try:
         launch_helper(arguments)
     except LaunchError as error:
@@ -69,44 +79,40 @@ def main() -> NoReturn:
 def launch_helper(arguments: HelperArguments) -> NoReturn:
     """Check this host, open the socket for agents, set up the link, and exec the helper. Raises LaunchError, NoSandbox
     or OSError."""
-    spawn.restore_default_sigint()
-    fill_standard_descriptors()
-    logs.configure(arguments.log_level, arguments.log_format)
-    update_setup(interface=arguments.pinned.interface)
-    if not has_capability(NET_ADMIN):
-        raise LaunchError(str(Fault.NEEDS_NET_ADMIN()))
-    check_kernel_support(arguments.sandbox)
-    agent, user = _resolve_agent_and_helper_users(arguments)
     pinned = arguments.pinned
-    listener, hosts, netfilter = _take_inherited_fds()
-    has_lent_capability = user.uid == os.getuid() != 0 and has_capability(DAC_OVERRIDE)
+    _reset_process_and_check_host(arguments)
+    agent, user = _resolve_agent_and_helper_users(arguments)
+    listener, hosts_fd, netfilter = _take_inherited_fds()
+    has_successor = listener is not None  # the service manager will start another helper for its socket
+
+    has_lent_capability = _has_lent_capability(user)
     if has_lent_capability:
-        hosts = hosts or _open_hosts_file(pinned)
+        if hosts_fd is None:
+            hosts_fd = _open_hosts_file(pinned)
         user.assume([NET_ADMIN])
-    if listener is None:
-        if arguments.listen is None:
-            raise LaunchError(
-                "no socket to listen on; pass --listen PATH, or run `wesher`, which starts the helper itself"
-            )
-        _check_no_other_helper(arguments.listen)
-        if pinned.allow:
-            choose_table_flags(has_store=False)  # an old kernel is refused before anything has been created
+
+    if not has_successor:
+        _check_start_without_service_manager(arguments)
+
     with closing(Preflight(pinned)) as preflight:
         uapi = _connect_wireguard_go(arguments, preflight)
-        if (warning := preflight.check_overlay()) is not None:
+        warning = preflight.check_overlay()
+        if warning is not None:
             log.warning("%s", warning)
         wireguard, node_keys = _reuse_or_delete_link(arguments, preflight, user, uapi)
-        has_successor = listener is not None  # the service manager will start another helper for its socket
+
         if listener is None and arguments.listen is not None:
             listener = _listen(arguments.listen, agent.uid)
-        if not has_lent_capability:
-            hosts = hosts or _open_hosts_file(pinned)
+        if hosts_fd is None and not has_lent_capability:
+            hosts_fd = _open_hosts_file(pinned)
         egress = None if has_successor else _confine_agent(arguments, agent, user)  # systemd has a unit for that
         spawn.block_signals()  # from here on, a signal must not kill us and leave the link behind
+
     if wireguard is None:
         from wesher.launcher.wireguard import link_setup  # noqa: PLC0415 - slow, and not needed by every start
 
         wireguard = link_setup.set_up_link(pinned, uapi, node_keys.private_key, keep=True)
+
     helper_process.exec_helper(
         helper_process.HelperConfig(
             pinned=pinned,
@@ -115,7 +121,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             node_keys=node_keys,
             key_dir=arguments.key_dir,
             digest=arguments.digest,
-            hosts_fd=hosts,
+            hosts_fd=hosts_fd,
             log_fd=os.dup(2),
             log_level=arguments.log_level,
             log_format=arguments.log_format,
@@ -133,13 +139,46 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     )
 
 
+def _reset_process_and_check_host(arguments: HelperArguments) -> None:
+    """Reset inherited state and set up logging. Then raise LaunchError if this process lacks CAP_NET_ADMIN, or
+    NoSandbox if the kernel lacks the sandbox."""
+    spawn.restore_default_sigint()
+    fill_standard_descriptors()
+    logs.configure(arguments.log_level, arguments.log_format)
+    update_setup(interface=arguments.pinned.interface)
+
+    if not has_capability(NET_ADMIN):
+        raise LaunchError(str(Fault.NEEDS_NET_ADMIN()))
+    check_kernel_support(arguments.sandbox)
+
+
+def _has_lent_capability(helper: Credentials) -> bool:
+    """Return whether this process isn't root but already the helper's user, and its unit has lent it CAP_DAC_OVERRIDE
+    to open the hosts file."""
+    return helper.uid == os.getuid() and helper.uid != 0 and has_capability(DAC_OVERRIDE)
+
+
+def _check_start_without_service_manager(arguments: HelperArguments) -> None:
+    """Raise LaunchError unless --listen names a free socket, and the kernel can keep any access rules by itself."""
+    if arguments.listen is None:
+        raise LaunchError("no socket to listen on; pass --listen PATH, or run `wesher`, which starts the helper itself")
+    _check_no_other_helper(arguments.listen)
+    if arguments.pinned.allow:
+        choose_table_flags(has_store=False)  # an old kernel is refused before anything has been created
+
+
 def _confine_agent(arguments: HelperArguments, agent: Credentials, helper: Credentials) -> Egress | None:
-    """Load the egress table, and return what it enforces. It is a plain one that stays after the helper, because the
-    agent can end the helper and live on. It would catch too much if the agent shared the helper's uid, or root's."""
+    """Load the egress table, which limits where the agent can connect, and return what it enforces, or None if there is
+    no table.
+
+    The table has no owner, so that it stays after the helper: the agent can make the helper exit, and live on. It
+    matches packets by uid, so it would catch too much if the agent shared the helper's uid, or root's.
+    """
     pinned = arguments.pinned
     if arguments.sandbox == SANDBOX_OFF or agent.uid in (0, helper.uid):
         delete_table(pinned.interface)
         return None
+
     destinations = Settings(unquote_variables(os.environ)).list_destinations()
     egress = Egress(agent.uid, pinned.interface, pinned.wireguard_port, destinations)
     return egress if load_table(egress) else None
@@ -153,6 +192,7 @@ def _connect_wireguard_go(arguments: HelperArguments, preflight: Preflight) -> s
         if not links.has_kernel_wireguard():
             raise make_no_wireguard_error(arguments.wireguard_mode, interface)
         return None
+
     try:
         return links.connect_uapi(interface)
     except OSError as error:
@@ -174,10 +214,16 @@ def _reuse_or_delete_link(
         if port != pinned.wireguard_port:
             preflight.check_port()
         return None, node_keys
-    wireguard, link_key = links.find_working_link(preflight.routing, pinned) or (None, b"")
-    node_keys = open_node_keys(pinned, arguments.key_dir, user, link_key)
-    if wireguard is not None and node_keys.private_key in (None, link_key):
-        return wireguard, node_keys
+
+    working_link = links.find_working_link(preflight.routing, pinned)
+    if working_link is None:
+        node_keys = open_node_keys(pinned, arguments.key_dir, user)
+    else:
+        wireguard, link_key = working_link
+        node_keys = open_node_keys(pinned, arguments.key_dir, user, link_key)
+        if node_keys.private_key in (None, link_key):  # without an owner there is no node key, and any key will do
+            return wireguard, node_keys
+
     preflight.delete_stale_link()  # it would still use the port
     preflight.check_port()
     return None, node_keys
@@ -192,31 +238,34 @@ def _resolve_agent_and_helper_users(arguments: HelperArguments) -> tuple[Credent
         raise LaunchError(str(error)) from None
 
 
-def _take_inherited_fds() -> tuple[socket.socket | None, int | None, socket.socket | None]:
-    """Return the listening socket, the hosts file and the previous helper's netfilter socket, as far as the service
-    manager has passed them. Raises LaunchError."""
-    listener, hosts, netfilter = None, None, None
+def _take_inherited_fds() -> _InheritedFds:
+    """Return what the service manager has passed. Raises LaunchError if its socket has the wrong type."""
+    listener = hosts_fd = netfilter = None
     for name, fd in sockets.take_listen_fds(os.environ, os.getpid()):
         if name == STORED_FD_NAME:
             netfilter = socket.socket(fileno=fd)
-            continue
-        if name == "hosts" or stat.S_ISREG(os.fstat(fd).st_mode):
-            hosts = fd
-            continue
-        listener = socket.socket(fileno=fd)  # it is already listening, so an agent may have connected
-        if listener.family != socket.AF_UNIX or listener.type != socket.SOCK_SEQPACKET:
-            raise LaunchError("the service manager's socket has the wrong type; use ListenSequentialPacket=")
-        refuse_passed_fds(listener)
-    return listener, hosts, netfilter
+        elif name == "hosts" or stat.S_ISREG(os.fstat(fd).st_mode):
+            hosts_fd = fd
+        else:
+            listener = socket.socket(fileno=fd)  # it is already listening, so an agent may have connected
+            if listener.family != socket.AF_UNIX or listener.type != socket.SOCK_SEQPACKET:
+                raise LaunchError("the service manager's socket has the wrong type; use ListenSequentialPacket=")
+            refuse_passed_fds(listener)
+    return _InheritedFds(listener, hosts_fd, netfilter)
 
 
 def _open_hosts_file(pinned: Pinned) -> int | None:
+    """Return the hosts file, from standard input if systemd has opened it there, or None if it won't be managed."""
     if not pinned.etc_hosts:
         return None
-    return sockets.take_hosts_file_from_stdin(pinned.hosts_file) or open_hosts_file_or_warn(pinned)
+    fd = sockets.take_hosts_file_from_stdin(pinned.hosts_file)
+    if fd is not None:
+        return fd
+    return open_hosts_file_or_warn(pinned)
 
 
 def _check_no_other_helper(path: str) -> None:
+    """Raise LaunchError if something listens on `path`, or if we may not connect to find out."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
         try:
             probe.connect(path)
@@ -237,6 +286,7 @@ def _listen(path: str, agent_uid: int) -> socket.socket:
             if not stat.S_ISSOCK(os.lstat(path).st_mode):
                 raise LaunchError(f"--listen {path} is not a socket; choose another path")
             os.unlink(path)
+
         # Another user may own the directory and swap the socket for a symbolic link, so the mode is set by bind, and
         # chown follows no link. Without CAP_CHOWN, only the directory and the uid check keep other users out.
         can_chown = has_capability(CHOWN)
