@@ -16,7 +16,7 @@ from glob import glob
 from typing import Any, Final
 
 from privhelper.hosts import make_banner
-from privhelper.options import Pinned
+from privhelper.options import AcceptedSubnet, Pinned
 from wesher.common.config.options import NODE_NAME_OPTION, OPTIONS_BY_NAME
 from wesher.common.config.start_options import StartOptions, build_pinned
 from wesher.common.host.files import identify_file, umask
@@ -65,19 +65,24 @@ _HOSTS_LINK: Final = "/etc/systemd/system/basic.target.wants/wesher-hosts.servic
 def block_known_addresses() -> None:
     """Block the addresses of known nodes and the accepted subnets, using the settings in the environment."""
     # A mistake in the settings keeps wesher from starting, which is all the more reason to block whatever we can parse.
-    settings, defaults = Settings(os.environ), StartOptions.from_values({})
-    net = _parse_if_valid("overlay-net", settings.get_explicit("overlay-net"))
-    key_dir = _parse_if_valid("key-dir", settings.get_text("key-dir")) or defaults.key_dir
-    interface = _parse_if_valid("interface", settings.get_text("interface")) or defaults.interface
-    texts = settings.get_text("accept-routes").split(",")
-    routes = [route for text in texts for route in _parse_if_valid("accept-routes", text) or ()]
+    settings = Settings(os.environ)
+    defaults = StartOptions.from_values({})
+    explicit_net = _parse_if_valid("overlay-net", settings.get_explicit("overlay-net"))
+    net = explicit_net or defaults.overlay_net
+    key_dir = settings.parse_if_valid("key-dir") or defaults.key_dir
+    interface = settings.parse_if_valid("interface") or defaults.interface
+
+    routes: list[AcceptedSubnet] = []
+    for text in settings.get_text("accept-routes").split(","):  # one by one, so that a bad one doesn't spoil the rest
+        routes += _parse_if_valid("accept-routes", text) or ()
+
     pinned = replace(
         build_pinned("", defaults),
-        overlay_net=net or defaults.overlay_net,
+        overlay_net=net,
         interface=find_former_interface(key_dir, interface) or interface,
-        accept_routes=tuple(route for route in routes if not route.network.overlaps(net or defaults.overlay_net)),
+        accept_routes=tuple(route for route in routes if not route.network.overlaps(net)),
     )
-    _block_addresses(pinned, key_dir, is_net_known=net is not None)
+    _block_addresses(pinned, key_dir, is_net_known=explicit_net is not None)
 
 
 def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
@@ -85,48 +90,72 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
     `report` about each step. If the interface has a new name, also move its files and blocking routes, even if no
     helper is running. Start wireguard-go if it is needed. Raises UserError."""
     try:
-        found = read_service(unit)
-        for warning in describe_misplaced_settings(found):
+        service = read_service(unit)
+        for warning in describe_misplaced_settings(service):
             messages.warn(warning)
-        if found.helper is None:
+        if service.helper is None:
             return
-        words, variables = read_command(found.helper)
+        words, variables = read_command(service.helper)
     except NoUnit as error:
         messages.warn(f"the helper keeps its current settings: {error}")
         return
-    helper_unit = found.helper["Id"].removesuffix(".service")
+
+    helper_unit = service.helper["Id"].removesuffix(".service")
     running = find_helper_of_service(helper_unit)
-    if running is not None and found.settings["NRestarts"]:  # a crash is no time to adopt a new host name
+    if running is not None and service.settings["NRestarts"]:  # a crash is no time to adopt a new host name
         variables = {"WESHER_NODE_NAME": running.settings.get("node-name", "")} | variables
-    _update_recorded_name(found.options)
+    _update_recorded_name(service.options)
     wanted = parse_arguments(words, variables)
-    interface = wanted.pinned.interface
+
     if running is None:
-        # Don't let the helper try. On a slow host, each of its retries would restart the agent before that has had time
-        # to fail, and the boot would never finish.
-        if obstacle := find_read_only_obstacle(found):
-            raise messages.UserError(str(obstacle))
-        former = find_former_interface(wanted.key_dir, interface)
-        if former and find_helper(former) is None:
-            _migrate_interface_state(former, wanted, found, report)
-        _provide_wireguard(helper_unit, wanted)
-        if found.helper["SubState"] == "auto-restart" and found.helper["Result"] != "success":
+        _prepare_helper_start(helper_unit, wanted, service, report)
+        has_failed = service.helper["SubState"] == "auto-restart" and service.helper["Result"] != "success"
+        if has_failed:
             _run_job("restart", helper_unit)
     elif not _is_current(running.settings, wanted):
         report(f"restarting {helper_unit}, because its settings have changed")
-        if running.settings["interface"] == interface:
-            systemctl(IGNORE_DEPENDENCIES, "try-restart", helper_unit)
-        else:
-            systemctl(IGNORE_DEPENDENCIES, "stop", helper_unit)
-            _migrate_interface_state(running.settings["interface"], wanted, found, report)
-            systemctl(IGNORE_DEPENDENCIES, "try-restart", _name_wireguard_go_unit(helper_unit))
+        _apply_new_settings(helper_unit, running.settings["interface"], wanted, service, report)
+
     _remove_abandoned_names(wanted.pinned)
     _guard_at_boot(helper_unit)
 
 
+def _prepare_helper_start(
+    helper_unit: str, wanted: HelperArguments, agent: Service, report: Callable[[str], None]
+) -> None:
+    """Get ready for a helper that isn't running: finish a rename of its interface, and make sure that it has WireGuard.
+    Raises UserError if that fails, or if a read-only file system would keep it from starting."""
+    # Don't let the helper try. On a slow host, each of its retries would restart the agent before that has had time to
+    # fail, and the boot would never finish.
+    obstacle = find_read_only_obstacle(agent)
+    if obstacle:
+        raise messages.UserError(str(obstacle))
+
+    former = find_former_interface(wanted.key_dir, wanted.pinned.interface)
+    if former and find_helper(former) is None:
+        _migrate_interface_state(former, wanted, agent, report)
+    _provide_wireguard(helper_unit, wanted)
+
+
+def _apply_new_settings(
+    helper_unit: str, running_interface: str, wanted: HelperArguments, agent: Service, report: Callable[[str], None]
+) -> None:
+    """Restart a running helper. If its interface has a new name, stop it instead, move its state to that name, and
+    restart any wireguard-go. Raises UserError."""
+    if running_interface == wanted.pinned.interface:
+        systemctl(IGNORE_DEPENDENCIES, "try-restart", helper_unit)
+    else:
+        systemctl(IGNORE_DEPENDENCIES, "stop", helper_unit)
+        _migrate_interface_state(running_interface, wanted, agent, report)
+        systemctl(IGNORE_DEPENDENCIES, "try-restart", _name_wireguard_go_unit(helper_unit))
+
+
 def restore_held_names(report: Callable[[str], None]) -> None:
     """Put the names of every mesh that is blocked at boot back into its hosts file, unless a helper is watching it.
-    systemd misses changes while this runs, so it goes on for as long as the other program does."""
+
+    systemd misses changes to the file while this runs, so this repeats for as long as another program keeps removing
+    the names, up to _MAX_RESTORATIONS times.
+    """
     for _ in range(_MAX_RESTORATIONS):
         if not _restore_held_names_once(report):
             return
@@ -134,15 +163,16 @@ def restore_held_names(report: Callable[[str], None]) -> None:
 
 
 def _restore_held_names_once(report: Callable[[str], None]) -> bool:
+    """Restore the names of each mesh whose hosts file no helper is watching, and return whether any were missing."""
     has_restored = False
     for link in _list_blocking_links():
         helper_unit = os.path.basename(link).removesuffix(".service").replace("-block", "-privhelper", 1)
-        running = find_helper_of_service(helper_unit)
-        files = list_hosts_files(running.settings["interface"]) if running else ()
-        if running is not None and running.settings["hosts-file-id"] in map(identify_file, files):
+        if _is_watching_hosts_file(helper_unit):
             continue
+
         try:
-            wanted = parse_arguments(*read_command(read_properties(helper_unit)))
+            words, variables = read_command(read_properties(helper_unit))
+            wanted = parse_arguments(words, variables)
             if wanted.pinned.etc_hosts and restore_names(wanted.pinned, wanted.key_dir):
                 report(f"restored the nodes' names in {wanted.pinned.hosts_file}")
                 count_removal(wanted.pinned.interface)
@@ -154,33 +184,51 @@ def _restore_held_names_once(report: Callable[[str], None]) -> bool:
     return has_restored
 
 
+def _is_watching_hosts_file(helper_unit: str) -> bool:
+    """Return whether the helper is running, and its hosts file hasn't been replaced since it started."""
+    running = find_helper_of_service(helper_unit)
+    if running is None:
+        return False
+    paths = list_hosts_files(running.settings["interface"])
+    watched_id = running.settings["hosts-file-id"]
+    return any(identify_file(path) == watched_id for path in paths)
+
+
 def stop_guarding_at_boot(helper_unit: str) -> None:
     """Undo `_guard_at_boot`, and make sure that no names are being restored any more. Raises UserError."""
     with suppress(FileNotFoundError):
         os.unlink(_locate_blocking_link(helper_unit))
-    is_last = not _list_blocking_links()
-    if is_last:
+
+    units = [os.path.basename(_HOSTS_LINK)]
+    is_last_mesh = not _list_blocking_links()
+    if is_last_mesh:
         with suppress(FileNotFoundError):
             os.unlink(_HOSTS_LINK)
         with suppress(OSError):  # other units may use it too
             os.rmdir(os.path.dirname(_HOSTS_LINK))
-    run_program("systemctl", "stop", os.path.basename(_HOSTS_LINK), *(["wesher-hosts.path"] if is_last else []))
+        units.append("wesher-hosts.path")
+    run_program("systemctl", "stop", *units)
 
 
 def _guard_at_boot(helper_unit: str) -> None:
     """Have the addresses blocked and the names restored at boot until `wesher leave`, even if the service is disabled,
     because the names stay in the hosts file. A read-only /etc is no reason not to start."""
-    for link in (_locate_blocking_link(helper_unit), _HOSTS_LINK) if "-privhelper" in helper_unit else ():
-        template = re.sub("@.*", "@.service", os.path.basename(link))
-        if units := [path for folder in _UNIT_DIRECTORIES if os.path.exists(path := f"{folder}/{template}")]:
+    if "-privhelper" not in helper_unit:
+        return
+    for link in (_locate_blocking_link(helper_unit), _HOSTS_LINK):
+        unit_file_name = re.sub("@.*", "@.service", os.path.basename(link))  # an instance has its template's
+        candidates = [f"{directory}/{unit_file_name}" for directory in _UNIT_DIRECTORIES]
+        unit_files = [path for path in candidates if os.path.exists(path)]
+        if unit_files:
             with suppress(OSError), umask(0o022):
                 os.makedirs(os.path.dirname(link), mode=0o755, exist_ok=True)
-                os.symlink(units[0], link)
+                os.symlink(unit_files[0], link)
 
 
 def _locate_blocking_link(helper_unit: str) -> str:
     """Return the link by which every boot runs the blocking unit of a helper such as wesher-privhelper@lab."""
-    return f"/etc/systemd/system/sysinit.target.wants/{helper_unit.replace('-privhelper', '-block', 1)}.service"
+    blocking_unit = helper_unit.replace("-privhelper", "-block", 1)
+    return f"/etc/systemd/system/sysinit.target.wants/{blocking_unit}.service"
 
 
 def _list_blocking_links() -> list[str]:
@@ -189,12 +237,15 @@ def _list_blocking_links() -> list[str]:
 
 def _remove_abandoned_names(pinned: Pinned) -> None:
     """Remove the names from the hosts files that the helper no longer manages. Nothing would release them there."""
-    for path in dict.fromkeys((*list_hosts_files(pinned.interface), OPTIONS_BY_NAME["hosts-file"].default)):
-        if not pinned.etc_hosts or os.path.realpath(path) != os.path.realpath(pinned.hosts_file):
-            try:
-                remove_names(path, make_banner(pinned.interface))
-            except OSError as error:
-                messages.warn(f"cannot remove the nodes' names from {path}: {error.strerror}; delete those lines")
+    paths = [*list_hosts_files(pinned.interface), OPTIONS_BY_NAME["hosts-file"].default]
+    for path in dict.fromkeys(paths):
+        is_managed = pinned.etc_hosts and os.path.realpath(path) == os.path.realpath(pinned.hosts_file)
+        if is_managed:
+            continue
+        try:
+            remove_names(path, make_banner(pinned.interface))
+        except OSError as error:
+            messages.warn(f"cannot remove the nodes' names from {path}: {error.strerror}; delete those lines")
 
 
 def remove_abandoned_tunnels(helper_unit: str, report: Callable[[str], None]) -> None:
@@ -214,9 +265,10 @@ def remove_abandoned_tunnels(helper_unit: str, report: Callable[[str], None]) ->
 
 def _update_recorded_name(settings: Settings) -> None:
     """Tell the helper, which can't read the state file, whether the node has been approved and under which name."""
-    owners, net, key_dir, interface = (
-        _parse_if_valid(name, settings.get_text(name)) for name in ("owner", "overlay-net", "key-dir", "interface")
-    )
+    owners = settings.parse_if_valid("owner")
+    net = settings.parse_if_valid("overlay-net")
+    key_dir = settings.parse_if_valid("key-dir")
+    interface = settings.parse_if_valid("interface")
     if owners and net and key_dir and interface:
         from wesher.launcher.approved_name import record_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
 
@@ -226,10 +278,10 @@ def _update_recorded_name(settings: Settings) -> None:
 
 def _provide_wireguard(helper_unit: str, wanted: HelperArguments) -> None:
     """Start wireguard-go if the helper would find no WireGuard. The installer can't settle that, because the host may
-    boot another kernel than it saw. Raises UserError."""
+    later boot a different kernel. Raises UserError."""
     with suppress(OSError):
         socket.if_nametoindex(wanted.pinned.interface)
-        return
+        return  # the interface already exists
     if wanted.wireguard_mode == "kernel" or try_kernel_wireguard(wanted.wireguard_mode) or are_modules_removed():
         return  # the helper reports whatever is wrong
     _run_job("start", _name_wireguard_go_unit(helper_unit))
@@ -272,19 +324,23 @@ def _migrate_interface_state(
     state, the node would found a new mesh."""
     interface = wanted.pinned.interface
     report(f"interface {former} is now called {interface}")
-    # The record comes last, because after a power cut it is what shows that the rename is unfinished.
+
+    # The record of blocked addresses comes last, because after a power cut it shows that the rename is unfinished.
     files = [(agent.options.get_text("state-dir"), suffix) for suffix in ("json", "json.relay")]
     files += [(wanted.key_dir, suffix) for suffix in ("key", "name", "revoked", "names", "blocked")]
     for directory, suffix in files:
-        old, new = f"{directory}/{former}.{suffix}", f"{directory}/{interface}.{suffix}"
+        old = f"{directory}/{former}.{suffix}"
+        new = f"{directory}/{interface}.{suffix}"
         try:
             if os.path.lexists(old) and not os.path.lexists(new):
                 os.rename(old, new)
         except OSError as error:
             raise messages.UserError(f"cannot rename {old}: {error.strerror}") from None
+
     _block_addresses(wanted.pinned, wanted.key_dir)
     unblock_as_root(former)
-    _block_addresses(wanted.pinned, wanted.key_dir)  # IPv6 has room for only one such route to an address
+    # IPv6 has room for only one blocking route to an address, so those can only be added now that the old are gone.
+    _block_addresses(wanted.pinned, wanted.key_dir)
 
 
 def _is_current(running: Mapping[str, str], wanted: HelperArguments) -> bool:
