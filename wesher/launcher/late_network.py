@@ -24,7 +24,8 @@ _POLL_INTERVAL_S: Final = 0.2
 
 def wait_for_address(choose: Callable[[], BindAddress]) -> BindAddress:
     """Call `choose` until it returns an address that can be bound. Raises the last LaunchError after the timeout."""
-    deadline, is_reported = time.monotonic() + ADDRESS_TIMEOUT_S, False
+    deadline = time.monotonic() + ADDRESS_TIMEOUT_S
+    is_reported = False
     while True:
         try:
             return _require_bindable(choose())

@@ -116,46 +116,54 @@ def launch(plan: LaunchPlan) -> NoReturn:
     _reset_process_and_check_host(plan, (plan.agent_user, plan.helper_user))
     if plan.pinned.allow:
         choose_table_flags(has_store=False)  # an old kernel is refused before anything has been created
+
     sockets = _open_and_store_sockets(plan)
     in_kernel = _run_preflight(plan)
     _hand_over_directories(plan)
-    hosts = open_hosts_file_or_warn(plan.pinned)
+    hosts_fd = open_hosts_file_or_warn(plan.pinned)
     _update_recorded_name(plan)
     node_keys = open_node_keys(plan.pinned, plan.key_dir, plan.helper_user)
+
     kill_pipe_reader, kill_pipe_writer = os.pipe()
     egress, table_fds = _confine_agent(plan)
-    # An exit releases the last file descriptor first, so the agent is killed before its table goes.
-    output = start_log_process(plan.helper_user, config.sandbox, *table_fds, kill_pipe_reader)
+    # The log process holds the agent's egress table, and the pipe whose closing kills the agent. An exit releases the
+    # last file descriptor first, so the agent is killed before its table goes.
+    log_fd = start_log_process(plan.helper_user, config.sandbox, *table_fds, kill_pipe_reader)
+
     block_signals()  # from here on, a signal must not kill us and leave the link behind
     try:
         agents_end, helpers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         refuse_passed_fds(helpers_end)
         # The agent goes first, because its imports take longest. It waits for the helper, and dies with this process.
-        children = [_start_agent(plan, agents_end.fileno(), output, sockets)]
-        kill_when_pipe_closes(kill_pipe_reader, kill_pipe_writer, children[0])
+        agent_pid = _start_agent(plan, agents_end.fileno(), log_fd, sockets)
+        kill_when_pipe_closes(kill_pipe_reader, kill_pipe_writer, agent_pid)
         agents_end.close()
+
+        child_pids = [agent_pid]
         uapi = None
         if not in_kernel:
-            pid, uapi = wireguard_go.start(
-                plan.pinned.interface, plan.helper_user, config.log_level, output, config.sandbox
+            wireguard_go_pid, uapi = wireguard_go.start(
+                plan.pinned.interface, plan.helper_user, config.log_level, log_fd, config.sandbox
             )
-            children.append(pid)
+            child_pids.append(wireguard_go_pid)
+
         from wesher.launcher.wireguard import link_setup  # noqa: PLC0415 - while the other processes start
 
+        link = link_setup.set_up_link(plan.pinned, uapi, node_keys.private_key, keep=False)
         helper_process.exec_helper(
             helper_process.HelperConfig(
                 pinned=plan.pinned,
                 user=plan.helper_user,
-                link=link_setup.set_up_link(plan.pinned, uapi, node_keys.private_key, keep=False),
+                link=link,
                 node_keys=node_keys,
                 key_dir=plan.key_dir,
-                hosts_fd=hosts,
-                log_fd=output,
+                hosts_fd=hosts_fd,
+                log_fd=log_fd,
                 log_level=config.log_level,
                 log_format=config.log_format,
                 sandbox=config.sandbox,
                 agent_connection=helpers_end,
-                child_pids=tuple(children),
+                child_pids=tuple(child_pids),
                 kept_open_fds=(kill_pipe_writer,),
                 cluster_port=str(config.cluster_port),
                 guests=plan.guests,
@@ -171,20 +179,25 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
     """Set up sockets and directories, and exec the agent for the helper at `helper_socket`. Raises LaunchError."""
     _reset_process_and_check_host(plan, (plan.agent_user,))
     sockets = _open_and_store_sockets(plan)
+
     deadline = time.monotonic() + (HELPER_START_TIMEOUT_S if is_in_container() else 0)
     # Catch a wrong path before anything is created. Connecting has to wait until we have the agent's uid.
     _await_helper(os.stat, helper_socket, deadline)
+
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
     _hand_over_directories(plan)
-    out, err = _open_agent_output(plan)
-    environment = build_main_environment(err)
-    install_fds([open_dev_null(), out, err, connection.detach(), *_prepare_agent_fds(plan, sockets)])
+    stdout, stderr = _open_agent_output(plan)
+    environment = build_main_environment(stderr)
+    install_fds([open_dev_null(), stdout, stderr, connection.detach(), *_prepare_agent_fds(plan, sockets)])
+
     plan.agent_user.assume()
     _limit_agent_resources(plan)
+
     # The helper checks the uid of the process that connects, so this can't happen any earlier.
     connection = socket.socket(fileno=HELPER_FD)
     _await_helper(connection.connect, helper_socket, deadline)
     connection.detach()
+
     block_signals()
     exec_python_module(AGENT_MODULE, environment)
 
@@ -194,9 +207,13 @@ def launch_wireguard_go(interface: str, users: str, sandbox_mode: str) -> NoRetu
     _reset_process_state()
     if not has_capability(NET_ADMIN):
         raise LaunchError("wireguard-go needs CAP_NET_ADMIN to create its interface; start it as root")
+
     try:
         check_kernel_support(sandbox_mode)
-        user = resolve_users(users)[1] if has_capability(SETUID) else Credentials(os.getuid(), os.getgid())
+        if has_capability(SETUID):
+            _, user = resolve_users(users)  # the helper's
+        else:
+            user = Credentials(os.getuid(), os.getgid())
         if user.uid == 0:
             messages.warn("wireguard-go keeps uid 0; to let it change, add the capabilities SETGID, SETPCAP and SETUID")
         wireguard_go.exec_wireguard_go(interface, user, sandbox_mode)
@@ -214,12 +231,14 @@ def _open_agent_output(plan: LaunchPlan) -> tuple[int, int]:
 
 
 def _await_helper(attempt: Callable[[str], object], path: str, deadline: float) -> None:
-    """Repeat `attempt` on the helper's socket for as long as the helper may just be starting. Raises LaunchError."""
+    """Call `attempt` with the `path` of the helper's socket until it succeeds. Raises LaunchError at the `deadline`, or
+    at once for an error that doesn't mean that the helper may just be starting."""
     while True:
         try:
             attempt(path)
         except OSError as error:
-            if not isinstance(error, FileNotFoundError | ConnectionRefusedError) or time.monotonic() >= deadline:
+            may_be_starting = isinstance(error, FileNotFoundError | ConnectionRefusedError)
+            if not may_be_starting or time.monotonic() >= deadline:
                 raise LaunchError(
                     f"no helper answers on {path}: {error.strerror}; start wesher-privhelper, or correct the path"
                 ) from None
@@ -257,13 +276,15 @@ def _run_preflight(plan: LaunchPlan) -> bool:
         if not in_kernel:
             wireguard_go.find_program()
         preflight.check_port(EXIT_TIMEOUT_S)
+
     if warning is not None:
         messages.warn(warning)
     return in_kernel
 
 
 def _update_recorded_name(plan: LaunchPlan) -> None:
-    """If that leaves none, `open_node_keys` records the pinned one."""
+    """In a mesh with an owner, update the name that is recorded with the node key (approved_name.py). If that leaves no
+    name, `open_node_keys` records the pinned one."""
     pinned = plan.pinned
     if pinned.owners:
         from wesher.launcher.approved_name import record_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
@@ -274,15 +295,28 @@ def _update_recorded_name(plan: LaunchPlan) -> None:
 
 
 def _confine_agent(plan: LaunchPlan) -> tuple[Egress | None, list[int]]:
-    """Load the egress table, and return what it enforces and the file descriptor that owns it. The log process holds
-    that, and the agent dies with it. An agent that runs as the operator can't be told from their other programs."""
-    config, pinned = plan.agent_config, plan.pinned
-    if config.sandbox == SANDBOX_OFF or plan.agent_user == plan.helper_user or (owner := open_owner()) is None:
+    """Load the egress table, which limits where the agent can connect. Return what it enforces, or None if there is no
+    table, and the file descriptor that was opened to own it, if any.
+
+    The log process must hold that file descriptor, because the agent dies with that process. An agent that runs as the
+    operator gets no table, because it can't be told from their other programs.
+    """
+    config = plan.agent_config
+    pinned = plan.pinned
+    if config.sandbox == SANDBOX_OFF or plan.agent_user == plan.helper_user:
         return None, []
+    owner = open_owner()
+    if owner is None:
+        return None, []
+
     egress = Egress(plan.agent_user.uid, pinned.interface, pinned.wireguard_port, config.destinations)
-    # The last run's log process may be stuck on a paused terminal, and still own a table.
-    is_loaded = load_owned_table(egress, owner, name_table(f"{pinned.interface}.{os.getpid()}")) or load_table(egress)
-    return egress if is_loaded else None, [owner.detach()]
+    # The name has our pid, because the last run's log process may be stuck on a paused terminal, and still own a table.
+    table = name_table(f"{pinned.interface}.{os.getpid()}")
+    is_loaded = load_owned_table(egress, owner, table)
+    if not is_loaded:
+        is_loaded = load_table(egress)
+    enforced = egress if is_loaded else None
+    return enforced, [owner.detach()]
 
 
 def _hand_over_directories(plan: LaunchPlan) -> None:
@@ -297,6 +331,7 @@ def _open_and_store_sockets(plan: LaunchPlan) -> list[int]:
     with act_as(plan.agent_user):  # a firewall may filter packets by the owner of their socket
         sockets = plan.open_sockets(restored)
     store_sockets(sockets, manager)
+
     if plan.agent_config.is_relay:
         try:
             with act_as(plan.agent_user):
@@ -324,8 +359,8 @@ def _limit_agent_resources(plan: LaunchPlan) -> None:
         set_resource_limits(MAX_AGENT_OPEN_FDS, allow_threads=True)
 
 
-def _start_agent(plan: LaunchPlan, socket_fd: int, output: int, sockets: Sequence[int]) -> int:
-    """Spawn the agent and return its pid. `socket_fd` connects it to the helper, and `output` to the log process."""
+def _start_agent(plan: LaunchPlan, socket_fd: int, log_fd: int, sockets: Sequence[int]) -> int:
+    """Spawn the agent and return its pid. `socket_fd` connects it to the helper, and `log_fd` to the log process."""
     agent_fds = _prepare_agent_fds(plan, sockets)
 
     def before_exec() -> None:
@@ -336,10 +371,12 @@ def _start_agent(plan: LaunchPlan, socket_fd: int, output: int, sockets: Sequenc
 
     # If the operator pauses the terminal with Ctrl-S, the agent must drop log lines and keep sending acks. The pipe is
     # reopened so that O_NONBLOCK doesn't affect the other processes.
-    out, err = reopen_for_append(output, os.O_NONBLOCK), reopen_for_append(output, os.O_NONBLOCK)
-    environment = BASE_ENVIRONMENT | messages.get_journal_environment(err)
+    stdout = reopen_for_append(log_fd, os.O_NONBLOCK)
+    stderr = reopen_for_append(log_fd, os.O_NONBLOCK)
+
+    environment = BASE_ENVIRONMENT | messages.get_journal_environment(stderr)
     command = [sys.executable, "-I", "-m", AGENT_MODULE]
-    pid = spawn(command, environment, [open_dev_null(), out, err, socket_fd, *agent_fds], before_exec)
+    pid = spawn(command, environment, [open_dev_null(), stdout, stderr, socket_fd, *agent_fds], before_exec)
     for fd in agent_fds:
         os.close(fd)
     return pid

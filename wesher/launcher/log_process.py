@@ -32,8 +32,9 @@ _READ_AT_START: Final = ("/etc/ld.so.cache",)
 _MAX_OPEN_FDS: Final = 32
 
 
-def start_log_process(user: Credentials, sandbox_mode: str, *held: int) -> int:
-    """Start the log process as `user`, and return the write end of its pipe. It merely keeps `held` open."""
+def start_log_process(user: Credentials, sandbox_mode: str, *held_fds: int) -> int:
+    """Start the log process as `user`, and return the write end of its pipe. The process also gets `held_fds`, which it
+    merely keeps open for as long as it lives."""
     reader, writer = os.pipe()
 
     def before_exec() -> None:
@@ -42,6 +43,7 @@ def start_log_process(user: Credentials, sandbox_mode: str, *held: int) -> int:
         user.assume()
         if sandbox_mode == SANDBOX_OFF:
             return
+
         prepared = prepare_sandbox(sandbox_mode, LOG_PROFILE, Grants(read=_READ_AT_START, execute=_PROGRAM_DIRECTORIES))
         drop_privileges()
         set_resource_limits(_MAX_OPEN_FDS, allow_threads=True)
@@ -50,11 +52,12 @@ def start_log_process(user: Credentials, sandbox_mode: str, *held: int) -> int:
     errors = reopen_for_append(2)
     # No locale, because its tables would take as much memory as the program.
     command = _BUSYBOX_COMMAND if _is_cat_from_busybox() else COMMAND
-    spawn(command, BASE_ENVIRONMENT | {"LANG": "C"}, [reader, errors, errors, *held], before_exec)
+    spawn(command, BASE_ENVIRONMENT | {"LANG": "C"}, [reader, errors, errors, *held_fds], before_exec)
     os.close(reader)
     return writer
 
 
 def _is_cat_from_busybox() -> bool:
-    cat, busybox = find_program("cat"), find_program("busybox")
+    cat = find_program("cat")
+    busybox = find_program("busybox")
     return cat is not None and busybox is not None and os.path.samefile(cat, busybox)

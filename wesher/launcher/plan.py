@@ -59,29 +59,36 @@ _CAPABILITIES_TO_CHANGE_USER: Final = {"CAP_SETUID": SETUID, "CAP_SETGID": SETGI
 def make_plan(options: StartOptions) -> LaunchPlan:
     """Check the options against each other and this host, print any warnings, and return the plan. As a systemd
     service, first wait for an address. Raises OptionConflict, LaunchError or BadKeyFile."""
-    for remark in list_environment_warnings(options):
-        messages.warn(remark)
+    for warning in list_environment_warnings(options):
+        messages.warn(warning)
     check_option_conflicts(options)
+
     is_service = options.has_separate_helper and "NOTIFY_SOCKET" in os.environ
-    bound, no_address_error = _await_bind_address(options) if is_service else (choose_bind_address(options), "")
-    pinned = pin_options(options, bound)
+    if is_service:
+        bind_address, no_address_error = _await_bind_address(options)
+    else:
+        bind_address = choose_bind_address(options)
+        no_address_error = ""
+
+    pinned = pin_options(options, bind_address)
     key = read_given_key(options, messages.warn)
     agent, helper = choose_users(options)
-    path = options.control_socket
-    if is_daemon_running(path):
-        raise LaunchError(
-            f"wesher is already running on interface {pinned.interface} ({path} answers); stop it, or choose another "
-            "--interface"
-        )
-    config = make_agent_config(options, bound, key)
-    config = replace(config, is_service=is_service, no_address_error=no_address_error)
-    # A quadlet is a service too, but its containers stop in any order.
-    config = replace(config, stops_before_helper=is_service and not is_in_container())
-    open_sockets = partial(open_gossip_sockets, bound.bind, options.cluster_port)
+    _check_not_running(options.control_socket, pinned.interface)
+
+    config = replace(
+        make_agent_config(options, bind_address, key),
+        is_service=is_service,
+        no_address_error=no_address_error,
+        # A quadlet (a container that systemd runs) is a service too, but the containers stop in any order.
+        stops_before_helper=is_service and not is_in_container(),
+    )
+
+    open_sockets = partial(open_gossip_sockets, bind_address.bind, options.cluster_port)
     metrics = options.metrics
     if metrics is not None and not no_address_error:
         config = replace(config, has_metrics_for_overlay=is_for_overlay(metrics, pinned.overlay_net))
         open_sockets = partial(open_with_metrics, open_sockets, metrics, pinned.overlay_net)
+
     return LaunchPlan(
         pinned=pinned,
         wireguard_mode=options.wireguard,
@@ -95,8 +102,17 @@ def make_plan(options: StartOptions) -> LaunchPlan:
     )
 
 
+def _check_not_running(control_socket: str, interface: str) -> None:
+    if is_daemon_running(control_socket):
+        raise LaunchError(
+            f"wesher is already running on interface {interface} ({control_socket} answers); stop it, or choose "
+            "another --interface"
+        )
+
+
 def _await_bind_address(options: StartOptions) -> tuple[BindAddress, str]:
-    """Return the address and "". If none appears, return a loopback address, which serves nothing, and the error."""
+    """Wait for an address to bind, and return it and "". If none appears, return a loopback address, which serves
+    nothing, and the error message."""
     try:
         return wait_for_address(partial(choose_bind_address, options)), ""
     except LaunchError as error:
@@ -104,6 +120,7 @@ def _await_bind_address(options: StartOptions) -> tuple[BindAddress, str]:
 
 
 def make_agent_config(options: StartOptions, bind_address: BindAddress, key: bytes | None) -> AgentConfig:
+    """Return the agent's configuration, as far as it follows from the options. `key` is the cluster key, if any."""
     return AgentConfig(
         cluster_key=key,
         join=options.join,
@@ -137,41 +154,58 @@ def make_agent_config(options: StartOptions, bind_address: BindAddress, key: byt
 
 
 def _is_advertised_addr_automatic(options: StartOptions) -> bool:
-    given = options.bind_addr
-    return options.advertise_addr is None and (given is None or given.is_unspecified)
+    bind_addr = options.bind_addr
+    return options.advertise_addr is None and (bind_addr is None or bind_addr.is_unspecified)
 
 
 def list_environment_warnings(options: StartOptions) -> list[str]:
     """Return warnings about unknown environment variables and WESHER_INIT."""
-    found = []
+    warnings = []
     unknown = find_unknown_variables(os.environ)
     if unknown:
-        found.append(f"unknown environment variables are ignored: {', '.join(unknown)}")
+        warnings.append(f"unknown environment variables are ignored: {', '.join(unknown)}")
     if options.init and "init" not in options.command_line_names:
-        found.append("WESHER_INIT is set, so every start creates a new mesh; unset it after the first start")
-    return found
+        warnings.append("WESHER_INIT is set, so every start creates a new mesh; unset it after the first start")
+    return warnings
 
 
 def _list_expected_options(options: StartOptions) -> tuple[tuple[str, str], ...]:
-    """Return what the helper must agree on: the interface, the owner, and every pinned option set for this agent."""
+    """Return the options on which a separate helper must agree with this agent, as pairs of name and value: the
+    interface, the owner, and every pinned option that is set for this agent."""
     shared = {option.name for option in PINNED_OPTIONS} - set(HELPER_ONLY_OPTIONS)
     names = shared & {*options.explicit_names, "interface", "owner"}
-    return tuple((name, describe_value(getattr(options, OPTIONS_BY_NAME[name].field_name))) for name in sorted(names))
+
+    expected = []
+    for name in sorted(names):
+        value = getattr(options, OPTIONS_BY_NAME[name].field_name)
+        expected.append((name, describe_value(value)))
+    return tuple(expected)
 
 
 def pin_options(options: StartOptions, bind_address: BindAddress) -> Pinned:
     """Return the options that no request can change later, including the node's name. Raises OptionConflict."""
     try:
-        address = bind_address.public if bind_address.bind.is_unspecified else bind_address.bind
-        is_named = options.ip_as_name and address is not None
         check_subnets("routes", [route.network for route in options.routes], options.overlay_net)
-        name = _find_kept_name(options) or NODE_NAME_OPTION.parse(str(address) if is_named else socket.gethostname())
-        return build_pinned(name, options)
+        return build_pinned(_choose_node_name(options, bind_address), options)
     except ValueError as error:
         raise OptionConflict(str(error)) from None
 
 
+def _choose_node_name(options: StartOptions, bind_address: BindAddress) -> str:
+    """Return the name that an approved node keeps, or else its address with --ip-as-name, or else the host name.
+    Raises ValueError if that isn't a valid node name."""
+    kept_name = _find_kept_name(options)
+    if kept_name:
+        return kept_name
+
+    address = bind_address.public if bind_address.bind.is_unspecified else bind_address.bind
+    is_named_by_address = options.ip_as_name and address is not None
+    name: str = NODE_NAME_OPTION.parse(str(address) if is_named_by_address else socket.gethostname())
+    return name
+
+
 def _find_kept_name(options: StartOptions) -> str:
+    """Return the name that this node keeps because it has been approved (approved_name.py), or "" if there is none."""
     if not options.owner:
         return ""
     from wesher.launcher.approved_name import find_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
@@ -182,25 +216,27 @@ def _find_kept_name(options: StartOptions) -> str:
 
 def choose_bind_address(options: StartOptions) -> BindAddress:
     """Return the address that gossip binds, and the one that it initially advertises. Raises LaunchError."""
-    named, advertised = options.bind_addr, options.advertise_addr
-    is_named = named is not None and not named.is_unspecified
+    bind_addr = options.bind_addr
+    is_specific = bind_addr is not None and not bind_addr.is_unspecified
     try:
-        guests = {} if is_named else find_guest_interfaces()
+        guest_interfaces = {} if is_specific else find_guest_interfaces()
     except OSError as error:
         raise LaunchError(
             f"this host's addresses cannot be read: {error.strerror}; allow netlink sockets, or set --bind-addr"
         ) from None
-    with closing(InterfaceReader(guests, options.interface)) as interfaces:
-        found = interfaces.read()
+    with closing(InterfaceReader(guest_interfaces, options.interface)) as interfaces:
+        host_addresses = interfaces.read()
+
     try:
-        bound = select_bind_address(named, options.bind_iface, found, find_default_route_sources())
+        chosen = select_bind_address(bind_addr, options.bind_iface, host_addresses, find_default_route_sources())
     except NoAddress as error:
-        if advertised is None or options.bind_iface is not None:
+        if options.advertise_addr is None or options.bind_iface is not None:
             raise LaunchError(str(error)) from None
-        bound = BindAddress(named or IPv4Address(0), b"")
-    if advertised is not None:
-        bound = replace(bound, advertised=advertised.packed, why="from --advertise-addr")
-    return replace(bound, guest_interfaces=guests)
+        chosen = BindAddress(bind_addr or IPv4Address(0), b"")  # --advertise-addr supplies what is missing
+
+    if options.advertise_addr is not None:
+        chosen = replace(chosen, advertised=options.advertise_addr.packed, why="from --advertise-addr")
+    return replace(chosen, guest_interfaces=guest_interfaces)
 
 
 def read_given_key(options: StartOptions, warn: Callable[[str], None]) -> bytes | None:
@@ -215,9 +251,14 @@ def find_key_file(options: StartOptions) -> str | None:
     """Return the path of --cluster-key-file or, if no key is set at all, of the systemd credential if there is one."""
     if options.cluster_key_file is not None:
         return options.cluster_key_file
+    if options.cluster_key is not None:
+        return None
+
     directory = os.environ.get("CREDENTIALS_DIRECTORY", "")
     credential = f"{directory}/cluster-key"
-    return credential if options.cluster_key is None and directory.startswith("/") and _is_given(credential) else None
+    if directory.startswith("/") and _is_given(credential):
+        return credential
+    return None
 
 
 def _is_given(credential: str) -> bool:
@@ -240,6 +281,7 @@ def choose_users(options: StartOptions) -> tuple[Credentials, Credentials]:
     if os.geteuid() == 0:
         _check_root_capabilities(options)
         return choose_users_as_root(options)
+
     if "user" in options.command_line_names:
         raise OptionConflict("--user needs root; start wesher as root, or remove --user")
     if not options.has_separate_helper and not has_capability(NET_ADMIN):
@@ -247,8 +289,8 @@ def choose_users(options: StartOptions) -> tuple[Credentials, Credentials]:
             "wesher must be started as root, or with CAP_NET_ADMIN, to create a network interface; use sudo, or pass "
             "--helper-socket if wesher-privhelper is running"
         )
-    me = Credentials(os.getuid(), os.getgid())
-    return me, me
+    current_user = Credentials(os.getuid(), os.getgid())
+    return current_user, current_user
 
 
 def choose_users_as_root(options: StartOptions) -> tuple[Credentials, Credentials]:
@@ -265,7 +307,8 @@ def choose_users_as_root(options: StartOptions) -> tuple[Credentials, Credential
 def _check_root_capabilities(options: StartOptions) -> None:
     """Raise LaunchError if root lacks a capability, as it may in a container."""
     needed = {} if options.has_separate_helper else {"CAP_NET_ADMIN": NET_ADMIN}
-    missing = [name for name, number in (needed | _CAPABILITIES_TO_CHANGE_USER).items() if not has_capability(number)]
+    needed |= _CAPABILITIES_TO_CHANGE_USER
+    missing = [name for name, number in needed.items() if not has_capability(number)]
     if missing:
         raise LaunchError(
             f"root lacks these capabilities: {', '.join(missing)}; add them (in a container: --cap-add), or run helper "

@@ -58,12 +58,15 @@ def take_listen_fds(environment: Mapping[str, str], pid: int) -> list[tuple[str,
     count = environment.get("LISTEN_FDS", "")
     if environment.get("LISTEN_PID") != str(pid) or not count.isdigit():
         return []
+
     names = environment.get("LISTEN_FDNAMES", "").split(":")
-    found = []
+    passed = []
     for i in range(int(count)):
-        os.set_inheritable(_FIRST_LISTEN_FD + i, False)
-        found.append((names[i] if i < len(names) else "", _FIRST_LISTEN_FD + i))
-    return found
+        fd = _FIRST_LISTEN_FD + i
+        name = names[i] if i < len(names) else ""
+        os.set_inheritable(fd, False)
+        passed.append((name, fd))
+    return passed
 
 
 def take_hosts_file_from_stdin(path: str) -> int | None:
@@ -74,13 +77,18 @@ def take_hosts_file_from_stdin(path: str) -> int | None:
     and the same `StandardOutput=`, it opens the file read-write as root before it changes the uid.
     """
     try:
-        stdin, hosts = os.fstat(0), os.stat(path)
+        stdin = os.fstat(0)
+        hosts = os.stat(path)
     except OSError:
         return None
     is_hosts_file = stat.S_ISREG(stdin.st_mode) and os.path.samestat(stdin, hosts)
-    if not is_hosts_file or fcntl.fcntl(0, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDWR:
+    if not is_hosts_file:
         return None
-    moved = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, _FIRST_LISTEN_FD)
+    access_mode = fcntl.fcntl(0, fcntl.F_GETFL) & os.O_ACCMODE
+    if access_mode != os.O_RDWR:
+        return None
+
+    hosts_fd = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, _FIRST_LISTEN_FD)
     null = os.open(os.devnull, os.O_RDWR)
     os.dup2(null, 0)
     # Without StandardError=, standard error is the same file too, and log lines would end up in it.
@@ -88,7 +96,7 @@ def take_hosts_file_from_stdin(path: str) -> int | None:
         if os.path.samestat(os.fstat(number), stdin):
             os.dup2(null, number)
     os.close(null)
-    return moved
+    return hosts_fd
 
 
 def restore_sockets(environment: Mapping[str, str], manager: ServiceManager) -> list[socket.socket]:
@@ -96,29 +104,34 @@ def restore_sockets(environment: Mapping[str, str], manager: ServiceManager) -> 
     passed = take_listen_fds(environment, os.getpid())
     if not passed:
         return []
-    for name in {name for name, _ in passed}:  # a hostile agent may have stored its connection to the helper
+
+    # Drop whatever is stored under any name, because a hostile agent may have stored its connection to the helper.
+    stored_names = {name for name, _ in passed}
+    for name in stored_names:
         manager.send(f"FDSTOREREMOVE=1\nFDNAME={name}")
-    for fd in (fd for name, fd in passed if name != _FD_NAME):
-        os.close(fd)
+    for name, fd in passed:
+        if name != _FD_NAME:
+            os.close(fd)
     wait_for_barrier(manager)
+
     sockets = [socket.socket(fileno=fd) for name, fd in passed if name == _FD_NAME]
-    return sorted(sockets, key=lambda kept: kept.type, reverse=True)
+    return sorted(sockets, key=lambda restored: restored.type, reverse=True)  # SOCK_DGRAM > SOCK_STREAM
 
 
 def store_sockets(sockets: Sequence[socket.socket], manager: ServiceManager) -> None:
     """Have the service manager keep `sockets` for the next start, however this run ends."""
     # Without FDPOLL=0, systemd drops a socket that has a pending error, such as one from another node's closed port.
-    manager.send(f"FDSTORE=1\nFDNAME={_FD_NAME}\nFDPOLL=0", [kept.fileno() for kept in sockets])
+    manager.send(f"FDSTORE=1\nFDNAME={_FD_NAME}\nFDPOLL=0", [opened.fileno() for opened in sockets])
 
 
 def wait_for_barrier(manager: ServiceManager) -> None:
     """Wait until the service manager has read all earlier messages, which it signals by closing the socket we pass."""
-    ours, theirs = socket.socketpair()
-    manager.send("BARRIER=1", [theirs.fileno()])
-    theirs.close()
-    ours.settimeout(_BARRIER_TIMEOUT_S)
-    with ours, suppress(TimeoutError):
-        ours.recv(1)
+    our_end, managers_end = socket.socketpair()
+    manager.send("BARRIER=1", [managers_end.fileno()])
+    managers_end.close()
+    our_end.settimeout(_BARRIER_TIMEOUT_S)
+    with our_end, suppress(TimeoutError):
+        our_end.recv(1)
 
 
 def check_cluster_port(address: IPv4Address | IPv6Address, port: int) -> None:
@@ -161,9 +174,8 @@ def bind(
     if address == IPv4Address(0) and socket.has_dualstack_ipv6():
         address = IPv6Address(0)
     family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
-    is_bound = [opened.type for opened in restored_sockets] == [socket.SOCK_DGRAM, socket.SOCK_STREAM] and all(
-        _is_bound_as_wanted(opened, family, address, port) for opened in restored_sockets
-    )
+
+    is_bound = _are_reusable(restored_sockets, family, address, port)
     if is_bound:
         udp, tcp = restored_sockets
         with suppress(OSError):  # the last agent may have been a relay (agent/relay/batches.py)
@@ -173,24 +185,16 @@ def bind(
             _release_port(opened)
         udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         tcp = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+
     try:
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if not is_bound:
-            for opened in (udp, tcp):
-                if family == socket.AF_INET6:
-                    opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0 if address.is_unspecified else 1)
-                opened.bind((str(address), port))
+            _bind_new_socket(udp, family, address, port)
+            _bind_new_socket(tcp, family, address, port)
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)  # to discover nodes on the local link
-        # If ip_nonlocal_bind is set, the kernel binds any address.
-        if not address.is_unspecified and not is_of_this_host(address):
-            raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
-        # Report the local address at which each datagram arrived.
-        if family == socket.AF_INET6:
-            udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
-            udp.setsockopt(socket.IPPROTO_IPV6, IPV6_ADDR_PREFERENCES, PREFER_PUBLIC)
-        else:
-            udp.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
+        _check_is_local(address)
+        _set_address_options(udp, family)
         tcp.listen(128)
     except OSError:
         udp.close()
@@ -199,12 +203,45 @@ def bind(
     return udp, tcp
 
 
+def _bind_new_socket(opened: socket.socket, family: int, address: IPv4Address | IPv6Address, port: int) -> None:
+    """Bind the socket. On the IPv6 wildcard, it receives IPv4 too."""
+    if family == socket.AF_INET6:
+        opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0 if address.is_unspecified else 1)
+    opened.bind((str(address), port))
+
+
+def _check_is_local(address: IPv4Address | IPv6Address) -> None:
+    """Raise OSError unless `address` is a wildcard or this host's. With ip_nonlocal_bind, the kernel binds any."""
+    if not address.is_unspecified and not is_of_this_host(address):
+        raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
+
+
+def _set_address_options(udp: socket.socket, family: int) -> None:
+    """Have the socket report the local address at which each datagram arrived. With IPv6, also have it prefer to send
+    from a public address rather than a temporary one."""
+    if family == socket.AF_INET6:
+        udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+        udp.setsockopt(socket.IPPROTO_IPV6, IPV6_ADDR_PREFERENCES, PREFER_PUBLIC)
+    else:
+        udp.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
+
+
+def _are_reusable(sockets: Sequence[socket.socket], family: int, address: IPv4Address | IPv6Address, port: int) -> bool:
+    """Return whether these are a UDP and a TCP socket, in that order, and both are bound as `bind` would do it."""
+    types = [opened.type for opened in sockets]
+    if types != [socket.SOCK_DGRAM, socket.SOCK_STREAM]:
+        return False
+    return all(_is_bound_as_wanted(opened, family, address, port) for opened in sockets)
+
+
 def _is_bound_as_wanted(opened: socket.socket, family: int, address: IPv4Address | IPv6Address, port: int) -> bool:
     """Return whether the socket is already bound as `bind` would do it."""
     if opened.family != family or opened.getsockname()[:2] != (str(address), port):
         return False
-    only_ipv6 = family == socket.AF_INET6 and opened.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
-    return bool(only_ipv6) == (family == socket.AF_INET6 and not address.is_unspecified)
+    if family != socket.AF_INET6:
+        return True
+    is_dual_stack = not opened.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
+    return is_dual_stack == address.is_unspecified
 
 
 def _release_port(restored: socket.socket) -> None:
@@ -240,6 +277,7 @@ def open_relay_socket(gossip: socket.socket) -> socket.socket:
         else:
             relay.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
         relay.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
+
         for opened in (gossip, relay):
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         relay.bind(gossip.getsockname())
@@ -257,16 +295,17 @@ def _choose_metrics_address(endpoint: MetricsEndpoint, overlay_net: Network) -> 
     """Return the host and port to bind. The overlay address is assigned later and can change, so it becomes the
     wildcard, and the agent closes connections to any address but loopback and the overlay net."""
     wildcard = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"  # noqa: S104 - the agent checks each connection
-    return wildcard if is_for_overlay(endpoint, overlay_net) else str(endpoint.ip), endpoint.port
+    host = wildcard if is_for_overlay(endpoint, overlay_net) else str(endpoint.ip)
+    return host, endpoint.port
 
 
 def open_metrics_socket(endpoint: MetricsEndpoint, overlay_net: Network) -> socket.socket:
     """Return a listening socket for --metrics. Raises LaunchError."""
-    name = _choose_metrics_address(endpoint, overlay_net)
-    family = socket.AF_INET6 if ":" in name[0] else socket.AF_INET
-    is_dual = name[0] == "::" and socket.has_dualstack_ipv6()
+    host, port = _choose_metrics_address(endpoint, overlay_net)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    is_dual = host == "::" and socket.has_dualstack_ipv6()
     try:
-        return socket.create_server(name, family=family, backlog=_METRICS_BACKLOG, dualstack_ipv6=is_dual)
+        return socket.create_server((host, port), family=family, backlog=_METRICS_BACKLOG, dualstack_ipv6=is_dual)
     except OSError as error:
         reason = os.strerror(error.errno or 0)
         raise LaunchError(
@@ -284,12 +323,19 @@ def open_with_metrics(
 
     Failing to open the metrics socket is only a warning, because the tunnels may be the only way into this host.
     """
-    name = _choose_metrics_address(endpoint, overlay_net)
-    kept = [one for one in restored_sockets if one.type == socket.SOCK_STREAM and one.getsockname()[:2] == name]
-    sockets = [*open_gossip_sockets([opened for opened in restored_sockets if opened not in kept]), *kept]
-    if not kept:
+    metrics_address = _choose_metrics_address(endpoint, overlay_net)
+    for_metrics = []
+    for_gossip = []
+    for restored in restored_sockets:
+        if restored.type == socket.SOCK_STREAM and restored.getsockname()[:2] == metrics_address:
+            for_metrics.append(restored)
+        else:
+            for_gossip.append(restored)
+
+    gossip_sockets = open_gossip_sockets(for_gossip)
+    if not for_metrics:
         try:
-            sockets.append(open_metrics_socket(endpoint, overlay_net))
+            for_metrics.append(open_metrics_socket(endpoint, overlay_net))
         except LaunchError as error:
             messages.warn(str(error))
-    return sockets
+    return [*gossip_sockets, *for_metrics]

@@ -25,8 +25,10 @@ def spawn(
 ) -> int:
     """Fork and exec with `fds` as file descriptors 0, 1, 2 … and no others, and return the child's pid. If the exec
     fails, the child prints the error and exits."""
-    if (pid := os.fork()) != 0:
+    pid = os.fork()
+    if pid != 0:
         return pid
+
     try:
         install_fds(fds)
         before_exec()
@@ -52,12 +54,13 @@ def open_dev_null() -> int:
 
 def install_fds(fds: Sequence[int]) -> None:
     """Renumber `fds` as 0, 1, 2 … and close all others. Also set the umask, so that new files are private."""
-    above = len(fds)
+    first_unused = len(fds)
     os.umask(0o077)
-    safe = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(above, 16)) for fd in fds]
-    for number, fd in enumerate(safe):
+    # Copy them out of the way first, so that renumbering one can't overwrite another.
+    copies = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(first_unused, 16)) for fd in fds]
+    for number, fd in enumerate(copies):
         os.dup2(fd, number, inheritable=True)
-    close_fds_from(above)
+    close_fds_from(first_unused)
 
 
 def block_signals() -> None:
@@ -71,7 +74,9 @@ def block_signals() -> None:
 
 def restore_default_sigint() -> None:
     """Make SIGINT kill this process at once, like SIGTERM. A KeyboardInterrupt would upset the code that forks."""
-    signal.signal(signal.SIGINT, signal.getsignal(signal.SIGTERM) if os.getpid() == 1 else signal.SIG_DFL)
+    # The kernel applies no default action to process 1, as in a container, so that needs SIGTERM's handler.
+    handler = signal.getsignal(signal.SIGTERM) if os.getpid() == 1 else signal.SIG_DFL
+    signal.signal(signal.SIGINT, handler)
 
 
 def kill_when_pipe_closes(reader: int, writer: int, pid: int) -> None:
