@@ -125,8 +125,8 @@ def _prepare_helper_start(
 ) -> None:
     """Get ready for a helper that isn't running: finish a rename of its interface, and make sure that it has WireGuard.
     Raises UserError if that fails, or if a read-only file system would keep it from starting."""
-    # Don't let the helper try. On a slow host, each of its retries would restart the agent before that has had time to
-    # fail, and the boot would never finish.
+    # Fail here instead of letting the helper fail. On a slow host, each of its retries would restart the agent before
+    # that has had time to fail, and the boot would never finish.
     obstacle = find_read_only_obstacle(agent)
     if obstacle:
         raise messages.UserError(str(obstacle))
@@ -216,7 +216,8 @@ def _guard_at_boot(helper_unit: str) -> None:
     if "-privhelper" not in helper_unit:
         return
     for link in (_locate_blocking_link(helper_unit), _HOSTS_LINK):
-        unit_file_name = re.sub("@.*", "@.service", os.path.basename(link))  # an instance has its template's
+        # An instance such as wesher-block@lab.service has no file of its own, only its template.
+        unit_file_name = re.sub("@.*", "@.service", os.path.basename(link))
         candidates = [f"{directory}/{unit_file_name}" for directory in _UNIT_DIRECTORIES]
         unit_files = [path for path in candidates if os.path.exists(path)]
         if unit_files:

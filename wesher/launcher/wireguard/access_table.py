@@ -322,7 +322,7 @@ def _list_errors(pinned: Pinned) -> Iterator[bytes]:
         for subnet in pinned.accepted_subnets:
             far_end = nft.load_tracked_source(subnet, direction)
             is_in_subnet = far_end + nft.compare_network(subnet)
-            if subnet.version == overlay.version:  # the subnet may contain the overlay net
+            if subnet.version == overlay.version:  # the subnet may overlap the overlay net
                 is_in_subnet += far_end + nft.compare_network(overlay, Comparison.NOT_EQUAL)
             yield is_related + nft.match_icmp(subnet) + is_in_subnet
 
@@ -342,7 +342,7 @@ def _admit(overlay: Network, set_name: str, rule: AccessRule) -> bytes:
     """Return the nftables rule that grants the addresses in a set what the access `rule` allows. Nodes and guests share
     a chain with the rule's ports, which keeps the largest table within one message."""
     # The helper withdraws an address by adding and deleting it in one transaction. A lookup that overlaps the commit
-    # can find it even if it never was in the set. So there is a second one, which begins after the commit, and doesn't.
+    # can find it even if it never was in the set. So the rule looks twice: the second lookup begins after the commit.
     is_in_set = nft.load_source(overlay) + nft.look_up(set_name)
     conditions = nft.match_family(overlay) + is_in_set + is_in_set
     if rule.destination is not None:

@@ -291,7 +291,8 @@ def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> lis
 
 
 def _find_diverting_tables(routes: Sequence[bytes | None], link_index: int) -> set[bytes | None]:
-    """Return the RTA_TABLE attributes of those `routes` that don't leave through the link. None is not a route."""
+    """Return the RTA_TABLE attributes of those `routes` that don't leave through the link. A None among
+    `routes` stands for an address without a route, and is skipped."""
     tables = set()
     for body in routes:
         if body is None:
