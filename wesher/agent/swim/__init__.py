@@ -15,4 +15,9 @@ runs this without privileges, and it has no sockets, clock or randomness of its 
     user state    the part of a push/pull that memberlist leaves to the application, for wesher's own messages
     stranger      in a mesh with an owner: whoever has the cluster key, but no valid certificate (door.py)
     cut           a network partition
+    live          alive or suspect; a member that is dead or has left is *gone*
+    reap          to remove a member from the table, once it has been gone for a while
+    hidden        behind NAT or a firewall, so that it can't accept connections; all other nodes are *public*
+    detour        an address at which a member is reached, but which it doesn't advertise (address_book.py)
+    Go node       a node that runs the Go wesher, and knows nothing but memberlist's protocol
 """

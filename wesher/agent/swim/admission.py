@@ -40,7 +40,7 @@ _KNOWN, _NEW, _DOUBTFUL = range(3)
 
 class AdmissionControl:
     """Ranks `members`. `seniority` returns a number for each member that the agent remembers, lowest for the one known
-    longest. Up to `max_names` unresponsive names are recorded."""
+    longest. `is_transient` is given a member's metadata. Up to `max_names` unresponsive names are recorded."""
 
     def __init__(
         self,
@@ -53,8 +53,10 @@ class AdmissionControl:
         self._members = members
         self._seniority = seniority
         self._max_names = max_names
-        self._name_by_ip: dict[IPv4Address | IPv6Address, str] = {}
-        self._unanswered_names: dict[str, None] = {}
+
+        self._name_by_ip: dict[IPv4Address | IPv6Address, str] = {}  # the member that has answered there first
+        self._unanswered_names: dict[str, None] = {}  # an ordered set, the oldest first
+
         self._seniority_by_name: Mapping[str, int] = {}
         self._eviction_candidates: list[Member] = []
         self._ranked_at = -inf
@@ -65,8 +67,8 @@ class AdmissionControl:
         """Record that a member answered directly at `ip`, and credit it with `ip` unless a live member came first."""
         self._unanswered_names.pop(name, None)
         if len(self._name_by_ip) > len(self._members):  # some members have moved or gone
-            held = {(member.endpoint.ip, member.name) for member in self._members}
-            self._name_by_ip = dict(entry for entry in self._name_by_ip.items() if entry in held)
+            advertised = {(member.endpoint.ip, member.name) for member in self._members}
+            self._name_by_ip = dict(entry for entry in self._name_by_ip.items() if entry in advertised)
         if self._find_other_at_ip(name, ip) is None:
             self._name_by_ip[ip] = name
 
@@ -74,7 +76,8 @@ class AdmissionControl:
         """Record that a member didn't answer a ping directly."""
         self._unanswered_names[name] = None
         if len(self._unanswered_names) > self._max_names:
-            del self._unanswered_names[next(iter(self._unanswered_names))]
+            oldest = next(iter(self._unanswered_names))
+            del self._unanswered_names[oldest]
 
     def get_max_probes(self, name: str) -> int:
         """Return the limit on concurrent newcomer probes that applies to `name`: half if it failed to answer before."""
@@ -109,17 +112,21 @@ class AdmissionControl:
         if self.has_answered(newcomer):
             return False
         last = self._find_last(own_name, now)
-        return self.is_transient(newcomer.meta) or last is None or not self.is_transient(last.meta)
+        if self.is_transient(newcomer.meta) or last is None:
+            return True
+        return not self.is_transient(last.meta)
 
     def _find_last(self, own_name: str, now: float) -> Member | None:
-        """Return the lowest-ranking member, which is also the last of `_eviction_candidates`."""
+        """Return the lowest-ranking other member, and leave it at the end of `_eviction_candidates`."""
         if now >= self._ranked_at + RANKING_INTERVAL_S:
             self._ranked_at = now
             self._eviction_candidates = [member for member in self.rank_members() if member.name != own_name]
+
         while self._eviction_candidates:
-            if (last := self._members.get(self._eviction_candidates[-1].name)) is not None:
+            last = self._members.get(self._eviction_candidates[-1].name)
+            if last is not None:
                 return last
-            self._eviction_candidates.pop()
+            self._eviction_candidates.pop()  # it has been removed since the ranking
         return None
 
     def _rank(self, member: Member) -> Rank:
@@ -134,6 +141,8 @@ class AdmissionControl:
 
     def _find_other_at_ip(self, name: str, ip: IPv4Address | IPv6Address) -> Member | None:
         """Return another live member that has answered at `ip`, or None."""
-        other = self._members.get(self._name_by_ip.get(ip, name))
-        is_there = other is not None and other.name != name and other.is_live and other.endpoint.ip == ip
-        return other if is_there else None
+        holder = self._members.get(self._name_by_ip.get(ip, name))
+        if holder is None or holder.name == name:
+            return None
+        is_still_there = holder.is_live and holder.endpoint.ip == ip
+        return holder if is_still_there else None

@@ -24,9 +24,11 @@ class EndedIncarnations:
 
     def add(self, name: str, incarnation: int) -> None:
         """Record that `name` is gone, so that its announcements up to `incarnation` no longer count."""
-        self._incarnations[name] = max(incarnation, self._incarnations.pop(name, incarnation))
+        earlier = self._incarnations.pop(name, incarnation)  # so that the name moves to the end
+        self._incarnations[name] = max(incarnation, earlier)
         if len(self._incarnations) > self._max_names:
-            del self._incarnations[next(iter(self._incarnations))]
+            oldest = next(iter(self._incarnations))
+            del self._incarnations[oldest]
 
     def get_last_incarnation(self, name: str) -> int:
         """Return the last recorded incarnation of `name`, or 0."""

@@ -43,6 +43,8 @@ class ForgetDecision(Enum):
 
 
 def make_forget_message(name: str, last_incarnation: int, seconds_since_2020: int) -> ForgetMessage:
+    """Return a forget message that covers `last_incarnation`. It is dated now, or later if that incarnation is slightly
+    ahead of the clock."""
     if is_in_future(last_incarnation, seconds_since_2020):
         return ForgetMessage(name, seconds_since_2020)
     return ForgetMessage(name, max(seconds_since_2020, last_incarnation))
@@ -72,6 +74,7 @@ _DECISION_BY_STATE: Final = {
 
 
 def _covers(message: ForgetMessage, member: Member, seconds_since_2020: int) -> bool:
+    """Return whether `message` applies to the member's current incarnation, and not only to an earlier one."""
     if is_in_future(member.incarnation, seconds_since_2020):
         return member.state is not NodeState.ALIVE
     return message.incarnation >= member.incarnation
@@ -94,21 +97,25 @@ class ForgetStore:
         known = self._messages.get(message.node)
         if known is not None and known.incarnation >= message.incarnation:
             return False
+
         self._messages = {
-            name: kept for name, kept in self._messages.items() if not is_expired(kept, seconds_since_2020)
+            name: stored for name, stored in self._messages.items() if not is_expired(stored, seconds_since_2020)
         }
         if known is None and len(self._messages) >= MAX_FORGET_MESSAGES:
-            oldest = min(self._messages.values(), key=lambda kept: kept.incarnation)
+            oldest = min(self._messages.values(), key=lambda stored: stored.incarnation)
             if oldest.incarnation >= message.incarnation:
                 return False
             del self._messages[oldest.node]
+
         self._messages[message.node] = message
         return True
 
     def find_covering(self, member: Member, seconds_since_2020: int) -> ForgetMessage | None:
         """Return the message that applies to `member`, or None."""
         message = self._messages.get(member.name)
-        return message if message is not None and _covers(message, member, seconds_since_2020) else None
+        if message is not None and _covers(message, member, seconds_since_2020):
+            return message
+        return None
 
     def drop(self, name: str) -> ForgetMessage | None:
         """Remove and return the message about `name`, if there is one."""

@@ -21,7 +21,9 @@ class LeaveBroadcast:
     @property
     def deadline(self) -> float:
         """The time at which the leave times out, or infinity if it isn't in progress."""
-        return inf if self._until is None or self.is_over else self._until
+        if self._until is None or self.is_over:
+            return inf
+        return self._until
 
     def begin(self, now: float) -> bool:
         """Begin the leave, or return False if it has already begun."""

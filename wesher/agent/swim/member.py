@@ -59,10 +59,15 @@ class Identity:
         self, addr: bytes, local_ip: IPv4Address | IPv6Address | None = None, *, is_hidden: bool = False
     ) -> None:
         """Switch to `addr`, remember the old endpoint, and forget where members have reached this node."""
-        former = [*self.former_endpoints, self.endpoint]
-        self.addr, self.local_ip, self.is_hidden = addr, local_ip, is_hidden
-        self.former_endpoints = [one for one in former if one != self.endpoint][-MAX_FORMER_ENDPOINTS:]
-        self.is_reached, self.other_reached_ip = False, None
+        used_endpoints = [*self.former_endpoints, self.endpoint]
+        self.addr = addr
+        self.local_ip = local_ip
+        self.is_hidden = is_hidden
+
+        former_endpoints = [endpoint for endpoint in used_endpoints if endpoint != self.endpoint]
+        self.former_endpoints = former_endpoints[-MAX_FORMER_ENDPOINTS:]
+        self.is_reached = False
+        self.other_reached_ip = None
 
     def record_reached_at(self, local_ip: IPv4Address | IPv6Address | None) -> None:
         """Set `is_reached` if a member's message arrived at an expected address, and `other_reached_ip` otherwise, so
@@ -82,15 +87,26 @@ class Identity:
     ) -> bool:
         """Return whether a ping is meant for a former address of this node, where it must no longer answer.
 
-        A node that used to advertise its local address still receives packets there. Packets for the new address arrive
-        there too if a cloud translates it, but those come from outside. A ping without source fields has taken a detour
-        (address_book.py), and is valid at any address."""
-        if local_ip and self.alternate_ip and local_ip.version == self.alternate_ip.version and not ping.source_node:
-            return False  # the alternate address may be translated too
-        if not ping.node or local_ip is None or local_ip != self.local_ip:
-            return bool(ping.node) and self.is_former_ip(local_ip)
+        The ping came from `source_ip`, and arrived at this host's address `local_ip`. A ping without source fields has
+        taken a detour (address_book.py), so it is valid at the host's current addresses, advertised or not."""
+        if not ping.node:
+            return False  # it is for whoever is there
+        is_detour = not ping.source_node
+        if is_detour and self._is_alternate_version(local_ip):
+            return False  # the alternate address may be translated, so it can arrive at any address of that version
+        if local_ip is None or local_ip != self.local_ip:
+            return self.is_former_ip(local_ip)
+
+        # The ping has arrived at the local address, which this node may have advertised before. If a cloud translates
+        # the new address, pings for that arrive here too, but those come from outside.
+        if is_detour:
+            return False
         is_from_inside = source_ip is not None and source_ip.is_private
-        return bool(ping.source_node) and (self.is_hidden or (self.is_moving and is_from_inside))
+        return self.is_hidden or (self.is_moving and is_from_inside)
+
+    def _is_alternate_version(self, ip: IPv4Address | IPv6Address | None) -> bool:
+        """Return whether this node has an `alternate_ip`, and `ip` is of the same IP version."""
+        return ip is not None and self.alternate_ip is not None and ip.version == self.alternate_ip.version
 
     def get_source_fields(self) -> tuple[bytes, int, str]:
         """Return the address, port and name for a ping's source fields, to which memberlist 0.2.0 and later send the
@@ -114,14 +130,14 @@ class Member:
     @classmethod
     def from_alive(cls, message: Alive, state_changed_at: float) -> Member:
         return cls(
-            message.node,
-            message.addr,
-            message.port,
-            message.meta,
-            message.incarnation,
-            NodeState.ALIVE,
-            state_changed_at,
-            message.vsn,
+            name=message.node,
+            addr=message.addr,
+            port=message.port,
+            meta=message.meta,
+            incarnation=message.incarnation,
+            state=NodeState.ALIVE,
+            state_changed_at=state_changed_at,
+            vsn=message.vsn,
         )
 
     @classmethod
@@ -144,7 +160,9 @@ class Member:
 
     def as_dead(self, accuser: str) -> Dead:
         """Return a dead message about this member from `accuser`, or the member's own leave if it has left."""
-        return Dead(self.incarnation, self.name, self.name if self.state is NodeState.LEFT else accuser)
+        if self.state is NodeState.LEFT:
+            return Dead(self.incarnation, self.name, self.name)
+        return Dead(self.incarnation, self.name, accuser)
 
     def as_push_pull_entry(self) -> PushNodeState:
         return PushNodeState(self.name, self.addr, self.port, self.meta, self.incarnation, self.state, self.vsn)

@@ -27,15 +27,13 @@ case any incarnation up to 2**31 is accepted.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 from wesher.agent.swim.member import Member
 from wesher.common.wire.messages import Alive, Dead, NodeState, Suspect
-from wesher.common.wire.timestamps import (
-    is_ahead_of_clock,
-)
+from wesher.common.wire.timestamps import is_ahead_of_clock
 
 if TYPE_CHECKING:
     from random import Random
@@ -72,34 +70,51 @@ def decide_alive(
     (ended_incarnations.py), or 0. `is_holder_gone` means that no member of that name answers at the known address."""
     if (is_self and is_leaving) or is_ahead_of_clock(message.incarnation, seconds_since_2020):
         return Decision.IGNORE
+
     if known is None:
         if message.incarnation > last_ended_incarnation:
             return Decision.ACCEPT
         return Decision.REPLY_DEAD if message.incarnation > 0 else Decision.IGNORE
     if (message.addr, message.port) != (known.addr, known.port):
-        if is_self or not can_take_over_name(known, message):
-            return Decision.CONFLICT
-        if message.incarnation <= known.incarnation:
-            return Decision.REPLY_DEAD
-        return Decision.ACCEPT if is_holder_gone else Decision.PROBE_HOLDER
+        return _decide_alive_elsewhere(known, message, is_self=is_self, is_holder_gone=is_holder_gone)
     if is_self:
-        same = message.incarnation == known.incarnation and (message.meta, message.vsn) == (known.meta, known.vsn)
-        return Decision.IGNORE if message.incarnation < known.incarnation or same else Decision.REFUTE
+        return _decide_alive_about_self(known, message)
+
     if message.incarnation > known.incarnation:
         return Decision.ACCEPT
-    return Decision.IGNORE if known.is_live or message.meta == known.meta else Decision.REPLY_DEAD
+    has_restarted = not known.is_live and message.meta != known.meta
+    return Decision.REPLY_DEAD if has_restarted else Decision.IGNORE
+
+
+def _decide_alive_elsewhere(known: Member, message: Alive, *, is_self: bool, is_holder_gone: bool) -> Decision:
+    """Return the action for an alive message with a known name, but another address."""
+    if is_self or not can_take_over_name(known, message):
+        return Decision.CONFLICT
+    if message.incarnation <= known.incarnation:
+        return Decision.REPLY_DEAD
+    return Decision.ACCEPT if is_holder_gone else Decision.PROBE_HOLDER
+
+
+def _decide_alive_about_self(me: Member, message: Alive) -> Decision:
+    """Return the action for an alive message with this node's name and address."""
+    if message.incarnation < me.incarnation:
+        return Decision.IGNORE
+    is_echo = (message.incarnation, message.meta, message.vsn) == (me.incarnation, me.meta, me.vsn)
+    return Decision.IGNORE if is_echo else Decision.REFUTE
 
 
 def can_take_over_name(known: Member, message: Alive) -> bool:
     """Return whether another address may take the name: its holder has left, or died with a lower incarnation."""
-    return known.state is NodeState.LEFT or (known.state is NodeState.DEAD and message.incarnation > known.incarnation)
+    if known.state is NodeState.DEAD:
+        return message.incarnation > known.incarnation
+    return known.state is NodeState.LEFT
 
 
 def decide_suspect(known: Member | None, message: Suspect, *, is_self: bool, seconds_since_2020: int) -> Decision:
     """Return the action for a suspect message. `known` is the member's entry in the table, or None."""
     if known is None or message.incarnation < known.incarnation:
         return Decision.IGNORE
-    if _would_exceed_clock(known, message.incarnation, is_self, seconds_since_2020):
+    if _would_exceed_clock(known, message.incarnation, seconds_since_2020, is_self=is_self):
         return Decision.IGNORE
     if known.state is NodeState.SUSPECT:
         return Decision.CONFIRM
@@ -114,14 +129,14 @@ def decide_dead(
     """Return the action for a dead message. If node and accuser are the same, the message is a leave."""
     if known is None or message.incarnation < known.incarnation:
         return Decision.IGNORE
-    if _would_exceed_clock(known, message.incarnation, is_self, seconds_since_2020):
+    if _would_exceed_clock(known, message.incarnation, seconds_since_2020, is_self=is_self):
         return Decision.IGNORE
     if not known.is_live:
         return Decision.IGNORE
     return Decision.REFUTE if is_self and not is_leaving else Decision.ACCEPT
 
 
-def _would_exceed_clock(known: Member, incarnation: int, is_self: bool, seconds_since_2020: int) -> bool:
+def _would_exceed_clock(known: Member, incarnation: int, seconds_since_2020: int, *, is_self: bool) -> bool:
     """Return whether an accusation, or this node's refutation of it, would push an incarnation too far ahead of the
     clock. A member that is already ahead can still be declared dead at its current incarnation."""
     return is_ahead_of_clock(incarnation, seconds_since_2020) and (is_self or incarnation > known.incarnation)
@@ -135,8 +150,8 @@ class Members:
         self._rng = rng
         self._by_name: dict[str, Member] = {}
         self._gone: dict[str, Member] = {}
-        self._ring: list[str] = []
-        self._next = 0
+        self._ring: list[str] = []  # all names, in the order in which they are probed
+        self._next = 0  # the position in the ring of the member to probe next
         self._watches: list[set[str]] = []
 
     def __len__(self) -> int:
@@ -147,6 +162,10 @@ class Members:
 
     def get(self, name: str) -> Member | None:
         return self._by_name.get(name)
+
+    def list_named(self, names: Iterable[str]) -> list[Member]:
+        """Return the members with these names, skipping any unknown name."""
+        return [self._by_name[name] for name in names if name in self._by_name]
 
     @property
     def gone(self) -> list[Member]:
@@ -167,8 +186,9 @@ class Members:
         """Add or replace a member. A new one gets a random probe slot, so that nodes don't all probe it at once."""
         if member.name not in self._by_name:
             self._ring.append(member.name)
-            other = self._rng.randrange(len(self._ring))
-            self._ring[-1], self._ring[other] = self._ring[other], self._ring[-1]
+            slot = self._rng.randrange(len(self._ring))
+            self._ring[-1], self._ring[slot] = self._ring[slot], self._ring[-1]
+
         self._by_name[member.name] = member
         if member.is_live:
             self._gone.pop(member.name, None)
@@ -179,37 +199,45 @@ class Members:
 
     def sample(self, count: int, is_eligible: Callable[[Member], bool]) -> list[Member]:
         """Return up to `count` distinct eligible members, chosen at random."""
-        found: dict[str, Member] = {}
         tries = _SAMPLE_TRIES * count
-        for _ in range(tries if len(self) > tries else 0):  # scanning a large mesh is slow
-            member = self._by_name[self._rng.choice(self._ring)]
-            if is_eligible(member):
-                found[member.name] = member
-                if len(found) == count:
-                    return list(found.values())
+        if len(self) > tries:  # scanning a large mesh is slow, so first try some random draws
+            drawn: dict[str, Member] = {}
+            for _ in range(tries):
+                member = self._by_name[self._rng.choice(self._ring)]
+                if is_eligible(member):
+                    drawn[member.name] = member
+                    if len(drawn) == count:
+                        return list(drawn.values())
+
         candidates = [member for member in self if is_eligible(member)]
         return self._rng.sample(candidates, min(count, len(candidates)))
+
+    def choose(self, is_eligible: Callable[[Member], bool]) -> Member | None:
+        """Return one eligible member, chosen at random, or None if there is none."""
+        sampled = self.sample(1, is_eligible)
+        return sampled[0] if sampled else None
 
     def next_probe(self, own_name: str) -> tuple[Member | None, bool]:
         """Advance to the next live member in the probe order. Return it (None if no other member is live), and whether
         a new round has begun, which reshuffles the order."""
-        wrapped = False
+        is_new_round = False
         for _ in range(len(self._ring) + 1):
             if self._next >= len(self._ring):
-                self._next, wrapped = 0, True
+                is_new_round = True
+                self._next = 0
                 self._rng.shuffle(self._ring)
             member = self._by_name[self._ring[self._next]]
             self._next += 1
             if member.name != own_name and member.is_live:
-                return member, wrapped
-        return None, wrapped
+                return member, is_new_round
+        return None, is_new_round
 
     def reap(self, own_name: str, before: float) -> list[Member]:
         """Remove and return the other members that died or left before the time `before`."""
-        gone = [one for one in self._gone.values() if one.name != own_name and one.state_changed_at < before]
-        for member in gone:
+        reaped = [gone for gone in self._gone.values() if gone.name != own_name and gone.state_changed_at < before]
+        for member in reaped:
             self.remove(member.name)
-        return gone
+        return reaped
 
     def remove(self, name: str) -> None:
         """Remove a member. Raise KeyError if it is unknown."""
@@ -217,9 +245,11 @@ class Members:
         self._gone.pop(name, None)
         self.revision = object()
         self.mark_changed(name)
-        at = self._ring.index(name)
-        del self._ring[at]
-        self._next -= at < self._next
+
+        slot = self._ring.index(name)
+        del self._ring[slot]
+        if slot < self._next:
+            self._next -= 1
 
 
 class Subset:

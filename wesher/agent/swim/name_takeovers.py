@@ -52,7 +52,7 @@ class NameTakeovers:
 
     def __init__(self, retry_after: float) -> None:
         self._takeovers: dict[str, _Takeover] = {}
-        self._waiting: dict[str, tuple[Alive, float]] = {}
+        self._waiting: dict[str, tuple[Alive, float]] = {}  # each announcement, and the time at which it expires
         self._retry_after = retry_after
 
     @property
@@ -64,7 +64,9 @@ class NameTakeovers:
         """Add a pending takeover, unless the name already has one or there are MAX_TAKEOVERS. `is_same_endpoint` means
         that only the form of the address differs."""
         if message.node not in self._takeovers and len(self._takeovers) < MAX_TAKEOVERS:
-            self._takeovers[message.node] = _Takeover(message, now + TAKEOVER_TIMEOUT_S, now, is_same_endpoint)
+            self._takeovers[message.node] = _Takeover(
+                message, expires_at=now + TAKEOVER_TIMEOUT_S, probe_at=now, is_same_endpoint=is_same_endpoint
+            )
 
     def is_pending(self, name: str) -> bool:
         return name in self._takeovers
@@ -78,7 +80,9 @@ class NameTakeovers:
 
     def pop_waiting(self, name: str, now: float) -> Alive | None:
         """Remove and return the announcement that was waiting for `name`, or None if there is none or it expired."""
-        message, until = self._waiting.pop(name, (None, now))
+        if name not in self._waiting:
+            return None
+        message, until = self._waiting.pop(name)
         return message if now < until else None
 
     def take_due(self, now: float) -> list[str]:
@@ -95,9 +99,12 @@ class NameTakeovers:
         takeover = self._takeovers.get(name)
         if takeover is None:
             return None
-        takeover.answers += is_current
+
+        if is_current:
+            takeover.answers += 1
         if takeover.is_same_endpoint and takeover.answers == REQUIRED_ANSWERS:
             return self.pop_pending(name)
+
         takeover.probe_at = now + self._retry_after
         if takeover.probe_at >= takeover.expires_at:
             del self._takeovers[name]
