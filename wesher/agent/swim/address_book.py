@@ -9,8 +9,9 @@ itself proves nothing, because other networks use the same private numbers.
     after a missed ping         it pings all of them, and the best one that answers takes over
 
 The port may differ too. A home router that forwards the gossip port to a member also lends it to a neighbour that sends
-to this node first, and the member's own packets then come from another port. So a member that misses pings is sent its
-datagrams at the port from which it pings this node, once that port has acked a ping too: anybody can replay a ping.
+to this node first, and the member's own packets then come from another port. So when a member misses pings, this node
+sends its datagrams to the port that the member's own pings come from, its *source*. That port must first ack a ping,
+because anybody can replay a ping from anywhere.
 """
 
 from __future__ import annotations
@@ -32,33 +33,37 @@ _Address: TypeAlias = IPv4Address | IPv6Address
 
 
 class AddressBook:
-    """`working` maps each member's name to the address at which it currently answers. `has_changed` is set when gossip
-    switches to another address, or when one resumes working; `Node` clears it."""
+    """Tracks the address at which each member answers.
+
+    `working` maps each member's name to that address. `has_changed` is set when gossip switches to another address, or
+    when one resumes working; `Node` clears it."""
 
     def __init__(self, members: Members, admission: AdmissionControl) -> None:
         self.working: dict[str, _Address] = {}
         self.has_changed = False
         self._members = members
         self._admission = admission
+        self._missed: Counter[str] = Counter()  # each member's unanswered pings in a row
+
         self._candidates: dict[str, Sequence[_Address]] = {}
-        self._missed: Counter[str] = Counter()
-        self._advertised: dict[str, Endpoint] = {}  # by the members that have candidates
-        self._claimants: dict[Endpoint, list[str]] = {}  # the reverse
-        self._sources: dict[str, Endpoint] = {}
-        self._source_pings: dict[int, tuple[str, Endpoint]] = {}
-        self._pings: dict[int, tuple[str, _Address]] = {}
-        self._ping_numbers: dict[tuple[str, _Address], int] = {}
+        self._advertised: dict[str, Endpoint] = {}  # the advertised endpoint of each member that has candidates
+        self._claimants: dict[Endpoint, list[str]] = {}  # the reverse: the members that advertise each endpoint
+        self._pings: dict[int, tuple[str, _Address]] = {}  # unanswered pings to candidates, by sequence number
+        self._ping_numbers: dict[tuple[str, _Address], int] = {}  # the reverse
+
+        self._sources: dict[str, Endpoint] = {}  # the sources that have acked a ping
+        self._source_pings: dict[int, tuple[str, Endpoint]] = {}  # unanswered pings to sources, by sequence number
 
     def set_candidates(self, candidates: Mapping[str, Sequence[_Address]]) -> list[str]:
         """Replace the candidates of these members, and return the names that have new ones. A member without any is
         reached at its advertised address. Call this for every member that has changed or gone."""
         changed = [name for name, ips in candidates.items() if ips and self._candidates.get(name) != ips]
         for name, ips in candidates.items():
-            former = self._remove_candidates(name)
-            if ips and (member := self._members.get(name)) is not None:
-                self._candidates[name], self._advertised[name] = ips, member.endpoint
-                self._claimants.setdefault(member.endpoint, []).append(name)
-            for ip in former:
+            former_ips = self._remove_candidates(name)
+            if ips:
+                self._add_candidates(name, ips)
+
+            for ip in former_ips:
                 if not self.is_candidate(name, ip):
                     self._drop_ping(name, ip)
             if name in self.working and not self.is_candidate(name, self.working[name]):
@@ -68,13 +73,17 @@ class AddressBook:
     def is_candidate(self, name: str, ip: _Address) -> bool:
         """Return whether `ip` is among the addresses that a live member is thought to have."""
         member = self._members.get(name)
-        return member is not None and member.is_live and ip in self._candidates.get(name, (member.endpoint.ip,))
+        if member is None or not member.is_live:
+            return False
+        return ip in self._candidates.get(name, (member.endpoint.ip,))
 
     def list_worth_trying(self, name: str) -> list[Endpoint]:
         """Return the candidates that are better than the working address, or all the others after a missed ping."""
-        member, candidates = self._members.get(name), self._candidates.get(name, ())
+        member = self._members.get(name)
         if member is None:
             return []
+
+        candidates = self._candidates.get(name, ())
         in_use = self.working.get(name, member.endpoint.ip)
         if in_use in candidates and not self._missed[name]:
             candidates = candidates[: candidates.index(in_use) + 1]
@@ -83,18 +92,21 @@ class AddressBook:
     def add_ping(self, name: str, ip: _Address, seq_no: int) -> None:
         """Record a ping to a candidate so that its ack is recognized, replacing any earlier ping to that candidate."""
         self._drop_ping(name, ip)
-        self._pings[seq_no], self._ping_numbers[name, ip] = (name, ip), seq_no
+        self._pings[seq_no] = (name, ip)
+        self._ping_numbers[name, ip] = seq_no
 
     def on_ack(self, seq_no: int) -> None:
-        """Switch to the port that has answered, or to the candidate unless a better one works."""
+        """If the ack is from a source, switch to that. If it is from a candidate, switch unless a better one works."""
         if seq_no in self._source_pings:
             name, source = self._source_pings.pop(seq_no)
             self._sources[name] = source
-        name, ip = self._pings.pop(seq_no, ("", None))
-        if ip is not None and any(end.ip == ip for end in self.list_worth_trying(name)):
-            self._set_working(name, ip)
-            self.has_changed = True
-            del self._missed[name]
+
+        if seq_no in self._pings:
+            name, ip = self._pings.pop(seq_no)
+            if any(candidate.ip == ip for candidate in self.list_worth_trying(name)):
+                self._set_working(name, ip)
+                self.has_changed = True
+                del self._missed[name]
 
     def is_source_worth_trying(self, name: str, source: Endpoint) -> bool:
         """Return whether a ping's `source` is another port of a member that doesn't answer at the one in use."""
@@ -104,25 +116,31 @@ class AddressBook:
         return source not in (member.endpoint, self._sources.get(name))
 
     def add_source_ping(self, name: str, source: Endpoint, seq_no: int) -> None:
-        """Record a ping to such a port so that its ack is recognized, replacing any earlier one for that member."""
+        """Record a ping to a member's `source` so that its ack is recognized, replacing any earlier such ping."""
         self._drop_source_ping(name)
         self._source_pings[seq_no] = name, source
 
     def on_probe_answered(self, name: str) -> None:
         """Record that the member itself has answered at the address in use."""
-        if (member := self._members.get(name)) is not None:
-            if name not in self.working:
-                self._set_working(name, member.endpoint.ip)
-            self.has_changed |= self._missed.pop(name, 0) >= MAX_MISSED_PINGS
+        member = self._members.get(name)
+        if member is None:
+            return
+        if name not in self.working:
+            self._set_working(name, member.endpoint.ip)
+        missed_pings = self._missed.pop(name, 0)
+        if missed_pings >= MAX_MISSED_PINGS:
+            self.has_changed = True
 
     def on_probe_missed(self, name: str) -> None:
         """Count a ping that the member didn't answer directly. After MAX_MISSED_PINGS, drop its working address."""
-        if self._members.get(name) is not None:
-            self._sources.pop(name, None)
-            self._missed[name] += 1
-            if self._missed[name] == MAX_MISSED_PINGS:
-                self._set_working(name, None)
-                self.has_changed |= name in self._candidates
+        if self._members.get(name) is None:
+            return
+        self._sources.pop(name, None)
+        self._missed[name] += 1
+        if self._missed[name] == MAX_MISSED_PINGS:
+            self._set_working(name, None)
+            if name in self._candidates:
+                self.has_changed = True
 
     def drop(self, name: str) -> None:
         """Forget the member's working address and missed pings, but keep its candidates."""
@@ -132,8 +150,8 @@ class AddressBook:
         del self._missed[name]
 
     def locate(self, endpoint: Endpoint) -> Endpoint:
-        """Return the endpoint at which this node reaches the member that advertises `endpoint`. A member that
-        advertises another member's address is left out."""
+        """Return the endpoint at which this node reaches the member that advertises `endpoint`. A member's working
+        address is ignored if another member has answered at the address that it advertises."""
         for name in self._claimants.get(endpoint, ()):
             member = self._members.get(name)
             if name in self.working and member is not None and not self._admission.is_doubtful(member):
@@ -142,8 +160,11 @@ class AddressBook:
 
     def locate_for_datagrams(self, member: Member) -> Endpoint:
         """Like `locate`, but with the port that the member's router has given its datagrams."""
-        located, source = self.locate(member.endpoint), self._sources.get(member.name)
-        return source if source is not None and source.ip == located.ip else located
+        located = self.locate(member.endpoint)
+        source = self._sources.get(member.name)
+        if source is not None and source.ip == located.ip:
+            return source
+        return located
 
     def _set_working(self, name: str, ip: _Address | None) -> None:
         if ip is None:
@@ -152,8 +173,17 @@ class AddressBook:
             self.working[name] = ip
         self._members.mark_changed(name)
 
+    def _add_candidates(self, name: str, ips: Sequence[_Address]) -> None:
+        member = self._members.get(name)
+        if member is not None:
+            self._candidates[name] = ips
+            self._advertised[name] = member.endpoint
+            self._claimants.setdefault(member.endpoint, []).append(name)
+
     def _remove_candidates(self, name: str) -> Sequence[_Address]:
-        if (endpoint := self._advertised.pop(name, None)) is not None:
+        """Remove and return the member's candidates."""
+        endpoint = self._advertised.pop(name, None)
+        if endpoint is not None:
             self._claimants[endpoint].remove(name)
             if not self._claimants[endpoint]:
                 del self._claimants[endpoint]

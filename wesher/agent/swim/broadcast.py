@@ -50,16 +50,23 @@ class BroadcastQueue:
     def take(self, max_bytes: int, retransmit_limit: int, *, is_counted: bool = True) -> list[bytes]:
         """Return as many messages as fit in `max_bytes`, allowing 2 bytes of overhead for each. A message stays queued
         until it has been returned `retransmit_limit` times, not counting calls with `is_counted=False`."""
-        taken, at = [], 0
-        while at < len(self._in_order):
-            item, room = self._in_order[at], max_bytes - COMPOUND_PART_OVERHEAD_BYTES
+        taken = []
+        position = 0
+        bytes_left = max_bytes
+        while position < len(self._in_order):
+            item = self._in_order[position]
+            room = bytes_left - COMPOUND_PART_OVERHEAD_BYTES
             if len(item.data) <= room:
                 taken.append(item)
-                max_bytes, at = room - len(item.data), at + 1
-            else:  # jump to the longest that fits among those sent as often, or else to those sent once more
-                at = bisect_left(self._in_order, (item.transmits, -room), at + 1)
+                bytes_left = room - len(item.data)
+                position += 1
+            else:
+                # Skip the messages that have been sent equally often and are too long as well. The queue is sorted by
+                # transmits and then by negative length, so a binary search finds the next one to try.
+                position = bisect_left(self._in_order, (item.transmits, -room), position + 1)
+
         for item in taken:
-            transmits = item.transmits + is_counted
+            transmits = item.transmits + 1 if is_counted else item.transmits
             if transmits >= retransmit_limit:
                 self.drop(item.subject)
             elif is_counted:

@@ -28,7 +28,8 @@ from wesher.common.wire.knock import ApprovalRequest, DoorAnswer, Knock, encode_
 from wesher.common.wire.messages import MessageType
 
 MAX_CHECKS_PER_S: Final = 100
-"""Unknown certificates that are checked in datagrams. Forged ones cost a stranger nothing, and would fill a core."""
+"""How many unknown certificates in datagrams are checked per second. Forging one costs a stranger nothing, while
+checking them all would keep a CPU core busy."""
 
 _OWN_TYPES: Final = (MessageType.ENVELOPE, MessageType.KNOCK, MessageType.KNOCK_WITH_DIGESTS, MessageType.DOOR_ANSWER)
 
@@ -92,10 +93,13 @@ class Door:
         return self.authority.find_gossip_key(name, meta) if self.authority.chain else None
 
     def seal(self, message: bytes, gossip_key: bytes, request_nonce: bytes = b"") -> Envelope:
+        """Return `message` in an envelope for the holder of `gossip_key`. An answer names its `request_nonce`."""
         nonce = self._nonce() + self._nonce()
         return self._key.seal(message, self.authority.chain, gossip_key, nonce, request_nonce)
 
     def knock(self) -> bytes:
+        """Return the message that asks another node's door for its answer. It also asks for an owner's approval if this
+        node has a request for one."""
         request = self.authority.approval_request
         if request is not None:
             return encode_request(request)
@@ -103,13 +107,14 @@ class Door:
 
     def answer(self, request: bytes) -> bytes:
         """Return the answer to a stranger's `request`. If that is a knock, it includes the stranger's certificate."""
-        return bytes(DoorAnswer(self.authority.chain, tuple(self.authority.list_for_knock(read_knock(request)))))
+        statements = self.authority.list_for_knock(read_knock(request))
+        return bytes(DoorAnswer(self.authority.chain, tuple(statements)))
 
     # --- receiving
 
     def admit_datagram(self, plain: bytes, now: float) -> Letter | None:
         """Return a member's message, or None for a stranger's. A stream proves its source address and has a rate limit,
-        but a datagram doesn't, so only MAX_CHECKS_PER_S of them may cost the check of a signature."""
+        but a datagram doesn't, so only MAX_CHECKS_PER_S datagrams per second may cost a signature check."""
         return self._admit(plain, b"", lambda: self._take_check(now))
 
     def admit_request(self, plain: bytes) -> Letter | None:
@@ -120,7 +125,9 @@ class Door:
         """Return the answer to a request that was sealed for the gossip key `asked`, or that had no envelope if that is
         None. Return None if the answer comes from anybody else, or belongs to another request."""
         letter = self._admit(plain, request_nonce)
-        return letter if letter is not None and letter.gossip_key == asked else None
+        if letter is None or letter.gossip_key != asked:
+            return None
+        return letter
 
     def is_news(self, letter: Letter) -> bool:
         """Return whether the letter shows an owner's statement that this node doesn't have yet. It must be kept, or a
@@ -128,23 +135,31 @@ class Door:
         return bool(letter.chain) and not self.authority.has_statement(letter.chain[-1])
 
     def _admit(self, plain: bytes, request_nonce: bytes, may_check: Callable[[], bool] = lambda: True) -> Letter | None:
+        """Return the message in `plain` if it counts as a member's, or else None. `may_check` is asked before the
+        signatures of an unknown certificate are checked."""
         authority = self.authority
-        if not plain or plain[0] not in _OWN_TYPES:
+        if not plain or plain[0] not in _OWN_TYPES:  # an ordinary memberlist message
             return Letter(plain) if authority.admits_unsigned else None
         if not authority.chain:
-            return None  # this node couldn't answer
+            return None  # without a certificate, this node couldn't answer
+
         try:
             envelope = Envelope.from_bytes(plain)
             chain = envelope.chain
-            sender = authority.authenticate(chain) if authority.is_verified(chain) or may_check() else None
-            if sender is None:
+            if not authority.is_verified(chain) and not may_check():
                 return None
-            return Letter(self._key.open(envelope, sender, request_nonce), chain, sender, envelope.nonce)
+            sender_key = authority.authenticate(chain)
+            if sender_key is None:
+                return None
+            message = self._key.open(envelope, sender_key, request_nonce)
+            return Letter(message, chain, sender_key, envelope.nonce)
         except WireError:
             return None
 
     def _take_check(self, now: float) -> bool:
+        """Count a signature check, and return whether it is within this second's limit."""
         if int(now) != self._checks_second:
-            self._checks_second, self._checks = int(now), 0
+            self._checks_second = int(now)
+            self._checks = 0
         self._checks += 1
         return self._checks <= MAX_CHECKS_PER_S

@@ -50,18 +50,23 @@ class Outbox:
         address_book: AddressBook,
         door: Door | None = None,
     ) -> None:
-        self._door = door
-        self.broadcasts = BroadcastQueue()
-        self._address_book = address_book
         self._config = config
         self._keyring = keyring
         self._nonce = nonce
         self._members = members
+        self._address_book = address_book
+        self._door = door
+
+        self.broadcasts = BroadcastQueue()
         self._actions: list[Action] = []
-        self._last_push_pull: tuple[object, bytes] = (None, b"")  # what it was made from, and the encoded message
-        self._last_ciphertext: tuple[bytes | None, bytes] = (None, b"")  # the cluster key, and that message under it
-        self._join_extras: dict[Endpoint, Member] = {}
-        self._last_digest: tuple[object, bytes] = (None, b"")  # the revision of the members, and their digest
+        self._join_extras: dict[Endpoint, Member] = {}  # see `add_to_next_join`
+
+        # These are cached, because an attacker can replay requests.
+        self._push_pull = b""  # the last encoded push/pull with all members
+        self._push_pull_inputs: object = None  # what that was made from
+        self._ciphertext: tuple[bytes, bytes] | None = None  # a cluster key, and that push/pull encrypted with it
+        self._digest = b""
+        self._digest_revision: object = None  # that of the member table when the digest was computed
 
     @property
     def primary_key(self) -> bytes:
@@ -78,13 +83,16 @@ class Outbox:
         self._actions.append(action)
 
     def make_ping(self, seq_no: int, name: str, sender: Identity) -> Ping:
-        """Return a ping for a member. Without source fields, an ack returns along the detour that the ping took. With
-        them, a member that has moved recognizes a ping for its former address (`Identity.is_for_former_address`)."""
+        """Return a ping for a member. It has source fields, by which a member that has moved recognizes a ping for its
+        former address (`Identity.is_for_former_address`). A ping that takes a detour (address_book.py) has none, so
+        that its ack returns along the same path."""
         member = self._members.get(name)
         is_detour = (
             member is not None and member.is_live and self._address_book.locate(member.endpoint) != member.endpoint
         )
-        return Ping(seq_no, name, *(() if is_detour else sender.get_source_fields()))
+        if is_detour:
+            return Ping(seq_no, name)
+        return Ping(seq_no, name, *sender.get_source_fields())
 
     def locate(self, to: Endpoint) -> Endpoint:
         """Return the address at which the member that advertises `to` currently answers."""
@@ -94,7 +102,9 @@ class Outbox:
         """Return the endpoint and the gossip key of a recipient."""
         if isinstance(to, Correspondent):
             return to
-        return Correspondent(to.endpoint, None if self._door is None else self._door.find_gossip_key(to.name, to.meta))
+        if self._door is None:
+            return Correspondent(to.endpoint)
+        return Correspondent(to.endpoint, self._door.find_gossip_key(to.name, to.meta))
 
     def broadcast(self, name: str, message: Message) -> None:
         """Queue a message about the member `name`, replacing any earlier one about it."""
@@ -121,7 +131,8 @@ class Outbox:
         """Send one message, and as many queued messages as fit into the packet."""
         data = encode(message)
         room = self._room - COMPOUND_PART_OVERHEAD_BYTES - len(data)
-        self._send_packet(to, [data, *self.broadcasts.take(room, self._compute_retransmit_limit())])
+        queued = self.broadcasts.take(room, self._compute_retransmit_limit())
+        self._send_packet(to, [data, *queued])
 
     def send_only(self, to: Recipient, *messages: Message) -> None:
         """Send these messages in one packet, without queued messages."""
@@ -144,15 +155,17 @@ class Outbox:
         self._actions.append(SendDatagram(to, encrypt_packet([plain], self._keyring, self._nonce())))
 
     def encode_push_pull(self, *, join: bool, user_state: bytes, gone: Member | None = None) -> bytes:
-        """Return the message with all known members, `user_state`, and `gone` unless it is back. Without that one, it
-        is cached until something changes, because an attacker can replay requests."""
+        """Return a push/pull with all known members and `user_state`. It also lists the forgotten member `gone`, unless
+        that is back in the table. A message without one is cached until something changes."""
         if gone is not None and self._members.get(gone.name) is None:
             return encode(make_push_pull([*self._members, gone], join=join, user_state=user_state))
+
         inputs = (self._members.revision, join, user_state)
-        if inputs != self._last_push_pull[0]:
-            self._last_push_pull = inputs, encode(make_push_pull(self._members, join=join, user_state=user_state))
-            self._last_ciphertext = None, b""
-        return self._last_push_pull[1]
+        if inputs != self._push_pull_inputs:
+            self._push_pull = encode(make_push_pull(self._members, join=join, user_state=user_state))
+            self._push_pull_inputs = inputs
+            self._ciphertext = None
+        return self._push_pull
 
     def add_to_next_join(self, to: Endpoint, gone: Member) -> None:
         """List a member that is no longer in the table in the next request to join the node at `to`."""
@@ -166,43 +179,61 @@ class Outbox:
 
     @property
     def member_digest(self) -> bytes:
-        """The digest of all known members, cached for the same reason."""
-        if self._last_digest[0] is not self._members.revision:
-            self._last_digest = self._members.revision, hash_members(self._members)
-        return self._last_digest[1]
+        """The digest of all known members, which is cached until the table changes."""
+        if self._digest_revision is not self._members.revision:
+            self._digest = hash_members(self._members)
+            self._digest_revision = self._members.revision
+        return self._digest
 
     def encode_brief_push_pull(self, names: Iterable[str], *, user_state: bytes) -> bytes:
-        """Return the message with only these members."""
-        listed = [member for name in names if (member := self._members.get(name)) is not None]
-        return encode(make_push_pull(listed, join=False, user_state=user_state))
+        """Return a push/pull with only the members that have these `names`."""
+        return encode(make_push_pull(self._members.list_named(names), join=False, user_state=user_state))
 
     def send_stream(self, stream: int, plain: bytes, key: bytes | None = None) -> int:
-        """Send `plain` on an open stream, encrypted with `key` or the primary key. Return the bytes sent. The cached
-        push/pull is encrypted only once."""
-        key, is_cached = key or self.primary_key, plain is self._last_push_pull[1]
-        if is_cached and self._last_ciphertext[0] == key:
-            data = self._last_ciphertext[1]
+        """Send `plain` on an open stream, encrypted with `key` or the primary key, and return the bytes sent."""
+        key = key or self.primary_key
+        if plain is self._push_pull:
+            data = self._encrypt_cached_push_pull(key)
         else:
             data = encrypt_stream(plain, self._keyring, self._nonce(), key=key)
-        if is_cached:
-            self._last_ciphertext = key, data
         self._actions.append(SendStream(stream, data))
         return len(data)
+
+    def _encrypt_cached_push_pull(self, key: bytes) -> bytes:
+        """Return the cached push/pull encrypted with `key`, reusing the last result if that had the same key."""
+        if self._ciphertext is not None:
+            last_key, data = self._ciphertext
+            if last_key == key:
+                return data
+        data = encrypt_stream(self._push_pull, self._keyring, self._nonce(), key=key)
+        self._ciphertext = (key, data)
+        return data
 
     @property
     def _room(self) -> int:
         """The bytes that a packet has for its messages."""
-        return _MAX_PAYLOAD_BYTES - (0 if self._door is None else self._door.overhead)
+        if self._door is None:
+            return _MAX_PAYLOAD_BYTES
+        return _MAX_PAYLOAD_BYTES - self._door.overhead
 
     def _send_packet(self, to: Recipient, parts: Sequence[bytes], at: Endpoint | None = None) -> None:
+        """Send the encoded messages `parts` in one datagram, in an envelope if the recipient has a gossip key. It goes
+        to the endpoint `at`, or else to wherever the address book reaches the recipient."""
         endpoint, gossip_key = self.address(to)
         plain = join_parts(parts)
-        if self._door is not None and gossip_key is not None:
-            plain = bytes(self._door.seal(plain, gossip_key))
-        elif self._door is not None and not self._door.authority.admits_unsigned:
-            return  # one of the two nodes has no valid certificate
-        located = self._address_book.locate_for_datagrams(to) if isinstance(to, Member) else self.locate(endpoint)
-        self.send_unsealed(at or located, plain)
+        if self._door is not None:
+            if gossip_key is not None:
+                plain = bytes(self._door.seal(plain, gossip_key))
+            elif not self._door.authority.admits_unsigned:
+                return  # one of the two nodes has no valid certificate
+
+        if at is not None:
+            destination = at
+        elif isinstance(to, Member):
+            destination = self._address_book.locate_for_datagrams(to)
+        else:
+            destination = self.locate(endpoint)
+        self.send_unsealed(destination, plain)
 
     def _compute_retransmit_limit(self) -> int:
         return retransmit_limit(self._config.retransmit_mult, len(self._members))
@@ -212,4 +243,6 @@ def _get_subject(message: ForgetMessage | KeyRecord | StatementList) -> Hashable
     """Return the message's key in the broadcast queue, where it replaces any message with the same key."""
     if isinstance(message, StatementList):
         return message
-    return (ForgetMessage, message.node) if isinstance(message, ForgetMessage) else (KeyRecord, message.epoch)
+    if isinstance(message, ForgetMessage):
+        return (ForgetMessage, message.node)
+    return (KeyRecord, message.epoch)

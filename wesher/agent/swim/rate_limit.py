@@ -31,14 +31,17 @@ class RateLimit:
     def is_allowed(self, source: IPv4Address | IPv6Address | None, now: float) -> bool:
         """Return whether `source` may open a stream, and remember `now` for `count`. Unknown sources share a bucket."""
         self._now = now
-        return self._free_at.get(get_source_key(source), now) < now + BURST_BYTES / RATE_BYTES_PER_S
+        free_at = self._free_at.get(get_source_key(source), now)
+        return free_at < now + BURST_BYTES / RATE_BYTES_PER_S
 
     def count(self, source: IPv4Address | IPv6Address | None, size: int) -> None:
         """Charge `size` bytes to `source`, as of the last call to `is_allowed`."""
         host = get_source_key(source)
-        self._free_at[host] = max(self._now, self._free_at.get(host, self._now)) + size / RATE_BYTES_PER_S
+        free_at = max(self._now, self._free_at.get(host, self._now))
+        self._free_at[host] = free_at + size / RATE_BYTES_PER_S
         if len(self._free_at) > MAX_SOURCES:
-            del self._free_at[min(self._free_at, key=lambda known: self._free_at[known])]
+            emptiest = min(self._free_at, key=lambda counted_host: self._free_at[counted_host])
+            del self._free_at[emptiest]
 
 
 def get_source_key(source: IPv4Address | IPv6Address | None) -> object:

@@ -30,28 +30,35 @@ class WaitingNode(NamedTuple):
 
 
 class WaitingList:
-    """Each source has entries of its own. Otherwise a flooder could repeat another's request, and then displace it."""
+    """The recent requests for approval. Each source has entries of its own, because otherwise a flooder could repeat
+    another node's request, and then displace it."""
 
     def __init__(self) -> None:
         self._entries: dict[tuple[object, ApprovalRequest], WaitingNode] = {}  # the latest comes last
 
     def record(self, request: ApprovalRequest, source: IPv4Address | IPv6Address, now: float) -> None:
-        """`source` must be that of a stream, because a datagram's can be forged."""
+        """Add or renew a request. `source` must be that of a stream, because a datagram's can be forged."""
         self._expire(now)
-        key = get_source_key(source), request
+        key = (get_source_key(source), request)
         earlier = self._entries.pop(key, None)
-        self._entries[key] = WaitingNode(request, source, now if earlier is None else earlier.first_at, now)
+        first_at = now if earlier is None else earlier.first_at
+        self._entries[key] = WaitingNode(request, source, first_at, last_at=now)
         if len(self._entries) > MAX_WAITING:
-            counts = Counter(origin for origin, _ in self._entries)
-            del self._entries[max(self._entries, key=lambda entry: counts[entry[0]])]
+            self._drop_oldest_of_busiest_source()
+
+    def _drop_oldest_of_busiest_source(self) -> None:
+        requests_by_source = Counter(source_key for source_key, _ in self._entries)
+        # Of several entries with the same count, `max` returns the first, which is the oldest.
+        oldest = max(self._entries, key=lambda key: requests_by_source[key[0]])
+        del self._entries[oldest]
 
     def list_nodes(self, now: float) -> list[WaitingNode]:
         """Return each request once, with the source that has been making it for the longest."""
         self._expire(now)
         nodes: dict[ApprovalRequest, WaitingNode] = {}
-        for node in sorted(self._entries.values(), key=lambda one: one.first_at):
+        for node in sorted(self._entries.values(), key=lambda entry: entry.first_at):
             nodes.setdefault(node.request, node)
-        return [*nodes.values()]
+        return list(nodes.values())
 
     def _expire(self, now: float) -> None:
         self._entries = {key: node for key, node in self._entries.items() if now - node.last_at < EXPIRY_S}
