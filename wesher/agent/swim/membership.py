@@ -86,16 +86,16 @@ class Membership:
         self._suspicions: dict[str, Suspicion] = {}
         self._name_takeovers = NameTakeovers(self._config.probe_interval)
         self._address_change = AddressChange()
-        self._newcomers: dict[str, Alive] = {}
+        self._newcomers: dict[str, Alive] = {}  # those that are being probed, because the table is full
         self._wall_clock_offset = 0.0
-        self._dead_reply_names: set[str] = set()
+        self._dead_reply_names: set[str] = set()  # those that have had a dead reply since `_dead_replies_since`
         self._dead_replies_since = 0.0
 
     @property
     def deadline(self) -> float:
         """The time at which `expire` must be called next."""
-        ends = min((suspicion.deadline for suspicion in self._suspicions.values()), default=inf)
-        return min(ends, self._name_takeovers.deadline, self._address_change.deadline)
+        first_timeout = min((suspicion.deadline for suspicion in self._suspicions.values()), default=inf)
+        return min(first_timeout, self._name_takeovers.deadline, self._address_change.deadline)
 
     @property
     def me(self) -> Member:
@@ -141,25 +141,28 @@ class Membership:
         # During a change of address, some members have the next incarnation already.
         incarnation = self._next_incarnation() if self._address_change.is_in_progress else self.me.incarnation
         self._address_change.end()
-        self._mark_dead_or_left(self.me, Dead(incarnation, self._identity.name, self._identity.name), now)
+        self._mark_self_left(incarnation, now)
         if is_for_good:
             today = self._seconds_since_2020(now)
             self._store_and_broadcast(make_forget_message(self._identity.name, incarnation, today), today)
 
     def advertise_address(self, meta: bytes, direct_recipients: Collection[str], now: float) -> None:
         """Leave at the old address, then announce the identity's new one with `meta` once the leave has spread.
-        `direct_recipients` get both messages now (address_change.py). With no other members, nobody knows the old
-        address, so the new one is announced at once."""
+        `direct_recipients` get both messages now (address_change.py)."""
         if len(self._members) == 1 and not self._address_change.is_in_progress:
+            # Nobody knows the old address, so the new one can be announced at once.
             self.add_local_node(meta, self._next_incarnation(), now)
             return
+
         if self._address_change.begin(now):
-            self._mark_dead_or_left(self.me, Dead(self.me.incarnation, self._identity.name, self._identity.name), now)
-        else:  # the new address needs a higher incarnation than the one sent before
+            self._mark_self_left(self.me.incarnation, now)
+        else:  # a change is in progress already, and this address needs a higher incarnation than was sent for that
             self._members.put(replace(self.me, incarnation=self._next_incarnation()))
         self._members.put(replace(self.me, meta=meta))
+
         if self._identity.local_ip is not None:
-            self._identity.is_moving, self._address_change.over_at = True, now + MOVE_S
+            self._identity.is_moving = True
+            self._address_change.over_at = now + MOVE_S
         self._send_address_change(direct_recipients, now)
 
     def announce_on_link(self) -> None:
@@ -171,7 +174,8 @@ class Membership:
         """Make all nodes forget `name`: now if it is gone, on its death if it is suspect, and not if it is alive."""
         known = self._members.get(name)
         today = self._seconds_since_2020(now)
-        self.on_forget_message(make_forget_message(name, 0 if known is None else known.incarnation, today), now)
+        last_incarnation = 0 if known is None else known.incarnation
+        self.on_forget_message(make_forget_message(name, last_incarnation, today), now)
 
     # --- received messages
 
@@ -185,8 +189,10 @@ class Membership:
                 self._refute(message.incarnation)
             case ForgetDecision.DEFER:
                 self._store_and_broadcast(message, today)
-            case ForgetDecision.APPLY if self._store_and_broadcast(message, today) or known is not None:
-                self._forget(message)
+            case ForgetDecision.APPLY:
+                is_new = self._store_and_broadcast(message, today)
+                if is_new or known is not None:
+                    self._forget(message)
             case _:
                 pass
 
@@ -219,13 +225,16 @@ class Membership:
     def evict_refused(self, now: float) -> None:
         """Remove the members that are no longer admitted. Their names are free at once, even if they still answer,
         and pass to any node that is waiting for them. A revoked member learns why at the door (door.py)."""
-        others = [member for member in self._members if member.name != self._identity.name]
-        for member in [one for one in others if not self._is_admitted(one.name, one.meta)]:
+        other_members = [member for member in self._members if member.name != self._identity.name]
+        refused = [member for member in other_members if not self._is_admitted(member.name, member.meta)]
+        for member in refused:
             self._suspicions.pop(member.name, None)
             self._remove(member)
             self._events.append(MemberEvicted(member))
-            takeovers = self._name_takeovers
-            for successor in (takeovers.pop_pending(member.name), takeovers.pop_waiting(member.name, now)):
+
+            pending = self._name_takeovers.pop_pending(member.name)
+            waiting = self._name_takeovers.pop_waiting(member.name, now)
+            for successor in (pending, waiting):
                 if successor is not None:
                     self._on_alive(successor, now)
 
@@ -235,7 +244,8 @@ class Membership:
         self._remember_end(member)
 
     def _remember_end(self, member: Member) -> None:
-        """Transient members would crowd out all others, and a replay only revives one until its first probe fails."""
+        """Record the last incarnation of a member, unless it is transient (admission.py). Those would crowd out all
+        others, and a replay only revives one until its first probe fails."""
         if not self._admission.is_transient(member.meta):
             self._ended_incarnations.add(member.name, member.incarnation)
 
@@ -253,30 +263,37 @@ class Membership:
         """Act on a probe's result: suspect a member, admit a newcomer, or advance a takeover. Ignore a StreamPing."""
         match step:
             case ProbeSucceeded(Probe(purpose=ProbePurpose.NEWCOMER) as probe):
-                message = self._newcomers.pop(probe.name)
-                self._admission.record_answer(message.node, make_endpoint(message.addr, message.port).ip)
-                if self._admission.has_answered(Member.from_alive(message, now)):  # else another one was there before
-                    self._on_alive(message, now)
+                self._on_newcomer_answered(probe, now)
             case ProbeFailed(Probe(purpose=ProbePurpose.NEWCOMER) as probe):
                 del self._newcomers[probe.name]
                 self._admission.record_no_answer(probe.name)
             case ProbeFailed(probe) if probe.purpose.is_regular:
                 self._on_suspect(Suspect(probe.incarnation, probe.name, self._identity.name), now)
-            case ProbeFailed(probe):
+            case ProbeFailed(probe):  # the remaining purpose is a name takeover
                 self._on_holder_silent(probe, now)
             case ProbeSucceeded(Probe(purpose=ProbePurpose.NAME_TAKEOVER) as probe):
                 self._on_holder_answered(probe, now)
             case ProbeSucceeded() | StreamPing():
                 pass
 
+    def _on_newcomer_answered(self, probe: Probe, now: float) -> None:
+        """Try the newcomer's announcement again, unless another member has answered at its address before."""
+        message = self._newcomers.pop(probe.name)
+        self._admission.record_answer(message.node, make_endpoint(message.addr, message.port).ip)
+        if self._admission.has_answered(Member.from_alive(message, now)):
+            self._on_alive(message, now)
+
     def expire(self, now: float) -> None:
         """Declare members dead whose suspicion has timed out, and advance name takeovers and any address change."""
-        for name in [name for name, suspicion in self._suspicions.items() if now >= suspicion.deadline]:
+        timed_out = [name for name, suspicion in self._suspicions.items() if now >= suspicion.deadline]
+        for name in timed_out:
             member = self._members.get(name)
             if member is not None:
                 self._on_dead(Dead(member.incarnation, name, self._identity.name), now)
+
         for name in self._name_takeovers.take_due(now):
             self._probe_name_holder(name, now)
+
         if now >= self._address_change.announce_at:
             self._address_change.end()
             self.add_local_node(self.me.meta, self._next_incarnation(), now)
@@ -289,7 +306,8 @@ class Membership:
     def _on_alive(
         self, message: Alive, now: float, *, is_holder_gone: bool = False, source: Endpoint | None = None
     ) -> None:
-        """Ignore an incompatible, unsigned or future-dated announcement, and otherwise carry out `decide_alive`."""
+        """Ignore an incompatible, unsigned or future-dated announcement, and otherwise carry out `decide_alive`.
+        `is_holder_gone` means that no member of that name answers at the address in the table."""
         if not is_protocol_compatible(message.vsn, self._identity.vsn):
             self._counters["protocol version"] += 1
             return
@@ -298,66 +316,89 @@ class Membership:
             self._counters["not signed"] += 1
             self._events.append(UnsignedNodeIgnored(message.node, message.meta))
             return
-        known = self._members.get(message.node)
         today = self._seconds_since_2020(now)
         if is_ahead_of_clock(message.incarnation, today):
             self._counters["incarnation ahead of the clock"] += 1
             self._events.append(ClockSkewDetected(message.node))
             return
+
+        known = self._members.get(message.node)
         is_self = message.node == self._identity.name
-        ended = self._get_ended_incarnation(message.node, now)
+        ended_incarnation = self._get_ended_incarnation(message.node, now)
+        # A certificate ties the name to the known member's key, so no other node can be holding it.
         is_certified = (
             self._requires_certificates and known is not None and self._is_same_node(known.meta, message.meta)
         )
-        match decide_alive(
+        decision = decide_alive(
             known,
             message,
             is_self=is_self,
             is_leaving=self._is_leaving,
             seconds_since_2020=today,
-            last_ended_incarnation=ended,
+            last_ended_incarnation=ended_incarnation,
             is_holder_gone=is_holder_gone or is_certified,
-        ):
-            case Decision.CONFLICT if is_self and is_certified and message.incarnation >= self.me.incarnation:
-                self._events.append(NamesakeRefuted())
-                self._refute(message.incarnation)
-            case Decision.CONFLICT if (
-                is_self and make_endpoint(message.addr, message.port) in self._identity.former_endpoints
-            ):
-                pass  # an old message about this node's former address
-            case Decision.CONFLICT if known is not None and not is_self and self._has_moved(known, message):
-                # This node has missed the leave. Assuming one is safe, because anybody could forge it.
-                self._on_dead(Dead(known.incarnation, known.name, known.name), now)
-                if is_certified:
-                    self._on_alive(message, now)
-                else:
-                    self._name_takeovers.add(message, now)
+        )
+
+        match decision:
+            case Decision.CONFLICT if is_self:
+                self._on_conflict_with_self(message, now, is_certified=is_certified)
             case Decision.CONFLICT:
                 assert known is not None  # noqa: S101 - an unknown name has no conflict
-                self._events.append(NameConflictDetected(known, make_endpoint(message.addr, message.port)))
-                self._name_takeovers.add_waiting(message, now)
+                self._on_conflict_with_member(known, message, now, is_certified=is_certified)
             case Decision.REFUTE:
-                is_from_copy = is_certified and message.incarnation > self.me.incarnation
-                if is_from_copy or not self._is_same_node(self.me.meta, message.meta):
-                    self._events.append(NamesakeRefuted())
-                self._refute(message.incarnation)
+                self._refute_announcement(message, is_certified=is_certified)
             case Decision.REPLY_DEAD:
-                own = self._identity.name
-                reply = Dead(ended, message.node, own) if known is None else known.as_dead(own)
+                accuser = self._identity.name
+                reply = Dead(ended_incarnation, message.node, accuser) if known is None else known.as_dead(accuser)
                 self._reply_dead(message, reply, source, now)
             case Decision.PROBE_HOLDER:
                 assert known is not None  # noqa: S101 - see the table in members.py
                 is_same_endpoint = make_endpoint(message.addr, message.port) == known.endpoint
                 self._name_takeovers.add(message, now, is_same_endpoint=is_same_endpoint)
-            case Decision.ACCEPT if known is None and not self._try_admit(message, now):
-                self._counters["too many members"] += 1
             case Decision.ACCEPT:
                 self._accept(message, known, now)
             case _:
                 pass
 
+    def _on_conflict_with_self(self, message: Alive, now: float, *, is_certified: bool) -> None:
+        """Handle an announcement of this node's name at another address. Refute it if it has this node's certificate
+        and isn't outdated. Otherwise report a conflict, unless it is an old message about a former address."""
+        if is_certified and message.incarnation >= self.me.incarnation:
+            self._events.append(NamesakeRefuted())
+            self._refute(message.incarnation)
+        elif make_endpoint(message.addr, message.port) not in self._identity.former_endpoints:
+            self._report_conflict(self.me, message, now)
+
+    def _on_conflict_with_member(self, known: Member, message: Alive, now: float, *, is_certified: bool) -> None:
+        """Handle an announcement of another member's name at another address. Unless the member itself has moved
+        there, report a conflict. A move is accepted at once if it `is_certified`, and otherwise after a probe."""
+        if not self._has_moved(known, message):
+            self._report_conflict(known, message, now)
+            return
+
+        # This node has missed the leave. Assuming one is safe, because anybody could forge it.
+        self._on_dead(Dead(known.incarnation, known.name, known.name), now)
+        if is_certified:
+            self._on_alive(message, now)
+        else:
+            self._name_takeovers.add(message, now)
+
+    def _report_conflict(self, holder: Member, claim: Alive, now: float) -> None:
+        """Report that another node claims the name of `holder`, and keep the claim in case the holder dies."""
+        self._events.append(NameConflictDetected(holder, make_endpoint(claim.addr, claim.port)))
+        self._name_takeovers.add_waiting(claim, now)
+
+    def _refute_announcement(self, message: Alive, *, is_certified: bool) -> None:
+        """Refute an announcement of this node's name and address. Report it if it comes from another node, or from a
+        copy of this one, which has the same certificate."""
+        is_from_copy = is_certified and message.incarnation > self.me.incarnation
+        if is_from_copy or not self._is_same_node(self.me.meta, message.meta):
+            self._events.append(NamesakeRefuted())
+        self._refute(message.incarnation)
+
     def _get_ended_incarnation(self, name: str, now: float) -> int:
-        """Disregard one that is ahead of the clock. It was accepted before the clock was set, and can't be refuted."""
+        """Return the last incarnation of a forgotten member, or 0. One that is ahead of the clock counts as 0, because
+        it was accepted before the clock was set, and the member could never exceed it."""
         ended = self._ended_incarnations.get_last_incarnation(name)
         return 0 if is_ahead_of_clock(ended, self._seconds_since_2020(now)) else ended
 
@@ -367,42 +408,48 @@ class Membership:
         return is_newer and self._is_same_node(known.meta, message.meta)
 
     def on_answer_from(self, source: Endpoint, message: Alive, now: float) -> None:
-        """Revive a member that counts as gone, but has just answered a push/pull at `source`.
-
-        If that is its old address, accept its new one. A probe would never find the old one silent, because a server
-        keeps its private address when it learns its public one. If it is no longer in the table, make it refute its
-        death at `source`, because the address that it advertises may be out of reach. UDP may be blocked, so the next
-        push/pull tells it too."""
-        known, ended = self._members.get(message.node), self._get_ended_incarnation(message.node, now)
-        if known is None and ended >= message.incarnation:
+        """Revive a member that counts as gone, but has just answered a push/pull at `source`. `message` is what it has
+        said about itself."""
+        known = self._members.get(message.node)
+        ended_incarnation = self._get_ended_incarnation(message.node, now)
+        if known is None and ended_incarnation >= message.incarnation:
+            # Make it refute its death. It is told at `source`, because its advertised address may be out of reach, and
+            # again in the next push/pull, because UDP may be blocked.
             member = Member.from_alive(message, now)
             to = self._outbox.address(member)._replace(endpoint=source)
-            self._outbox.send_exactly(to, Suspect(ended, message.node, self._identity.name))
-            self._outbox.add_to_next_join(source, replace(member, incarnation=ended, state=NodeState.DEAD))
+            self._outbox.send_exactly(to, Suspect(ended_incarnation, message.node, self._identity.name))
+            self._outbox.add_to_next_join(source, replace(member, incarnation=ended_incarnation, state=NodeState.DEAD))
         elif known is not None and not known.is_live and known.endpoint == source:
+            # It has answered at its old address, so accept its new one without a probe. That would never find the old
+            # one silent, because a server keeps its private address when it learns its public one.
             self._on_alive(message, now, is_holder_gone=True)
 
     def recall_requester(self, request: PushPull, now: float) -> Member | None:
-        """Return the death that the sender of `request` must refute, if it is hidden and has ended with a higher
-        incarnation, as after a snapshot is restored. It has no tunnel, so only the answer can tell it."""
+        """Return the sender of `request` as a dead member, if the answer must list it so that it refutes its death.
+
+        That is so if it is hidden, and this node remembers a higher incarnation of it, as after a snapshot is restored.
+        It has no tunnel, so only the answer can tell it."""
         if not request.nodes:
             return None
         sender = Member.from_push_pull_entry(request.nodes[0])  # wesher nodes list themselves first
-        ended = self._get_ended_incarnation(sender.name, now)
-        is_outdated = ended > sender.incarnation and self._is_hidden(sender.endpoint.ip, sender.meta)
-        return replace(sender, incarnation=ended, state=NodeState.DEAD) if is_outdated else None
+        ended_incarnation = self._get_ended_incarnation(sender.name, now)
+        if ended_incarnation > sender.incarnation and self._is_hidden(sender.endpoint.ip, sender.meta):
+            return replace(sender, incarnation=ended_incarnation, state=NodeState.DEAD)
+        return None
 
     def _try_admit(self, alive: Alive, now: float) -> bool:
         """Return whether there is room for a new member, evicting a lower-ranking one if necessary (admission.py). When
         the table is full, a newcomer that has not yet answered a ping is probed, and refused for now."""
         if len(self._members) < self._config.max_members:
             return True
+
         newcomer = Member.from_alive(alive, now)
         if self._admission.must_answer_first(newcomer, self._identity.name, now):
             if alive.node not in self._newcomers and len(self._newcomers) < self._admission.get_max_probes(alive.node):
                 self._newcomers[alive.node] = alive
                 self._prober.probe_newcomer(newcomer, now)
             return False
+
         evicted = self._admission.take_evictable(newcomer, self._identity.name, now)
         if evicted is None:
             return False
@@ -413,15 +460,25 @@ class Membership:
         return True
 
     def _accept(self, message: Alive, known: Member | None, now: float) -> None:
-        """Store and broadcast an announcement, cancel any suspicion, takeover or forget message, and report changes."""
+        """Store and broadcast an announcement, cancel any suspicion, takeover or forget message, and report changes.
+        Do none of that if the member is new and there is no room for it."""
+        if known is None and not self._try_admit(message, now):
+            self._counters["too many members"] += 1
+            return
+
         self._suspicions.pop(message.node, None)
         self._name_takeovers.drop(message.node)
-        if (forget_message := self._forget_store.drop(message.node)) is not None:
+        forget_message = self._forget_store.drop(message.node)
+        if forget_message is not None:
             self._outbox.drop_extension(forget_message)
-        since = known.state_changed_at if known is not None and known.state is NodeState.ALIVE else now
-        member = Member.from_alive(message, since)
+
+        alive_since = now
+        if known is not None and known.state is NodeState.ALIVE:
+            alive_since = known.state_changed_at
+        member = Member.from_alive(message, alive_since)
         self._members.put(member)
         self._outbox.broadcast(message.node, message)
+
         if known is None or not known.is_live:
             del self._prober.missed_pings[member.name]  # they may have gone to a former address
             self._events.append(MemberJoined(member))
@@ -429,9 +486,12 @@ class Membership:
             self._events.append(MemberUpdated(member))
 
     def _on_suspect(self, message: Suspect, now: float) -> None:
+        """Carry out `decide_suspect`. A confirmation is passed on only if it has counted."""
         known = self._members.get(message.node)
         is_self = message.node == self._identity.name
-        match decide_suspect(known, message, is_self=is_self, seconds_since_2020=self._seconds_since_2020(now)):
+        today = self._seconds_since_2020(now)
+
+        match decide_suspect(known, message, is_self=is_self, seconds_since_2020=today):
             case Decision.CONFIRM:
                 if self._suspicions[message.node].confirm(message.accuser):
                     self._outbox.broadcast(message.node, message)
@@ -440,38 +500,51 @@ class Membership:
                 self._refute(message.incarnation)
             case Decision.ACCEPT:
                 assert known is not None  # noqa: S101 - see the table in members.py
-                suspect = replace(known, incarnation=message.incarnation, state=NodeState.SUSPECT, state_changed_at=now)
-                self._members.put(suspect)
-                self._suspicions[message.node] = Suspicion(self._config, len(self._members), message.accuser, now)
-                self._outbox.broadcast(message.node, message)
-                if self._is_hidden(known.endpoint.ip, known.meta):  # older members do not reach it
-                    self._outbox.send_only(known, message)
-                self._events.append(MemberSuspected(suspect))
+                self._accept_suspicion(known, message, now)
             case _:
                 pass
 
+    def _accept_suspicion(self, known: Member, message: Suspect, now: float) -> None:
+        """Mark a member as suspect, start its time to refute, and pass the message on."""
+        suspect = replace(known, incarnation=message.incarnation, state=NodeState.SUSPECT, state_changed_at=now)
+        self._members.put(suspect)
+        self._suspicions[message.node] = Suspicion(self._config, len(self._members), message.accuser, now)
+
+        self._outbox.broadcast(message.node, message)
+        if self._is_hidden(known.endpoint.ip, known.meta):  # tell it directly, because older members don't reach it
+            self._outbox.send_only(known, message)
+        self._events.append(MemberSuspected(suspect))
+
     def _on_dead(self, message: Dead, now: float) -> None:
-        """Carry out `decide_dead`. A death also triggers any takeover or forget message that was waiting for it."""
+        """Carry out `decide_dead`. A message about an unknown node is only reported."""
         known = self._members.get(message.node)
         is_self = message.node == self._identity.name
         today = self._seconds_since_2020(now)
+
         match decide_dead(known, message, is_self=is_self, is_leaving=self._is_leaving, seconds_since_2020=today):
             case Decision.REFUTE:
                 self._events.append(LocalNodeSuspected())
                 self._refute(message.incarnation)
             case Decision.ACCEPT:
                 assert known is not None  # noqa: S101 - see the table in members.py
-                gone = self._mark_dead_or_left(known, message, now)
-                self._events.append(MemberGone(gone))
-                takeover = self._name_takeovers.pop_waiting(message.node, now)
-                if takeover is not None and can_take_over_name(gone, takeover):
-                    self._on_alive(takeover, now)
-                if (forget_message := self._forget_store.find_covering(gone, today)) is not None:
-                    self._forget(forget_message)
+                self._accept_death(known, message, now)
             case _ if known is None:
                 self._events.append(UnknownNodeGone(message.node))
             case _:
                 pass
+
+    def _accept_death(self, known: Member, message: Dead, now: float) -> None:
+        """Mark a member as dead or left, and carry out any takeover or forget message that was waiting for that."""
+        gone = self._mark_dead_or_left(known, message, now)
+        self._events.append(MemberGone(gone))
+
+        takeover = self._name_takeovers.pop_waiting(message.node, now)
+        if takeover is not None and can_take_over_name(gone, takeover):
+            self._on_alive(takeover, now)
+
+        forget_message = self._forget_store.find_covering(gone, self._seconds_since_2020(now))
+        if forget_message is not None:
+            self._forget(forget_message)
 
     def _mark_dead_or_left(self, known: Member, message: Dead, now: float) -> Member:
         """Store and broadcast a death or leave, end any suspicion, and return the updated member."""
@@ -489,6 +562,11 @@ class Membership:
     def _is_leaving(self) -> bool:
         return self.me.state is NodeState.LEFT
 
+    def _mark_self_left(self, incarnation: int, now: float) -> None:
+        """Store and broadcast this node's leave, which is a dead message with itself as the accuser."""
+        name = self._identity.name
+        self._mark_dead_or_left(self.me, Dead(incarnation, name, name), now)
+
     def _is_about_this_node(self, message: Alive) -> bool:
         """Return whether the message has this node's name and address. It must be refutable even if unsigned."""
         return (message.node, message.addr, message.port) == (self.me.name, self.me.addr, self.me.port)
@@ -498,11 +576,12 @@ class Membership:
         there are no Go nodes, send it to the whole link too, because members there may also have new addresses."""
         leave = self.me.as_dead(self._identity.name)
         arrival = replace(self.me.as_alive(), addr=self._identity.addr, incarnation=self._next_incarnation())
-        live = [member for member in self._members if member.is_live]
-        recipients = [member for member in live if member.name in direct_recipients]
+
+        live_members = [member for member in self._members if member.is_live]
+        recipients = [member for member in live_members if member.name in direct_recipients]
         for member in recipients:
             self._outbox.send_only(member, leave, arrival)
-        if len(recipients) == len(live):
+        if len(recipients) == len(live_members):  # only Go nodes aren't direct recipients
             self._outbox.send_on_link(self._identity.link, leave, arrival)
         self._address_change.mark_sent(direct_recipients, now)
 
@@ -527,27 +606,42 @@ class Membership:
     # --- about members that are gone
 
     def _reply_dead(self, message: Alive, reply: Dead, source: Endpoint | None, now: float) -> None:
-        """Send `reply` to the announced address and, if a forgotten member may not get it, a suspicion to a public
-        member. Replies are rate-limited and shorter than the announcement, so they cannot amplify an attack."""
+        """Answer the outdated announcement `message` with `reply`, so that its member can refute its death. Replies are
+        rate-limited and shorter than the announcement, so they cannot amplify an attack."""
+        if not self._take_dead_reply(message.node, now):
+            return
+        self._outbox.send_only(Member.from_alive(message, now), reply)
+
+        # A member that this node has forgotten has no tunnel here, so the reply may not reach it. If others still think
+        # it alive, they will pass a suspicion on to it. With certificates, an incarnation that differs from the reply's
+        # may be current too, because `reply` may stem from a forged message.
+        may_be_current = message.incarnation == reply.incarnation or self._requires_certificates
+        is_hidden = self._is_hidden(make_endpoint(message.addr, message.port).ip, message.meta)
+        is_forgotten = self._members.get(message.node) is None
+        if is_forgotten and (may_be_current or is_hidden):
+            messenger = self._choose_messenger(source)
+            if messenger is not None:
+                self._outbox.send_only(messenger, Suspect(reply.incarnation, reply.node, self._identity.name))
+
+    def _take_dead_reply(self, name: str, now: float) -> bool:
+        """Count a dead reply to `name`, or return False if it has already had one in this interval."""
         if now >= self._dead_replies_since + DEAD_REPLY_INTERVAL_S:
             self._dead_reply_names.clear()
             self._dead_replies_since = now
-        if message.node in self._dead_reply_names:
-            return
-        self._dead_reply_names.add(message.node)
-        self._outbox.send_only(Member.from_alive(message, now), reply)
-        is_current = message.incarnation == reply.incarnation or self._requires_certificates  # `reply` may be forged
-        is_hidden = self._is_hidden(make_endpoint(message.addr, message.port).ip, message.meta)
-        if (is_current or is_hidden) and self._members.get(message.node) is None:
-            # Others think it alive. Without its tunnel there may be no path from here, but they pass suspicions on.
-            # The one that has gossiped the announcement is the best choice, since the rest may have forgotten it too.
-            for member in self._find_public_at(source) or self._members.sample(1, self._is_public_other):
-                self._outbox.send_only(member, Suspect(reply.incarnation, reply.node, self._identity.name))
+        if name in self._dead_reply_names:
+            return False
+        self._dead_reply_names.add(name)
+        return True
 
-    def _find_public_at(self, source: Endpoint | None) -> list[Member]:
-        """Return at most one other public member that advertises `source` or answers there."""
-        found = (one for one in self._members if source in (one.endpoint, self._outbox.locate(one.endpoint)))
-        return [] if source is None else [member for member in found if self._is_public_other(member)][:1]
+    def _choose_messenger(self, source: Endpoint | None) -> Member | None:
+        """Return a public member to pass on a suspicion of a forgotten one, or None if there is none. The one at
+        `source`, which has gossiped the announcement, is the best choice, since the rest may have forgotten it too."""
+        if source is not None:
+            for member in self._members:
+                is_at_source = source in (member.endpoint, self._outbox.locate(member.endpoint))
+                if is_at_source and self._is_public_other(member):
+                    return member
+        return self._members.choose(self._is_public_other)
 
     def _is_public_other(self, member: Member) -> bool:
         """Return whether `member` is live, not hidden, and not this node."""
@@ -571,7 +665,8 @@ class Membership:
         """Record that the holder still answers, and accept the takeover if only the form of its address has changed.
         The ping carried the holder's leave or death, so it has had the chance to refute."""
         is_current = self._is_current_incarnation(probe)
-        self._accept_takeover(self._name_takeovers.on_holder_answered(probe.name, now, is_current=is_current), now)
+        takeover = self._name_takeovers.on_holder_answered(probe.name, now, is_current=is_current)
+        self._accept_takeover(takeover, now)
 
     def _is_current_incarnation(self, probe: Probe) -> bool:
         """Return whether the probed member's incarnation is unchanged, or the member is no longer in the table."""
