@@ -1,8 +1,8 @@
 """When a hidden node is *idle*, and may save traffic at the price of noticing a fault a few seconds later.
 
-Every node is *alert* for a while after it has had gossip to pass on. A hidden node also is after a missed ping, and
-while its agent says so, because a tunnel is in use or it is a gateway. Otherwise it is idle, and tells its watcher
-(schedule.py) in each ack. That slows down three things:
+Every node is *alert* for a while after it has had gossip to pass on. A hidden node is also alert after a missed ping,
+and while its agent says so because a tunnel is in use or the node is a gateway. Otherwise it is idle, and says so in
+each ack to its watcher, the public member that probes it regularly (schedule.py). That slows down three things:
 
     the watcher's probes    to one in IDLE_WATCH_S, unless the watcher is alert itself
     the node's probes       to one in IDLE_PAUSE_S
@@ -32,7 +32,7 @@ MAX_SKIPPED_PUSH_PULLS: Final = 7
 
 
 class Idleness:
-    """All times are on the node's monotonic clock."""
+    """Tracks whether this node is alert, and how many push/pulls it may skip. Times are on its monotonic clock."""
 
     def __init__(self) -> None:
         self._alert_until = -inf
@@ -51,13 +51,16 @@ class Idleness:
         self._skips_left = 0
 
     def on_watched(self, now: float, *, within_s: float) -> None:
-        """Record a ping from this node's watcher. Two of them `within_s` seconds mean that it may have news."""
+        """Record a ping from this node's watcher. Two pings within `within_s` seconds mean that the watcher is alert,
+        so there may be news."""
         if now < self._watched_at + within_s:
             self.expect_news()
         self._watched_at = now
 
     def take_push_pull(self, *, is_idle: bool) -> bool:
         """Return whether the push/pull that is now due should take place."""
-        is_skipped = is_idle and self._skips_left > 0
-        self._skips_left = self._skips_left - 1 if is_skipped else MAX_SKIPPED_PUSH_PULLS
-        return not is_skipped
+        if is_idle and self._skips_left > 0:
+            self._skips_left -= 1
+            return False
+        self._skips_left = MAX_SKIPPED_PUSH_PULLS
+        return True

@@ -42,7 +42,9 @@ class Probe:
 
     def get_awareness_delta(self) -> int:
         """Return how much a failure adds to the health score. Missing nacks suggest that this node is at fault."""
-        return max(0, self.expected_nacks - self.nacks) if self.expected_nacks else 1
+        if not self.expected_nacks:
+            return 1
+        return max(0, self.expected_nacks - self.nacks)
 
 
 @dataclass(frozen=True, slots=True)

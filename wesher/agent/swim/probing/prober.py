@@ -83,40 +83,48 @@ class Prober:
     @property
     def deadline(self) -> float:
         """The time at which `advance` or `expire_proxied_pings` must be called next, or infinity."""
-        return min(
-            min((min(probe.indirect_ping_at, probe.deadline) for probe in self._probes.values()), default=inf),
-            min((proxied.deadline for proxied in self._proxied_pings.values()), default=inf),
+        probe_due_at = min(
+            (min(probe.indirect_ping_at, probe.deadline) for probe in self._probes.values()), default=inf
         )
+        proxied_due_at = min((proxied.deadline for proxied in self._proxied_pings.values()), default=inf)
+        return min(probe_due_at, proxied_due_at)
 
     def get_lag(self, name: str) -> float:
         """Return a member's lag in seconds (round_trips.py). Two hidden nodes may need a relay at any moment, so
-        they allow each other at least the lag of the watcher."""
-        lag, watcher = self.round_trips.get_lag(name), self._schedule.find_watcher(name)
-        return max(lag, self.round_trips.get_lag(watcher.name)) if watcher and self._identity.is_hidden else lag
+        they allow each other at least the lag of the member's watcher (schedule.py), which is a public member."""
+        lag = self.round_trips.get_lag(name)
+        watcher = self._schedule.find_watcher(name)
+        if watcher is not None and self._identity.is_hidden:
+            return max(lag, self.round_trips.get_lag(watcher.name))
+        return lag
 
     # --- probes of other members
 
     def probe_next(self, now: float) -> list[Member]:
         """Start this interval's probes (schedule.py), and return the members that have been reaped."""
         self._informed.clear()
-        forgotten = self._take_turn(now)
+        reaped = self._take_turn(now)
         for member in self._schedule.take_watched(now):
             self._probe_regularly(ProbePurpose.OUT_OF_TURN, member, now)
-        return forgotten
+        return reaped
 
     def _take_turn(self, now: float) -> list[Member]:
         """Probe the next member, unless too many probes are running. At the end of each round, also reap the members
         that have long been gone, and return those."""
-        in_turn = [probe for probe in self._probes.values() if probe.purpose is ProbePurpose.ROUND_ROBIN]
-        if len(in_turn) >= self._config.probe_overlap:
+        running = [probe for probe in self._probes.values() if probe.purpose is ProbePurpose.ROUND_ROBIN]
+        if len(running) >= self._config.probe_overlap:
             return []
-        member, wrapped = self._schedule.take_turn(now, is_healthy=self.awareness.score == 0)
-        forgotten = self._members.reap(self._identity.name, now - self._config.gossip_to_the_dead) if wrapped else []
-        for gone in forgotten:
-            self.drop(gone.name)
+        member, is_new_round = self._schedule.take_turn(now, is_healthy=self.awareness.score == 0)
+
+        reaped = []
+        if is_new_round:
+            reaped = self._members.reap(self._identity.name, before=now - self._config.gossip_to_the_dead)
+            for gone in reaped:
+                self.drop(gone.name)
+
         if member is not None:
             self._probe_regularly(ProbePurpose.ROUND_ROBIN, member, now)
-        return forgotten
+        return reaped
 
     def drop(self, name: str) -> None:
         """Discard a forgotten member's round trip, missed pings, working key and working address."""
@@ -142,7 +150,9 @@ class Prober:
         """Probe a member that has just answered over TCP, to learn at once whether this network blocks UDP. That needs
         `dialled` to be its advertised endpoint, or the probe could fail although the member is alive."""
         member = self._members.get(name)
-        if member and member.is_live and member.endpoint == dialled and name not in self._address_book.working:
+        if member is None or not member.is_live:
+            return
+        if member.endpoint == dialled and name not in self._address_book.working:
             self._probe_regularly(ProbePurpose.OUT_OF_TURN, member, now)
 
     def probe_newcomer(self, member: Member, now: float) -> None:
@@ -171,26 +181,36 @@ class Prober:
         """Finish the probe that a UDP ack answers, and return its result. If the ack answers a proxied ping, forward it
         to the requester; if it comes from a candidate address, tell the address book."""
         self._address_book.on_ack(ack.seq_no)
+
         proxied = self._proxied_pings.pop(ack.seq_no, None)
         if proxied is not None and now < proxied.deadline:
             self._outbox.send_only(proxied.requester, Ack(proxied.seq_no))
+
         probe = self._probes.pop(ack.seq_no, None)
         if probe is None:
             return []
-        in_time = probe.indirect_ping_at < inf
-        is_from_member = in_time or self._is_from_member(probe.name, source)
-        # A hidden member's ack comes from its router's address, but it has a payload, which intermediaries drop.
-        answered_directly = is_from_member or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
-        if answered_directly and probe.purpose is not ProbePurpose.NEWCOMER:
-            self.round_trips.record(probe.name, now - probe.sent_at, is_late=not in_time)
-            if in_time:  # an intermediary could have forged a later ack
-                self.working_keys[probe.name] = probe.key
-        self._update_missed_pings(probe.name, answered_directly=answered_directly)
-        self._record_for_admission(probe, answered=is_from_member)
-        self._schedule.on_ack(probe.name, is_idle=in_time and ack.payload == IDLE_PAYLOAD)
-        if in_time and probe.purpose is ProbePurpose.ROUND_ROBIN and not self._has_detour(probe.name):
-            self._schedule.on_answered(probe.name, now)
+        self._record_ack(probe, ack, source, now)
         return [self._finish_answered(probe)]
+
+    def _record_ack(self, probe: Probe, ack: Ack, source: Endpoint, now: float) -> None:
+        """Record what an ack shows about the probed member: its round trip, its cluster key, whether it answers
+        directly, and whether it is idle."""
+        is_in_time = probe.indirect_ping_at < inf  # no intermediary has been asked yet
+        is_from_member = is_in_time or self._is_from_member(probe.name, source)
+        # A hidden member's ack comes from its router's address, but it has a payload, which intermediaries drop.
+        is_direct = is_from_member or ack.payload in (IDLE_PAYLOAD, ALERT_PAYLOAD)
+
+        if is_direct and probe.purpose is not ProbePurpose.NEWCOMER:
+            self.round_trips.record(probe.name, now - probe.sent_at, is_late=not is_in_time)
+            if is_in_time:  # an intermediary could have forged a later ack
+                self.working_keys[probe.name] = probe.key
+        self._update_missed_pings(probe.name, answered_directly=is_direct)
+        self._record_for_admission(probe, answered=is_from_member)
+
+        self._schedule.on_ack(probe.name, is_idle=is_in_time and ack.payload == IDLE_PAYLOAD)
+        is_in_turn = probe.purpose is ProbePurpose.ROUND_ROBIN
+        if is_in_time and is_in_turn and not self._has_detour(probe.name):
+            self._schedule.on_answered(probe.name, now)
 
     def is_awaited(self, seq_no: int) -> bool:
         """Return whether a probe waits for the ack with this number."""
@@ -204,7 +224,12 @@ class Prober:
         for to in self._address_book.list_worth_trying(name):
             seq_no = self._new_seq_no()
             self._address_book.add_ping(name, to.ip, seq_no)
-            self._outbox.send_exactly(self._outbox.address(member)._replace(endpoint=to), Ping(seq_no, name))
+            self._ping_at(member, to, seq_no)
+
+    def _ping_at(self, member: Member, endpoint: Endpoint, seq_no: int) -> None:
+        """Ping `member` at this very endpoint. Without source fields, the ack returns along the same path."""
+        to = self._outbox.address(member)._replace(endpoint=endpoint)
+        self._outbox.send_exactly(to, Ping(seq_no, member.name))
 
     def on_nack(self, seq_no: int) -> None:
         """Record that an intermediary is reachable, but got no ack from the member."""
@@ -218,6 +243,7 @@ class Prober:
             return
         if purpose is ProbePurpose.ROUND_ROBIN:
             self.try_addresses(member.name)
+
         probe = self._start_probe(purpose, member, now)
         ping = self._make_ping(probe.seq_no, member.name)
         if member.state is NodeState.SUSPECT:
@@ -230,17 +256,30 @@ class Prober:
     def _start_probe(self, purpose: ProbePurpose, member: Member, now: float) -> Probe:
         """Register a probe and its deadlines. The caller sends the ping."""
         seq_no = self._new_seq_no()
-        length = self._config.probe_interval * self._config.probe_overlap
-        deadline = now + self.awareness.scale(length)
-        if purpose is ProbePurpose.NAME_TAKEOVER:  # a member's move often cuts this node off, which ruins its score
-            deadline = min(deadline, now + MAX_TAKEOVER_SCALE * length)
+
+        length_s = self._config.probe_interval * self._config.probe_overlap
+        deadline = now + self.awareness.scale(length_s)
+        if purpose is ProbePurpose.NAME_TAKEOVER:
+            # A member's move often cuts this node off, which ruins its health score, so limit the effect of that.
+            deadline = min(deadline, now + MAX_TAKEOVER_SCALE * length_s)
+
+        # A distant member gets more time (round_trips.py).
         lag = self.get_lag(member.name)
         indirect_ping_at = now + self._config.probe_timeout + lag
         if purpose.is_regular:
             lag = max(lag, self.round_trips.get_possible_lag(member.name))
         deadline += _ROUND_TRIPS_PER_PROBE * lag
-        key = self._outbox.primary_key
-        probe = Probe(purpose, member.name, member.incarnation, seq_no, indirect_ping_at, deadline, now, key)
+
+        probe = Probe(
+            purpose=purpose,
+            name=member.name,
+            incarnation=member.incarnation,
+            seq_no=seq_no,
+            indirect_ping_at=indirect_ping_at,
+            deadline=deadline,
+            sent_at=now,
+            key=self._outbox.primary_key,
+        )
         self._probes[seq_no] = probe
         return probe
 
@@ -249,33 +288,46 @@ class Prober:
         target = self._members.get(probe.name)
         if target is None:
             return []
-        ends = (probe.name, self._identity.name)
-        intermediaries = self._members.sample(
-            self._config.indirect_checks, lambda m: m.state is NodeState.ALIVE and m.name not in ends
-        )
-        # Tunnels between hidden members are mostly idle, so only the watcher is sure not to need a handshake first.
-        watcher = self._schedule.find_watcher(probe.name)
-        if watcher is not None and watcher.name not in ends and watcher not in intermediaries:
-            intermediaries[-1:] = [watcher]
-        for intermediary in intermediaries:
-            nack = intermediary.vsn[1] >= 4  # PMax; older memberlists cannot send nacks
-            probe.expected_nacks += nack
+
+        # `vsn[1]` is PMax, the highest protocol version that a member speaks. Old ones lack nacks and stream pings.
+        for intermediary in self._choose_intermediaries(target.name):
+            supports_nacks = intermediary.vsn[1] >= 4
+            if supports_nacks:
+                probe.expected_nacks += 1
             request = IndirectPing(
-                probe.seq_no, target.addr, target.port, target.name, nack, *self._identity.get_source_fields()
+                probe.seq_no, target.addr, target.port, target.name, supports_nacks, *self._identity.get_source_fields()
             )
             self._outbox.send(intermediary, request)
-        return [StreamPing(probe, target)] if target.vsn[1] >= 3 else []
+
+        supports_stream_pings = target.vsn[1] >= 3
+        return [StreamPing(probe, target)] if supports_stream_pings else []
+
+    def _choose_intermediaries(self, target_name: str) -> list[Member]:
+        """Return a few random alive members other than the target and this node, including any watcher of the target.
+        Tunnels between hidden members are mostly idle, so only the watcher is sure not to need a handshake first."""
+        excluded = (target_name, self._identity.name)
+
+        def is_eligible(member: Member) -> bool:
+            return member.state is NodeState.ALIVE and member.name not in excluded
+
+        intermediaries = self._members.sample(self._config.indirect_checks, is_eligible)
+        watcher = self._schedule.find_watcher(target_name)
+        if watcher is not None and watcher.name not in excluded and watcher not in intermediaries:
+            intermediaries[-1:] = [watcher]  # in place of the last one, if there is any
+        return intermediaries
 
     def _finish_expired(self, probe: Probe) -> ProbeStep:
         """Finish a probe that got no UDP ack: it succeeds if a stream ping was answered, and fails otherwise."""
         del self._probes[probe.seq_no]
         self._record_for_admission(probe, answered=probe.has_stream_ack)
+
         if probe.has_stream_ack:
             self._counters["reached over TCP only"] += 1
             if probe.purpose is not ProbePurpose.NEWCOMER:
                 self.working_keys[probe.name] = probe.key
             self._update_missed_pings(probe.name, answered_directly=False)
             return self._finish_answered(probe)
+
         if probe.purpose.is_regular:
             self.awareness.apply(probe.get_awareness_delta())
             self._on_probe_missed(probe.name)
@@ -306,6 +358,7 @@ class Prober:
         self.try_addresses(name)
 
     def _record_for_admission(self, probe: Probe, *, answered: bool) -> None:
+        """Record whether the probed member has answered at its address, which affects its rank (swim/admission.py)."""
         member = self._members.get(probe.name)
         if member is None:
             return
@@ -315,6 +368,7 @@ class Prober:
             self._admission.record_no_answer(member.name)
 
     def _has_detour(self, name: str) -> bool:
+        """Return whether the member is reached at another address than the one that it advertises."""
         member = self._members.get(name)
         return member is not None and self._address_book.locate(member.endpoint) != member.endpoint
 
@@ -331,77 +385,108 @@ class Prober:
         if ping.node and ping.node != self._identity.name:
             self._counters["ping for another"] += 1
             return
-        is_watched = self._identity.is_hidden and ping.source_addr
-        ack = Ack(ping.seq_no, self._schedule.on_pinged(ping.source_node, now) if is_watched else b"")
+
+        payload = b""
+        if self._identity.is_hidden and ping.source_addr:  # only a public member's ping has a source address
+            payload = self._schedule.on_pinged(ping.source_node, now)
+        ack = Ack(ping.seq_no, payload)
+
         source = sender.endpoint
-        to = self._get_reply_endpoint(ping, source)
-        send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only
-        send(sender._replace(endpoint=to), ack, *self._take_news_for_hidden(ping, source))
+        to = sender._replace(endpoint=self._get_reply_endpoint(ping, source))
+        news = self._take_news_for_hidden(ping, source)
+        if to.endpoint.ip == source.ip:
+            self._outbox.send_exactly(to, ack, *news)
+        else:  # `to` is the sender's advertised address, for which the address book may know a detour
+            self._outbox.send_only(to, ack, *news)
         self._try_source(ping.source_node, source)
 
     def _try_source(self, name: str, source: Endpoint) -> None:
-        """Ping a silent member at the port that its ping came from."""
+        """If a member misses this node's pings, ping it at `source`, the port that its own ping came from."""
         member = self._members.get(name)
         if member is not None and self._address_book.is_source_worth_trying(name, source):
             seq_no = self._new_seq_no()
             self._address_book.add_source_ping(name, source, seq_no)
-            self._outbox.send_exactly(self._outbox.address(member)._replace(endpoint=source), Ping(seq_no, name))
+            self._ping_at(member, source, seq_no)
 
     def on_stranger_ping(self, ping: Ping, source: Endpoint) -> None:
         """Send a bare ack to the address that a stranger's ping came from. It may name another port there, which is how
         `wesher check` tests its own firewall."""
-        if ping.node in ("", self._identity.name):
-            named = (
-                make_endpoint(ping.source_addr, ping.source_port) if ping.source_addr and ping.source_port else source
-            )
-            self._outbox.send_unsealed(named if named.ip == source.ip else source, encode(Ack(ping.seq_no)))
+        if ping.node not in ("", self._identity.name):
+            return
+        to = source
+        if ping.source_addr and ping.source_port:
+            named = make_endpoint(ping.source_addr, ping.source_port)
+            if named.ip == source.ip:
+                to = named
+        self._outbox.send_unsealed(to, encode(Ack(ping.seq_no)))
 
     def _take_news_for_hidden(self, ping: Ping, source: Endpoint) -> list[Alive | Suspect | Dead]:
-        """Return the message, if any, to add to the ack for a hidden member that this node doesn't know as alive, and
-        count it against the member's quota. While its tunnels are down, only the answer to its own ping can reach it;
-        if this node has restarted, that is how it learns the new public key. Pings can be replayed, so the quota is
-        small, and limited to one per address so that an attacker cannot exhaust it.
+        """Return the message, if any, to add to the ack for a hidden member that this node doesn't know as alive or
+        can't reach. While its tunnels are down, only the answer to its own ping gets through to it."""
+        name = ping.source_node
+        is_from_hidden = name and not ping.source_addr  # see `Identity.get_source_fields`
+        if not is_from_hidden:
+            return []
 
-        A hidden member that only others can reach must reopen its tunnel to this node. It is told so only once, because
-        there is nothing it can do about a closed port."""
-        known, own = self._members.get(ping.source_node), self._identity.name
-        if ping.source_addr or not ping.source_node:
+        # A member that only others can reach must reopen its tunnel to this node. It is told so only at this exact
+        # count, because there is nothing it can do about a closed port.
+        has_become_unreachable = self.missed_pings[name] == MAX_MISSED_PINGS
+        known = self._members.get(name)
+        is_alive = known is not None and known.state is NodeState.ALIVE
+        if is_alive and not has_become_unreachable:
             return []
-        is_missed = self.missed_pings[ping.source_node] == MAX_MISSED_PINGS
-        if known is not None and known.state is NodeState.ALIVE and not is_missed:
+
+        # Pings can be replayed, so the member's quota is small. Each address gets only one answer from it, so that an
+        # attacker cannot exhaust it.
+        informed_ips = self._informed[name]
+        if source.ip in informed_ips or len(informed_ips) >= MAX_INFORMED_ADDRESSES:
             return []
-        informed = self._informed[ping.source_node]
-        if source.ip in informed or len(informed) >= MAX_INFORMED_ADDRESSES:
-            return []
-        informed.add(source.ip)
-        me = self._members.get(own)
-        if known is None or me is None:
+        informed_ips.add(source.ip)
+        return self._make_news_for_hidden(known)
+
+    def _make_news_for_hidden(self, known: Member | None) -> list[Alive | Suspect | Dead]:
+        """Return an accusation for a `known` member to refute. An unknown one gets this node's announcement instead: if
+        this node has restarted, that is how the member learns its new public key."""
+        own_name = self._identity.name
+        if known is None:
+            me = self._members.get(own_name)
             return [me.as_alive()] if me is not None and me.is_live else []
-        return [Suspect(known.incarnation, known.name, own) if known.is_live else known.as_dead(own)]
+        if known.is_live:
+            return [Suspect(known.incarnation, known.name, own_name)]
+        return [known.as_dead(own_name)]
 
     def on_indirect_ping(self, request: IndirectPing, sender: Correspondent, now: float) -> None:
-        """Ping a member on another's behalf, unless MAX_PROXIED_PINGS are outstanding.
-
-        The target must be a member at its advertised address, or an attacker with the key could aim this node's packets
-        anywhere. A request that is already running is refused, or a stranger could replay it to crowd out others."""
-        target = self._members.get(request.node)
-        port = request.port or self._identity.port
+        """Ping a member on another's behalf, unless the request is refused."""
+        target = self._find_proxy_target(request)
         requester = sender._replace(endpoint=self._get_reply_endpoint(request, sender.endpoint))
-        is_running = (requester, request.seq_no) in (
-            (proxied.requester, proxied.seq_no) for proxied in self._proxied_pings.values()
-        )
-        is_refused = is_running or len(self._proxied_pings) >= MAX_PROXIED_PINGS
-        if target is None or make_endpoint(request.target, port) != target.endpoint or is_refused:
+        if target is None or not self._has_room_to_proxy(requester, request.seq_no):
             self._counters["relay refused"] += 1
             return
+
         seq_no = self._new_seq_no()
         deadline = now + self._config.probe_timeout + self.get_lag(target.name)
-        self._proxied_pings[seq_no] = ProxiedPing(requester, request.seq_no, request.nack, deadline)
+        self._proxied_pings[seq_no] = ProxiedPing(requester, request.seq_no, nack=request.nack, deadline=deadline)
         self._outbox.send_only(target, self._make_ping(seq_no, target.name))
+
+    def _find_proxy_target(self, request: IndirectPing) -> Member | None:
+        """Return the member that `request` names, but only if it also names that member's advertised address. Otherwise
+        an attacker with the cluster key could aim this node's packets anywhere."""
+        target = self._members.get(request.node)
+        port = request.port or self._identity.port
+        if target is None or make_endpoint(request.target, port) != target.endpoint:
+            return None
+        return target
+
+    def _has_room_to_proxy(self, requester: Correspondent, seq_no: int) -> bool:
+        """Return whether fewer than MAX_PROXIED_PINGS are outstanding, and this request isn't one of them. Otherwise a
+        stranger could replay it to crowd out others."""
+        running = ((proxied.requester, proxied.seq_no) for proxied in self._proxied_pings.values())
+        return (requester, seq_no) not in running and len(self._proxied_pings) < MAX_PROXIED_PINGS
 
     def expire_proxied_pings(self, now: float) -> None:
         """Drop the proxied pings that have timed out, and send a nack to each requester that wants one."""
-        for seq_no in [seq_no for seq_no, proxied in self._proxied_pings.items() if now >= proxied.deadline]:
+        timed_out = [seq_no for seq_no, proxied in self._proxied_pings.items() if now >= proxied.deadline]
+        for seq_no in timed_out:
             proxied = self._proxied_pings.pop(seq_no)
             if proxied.nack:
                 self._outbox.send_only(proxied.requester, Nack(proxied.seq_no))
@@ -413,9 +498,14 @@ class Prober:
             return source
         if self._address_book.is_candidate(request.source_node, source.ip):
             return source
-        announced = make_endpoint(request.source_addr, request.source_port)
-        known = self._members.get(request.source_node)
-        return announced if announced.ip == source.ip or (known is not None and known.endpoint == announced) else source
+
+        named = make_endpoint(request.source_addr, request.source_port)
+        if named.ip == source.ip:
+            return named
+        member = self._members.get(request.source_node)
+        if member is not None and member.endpoint == named:
+            return named
+        return source
 
     def _make_ping(self, seq_no: int, name: str) -> Ping:
         return self._outbox.make_ping(seq_no, name, self._identity)

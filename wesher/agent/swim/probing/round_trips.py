@@ -11,7 +11,7 @@ from wesher.common.config.timing import compute_lag
 
 
 class RoundTrips:
-    """`seconds` has the round trip of each member's last direct ack, by name."""
+    """The measured round trips. `seconds` has that of each member's last direct ack, by name."""
 
     def __init__(self) -> None:
         self.seconds: dict[str, float] = {}
@@ -19,7 +19,8 @@ class RoundTrips:
         self._doubted: set[str] = set()
 
     def record(self, name: str, seconds: float, *, is_late: bool) -> None:
-        """Record an ack. It takes two late ones in a row, since the first may only have waited for a handshake."""
+        """Record the round trip of an ack. A late one counts only if the one before was late too, since the first may
+        only have waited for a handshake. The shorter of the two is then recorded."""
         earlier = self._late.pop(name, None)
         if is_late:
             if earlier is None:
@@ -38,8 +39,10 @@ class RoundTrips:
         return compute_lag(self.seconds.get(name, 0.0))
 
     def get_possible_lag(self, name: str) -> float:
-        """Like `get_lag`, but a doubted member gets that of the slowest one, which may be its relay."""
-        return compute_lag(max(self.seconds.values(), default=0.0)) if name in self._doubted else self.get_lag(name)
+        """Like `get_lag`, but after a failed probe, return the lag of the slowest member, which may be its relay."""
+        if name in self._doubted:
+            return compute_lag(max(self.seconds.values(), default=0.0))
+        return self.get_lag(name)
 
     def drop(self, name: str) -> None:
         self._doubted.discard(name)

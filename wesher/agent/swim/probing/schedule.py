@@ -29,15 +29,18 @@ from wesher.agent.swim.probing.idleness import ALERT_PAYLOAD, IDLE_PAUSE_S, IDLE
 from wesher.common.wire.messages import NodeState
 
 WATCH_INTERVALS: Final = 2
-"""The wait for a regular probe is half of this on average. For the first of the others' turns it is one interval."""
+"""Probe intervals between two probes by a watcher. A failure waits half that long for a probe on average, and so no
+longer than it would wait for the first of the other members' random turns."""
 
 MAX_WATCHED: Final = 64
 """Members per watcher, which bounds its bursts of pings. Any further ones are probed in turn."""
 
 RESTING_ROUNDS: Final = 120
-"""The remaining turns find members that have become neighbours, and failures that a watcher conceals."""
+"""Rounds for which a watched member's turns are skipped. It still gets an occasional one, which detects that it has
+become a neighbour, or that its watcher conceals its failure."""
 
 PAUSE_INTERVALS: Final = 2
+"""Probe intervals that a hidden node skips after it has probed a public member."""
 
 
 class ProbeSchedule:
@@ -57,69 +60,93 @@ class ProbeSchedule:
         self._identity = identity
         self._members = members
         self._is_hidden = is_hidden
+
         self._hidden = Subset(members, lambda member: member.is_live and is_hidden(member))
         self._possible_watchers = Subset(
             members, lambda member: member.state is NodeState.ALIVE and not is_hidden(member) and not is_go_node(member)
         )
-        self._revision: object = None  # of the table from which the next six follow
-        self._watchers: dict[str, Member] = {}
-        self._watched: list[Member] = []
+
+        # `_follow_table` resets these whenever the member table changes.
+        self._revision: object = None  # that of the table at the last reset
+        self._watchers: dict[str, Member] = {}  # the watcher of each hidden member
+        self._watched: list[Member] = []  # the members that this node watches
         self._has_several_watchers = False
-        self._answered_at: dict[str, float] = {}
+        self._answered_at: dict[str, float] = {}  # when each member last answered in its turn
         self._idle: set[str] = set()  # the members whose last ack said so
         self._rounds_begun = 0
+        self._pauses_through = 0  # the number of the last interval that this hidden node skips
+
         self._number = 0  # of the current interval
-        self._pauses_through = 0
         self._idle_pause_ends_at = -inf
-        self._watched_at = -inf
+        self._watched_at = -inf  # when a public member last pinged this hidden node
         self._agreed_intervals = WATCH_INTERVALS  # between two probes by this node's watcher
 
     def take_turn(self, now: float, *, is_healthy: bool) -> tuple[Member | None, bool]:
         """Return the member whose turn it is, if it is to be probed, and whether a new round has begun."""
         self._follow_table()
-        own, is_hidden = self._identity.name, self._identity.is_hidden
-        is_watched = now < self._watched_at + (self._agreed_intervals + 0.5) * self._interval_s
-        if is_hidden and not is_watched:
+
+        watcher_due_at = self._watched_at + (self._agreed_intervals + 0.5) * self._interval_s
+        misses_watcher = self._identity.is_hidden and now >= watcher_due_at
+        if misses_watcher:
             self.idleness.stay_alert(now)
-        if not is_healthy or (is_hidden and not is_watched):
-            return self._members.next_probe(own)
-        if is_hidden:
+
+        if misses_watcher or not is_healthy:
+            return self._members.next_probe(self._identity.name)  # skip nobody
+        if self._identity.is_hidden:
             return self._take_hidden_turn(now)
-        member, wrapped = self._members.next_probe(own)
-        for _ in range(2 * len(self._watchers)):  # the end of one round and the start of the next; then anybody will do
+        return self._take_public_turn(now)
+
+    def _take_public_turn(self, now: float) -> tuple[Member | None, bool]:
+        """Take a public node's turn, which passes over resting members. If it finds no other, it probes a resting one
+        after all, unless that one is idle and this node has no news."""
+        own_name = self._identity.name
+        member, is_new_round = self._members.next_probe(own_name)
+        # Each watched member can come up twice in a row: at the end of one round, and at the start of the next.
+        for _ in range(2 * len(self._watchers)):
             if member is None or not self._is_resting(member, now):
                 break
-            member, wraps = self._members.next_probe(own)
-            wrapped |= wraps
-        is_spared = member is not None and member.name in self._idle and self.is_left_alone(member, now)
-        return None if is_spared else member, wrapped
+            member, has_wrapped = self._members.next_probe(own_name)
+            if has_wrapped:
+                is_new_round = True
+
+        if member is not None and member.name in self._idle and self.is_left_alone(member, now):
+            return None, is_new_round
+        return member, is_new_round
 
     def _take_hidden_turn(self, now: float) -> tuple[Member | None, bool]:
+        """Take a hidden node's turn, which probes nobody during a pause, or if the next member is resting."""
         if self._number <= self._pauses_through or self._is_in_idle_pause(now):
             return None, False
-        member, wrapped = self._members.next_probe(self._identity.name)
-        self._rounds_begun += wrapped
+
+        member, is_new_round = self._members.next_probe(self._identity.name)
+        if is_new_round:
+            self._rounds_begun += 1
         if member is None or self._is_resting(member, now):
-            return None, wrapped
+            return None, is_new_round
+
         self._idle_pause_ends_at = now + IDLE_PAUSE_S
+        # Public members probe each other, so this node can pause after one that has answered before.
         if self._has_several_watchers and member.name in self._answered_at and not self._is_hidden(member):
             self._pauses_through = self._number + PAUSE_INTERVALS
-        return member, wrapped
+        return member, is_new_round
 
     def _is_in_idle_pause(self, now: float) -> bool:
-        """After a change, even an idle node first completes a whole round at its usual pace."""
+        """Return whether this node is idle, and its last probe was less than IDLE_PAUSE_S ago. After a change in the
+        table, even an idle node first completes a whole round at its usual pace."""
         return now < self._idle_pause_ends_at and self._rounds_begun > 1 and self.is_idle(now)
 
     def take_watched(self, now: float) -> list[Member]:
         """Return this interval's share of the members that this node watches. Call this once per interval."""
         self._follow_table()
         self._number += 1
-        idle = () if self.idleness.is_alert(now) else self._idle
-        return [
-            member
-            for at, member in enumerate(self._watched)
-            if (self._number - at) % self._get_watch_intervals(is_idle=member.name in idle) == 0
-        ]
+        idle_names = () if self.idleness.is_alert(now) else self._idle  # an alert watcher keeps its usual pace
+
+        due = []
+        for position, member in enumerate(self._watched):
+            intervals = self._get_watch_intervals(is_idle=member.name in idle_names)
+            if (self._number - position) % intervals == 0:  # the position spreads the members over the intervals
+                due.append(member)
+        return due
 
     def is_idle(self, now: float) -> bool:
         """Return whether this node has a watcher, is not alert, and has no members to reap, which takes a round."""
@@ -141,13 +168,14 @@ class ProbeSchedule:
         watcher = self.find_watcher(self._identity.name)
         if watcher is None or watcher.name != name:
             return ALERT_PAYLOAD if name in self._possible_watchers.get() else b""
+
         is_idle = self.is_idle(now)
         self._agreed_intervals = self._get_watch_intervals(is_idle=is_idle)
         self.idleness.on_watched(now, within_s=(WATCH_INTERVALS + 1) * self._interval_s)
         return IDLE_PAYLOAD if is_idle else ALERT_PAYLOAD
 
     def on_ack(self, name: str, *, is_idle: bool) -> None:
-        """Record what a member's ack says about it."""
+        """Record whether a member's ack has said that it is idle, which counts only if it has a watcher."""
         if is_idle and name in self._watchers:
             self._idle.add(name)
         else:
@@ -170,20 +198,36 @@ class ProbeSchedule:
         return self._idle_watch_intervals if is_idle else WATCH_INTERVALS
 
     def _is_resting(self, member: Member, now: float) -> bool:
+        """Return whether a member's turn may be skipped: it is alive, has a watcher, and has answered in its turn
+        within the last RESTING_ROUNDS."""
         rest_s = RESTING_ROUNDS * len(self._members) * self._interval_s
         is_watched = member.name in self._watchers and member.state is NodeState.ALIVE
         return is_watched and now < self._answered_at.get(member.name, -inf) + rest_s
 
     def _follow_table(self) -> None:
-        """If the table has changed, end all rests and assign the watchers. Equal tables give equal assignments."""
+        """If the table has changed, end all rests and pauses, and assign the watchers again."""
         if self._revision is self._members.revision:
             return
-        self._revision, self._answered_at, self._pauses_through = self._members.revision, {}, 0
-        self._idle, self._rounds_begun = set(), 0
+        self._revision = self._members.revision
+        self._answered_at = {}
+        self._pauses_through = 0
+        self._idle = set()
+        self._rounds_begun = 0
         self.idleness.expect_news()
+        self._assign_watchers()
+
+    def _assign_watchers(self) -> None:
+        """Deal the hidden members out to the possible watchers, at most MAX_WATCHED to each. Both are sorted by name,
+        so nodes with equal tables arrive at equal assignments."""
         public = self._possible_watchers.get()
         hidden = sorted(self._hidden.get().items())[: MAX_WATCHED * len(public)]
-        names = sorted(public) if hidden else []
-        self._watchers = {name: public[names[at % len(names)]] for at, (name, _) in enumerate(hidden)}
-        self._watched = [member for name, member in hidden if self._watchers[name].name == self._identity.name]
+        watcher_names = sorted(public) if hidden else []  # most meshes have no hidden members, so save the sorting
+
+        self._watchers = {}
+        self._watched = []
+        for position, (name, member) in enumerate(hidden):
+            watcher_name = watcher_names[position % len(watcher_names)]
+            self._watchers[name] = public[watcher_name]
+            if watcher_name == self._identity.name:
+                self._watched.append(member)
         self._has_several_watchers = len(public) > 1
