@@ -34,10 +34,7 @@ from wesher.agent.swim.streams.table import ActiveStream, StreamPurpose, StreamT
 from wesher.common.wire.codec import encode
 from wesher.common.wire.endpoint import Endpoint, make_endpoint
 from wesher.common.wire.errors import Reason, WireError
-from wesher.common.wire.extensions import (
-    AddressReport,
-    AddressRequest,
-)
+from wesher.common.wire.extensions import AddressReport, AddressRequest
 from wesher.common.wire.knock import DoorAnswer, decode_short_message, is_door_answer
 from wesher.common.wire.messages import (
     RATE_LIMIT_ERROR_TEXT,
@@ -110,7 +107,13 @@ class Streams:
         sends_revocations: bool = False,
     ) -> list[StreamResult]:
         """Start a push/pull, encrypted with `key` or the primary key. Return its failure if too many streams are open,
-        and otherwise an empty list. With `is_exact`, take no detour (swim/address_book.py)."""
+        and otherwise an empty list.
+
+        join                 whether this is a join, or else a regular push/pull
+        is_exact             dial `to` itself, and take no detour (swim/address_book.py)
+        is_brief             send a digest in place of the members (push_pull.py)
+        sends_revocations    send the revocations themselves, and not their digests
+        """
         purpose = StreamPurpose.JOIN if join else StreamPurpose.PUSH_PULL
         exchange = self._dial(purpose, to, now, key=key, is_exact=is_exact)
         if exchange is None:
@@ -150,10 +153,13 @@ class Streams:
         request: ReportRequest | None = None,
         is_exact: bool = False,
     ) -> ActiveStream | None:
+        """Register a stream to `to` and have the agent connect it, or return None if too many are open. Its request is
+        sent once it is connected. With `is_exact`, take no detour (swim/address_book.py)."""
         stream = self._stream_table.dial(purpose, to.endpoint, now, probe, key, request)
         if stream is None:
             self._counters["too many streams"] += 1
             return None
+
         exchange = self._stream_table[stream]
         if request is not None:
             exchange.deadline = now + CONNECT_TIMEOUT_S[type(request)]
@@ -164,12 +170,16 @@ class Streams:
         return exchange
 
     def _must_knock(self, exchange: ActiveStream) -> bool:
-        """Return whether a request can go neither in an envelope nor without one."""
+        """Return whether to send a knock in place of the request, because that can go neither in an envelope nor
+        without one."""
         if self._door is None or exchange.gossip_key is not None:
             return False
+        if exchange.purpose is StreamPurpose.KNOCK:
+            return True
         authority = self._door.authority
+        # A node without a certificate can send an address request as it is, because doors answer those for strangers.
         is_open_to_strangers = isinstance(exchange.report_request, AddressRequest) and not authority.chain
-        return exchange.purpose is StreamPurpose.KNOCK or not (authority.admits_unsigned or is_open_to_strangers)
+        return not (authority.admits_unsigned or is_open_to_strangers)
 
     # --- input
 
@@ -194,29 +204,38 @@ class Streams:
         """Close the streams that have timed out, and return the failures of this node's requests. Other nodes' requests
         that are still waiting for a report or for metadata are answered first."""
         self._server.answer_overdue(now)
-        return [result for stream in self._stream_table.find_expired(now) for result in self._finish(stream, NO_ANSWER)]
+        failures: list[StreamResult] = []
+        for stream in self._stream_table.find_expired(now):
+            failures += self._finish(stream, NO_ANSWER)
+        return failures
 
     def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
         """Send the request that the stream was dialled for, or a knock in its place."""
-        exchange.is_request_sent = exchange.probe is None
+        exchange.is_request_sent = exchange.probe is None  # the outcome of a probe's ping is never reported
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
             exchange.deadline = now + ADDRESS_CHECK_TIMEOUT_S
         elif isinstance(exchange.report_request, AddressRequest):
             exchange.deadline = now + CALLBACK_TIMEOUT_S
-        elif exchange.purpose is not StreamPurpose.PING:
+        elif exchange.purpose is not StreamPurpose.PING:  # a ping keeps the deadline of its probe
             exchange.deadline = now + self._config.stream_timeout
-        door = self._door
-        request = door.knock() if door is not None and exchange.is_knock else self._encode_request(stream, exchange)
-        if door is not None and exchange.gossip_key is not None:
-            envelope = door.seal(request, exchange.gossip_key)
-            request, exchange.request_nonce = bytes(envelope), envelope.nonce
+
+        if self._door is not None and exchange.is_knock:
+            request = self._door.knock()
+        else:
+            request = self._encode_request(stream, exchange)
+
+        if self._door is not None and exchange.gossip_key is not None:
+            envelope = self._door.seal(request, exchange.gossip_key)
+            request = bytes(envelope)
+            exchange.request_nonce = envelope.nonce
         self._outbox.send_stream(stream, request, exchange.key)
 
     def _encode_request(self, stream: int, exchange: ActiveStream) -> bytes:
+        """Return the request for the stream's purpose: a ping, a view query, a join or a regular push/pull."""
         if exchange.probe is not None:
             return encode(self._outbox.make_ping(exchange.probe.seq_no, exchange.probe.name, self._identity))
         if isinstance(exchange.report_request, AddressRequest) and exchange.purpose is StreamPurpose.ADDRESS_CHECK:
-            return encode(Ping(stream, exchange.report_request.name))
+            return encode(Ping(seq_no=stream, node=exchange.report_request.name))
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
             return encode(make_view_query(exchange.report_request))
         if exchange.purpose is StreamPurpose.JOIN and exchange.endpoint is not None:
@@ -237,12 +256,13 @@ class Streams:
         is_served = exchange.purpose is StreamPurpose.SERVE
         if is_served:
             self._server.rate_limit.count(exchange.source, len(data))
+
         try:
             plain = exchange.reader.decrypt(data)
-            if plain is None:
+            if plain is None:  # the message isn't complete yet
                 return self._close_overfull_stream()
             if is_served:
-                return [*self._server.read_request(stream, exchange, plain, now)]
+                return list(self._server.read_request(stream, exchange, plain, now))
             return self._read_answer(stream, exchange, plain, now)
         except WireError as error:
             self._counters[error.code] += 1
@@ -255,25 +275,38 @@ class Streams:
     # --- answers to this node's requests
 
     def _read_answer(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[StreamResult]:
-        """Take a member's answer or a door's, and finish the exchange or repeat it. Raise WireError."""
-        door = self._door
+        """Take a member's answer or a door's, and finish the exchange or repeat it. Raise WireError if the answer is
+        malformed."""
         # Any stranger can order an address check, so its answer mustn't be a way to have signatures checked.
         if is_door_answer(plain) and exchange.purpose is not StreamPurpose.ADDRESS_CHECK:
-            if door is None:
-                return self._finish(stream, TurnedAway.HAS_OWNER)
-            answer = DoorAnswer.from_bytes(plain)
-            statements = StatementsReceived((*answer.chain[-1:], *answer.statements), exchange.dialled)
-            return [statements, *self._repeat_after_door(door, stream, exchange, answer, now)]
-        if door is None:
+            return self._on_door_answer(stream, exchange, plain, now)
+        if self._door is None:
             return self._on_answer(stream, exchange, exchange.reader.decode(plain), now)
-        letter = door.admit_answer(plain, exchange.gossip_key, exchange.request_nonce)
+
+        letter = self._door.admit_answer(plain, exchange.gossip_key, exchange.request_nonce)
         if letter is None:
             return self._on_unsealed_answer(stream, exchange, decode_short_message(plain), now)
+
         exchange.chain = letter.chain
-        news = [StatementsReceived(letter.chain[-1:])] if door.is_news(letter) else []
-        return [*news, *self._on_answer(stream, exchange, exchange.reader.decode(letter.message), now)]
+        results: list[StreamResult] = []
+        if self._door.is_news(letter):
+            results.append(StatementsReceived(letter.chain[-1:]))
+        results += self._on_answer(stream, exchange, exchange.reader.decode(letter.message), now)
+        return results
+
+    def _on_door_answer(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[StreamResult]:
+        """Report the statements in a door's answer, and repeat the request if that may help. Raise WireError if the
+        answer is malformed."""
+        if self._door is None:
+            return self._finish(stream, TurnedAway.HAS_OWNER)
+        answer = DoorAnswer.from_bytes(plain)
+        statements = StatementsReceived((*answer.chain[-1:], *answer.statements), door=exchange.dialled)
+        return [statements, *self._repeat_after_door(self._door, stream, exchange, answer, now)]
 
     def _on_answer(self, stream: int, exchange: ActiveStream, message: StreamMessage, now: float) -> list[StreamResult]:
+        """Finish the exchange with its answer `message`, and return what `Node` must merge or report. If the answer to
+        a push/pull shows that the members or the revocations differ, start a full push/pull instead of reporting this
+        one."""
         failure = _handle_reply(exchange, message)
         if failure or not isinstance(message, PushPull):
             return self._finish(stream, failure)
@@ -298,40 +331,64 @@ class Streams:
     def _on_unsealed_answer(
         self, stream: int, exchange: ActiveStream, message: StreamMessage | None, now: float
     ) -> list[StreamResult]:
-        """Accept only an error, or the answer to an address request or check that had no envelope either."""
-        is_open = isinstance(exchange.report_request, AddressRequest) and not (exchange.gossip_key or exchange.is_knock)
+        """Handle an answer that the door hasn't admitted. Accept only an error, or the answer to an address request or
+        address check that had no envelope either. `message` is None if it is too long or invalid."""
+        was_sent_bare = not exchange.gossip_key and not exchange.is_knock
+        may_be_unsealed = isinstance(exchange.report_request, AddressRequest) and was_sent_bare
         match message:
             case ErrorReply(text) if exchange.is_knock and text != RATE_LIMIT_ERROR_TEXT:
-                return self._finish(stream, TurnedAway.NOT_APPROVED, is_unreadable=True)  # it has no owner at all
+                # A node that can't read a knock has no owner at all.
+                return self._finish(stream, TurnedAway.NOT_APPROVED, is_unreadable=True)
             case ErrorReply():
                 return self._on_answer(stream, exchange, message, now)
-            case Ack() | PushPull(nodes=()) if is_open and message is not None:
+            case Ack() | PushPull(nodes=()) if may_be_unsealed and message is not None:
                 return self._on_answer(stream, exchange, message, now)
         return self._finish(stream, _OTHER_RESPONDER)
 
     def _repeat_after_door(
         self, door: Door, stream: int, exchange: ActiveStream, answer: DoorAnswer, now: float
     ) -> list[StreamResult]:
-        """Repeat a push/pull or view query once, in an envelope for the node that has answered. If this node has no
-        certificate, knock instead, which may bring it one."""
-        theirs, has_certificate = door.authority.authenticate(answer.chain), bool(door.authority.chain)
-        if theirs is not None and theirs == door.authority.authenticate(door.authority.chain):
+        """Repeat a request that got the door's `answer`, in an envelope for the node that has answered. If this node
+        has no certificate, knock instead, which may bring it one. If neither can help, finish with a failure."""
+        authority = door.authority
+        responder_key = authority.authenticate(answer.chain)  # None unless its certificate is valid
+        if responder_key is not None and responder_key == authority.authenticate(authority.chain):
             return self._finish(stream, TurnedAway.SAME_KEY)
-        is_worth_it = theirs not in (None, exchange.gossip_key) if has_certificate else not exchange.is_knock
-        if is_worth_it and exchange.member_name:
-            return self._finish(stream, _OTHER_RESPONDER)
-        is_repeatable = exchange.purpose in _REPORTED_PURPOSES and not exchange.is_repeated
-        if is_worth_it and is_repeatable and exchange.dialled is not None:
-            to = Correspondent(exchange.dialled, theirs if has_certificate else None)
-            again = self._dial(
-                exchange.purpose, to, now, key=exchange.key, request=exchange.report_request, is_exact=True
-            )
-            if again is not None:
-                again.endpoint, again.is_repeated, again.is_knock = exchange.endpoint, True, not has_certificate
-                again.sends_revocations = exchange.sends_revocations
+
+        if authority.chain:
+            is_worth_repeating = responder_key not in (None, exchange.gossip_key)
+            next_gossip_key = responder_key
+        else:
+            is_worth_repeating = not exchange.is_knock
+            next_gossip_key = None
+
+        if is_worth_repeating:
+            if exchange.member_name:  # nobody else may answer in that member's place
+                return self._finish(stream, _OTHER_RESPONDER)
+            if self._dial_again(exchange, next_gossip_key, now):
                 self._close(stream)
                 return []
-        return self._finish(stream, TurnedAway.NOT_APPROVED if theirs is None else TurnedAway.NOT_ACCEPTED)
+
+        failure = TurnedAway.NOT_APPROVED if responder_key is None else TurnedAway.NOT_ACCEPTED
+        return self._finish(stream, failure)
+
+    def _dial_again(self, exchange: ActiveStream, gossip_key: bytes | None, now: float) -> bool:
+        """Start the second attempt of a push/pull or view query at the same address, and return whether it has started.
+        It is sealed for `gossip_key`, or is a knock if that is None. There is never a third attempt."""
+        is_repeatable = exchange.purpose in _REPORTED_PURPOSES and not exchange.is_repeated
+        if not is_repeatable or exchange.dialled is None:
+            return False
+
+        to = Correspondent(exchange.dialled, gossip_key)
+        repeat = self._dial(exchange.purpose, to, now, key=exchange.key, request=exchange.report_request, is_exact=True)
+        if repeat is None:
+            return False
+
+        repeat.endpoint = exchange.endpoint
+        repeat.is_repeated = True
+        repeat.is_knock = gossip_key is None
+        repeat.sends_revocations = exchange.sends_revocations
+        return True
 
     def _close_overfull_stream(self) -> list[StreamResult]:
         """If streams buffer too much, close the fullest and return its failure, if the request was this node's."""
@@ -345,15 +402,17 @@ class Streams:
         """Return the endpoint of another node that holds this node's name in `answer`, or None. A name is free again
         once its holder has left, or has died and been forgotten."""
         for entry in answer.nodes:
-            is_there = entry.name == self._identity.name and entry.state is not NodeState.LEFT
-            if is_there and self._is_rival(entry.name, entry.meta):
-                other = make_endpoint(entry.addr, entry.port or self._identity.port)
-                return None if other == self._identity.endpoint or other in self._identity.former_endpoints else other
+            holds_name = entry.name == self._identity.name and entry.state is not NodeState.LEFT
+            if holds_name and self._is_rival(entry.name, entry.meta):
+                endpoint = make_endpoint(entry.addr, entry.port or self._identity.port)
+                is_this_node = endpoint == self._identity.endpoint or endpoint in self._identity.former_endpoints
+                return None if is_this_node else endpoint
         return None
 
     def _report_address(self, check: ActiveStream, failure: str) -> None:
         """Send the requester an address check's result, unless it connected and then timed out: it may just be slow."""
-        request, is_unclear = check.report_request, check.is_request_sent and failure == NO_ANSWER
+        request = check.report_request
+        is_unclear = check.is_request_sent and failure == NO_ANSWER
         if isinstance(request, AddressRequest) and request.source is not None and not is_unclear:
             report = AddressReport(request.source, is_reached=not failure, is_refused=failure == CONNECTION_REFUSED)
             self._server.send_address_report(check, report)
@@ -378,23 +437,42 @@ class Streams:
             self._report_address(exchange, failure)
         if exchange.endpoint is None or exchange.purpose not in _REPORTED_PURPOSES:
             return []
+
         is_understood = not failure or isinstance(failure, TurnedAway) or RATE_LIMIT_ERROR_TEXT in failure
-        is_unreadable |= exchange.is_request_sent and not is_understood
+        if exchange.is_request_sent and not is_understood:
+            is_unreadable = True
+
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
-            finished = ViewQueryFinished(
+            query = ViewQueryFinished(
                 exchange.endpoint,
                 failure,
                 is_unreadable=is_unreadable,
                 request=exchange.report_request,
                 member_name=exchange.member_name,
             )
-            return [finished if answer is None else _add_view(finished, answer, is_sealed=bool(exchange.chain))]
-        namesake = None if answer is None else self._find_namesake(answer)
-        is_join = exchange.purpose is StreamPurpose.JOIN
-        responder = _find_responder(answer, exchange.endpoint) if answer is not None and is_join else ""
-        first_entry = answer.nodes[0] if answer is not None and answer.nodes else None
-        details = is_unreadable, namesake, has_other_key, responder, exchange.chain, first_entry, exchange.dialled
-        return [PushPullFinished(exchange.endpoint, is_join, failure, *details)]
+            if answer is not None:
+                query = _add_view(query, answer, is_sealed=bool(exchange.chain))
+            return [query]
+
+        push_pull = PushPullFinished(
+            exchange.endpoint,
+            join=exchange.purpose is StreamPurpose.JOIN,
+            failure=failure,
+            is_unreadable=is_unreadable,
+            has_other_key=has_other_key,
+            chain=exchange.chain,
+            dialled=exchange.dialled,
+        )
+        if answer is not None:
+            push_pull = self._add_answer(push_pull, answer)
+        return [push_pull]
+
+    def _add_answer(self, finished: PushPullFinished, answer: PushPull) -> PushPullFinished:
+        """Return the event with what `answer` shows about its sender, and about any namesake of this node."""
+        namesake = self._find_namesake(answer)
+        responder = _find_responder(answer, finished.endpoint) if finished.join else ""
+        first_entry = answer.nodes[0] if answer.nodes else None
+        return replace(finished, name_owner=namesake, responder=responder, first_entry=first_entry)
 
 
 def _add_view(finished: ViewQueryFinished, answer: PushPull, *, is_sealed: bool) -> ViewQueryFinished:
@@ -414,8 +492,10 @@ def _add_view(finished: ViewQueryFinished, answer: PushPull, *, is_sealed: bool)
 def _find_responder(answer: PushPull, dialled: Endpoint) -> str:
     """Return the name of the member that sent `answer`. If nobody advertises the dialled address, guess the first
     entry, because wesher nodes list themselves first."""
-    names = (entry.name for entry in answer.nodes if make_endpoint(entry.addr, 0).ip == dialled.ip)
-    return next(names, answer.nodes[0].name if answer.nodes else "")
+    for entry in answer.nodes:
+        if make_endpoint(entry.addr, 0).ip == dialled.ip:
+            return entry.name
+    return answer.nodes[0].name if answer.nodes else ""
 
 
 def _handle_reply(exchange: ActiveStream, message: StreamMessage) -> str:

@@ -50,6 +50,7 @@ def is_protocol_compatible(vsn: bytes, ours: bytes) -> bool:
 
 
 def _supports_current_versions(vsn: bytes, other: bytes) -> bool:
-    p_min, p_max, _, d_min, d_max, _ = vsn
-    _, _, p_cur, _, _, d_cur = other
-    return p_min <= p_cur <= p_max and d_min <= d_cur <= d_max
+    """Return whether the protocol and application versions that `other` uses are within the ranges of `vsn`."""
+    protocol_min, protocol_max, _, application_min, application_max, _ = vsn
+    _, _, protocol, _, _, application = other
+    return protocol_min <= protocol <= protocol_max and application_min <= application <= application_max

@@ -96,20 +96,30 @@ class StreamServer:
             self._counters["asked too often"] += 1
             self._outbox.send_stream(accepted.stream, encode(ErrorReply(RATE_LIMIT_ERROR_TEXT)))
             self._outbox.add_action(CloseStream(accepted.stream))
-        elif (displaced := self._stream_table.accept(accepted, now)) is not None:
+            return
+
+        displaced = self._stream_table.accept(accepted, now)
+        if displaced is not None:
             self._counters["too many streams"] += 1
             self._close(displaced)
 
     def read_request(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[ServerResult]:
-        """Serve a member's request, or a stranger's. Raise WireError."""
+        """Serve a member's request or a stranger's, and return what `Node` must merge or report. Raise WireError if a
+        member's request is malformed."""
         if self._door is None:
             return self._on_request(stream, exchange, exchange.reader.decode(plain), now)
+
         letter = self._door.admit_request(plain)
         if letter is None:
             return self._on_stranger(self._door, stream, exchange, plain, now)
-        exchange.gossip_key, exchange.request_nonce = letter.gossip_key, letter.nonce
-        news = [StatementsReceived(letter.chain[-1:])] if self._door.is_news(letter) else []
-        return [*news, *self._on_request(stream, exchange, exchange.reader.decode(letter.message), now)]
+
+        exchange.gossip_key = letter.gossip_key
+        exchange.request_nonce = letter.nonce
+        results: list[ServerResult] = []
+        if self._door.is_news(letter):
+            results.append(StatementsReceived(letter.chain[-1:]))
+        results += self._on_request(stream, exchange, exchange.reader.decode(letter.message), now)
+        return results
 
     def _on_request(
         self, stream: int, exchange: ActiveStream, message: StreamMessage, now: float
@@ -119,17 +129,18 @@ class StreamServer:
         if not isinstance(message, PushPull):
             self._serve(stream, exchange, message)
             return []
+
         request = find_report_request(message)
-        if request is not None:
+        if request is not None:  # a view query, whose answer waits for the report
             request = self._await_report(exchange, request, now)
-            return (
-                [ReportRequested(request)]
-                if isinstance(request, AddressRequest)
-                else [message, ReportRequested(request)]
-            )
+            if isinstance(request, AddressRequest):
+                return [ReportRequested(request)]
+            return [message, ReportRequested(request)]
+
         exchange.gone = self._recall_requester(message, now)
         if message.nodes and self._is_reply_deferred:
-            exchange.deferred_request, exchange.deadline = message, now + DEFERRED_REPLY_DELAY_S
+            exchange.deferred_request = message
+            exchange.deadline = now + DEFERRED_REPLY_DELAY_S
         else:
             self._serve(stream, exchange, message)
         return [message]
@@ -137,19 +148,25 @@ class StreamServer:
     def _on_stranger(
         self, door: Door, stream: int, exchange: ActiveStream, plain: bytes, now: float
     ) -> list[ServerResult]:
-        """Answer a stranger by the table in swim/door.py. The agent doesn't hear of an address request, so it learns
-        nothing about its own address from it."""
+        """Answer a stranger by the table in swim/door.py. Unlike a member's address request, a stranger's isn't
+        reported, so that the agent draws no conclusions about its own address from it."""
         message = decode_short_message(plain)
         if isinstance(message, Ping):
             self._serve(stream, exchange, message)
             return []
-        if isinstance(message, PushPull) and isinstance(request := find_report_request(message), AddressRequest):
-            self._await_report(exchange, request, now)
-            return []
+        if isinstance(message, PushPull):
+            request = find_report_request(message)
+            if isinstance(request, AddressRequest):
+                self._await_report(exchange, request, now)
+                return []
+
         if read_knock(plain) is None:
             self._counters["not a member"] += 1
-        elif (approval := read_request(plain)) is not None and exchange.source is not None:
-            door.waiting.record(approval, exchange.source, now)
+        else:
+            approval_request = read_request(plain)
+            if approval_request is not None and exchange.source is not None:
+                door.waiting.record(approval_request, exchange.source, now)
+
         self._reply(stream, exchange, door.answer(plain))
         self._close(stream)
         return [StrangerAnswered(exchange.source)]
@@ -162,7 +179,7 @@ class StreamServer:
             case Ping(seq_no, node):
                 if node in ("", self._identity.name):
                     self._reply(stream, exchange, encode(Ack(seq_no)))
-            case PushPull() if read_member_digest(message) is not None:
+            case PushPull() if read_member_digest(message) is not None:  # a brief one (push_pull.py)
                 user_state = self._make_answer_state(message, is_brief=True)
                 answer = self._outbox.encode_brief_push_pull([self._identity.name], user_state=user_state)
                 self._reply(stream, exchange, answer)
@@ -180,7 +197,8 @@ class StreamServer:
         may be the sender's only one."""
         if self._door is not None and exchange.gossip_key is not None:
             message = bytes(self._door.seal(message, exchange.gossip_key, exchange.request_nonce))
-        self.rate_limit.count(exchange.source, self._outbox.send_stream(stream, message, exchange.reader.key))
+        sent_bytes = self._outbox.send_stream(stream, message, exchange.reader.key)
+        self.rate_limit.count(exchange.source, sent_bytes)
 
     def make_request_state(self, *, is_brief: bool, with_revocations: bool) -> bytes:
         """Return the user state of a push/pull that this node starts."""
@@ -190,6 +208,7 @@ class StreamServer:
         return encode_extensions(messages)
 
     def _make_answer_state(self, request: PushPull, *, is_brief: bool) -> bytes:
+        """Return the user state of the answer to the push/pull `request`."""
         messages = self._list_own_state(is_brief=is_brief)
         if self._door is not None:
             messages += self._door.authority.list_for_answer(read_digest(request), read_revocation_digests(request))
@@ -211,7 +230,7 @@ class StreamServer:
 
     def answer_overdue(self, now: float) -> None:
         """Answer the requests that have waited long enough for a report or for metadata."""
-        self._answer_report_requests(self._stream_table.find_expired(now), ())
+        self._answer_report_requests(self._stream_table.find_expired(now), report=())
         self._send_deferred_replies(self._stream_table.find_expired(now))
 
     def set_reply_deferred(self, *, is_deferred: bool) -> None:
@@ -228,11 +247,13 @@ class StreamServer:
                 self._serve(stream, exchange, exchange.deferred_request)
 
     def _await_report(self, exchange: ActiveStream, request: ReportRequest, now: float) -> ReportRequest:
-        """Keep the stream open for `send_report`, and return the request that this must be called with."""
+        """Keep the stream open until `send_report` is called, and return the request to pass to that. An address
+        request gets its source filled in, and starts an address check."""
         if isinstance(request, AddressRequest):
             request = replace(request, source=exchange.source)
             self._start_address_check(request, exchange, now)
-        exchange.report_request, exchange.deadline = request, now + REPORT_TIMEOUT_S[type(request)]
+        exchange.report_request = request
+        exchange.deadline = now + REPORT_TIMEOUT_S[type(request)]
         return request
 
     def send_report(self, request: ReportRequest, report: Sequence[ExtensionMessage]) -> None:
@@ -240,22 +261,28 @@ class StreamServer:
         self._answer_report_requests(self._stream_table.find_awaiting_report(request), report)
 
     def send_address_report(self, check: ActiveStream, report: AddressReport) -> None:
-        """Send the result of a check to the node that it was made for. A stranger may have asked the same question."""
-        waiting = [] if check.report_request is None else self._stream_table.find_awaiting_report(check.report_request)
-        own = [stream for stream in waiting if self._stream_table[stream].gossip_key == check.gossip_key]
-        self._answer_report_requests(own, [report])
+        """Send the result of an address check to the node that it was made for. That node is recognized by its gossip
+        key, because a stranger may have asked the same question."""
+        if check.report_request is None:
+            return
+        waiting = self._stream_table.find_awaiting_report(check.report_request)
+        requesters = [stream for stream in waiting if self._stream_table[stream].gossip_key == check.gossip_key]
+        self._answer_report_requests(requesters, [report])
 
     def _answer_report_requests(self, streams: list[int], report: Sequence[ExtensionMessage]) -> None:
-        """Answer and close those of `streams` that await a report. Those about tunnels go with the members."""
+        """Answer and close those of `streams` that await a report. Only a report about tunnels lists the members."""
         for stream in streams:
             exchange = self._stream_table[stream]
-            if exchange.purpose is StreamPurpose.SERVE and exchange.report_request is not None:
-                user_state = encode_extensions(report)
-                if isinstance(exchange.report_request, AddressRequest | RulesRequest):
-                    self._reply(stream, exchange, encode(PushPull(False, (), user_state)))
-                else:
-                    self._reply(stream, exchange, self._outbox.encode_push_pull(join=False, user_state=user_state))
-                self._close(stream)
+            if exchange.purpose is not StreamPurpose.SERVE or exchange.report_request is None:
+                continue
+
+            user_state = encode_extensions(report)
+            if isinstance(exchange.report_request, AddressRequest | RulesRequest):
+                answer = encode(PushPull(join=False, nodes=(), user_state=user_state))
+            else:
+                answer = self._outbox.encode_push_pull(join=False, user_state=user_state)
+            self._reply(stream, exchange, answer)
+            self._close(stream)
 
     def _start_address_check(self, request: AddressRequest, served: ActiveStream, now: float) -> None:
         """Ping the requester over a new connection to its source address, unless too many checks are running. An answer
@@ -263,13 +290,16 @@ class StreamServer:
         or whoever has forwarded its request could answer in its place."""
         if request.source is None:
             return
-        to, checked = Endpoint(request.source, self._identity.port), self._stream_table.list_address_check_targets()
-        if len(checked) >= MAX_ADDRESS_CHECKS or checked.count(to) >= MAX_ADDRESS_CHECKS // 8:
+        to = Endpoint(request.source, self._identity.port)
+        targets = self._stream_table.list_address_check_targets()
+        if len(targets) >= MAX_ADDRESS_CHECKS or targets.count(to) >= MAX_ADDRESS_CHECKS // 8:
             return
+
         stream = self._stream_table.dial(
             StreamPurpose.ADDRESS_CHECK, to, now, key=served.reader.key, report_request=request
         )
         if stream is not None:
             check = self._stream_table[stream]
-            check.deadline, check.gossip_key = now + ADDRESS_CHECK_TIMEOUT_S, served.gossip_key
+            check.deadline = now + ADDRESS_CHECK_TIMEOUT_S
+            check.gossip_key = served.gossip_key
             self._outbox.add_action(Connect(stream, to))

@@ -110,12 +110,15 @@ class StreamTable:
         """Register an outgoing stream and return its number, or None if there are too many. The caller opens the
         connection. A ping's stream expires with its probe. There is always room for a knock: they are rare, and a
         stolen node could otherwise hide its revocation by keeping this node's streams busy."""
-        if purpose is not StreamPurpose.KNOCK and len(self._by_stream) - len(self._list_accepted()) >= MAX_STREAMS:
-            return None
-        self._last_dialled += 2
-        until = now + self._config.stream_timeout if probe is None else probe.deadline
+        if purpose is not StreamPurpose.KNOCK:
+            dialled_count = len(self._by_stream) - len(self._list_accepted())
+            if dialled_count >= MAX_STREAMS:
+                return None
+
+        self._last_dialled += 2  # accepted streams have the odd numbers
+        deadline = now + self._config.stream_timeout if probe is None else probe.deadline
         self._by_stream[self._last_dialled] = ActiveStream(
-            purpose, self._make_reader(), until, to, probe, key, report_request=report_request
+            purpose, self._make_reader(), deadline, endpoint=to, probe=probe, key=key, report_request=report_request
         )
         return self._last_dialled
 
@@ -132,7 +135,8 @@ class StreamTable:
     def find_overfull(self) -> int | None:
         """Return the fullest of the accepted or the dialled streams if that group buffers too much, or else None."""
         accepted = self._list_accepted()
-        for streams in (accepted, self._by_stream.keys() - set(accepted)):
+        dialled = self._by_stream.keys() - set(accepted)
+        for streams in (accepted, dialled):
             buffered = {stream: self._by_stream[stream].reader.buffered_bytes for stream in streams}
             if sum(buffered.values()) > MAX_BUFFERED_BYTES:
                 return max(buffered, key=lambda stream: buffered[stream])
@@ -149,7 +153,8 @@ class StreamTable:
         return [stream for stream in self._list_accepted() if self._by_stream[stream].report_request == request]
 
     def list_address_check_targets(self) -> list[Endpoint | None]:
-        return [one.endpoint for one in self._by_stream.values() if one.purpose is StreamPurpose.ADDRESS_CHECK]
+        exchanges = self._by_stream.values()
+        return [exchange.endpoint for exchange in exchanges if exchange.purpose is StreamPurpose.ADDRESS_CHECK]
 
     def find_deferred(self) -> list[int]:
         """Return the streams whose push/pull is merged, but not answered yet."""
