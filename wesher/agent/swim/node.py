@@ -159,20 +159,24 @@ class Node:
         is_transient: Callable[[bytes], bool] = lambda _: False,
         door: Door | None = None,
     ) -> None:
-        self._door = door
         self.config = config
         self.keyring = keyring
         self.identity = identity
         self.counters: Counter[str] = Counter()  # dropped messages, by reason
         self.heard_at = now  # the time of the last packet from any member
+        self._door = door
         self._rng = rng
         self._is_hidden: Callable[[Member], bool] = lambda member: is_hidden(member.endpoint.ip, member.meta)
         self._is_go_node = is_go_node
         self._events: list[Event] = []
+
+        # The members, and how to reach them.
         self._members = Members(rng)
         self._admission = AdmissionControl(self._members, seniority, config.max_members, is_transient)
         self._address_book = AddressBook(self._members, self._admission)
         self._outbox = Outbox(config, keyring, nonce, self._members, self._address_book, door)
+
+        # Failure detection.
         self._schedule = ProbeSchedule(
             config, identity, self._members, self._is_hidden, lambda member: is_go_node(member.meta)
         )
@@ -190,14 +194,10 @@ class Node:
         )
         self.round_trips = self._prober.round_trips.seconds
         self.missed_pings = self._prober.missed_pings
-        self._stream_table = StreamTable(config, keyring, 0 if door is None else MAX_USER_STATE_BYTES)
-        forgetting = ForgetStore()
+
+        # What changes the member table.
+        forget_store = ForgetStore()
         requires_certificates = door is not None and not door.authority.admits_unsigned
-
-        def is_rival(name: str, other: bytes) -> bool:
-            """With certificates, this node's last run is none, because its newest announcement wins at any address."""
-            return is_admitted(name, other) and not (requires_certificates and is_same_node(self.me.meta, other))
-
         self._ended_incarnations = EndedIncarnations(config.max_members, ended_incarnations)
         self._membership = Membership(
             config,
@@ -206,7 +206,7 @@ class Node:
             self._outbox,
             self._prober,
             self._admission,
-            forgetting,
+            forget_store,
             self._ended_incarnations,
             self.counters,
             self._events,
@@ -215,11 +215,21 @@ class Node:
             is_same_node,
             requires_certificates,
         )
+
+        def is_rival(name: str, other_meta: bytes) -> bool:
+            """Return whether a node could keep `name` from this one. With certificates, an earlier run of this node
+            can't, because the newest announcement wins at any address."""
+            if not is_admitted(name, other_meta):
+                return False
+            return not (requires_certificates and is_same_node(self.me.meta, other_meta))
+
+        # The exchanges over TCP.
+        self._stream_table = StreamTable(config, keyring, extra_bytes=0 if door is None else MAX_USER_STATE_BYTES)
         self._server = StreamServer(
             identity,
             self._outbox,
             self._stream_table,
-            forgetting,
+            forget_store,
             self.counters,
             door,
             self._membership.recall_requester,
@@ -227,15 +237,19 @@ class Node:
         self._streams = Streams(
             config, identity, self._outbox, self._stream_table, self._server, self.counters, is_rival, door
         )
-        self._leave_broadcast = LeaveBroadcast(config.leave_timeout)
+
+        # The earliest times for three reactions, each of which is allowed once per second.
         self._link_answer_at = now
         self._introduce_at = now
         self._knock_back_at = now
-        self._haste = 1.0  # the fraction of the usual interval to wait after the next push/pull
+
         # As in memberlist, the first deadlines are random, so that nodes that start together don't act in step.
         self._gossip_at = now + rng.uniform(0, config.gossip_interval)
         self._probe_at = now + rng.uniform(0, config.probe_interval)
         self._push_pull_at = now + rng.uniform(config.push_pull_interval, 2 * config.push_pull_interval)
+        self._haste = 1.0  # the fraction of the usual interval to wait after the next push/pull
+        self._leave_broadcast = LeaveBroadcast(config.leave_timeout)
+
         self._membership.set_wall_clock(seconds_since_2020, now)
         self._membership.add_local_node(meta, incarnation, now)
 
@@ -256,8 +270,9 @@ class Node:
 
     def get_timer(self) -> float:
         """Return the time at which `handle_timer` must be called next."""
+        has_gossip = self._outbox.broadcasts and len(self._members) > 1
         return min(
-            self._gossip_at if self._outbox.broadcasts and len(self._members) > 1 else inf,
+            self._gossip_at if has_gossip else inf,
             self._probe_at,
             self._push_pull_at,
             self._prober.deadline,
@@ -296,16 +311,18 @@ class Node:
 
     def get_answered_keys(self, among: Iterable[str] | None = None) -> dict[str, bytes]:
         """Map each member that has answered at its address to the cluster key of the last ping that it answered
-        directly. The key is empty if only intermediaries got an answer."""
-        members = self._others() if among is None else filter(None, map(self._members.get, among))
+        directly. The key is empty if only intermediaries got an answer. `among` limits the result to these names."""
+        members = self._others() if among is None else self._members.list_named(among)
         names = (member.name for member in members if self._admission.has_answered(member))
         return {name: self._prober.working_keys.get(name, b"") for name in names}
 
     def get_ended_incarnations(self) -> list[tuple[str, int]]:
         """Return the names of members that are gone, each with its last incarnation, for the next run of this node."""
-        lasting = (member for member in self._others() if not self._admission.is_transient(member.meta))
-        gone = {member.name: member.incarnation for member in lasting if not member.is_live}
-        return list((dict(self._ended_incarnations) | gone).items())[-self.config.max_members :]
+        incarnations = dict(self._ended_incarnations)
+        for member in self._others():
+            if not self._admission.is_transient(member.meta) and not member.is_live:
+                incarnations[member.name] = member.incarnation
+        return list(incarnations.items())[-self.config.max_members :]
 
     @property
     def me(self) -> Member:
@@ -328,8 +345,9 @@ class Node:
     def estimate_round_trip(self, name: str) -> float:
         """Return the seconds to a member and back. If that hasn't been measured, as is common between hidden nodes,
         allow for a relay at the greatest known distance."""
-        measured = self.round_trips
-        return measured[name] if name in measured else 2 * max(measured.values(), default=0.0)
+        if name in self.round_trips:
+            return self.round_trips[name]
+        return 2 * max(self.round_trips.values(), default=0.0)
 
     def get_lag(self, name: str) -> float:
         """Return the seconds to add to a timeout for each round trip to this member (probing/round_trips.py)."""
@@ -363,13 +381,15 @@ class Node:
         self.join([member.endpoint for member in contacts], now)
 
     def relocate(self, names: Iterable[str], now: float) -> None:
-        """Find out anew at which addresses these members answer, and with a few of them, whether UDP works at all."""
-        members = list(filter(None, map(self._members.get, names)))
+        """Detect again at which addresses these members answer. Also join a few of them, after which a hidden node
+        tests whether UDP works at all (`Prober.probe_contact`)."""
+        members = self._members.list_named(names)
         for member in members:
             self._address_book.drop(member.name)
             self._prober.try_addresses(member.name)
-        public = [member for member in members if self._can_be_dialled(member)]
-        self.join([member.endpoint for member in public[: self.config.gossip_nodes]], now)  # see `probe_contact`
+
+        contacts = [member.endpoint for member in members if self._can_be_dialled(member)]
+        self.join(contacts[: self.config.gossip_nodes], now)
 
     def _can_be_dialled(self, member: Member) -> bool:
         return member.is_live and member.name != self.identity.name and not self._is_hidden(member)
@@ -379,16 +399,19 @@ class Node:
         return [] if self._door is None else self._door.waiting.list_nodes(now)
 
     def visit(self, door: Endpoint, now: float) -> None:
-        """Ask the node at this very address for the owners' revocations, whatever gossip says about that address. If no
-        live member advertises it, and none that answers pings has it as another address, join there, which begins with
-        the same question."""
-        book = self._address_book
-        is_known = any(member.endpoint == door for member in self.get_live_others())
-        if not (is_known or any(book.is_candidate(name, door.ip) for name in book.working)):
-            is_refused = self._streams.start_push_pull(Correspondent(door), now, join=True, is_exact=True)
-            if not is_refused:
+        """Ask the node at this very address for the owners' revocations, whatever gossip says about that address. If it
+        isn't a member's address, join there instead, which begins with the same question."""
+        if not self._is_member_address(door):
+            failures = self._streams.start_push_pull(Correspondent(door), now, join=True, is_exact=True)
+            if not failures:
                 return
-        self._streams.start_knock(door, now)  # even if too many streams are open
+        self._streams.start_knock(door, now)  # a knock is sent even if too many streams are open
+
+    def _is_member_address(self, endpoint: Endpoint) -> bool:
+        """Return whether a live member advertises `endpoint`, or one that answers pings has it as another address."""
+        if any(member.endpoint == endpoint for member in self.get_live_others()):
+            return True
+        return any(self._address_book.is_candidate(name, endpoint.ip) for name in self._address_book.working)
 
     def stay_alert(self, now: float, duration_s: float) -> None:
         """Keep this node from becoming idle for that long (probing/idleness.py)."""
@@ -400,12 +423,13 @@ class Node:
         if keys[0] != self._outbox.primary_key:
             self._schedule.end_rests()  # the old key is kept until every member has answered under the new one
         self.keyring.set_keys(keys)
-        former, self._server.key_records = set(self._server.key_records), tuple(records)
-        current = set(self._server.key_records)
-        for record in former - current:
+
+        former_records = set(self._server.key_records)
+        self._server.key_records = tuple(records)
+        for record in former_records - set(self._server.key_records):
             self._outbox.drop_extension(record)
         for record in self._server.key_records:
-            if record not in former:
+            if record not in former_records:
                 self._outbox.broadcast_extension(record)
 
     def broadcast_statements(self, statements: Iterable[SignedStatement]) -> None:
@@ -423,7 +447,8 @@ class Node:
 
     def start_view_query(self, to: Endpoint, now: float, request: ReportRequest | None = HANDSHAKE_REQUEST) -> None:
         """Ask a node for its members, and for the report that `request` names. A ViewQueryFinished event follows."""
-        self._on_stream_results(self._streams.start_view_query(self._guess_correspondent(to), now, request), now)
+        results = self._streams.start_view_query(self._guess_correspondent(to), now, request)
+        self._on_stream_results(results, now)
 
     def start_member_query(self, member: Member, now: float, request: ReportRequest) -> None:
         """Like `start_view_query`, but if `member` has a certificate, only the holder of its key can answer."""
@@ -471,13 +496,19 @@ class Node:
         is_hidden            whether `addr` is the overlay address, because others cannot reach this host
         direct_recipients    the names of members that are not Go nodes (address_change.py)
         """
-        if not self._leave_broadcast.has_begun and addr != self.identity.addr:
-            if is_hidden and not self.identity.is_hidden and self.has_live_others():
-                self._hasten_push_pull(now)  # the members have been gossiping to an address that they can't reach
-            self.identity.change_address(addr, local_ip, is_hidden=is_hidden)
-            self._membership.advertise_address(self.me.meta if meta is None else meta, direct_recipients, now)
-            self._events.append(LocalNodeUpdated())
-            self._events.append(AddressesChanged())
+        if self._leave_broadcast.has_begun or addr == self.identity.addr:
+            return
+        if meta is None:
+            meta = self.me.meta
+
+        is_becoming_hidden = is_hidden and not self.identity.is_hidden
+        if is_becoming_hidden and self.has_live_others():
+            self._hasten_push_pull(now)  # the members have been gossiping to an address that they can't reach
+
+        self.identity.change_address(addr, local_ip, is_hidden=is_hidden)
+        self._membership.advertise_address(meta, direct_recipients, now)
+        self._events.append(LocalNodeUpdated())
+        self._events.append(AddressesChanged())
 
     def set_addresses(self, candidates: Mapping[str, Sequence[IPv4Address | IPv6Address]]) -> None:
         """Set the addresses at which these members may be reached, best first, and try new ones (address_book.py)."""
@@ -497,10 +528,13 @@ class Node:
         self._prober.request_ping(intermediary, to)
 
     def _guess_correspondent(self, to: Endpoint) -> Correspondent:
-        """Add the gossip key of a live member that advertises `to`, which saves a knock. If another node answers there,
-        the request is repeated for that one."""
-        members = () if self._door is None else self.get_live_others()
-        return next((self._outbox.address(one) for one in members if one.endpoint == to), Correspondent(to))
+        """Return `to` with the gossip key of a live member that advertises it, if any, which saves a knock. If another
+        node answers there, the request is repeated for that one."""
+        if self._door is not None:
+            for member in self.get_live_others():
+                if member.endpoint == to:
+                    return self._outbox.address(member)
+        return Correspondent(to)
 
     # --- input
 
@@ -511,9 +545,11 @@ class Node:
         Errors are counted, and never raised."""
         is_for_link = local_ip in ALL_ON_LINK.values()
         if is_for_link and source == Endpoint(self.identity.own_ip, self.identity.port):
-            return True  # the kernel also delivers such a packet to its sender
+            return True  # the kernel also delivers a broadcast to its sender
+
+        gossip_key = None
         try:
-            plain, sender = decrypt_datagram(data, self.keyring), Correspondent(source)
+            plain = decrypt_datagram(data, self.keyring)
             if self._door is not None:
                 letter = self._door.admit_datagram(plain, now)
                 if letter is None:
@@ -521,48 +557,70 @@ class Node:
                     return True
                 if self._door.is_news(letter):
                     self._events.append(StatementsReceived(letter.chain[-1:]))
-                plain, sender = letter.message, Correspondent(source, letter.gossip_key)
+                plain = letter.message
+                gossip_key = letter.gossip_key
             packet = decode_packet(plain)
         except WireError as error:
             self.counters[error.code] += 1
             return False
+
         for damage in packet.damage:
             self.counters[damage.code] += 1
+
         self.heard_at = now
         if is_for_link:
             self._maybe_join_link_sender(source, now)
         else:
             self.identity.record_reached_at(local_ip)
-        is_answer = any(isinstance(one, Ack) and self._prober.is_awaited(one.seq_no) for one in packet.messages)
-        pings, unsigned = 0, self.counters["not signed"]
-        for message in packet.messages:
-            if self.counters["not signed"] - unsigned >= MAX_UNSIGNED_NODES:
-                break
-            pings += isinstance(message, (Ping, IndirectPing))
-            if pings <= MAX_PINGS_PER_PACKET or not isinstance(message, (Ping, IndirectPing)):
-                self._on_message(message, sender, now, local_ip)
-            else:
-                self.counters["too many pings"] += 1
-        if self.identity.is_hidden and is_answer:  # a stranger can replay old answers
-            self._rejoin_restarted_member(packet.messages, now)
+        self._on_packet_messages(packet.messages, Correspondent(source, gossip_key), now, local_ip)
         return True
+
+    def _on_packet_messages(
+        self, messages: Sequence[Message], sender: Correspondent, now: float, local_ip: IPv4Address | IPv6Address | None
+    ) -> None:
+        """Handle the messages of a member's packet, within MAX_PINGS_PER_PACKET and MAX_UNSIGNED_NODES."""
+        # Only the answer to a running probe counts, because a stranger can replay old ones. Handling the ack ends that
+        # probe, so this has to be checked first.
+        is_answer_to_hidden_node = self.identity.is_hidden and self._has_awaited_ack(messages)
+
+        pings = 0
+        unsigned_before = self.counters["not signed"]
+        for message in messages:
+            if self.counters["not signed"] - unsigned_before >= MAX_UNSIGNED_NODES:
+                break
+            if isinstance(message, (Ping, IndirectPing)):
+                pings += 1
+                if pings > MAX_PINGS_PER_PACKET:
+                    self.counters["too many pings"] += 1
+                    continue
+            self._on_message(message, sender, now, local_ip)
+
+        if is_answer_to_hidden_node:
+            self._rejoin_restarted_member(messages, now)
+
+    def _has_awaited_ack(self, messages: Iterable[Message]) -> bool:
+        return any(isinstance(message, Ack) and self._prober.is_awaited(message.seq_no) for message in messages)
 
     def _on_stranger_datagram(
         self, plain: bytes, source: Endpoint, now: float, local_ip: IPv4Address | IPv6Address | None
     ) -> None:
-        """Handle a datagram that only has the cluster key, by the table in door.py."""
+        """Handle a datagram whose sender has the cluster key, but no valid certificate, by the table in door.py."""
         if local_ip in ALL_ON_LINK.values():
             self._maybe_join_link_sender(source, now)
-        elif (ping := read_ping(plain)) is None:
+            return
+
+        ping = read_ping(plain)
+        if ping is None:
             self.counters["not a member"] += 1
             self._maybe_knock_back(source.ip, now)
         elif not self.identity.is_for_former_address(ping, source.ip, local_ip):
             self._prober.on_stranger_ping(ping, source)
 
     def _maybe_knock_back(self, source: IPv4Address | IPv6Address | None, now: float) -> None:
-        """While this node has no certificate, ask those who call it for one, at most once per second. It may know
-        nobody else, because it has founded the mesh or lost its state."""
-        if self._door is not None and not self._door.authority.chain and source and now >= self._knock_back_at:
+        """While this node has no certificate, ask a stranger that has contacted it for one, at most once per second.
+        This node may know nobody else, because it has founded the mesh or lost its state."""
+        lacks_certificate = self._door is not None and not self._door.authority.chain
+        if lacks_certificate and source and now >= self._knock_back_at:
             self._knock_back_at = now + 1.0
             self._streams.start_knock(Endpoint(source, self.identity.port), now)
 
@@ -570,7 +628,9 @@ class Node:
         """Start a push/pull, at most once per second, with a member that announced itself in its answer to a ping. It
         has restarted and doesn't know this hidden node (see Prober), and cannot dial it while the tunnel is down."""
         for message in messages:
-            member = self._members.get(message.node) if isinstance(message, Alive) else None
+            if not isinstance(message, Alive):
+                continue
+            member = self._members.get(message.node)
             if member is not None and member.is_live and now >= self._introduce_at:
                 self._introduce_at = now + 1.0
                 self.join([member.endpoint], now)
@@ -578,8 +638,11 @@ class Node:
     def _maybe_join_link_sender(self, source: Endpoint, now: float) -> None:
         """Start a push/pull with a member that is searching the link because it or the others have new addresses. Only
         a few random members respond, and at most once per second, because an attacker can replay the packet."""
-        live = sum(member.is_live for member in self._members)
-        if now >= self._link_answer_at and self._rng.random() * live < self.config.gossip_nodes:
+        live_count = sum(member.is_live for member in self._members)
+        if now < self._link_answer_at:
+            return
+        is_chosen = self._rng.random() * live_count < self.config.gossip_nodes  # on average, `gossip_nodes` members are
+        if is_chosen:
             self._link_answer_at = now + 1.0
             self.join([source], now)
 
@@ -593,17 +656,22 @@ class Node:
         self._prober.expire_proxied_pings(now)
         self._on_probe_steps(self._prober.advance(now), now)
         self._membership.expire(now)  # after the probes, because their result can end a suspicion
+
         if now >= self._gossip_at:
             self._gossip_at = now + self.config.gossip_interval
             self._gossip(now)
+
         if now >= self._probe_at:
             self._probe_at = now + self.config.probe_interval
             self._probe_and_reap(now)
+
         if now >= self._push_pull_at:
-            self._haste = min(1.0, 2 * self._haste)
+            self._haste = min(1.0, 2 * self._haste)  # a shortened interval doubles until it is the usual one again
             self._push_pull_at = now + self._haste * self._compute_push_pull_interval()
-            if self._schedule.idleness.take_push_pull(is_idle=self._schedule.is_idle(now)):
+            is_idle = self._schedule.is_idle(now)
+            if self._schedule.idleness.take_push_pull(is_idle=is_idle):
                 self._start_push_pull(now)
+
         self._finish_leave_if_done(now)
 
     # --- received messages
@@ -611,18 +679,16 @@ class Node:
     def _on_message(
         self, message: Message, sender: Correspondent, now: float, local_ip: IPv4Address | IPv6Address | None
     ) -> None:
+        """Pass one message of a packet to the part that handles its type."""
         source = sender.endpoint
         match message:
             case Alive():
-                self._membership.on_message(replace(message, port=message.port or self.identity.port), now, source)
+                port = message.port or self.identity.port
+                self._membership.on_message(replace(message, port=port), now, source)
             case Suspect():
                 self._membership.on_message(message, now)
             case Dead():
-                before = self.me.incarnation
-                self._membership.on_message(message, now)
-                # The node has refuted the message. If the sender has forgotten this node, nobody else informs it.
-                if self.me.incarnation != before:
-                    self._outbox.send_only(sender, self.me.as_alive())
+                self._on_dead_message(message, sender, now)
             case Ping() if self.identity.is_for_former_address(message, source.ip, local_ip):
                 self.counters["ping where nobody lives"] += 1
             case Ping():
@@ -638,6 +704,15 @@ class Node:
             case _:
                 self.counters["user message"] += 1
 
+    def _on_dead_message(self, message: Dead, sender: Correspondent, now: float) -> None:
+        """Apply a dead message. If this node refutes it, tell the sender directly, because it may have forgotten this
+        node, and nobody else would then inform it."""
+        incarnation_before = self.me.incarnation
+        self._membership.on_message(message, now)
+        has_refuted = self.me.incarnation != incarnation_before
+        if has_refuted:
+            self._outbox.send_only(sender, self.me.as_alive())
+
     def _on_extension_messages(self, data: bytes, now: float, max_count: int = MAX_EXTENSION_MESSAGES) -> None:
         """Apply forget messages, and report key records and statements as events. Count and drop a bad payload."""
         try:
@@ -648,9 +723,11 @@ class Node:
         if len(messages) > max_count:
             self.counters["too many words"] += 1
             return
-        statements = [signed for one in messages if isinstance(one, StatementList) for signed in one.statements]
+
+        statements = _collect_statements(messages)
         if statements:
-            self._events.append(StatementsReceived(tuple(statements)))
+            self._events.append(StatementsReceived(statements))
+
         for message in messages:
             match message:
                 case ForgetMessage():
@@ -671,59 +748,83 @@ class Node:
                     | RulesRequest()
                     | RulesReport()
                 ):
-                    pass  # the others are for streams/client.py, and have no meaning in a packet
+                    pass  # statements were reported above; the rest are for streams/, and mean nothing in a packet
                 case UnknownExtension():
                     self.counters["word of a newer version"] += 1
 
     def _on_probe_steps(self, steps: Iterable[ProbeStep], now: float) -> None:
         """Start stream pings, pass probe results on, and report missed pings. A failure may hasten a push/pull."""
         for step in steps:
-            if isinstance(step, StreamPing):
-                self._streams.start_ping(step, now)
-            else:
-                if isinstance(step, ProbeFailed) and self.identity.is_hidden:
-                    self._hasten_push_pull(now)
-                self._membership.on_probe_step(step, now)
-            if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == 1:
-                self._events.append(PingMissed(step.probe.name))
-                if self.identity.is_hidden:
-                    self._schedule.idleness.stay_alert(now)
-            if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == MAX_MISSED_PINGS:
-                self._events.append(PingsMissed())
+            match step:
+                case StreamPing():
+                    self._streams.start_ping(step, now)
+                case ProbeFailed():
+                    if self.identity.is_hidden:
+                        self._hasten_push_pull(now)
+                    self._membership.on_probe_step(step, now)
+                case ProbeSucceeded():
+                    self._membership.on_probe_step(step, now)
+                    self._report_missed_pings(step.probe.name, now)
+
+    def _report_missed_pings(self, name: str, now: float) -> None:
+        """Report a member that is alive, if it has just missed its first direct ping, or MAX_MISSED_PINGS in a row."""
+        missed_pings = self.missed_pings[name]
+        if missed_pings == 1:
+            self._events.append(PingMissed(name))
+            if self.identity.is_hidden:
+                self._schedule.idleness.stay_alert(now)
+        if missed_pings == MAX_MISSED_PINGS:
+            self._events.append(PingsMissed())
 
     def _on_stream_results(self, results: Iterable[StreamResult], now: float) -> None:
         """Merge received push/pulls, follow up on finished ones, and report everything else as events."""
-        answer = None
+        answer = None  # in `results`, an answer comes before its PushPullFinished
         for result in results:
-            if isinstance(result, PushPull):
-                self._merge(answer := result, now)
-            elif isinstance(result, StrangerAnswered):
-                self._maybe_knock_back(result.source, now)
-            else:
-                if isinstance(result, PushPullFinished):
+            match result:
+                case PushPull():
+                    answer = result
+                    self._merge(answer, now)
+                case StrangerAnswered():
+                    self._maybe_knock_back(result.source, now)
+                case PushPullFinished():
                     self._follow_up_push_pull(result, answer, now)
-                self._events.append(result)
+                    self._events.append(result)
+                case _:
+                    self._events.append(result)
 
     def _follow_up_push_pull(self, result: PushPullFinished, answer: PushPull | None, now: float) -> None:
+        """React to the outcome of a push/pull that this node has started. Its `answer`, if any, is merged already."""
         if answer is not None:
             self._revive_responder(answer, result.endpoint, now)
             self._reannounce_if_unlisted(answer)
             self._send_missed_approvals(answer, result.responder)
-        if self.identity.is_hidden and result.join and not result.failure:
-            self._hasten_push_pull(now)
-            self._prober.probe_contact(result.responder, result.dialled, now)
-        if self.identity.is_hidden and not result.join and (answer is None or read_member_digest(answer) is None):
-            self._schedule.idleness.expect_news()
-        if result.name_owner and self._is_transient:
+
+        if self.identity.is_hidden:
+            self._follow_up_while_hidden(result, answer, now)
+
+        is_name_taken = result.name_owner is not None
+        if is_name_taken and self._is_transient:
             self._push_pull_at = min(self._push_pull_at, now + NAME_RETRY_INTERVAL_S)
-        if result.failure == NO_ANSWER and not result.is_unreadable:
+        if result.failure == NO_ANSWER and not result.is_unreadable:  # the connection was never accepted
             self._warn_unreachable_member(result.endpoint)
 
+    def _follow_up_while_hidden(self, result: PushPullFinished, answer: PushPull | None, now: float) -> None:
+        """After a successful join, hasten the next push/pull and test whether UDP works. After a regular push/pull,
+        make sure that the next one isn't skipped, unless a brief answer has shown that both tables are equal."""
+        if result.join:
+            if not result.failure:
+                self._hasten_push_pull(now)
+                self._prober.probe_contact(result.responder, result.dialled, now)
+        elif answer is None or read_member_digest(answer) is None:
+            self._schedule.idleness.expect_news()
+
     def _revive_responder(self, answer: PushPull, source: Endpoint, now: float) -> None:
-        """Revive the sender of `answer` if it counts as gone. wesher nodes list themselves first."""
-        own = make_gossip_message(answer.nodes[0], self.identity) if answer.nodes else None
-        if isinstance(own, Alive) and self._address_book.locate(source) == source:
-            self._membership.on_answer_from(source, own, now)
+        """Revive the sender of `answer` if it counts as gone, and was reached at `source` without a detour."""
+        if not answer.nodes:
+            return
+        announcement = make_gossip_message(answer.nodes[0], self.identity)  # wesher nodes list themselves first
+        if isinstance(announcement, Alive) and self._address_book.locate(source) == source:
+            self._membership.on_answer_from(source, announcement, now)
 
     def _reannounce_if_unlisted(self, answer: PushPull) -> None:
         """If this node is hidden and `answer` omits it, announce a higher incarnation. The member may have declared the
@@ -735,39 +836,51 @@ class Node:
     def _send_missed_approvals(self, answer: PushPull, responder: str) -> None:
         """Send the responder the approvals that its `answer` lacks, because a request carries only their digest. It may
         have been down while an owner signed, and cannot dial a hidden node to ask."""
-        if self._door is not None and (member := self._members.get(responder)) is not None:
-            for signed in self._door.authority.list_missing(decode_user_state(answer.user_state)):
-                self._outbox.send_only(member, UserMessage(encode_extensions([StatementList((signed,))])))
+        member = self._members.get(responder)
+        if self._door is None or member is None:
+            return
+        for approval in self._door.authority.list_missing(decode_user_state(answer.user_state)):
+            payload = encode_extensions([StatementList((approval,))])
+            self._outbox.send_only(member, UserMessage(payload))
 
     def _warn_unreachable_member(self, endpoint: Endpoint) -> None:
         """Send a suspicion to a member whose host ignored a connection attempt. Its firewall may now admit only
         replies, so that it answers pings although others cannot open a tunnel to it. A refused connection doesn't
         count: the member has merely stopped, its next run would refute this, and a Go member would log a warning."""
         for member in self._others():
-            if member.endpoint == endpoint == self.locate(member) and member.state is NodeState.ALIVE:
+            was_dialled = member.endpoint == endpoint and self.locate(member) == endpoint
+            if was_dialled and member.state is NodeState.ALIVE:
                 self._outbox.send_only(member, Suspect(member.incarnation, member.name, self.identity.name))
 
     def _merge(self, exchange: PushPull, now: float) -> None:
         """Apply a push/pull's entries as gossip messages, and then its extension messages."""
         self.counters.update(error.code for error in exchange.rejected)
-        entries = [entry for entry in exchange.nodes if not self._is_known_alive(entry)]
-        unsigned, was_alone = self.counters["not signed"], len(self._members) == 1
-        if len(entries) > MAX_UNSIGNED_NODES:
-            self._rng.shuffle(entries)
-        for entry in entries:
-            if self.counters["not signed"] - unsigned >= MAX_UNSIGNED_NODES:
+
+        was_alone = len(self._members) == 1
+        self._merge_entries(exchange.nodes, now)
+        if was_alone and len(self._members) > MAX_REPEATED_MEMBERS:  # they already know each other
+            for member in self._others():
+                self._outbox.broadcasts.drop(member.name)
+
+        # This comes after the entries, because a member that is alive must not be forgotten.
+        if is_extension_payload(exchange.user_state):
+            self._on_extension_messages(exchange.user_state, now)
+
+    def _merge_entries(self, entries: Iterable[PushNodeState], now: float) -> None:
+        """Apply the entries that may be news as gossip messages, until MAX_UNSIGNED_NODES of them have been refused."""
+        news = [entry for entry in entries if not self._is_known_alive(entry)]
+        if len(news) > MAX_UNSIGNED_NODES:
+            self._rng.shuffle(news)  # or the same entries would be cut off every time
+
+        unsigned_before = self.counters["not signed"]
+        for entry in news:
+            if self.counters["not signed"] - unsigned_before >= MAX_UNSIGNED_NODES:
                 break
             message = make_gossip_message(entry, self.identity)
             if message is None:
                 self.counters["protocol version"] += 1
             else:
                 self._membership.on_message(message, now)
-        if was_alone and len(self._members) > MAX_REPEATED_MEMBERS:
-            for member in self._others():
-                self._outbox.broadcasts.drop(member.name)
-        # This comes after the entries, because a member that is alive must not be forgotten.
-        if is_extension_payload(exchange.user_state):
-            self._on_extension_messages(exchange.user_state, now)
 
     def _is_known_alive(self, entry: PushNodeState) -> bool:
         """Return whether `entry` is about an alive member, and says nothing new. In a quiet mesh, all of them are."""
@@ -777,28 +890,37 @@ class Node:
     # --- regular tasks
 
     def _gossip(self, now: float) -> None:
-        """Send queued messages to a few random members, including recently dead ones, which may in fact be alive.
-
-        One member that left recently gets them too, without counting towards the retransmit limit. Otherwise, if every
-        member believed forged leaves of all the others, nobody would ever receive a refutation. Go nodes are left
-        to the agent's redialling, because one that is just restarting would overlook the members in these messages."""
+        """Send queued messages to a few random members, including recently dead ones, which may in fact be alive."""
         if not self._outbox.broadcasts:
             return
         self._schedule.idleness.stay_alert(now)
         recently = now - self.config.gossip_to_the_dead
-        own = self.identity.name
-        left = [m for m in self._members.gone if m.state is NodeState.LEFT and m.state_changed_at >= recently]
-        for member in self._rng.sample(left, min(1, len(left))):
-            if member.name != own and not self._is_go_node(member.meta):
-                self._outbox.gossip(member, is_counted=False)
+        self._gossip_to_one_that_left(since=recently)
+
+        own_name = self.identity.name
 
         def may_listen(member: Member) -> bool:
             is_there = member.is_live or (member.state is NodeState.DEAD and member.state_changed_at >= recently)
-            return is_there and member.name != own
+            return is_there and member.name != own_name
 
         for member in self._members.sample(self.config.gossip_nodes, may_listen):
-            if not self._outbox.gossip(member):
+            has_sent = self._outbox.gossip(member)
+            if not has_sent:
                 return
+
+    def _gossip_to_one_that_left(self, since: float) -> None:
+        """Send queued messages to a random member that has left `since` then, without counting towards the retransmit
+        limit. Otherwise, if every member believed forged leaves of all the others, nobody would ever receive a
+        refutation.
+
+        Go nodes are left to the agent's redialling, because one that is just restarting would overlook the members in
+        these messages."""
+        left = [gone for gone in self._members.gone if gone.state is NodeState.LEFT and gone.state_changed_at >= since]
+        if not left:
+            return
+        member = self._rng.choice(left)
+        if member.name != self.identity.name and not self._is_go_node(member.meta):
+            self._outbox.gossip(member, is_counted=False)
 
     def _probe_and_reap(self, now: float) -> None:
         if self._leave_broadcast.is_over:
@@ -821,25 +943,37 @@ class Node:
         self._push_pull_at = min(self._push_pull_at, now + HASTE * self._compute_push_pull_interval())
 
     def _start_push_pull(self, now: float) -> None:
-        """Start a push/pull with a random member. A hidden node needs a public one, which it can reach without a
-        tunnel, even one that is suspect because it has just restarted. It prefers those that answer pings, because the
-        others may use an IP version that this node lacks."""
-        own = self.identity
+        """Start a push/pull with a random member. It is brief (streams/push_pull.py) if either end is hidden, unless
+        the member is a Go node."""
+        partner = self._choose_public_partner() if self.identity.is_hidden else self._choose_any_partner(now)
+        if partner is None:
+            return
+        has_hidden_end = self.identity.is_hidden or self._is_hidden(partner)
+        is_brief = has_hidden_end and not self._is_go_node(partner.meta)
+        results = self._streams.start_push_pull(self._outbox.address(partner), now, join=False, is_brief=is_brief)
+        self._on_stream_results(results, now)
+
+    def _choose_any_partner(self, now: float) -> Member | None:
+        """Return a random alive member for a public node's push/pull, sparing hidden ones that are resting."""
 
         def is_suitable(member: Member) -> bool:
-            if own.is_hidden:
-                return self._can_be_dialled(member)
-            is_other = member.state is NodeState.ALIVE and member.name != own.name
+            is_other = member.state is NodeState.ALIVE and member.name != self.identity.name
             return is_other and not self._schedule.is_left_alone(member, now)
 
-        def is_answering(member: Member) -> bool:
-            return member.name in self._address_book.working and is_suitable(member)
+        return self._members.choose(is_suitable)
 
-        preferred = self._members.sample(1, is_answering) if own.is_hidden else []
-        for member in preferred or self._members.sample(1, is_suitable):
-            is_brief = (own.is_hidden or self._is_hidden(member)) and not self._is_go_node(member.meta)
-            to = self._outbox.address(member)
-            self._on_stream_results(self._streams.start_push_pull(to, now, join=False, is_brief=is_brief), now)
+    def _choose_public_partner(self) -> Member | None:
+        """Return a random public member, which a hidden node can reach without a tunnel. It may be suspect, because it
+        may just have restarted. Those that answer pings come first, because the others may use an IP version that this
+        node lacks."""
+
+        def is_answering(member: Member) -> bool:
+            return member.name in self._address_book.working and self._can_be_dialled(member)
+
+        partner = self._members.choose(is_answering)
+        if partner is None:
+            partner = self._members.choose(self._can_be_dialled)
+        return partner
 
     def _finish_leave_if_done(self, now: float) -> None:
         is_done = self.identity.name not in self._outbox.broadcasts
@@ -848,3 +982,11 @@ class Node:
 
     def _others(self) -> Iterable[Member]:
         return (member for member in self._members if member.name != self.identity.name)
+
+
+def _collect_statements(messages: Iterable[ExtensionMessage]) -> tuple[SignedStatement, ...]:
+    statements: list[SignedStatement] = []
+    for message in messages:
+        if isinstance(message, StatementList):
+            statements += message.statements
+    return tuple(statements)
