@@ -40,50 +40,61 @@ def enable_batches(udp: socket.socket) -> bool:
 def split_batch(data: bytes, ancillary: list[Ancillary]) -> list[bytes]:
     """Return the datagrams that one `recvmsg` has read, and remove the report of their size from `ancillary`."""
     for item in ancillary:
-        if item[0] == socket.SOL_UDP and item[1] == UDP_GRO:
+        level, kind, value = item
+        if level == socket.SOL_UDP and kind == UDP_GRO:
             ancillary.remove(item)
-            size = int.from_bytes(item[2], sys.byteorder)
+            size = int.from_bytes(value, sys.byteorder)
             return [data[start : start + size] for start in range(0, len(data), size)]
     return [data]
 
 
 def send_first(udp: socket.socket, packets: Iterable[bytes], *envelope: Any) -> int:
-    """Stand in for `send_batch` on a kernel without batches."""
+    """Send only the first of `packets`, and return 1. This stands in for `send_batch` on a kernel without batches."""
     udp.sendmsg([next(iter(packets))], *envelope)
     return 1
 
 
-def send_batch(udp: socket.socket, packets: Iterable[bytes], ancillary: Sequence[Ancillary] = (), *rest: Any) -> int:
+def send_batch(
+    udp: socket.socket, packets: Iterable[bytes], ancillary: Sequence[Ancillary] = (), *sendmsg_args: Any
+) -> int:
     """Send the first of `packets` along with those that fit into its batch, and return how many were sent. Raises
-    OSError if not even the first was. No packet may be empty, and the remaining arguments are those of `sendmsg`."""
+    OSError if not even the first was. No packet may be empty."""
     batch = _take_batch(packets)
     if len(batch) > 1:
-        size = socket.SOL_UDP, UDP_SEGMENT, len(batch[0]).to_bytes(2, sys.byteorder)
+        segment_size = (socket.SOL_UDP, UDP_SEGMENT, len(batch[0]).to_bytes(2, sys.byteorder))
         try:
-            udp.sendmsg(batch, [*ancillary, size], *rest)
+            udp.sendmsg(batch, [*ancillary, segment_size], *sendmsg_args)
         except BlockingIOError:
             raise
         except OSError:
             pass  # the kernel doesn't fragment a batch's datagrams, and may insist on a device with checksum offload
         else:
             return len(batch)
-    for sent, packet in enumerate(batch):
+
+    # There is only one packet, or the kernel has refused the batch, so send them one by one.
+    for sent_count, packet in enumerate(batch):
         try:
-            udp.sendmsg([packet], ancillary, *rest)
+            udp.sendmsg([packet], ancillary, *sendmsg_args)
         except OSError:
-            if sent:
-                return sent
+            if sent_count:
+                return sent_count
             raise
     return len(batch)
 
 
 def _take_batch(packets: Iterable[bytes]) -> list[bytes]:
-    rest = iter(packets)
-    batch = [next(rest)]
+    """Return the first packet and those after it that have the same size, up to one shorter packet or the limits."""
+    remaining = iter(packets)
+    batch = [next(remaining)]
     size = len(batch[0])
-    for packet in islice(rest, min(_MAX_PACKETS, _MAX_BYTES // size or 1) - 1):
-        if len(packet) <= size:
-            batch.append(packet)
-        if len(packet) != size:
+    if size > _MAX_BYTES:
+        return batch
+
+    max_packets = min(_MAX_PACKETS, _MAX_BYTES // size)
+    for packet in islice(remaining, max_packets - 1):
+        if len(packet) > size:
+            break
+        batch.append(packet)
+        if len(packet) < size:
             break
     return batch

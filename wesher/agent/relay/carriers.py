@@ -45,14 +45,16 @@ from wesher.common.wire.errors import WireError
 from wesher.common.wire.keyring import Keyring
 
 _MAX_UNSENT_BYTES: Final = 32 * 1024
-"""Both here and in the kernel. Beyond that, packets are dropped as a router would, because a queue only adds delay."""
+"""The bytes that may wait to be sent on a connection, in the agent and again in the kernel. Beyond that, packets are
+dropped as a router would drop them, because a queue only adds delay."""
 
 _TURN_PACKETS: Final = 64  # in each direction, before the event loop gets to run something else
 
-_MAX_WAITING_PACKETS: Final = 4  # for a connection
+_MAX_WAITING_PACKETS: Final = 4  # that a carrier keeps while it is connecting
 
 _CREDIT_PACKETS: Final = {Standing.SILENT: 2 * _MAX_WAITING_PACKETS, Standing.ANSWERED: 128, Standing.CONFIRMED: inf}
-"""How many packets a relay reads from a carrier before that has to reach the next standing."""
+"""A carrier's credit: how many packets a relay reads from it in each standing. Reading then pauses until the carrier is
+promoted to the next one."""
 
 _DIAL_TIMEOUT_S: Final = 4.0  # the kernel repeats a SYN after 1 and 3 s
 _REDIAL_INTERVAL_S: Final = 0.5
@@ -64,14 +66,16 @@ Connect = Callable[[Callable[[], asyncio.Protocol], Address], Awaitable[None]]
 
 
 class _Carrier(asyncio.Protocol):
-    """One end: it passes packets between the local WireGuard and the connection to `remote`. Raises OSError."""
+    """One end of a carrier, which passes packets between the local WireGuard and the connection to `remote`. The
+    constructor raises OSError if it can't open a UDP socket on loopback."""
 
     def __init__(self, wireguard_port: int, remote: Address) -> None:
         self.remote = remote
         self._loop = asyncio.get_running_loop()
         self._stream: asyncio.Transport | None = None
         self._reader = PacketReader()
-        self._credit = inf
+        self._credit = inf  # how many more packets may be read from the connection
+
         self._udp = connect_on_loopback(wireguard_port)
         self._send_some = send_batch if enable_batches(self._udp) else send_first
         self.port: int = self._udp.getsockname()[1]
@@ -94,9 +98,11 @@ class _Carrier(asyncio.Protocol):
         self._pass_to_wireguard()
 
     def _pass_to_wireguard(self) -> None:
-        """Pass on some packets. While more may be waiting, don't read, so that no sender can make the buffer grow."""
+        """Pass one turn's worth of the received packets to WireGuard, as far as the credit allows. While more may be
+        waiting, stop reading from the connection, so that no sender can make the buffer grow."""
         if self._stream is None:
             return
+
         limit = int(min(_TURN_PACKETS, self._credit))
         try:
             packets = self._reader.read(limit)
@@ -104,26 +110,30 @@ class _Carrier(asyncio.Protocol):
             self._hang_up()
             return
         self._credit -= len(packets)
-        admitted = list(filter(self._admit, packets))
-        while admitted:
+
+        unsent = list(filter(self._admit, packets))
+        while unsent:
             try:
-                count = self._send_some(self._udp, admitted)
+                count = self._send_some(self._udp, unsent)
             except OSError:
-                count = 1  # as on any network, a packet may get lost
-            del admitted[:count]
-        if len(packets) < limit:
+                count = 1  # skip the first: as on any network, a packet may get lost
+            del unsent[:count]
+
+        if len(packets) < limit:  # no more are waiting
             self._stream.resume_reading()
-            return
-        self._stream.pause_reading()
-        if self._credit:
-            self._loop.call_soon(self._pass_to_wireguard)
+        else:
+            self._stream.pause_reading()
+            if self._credit:  # otherwise `promote` calls this again
+                self._loop.call_soon(self._pass_to_wireguard)
 
     def _admit(self, _packet: bytes) -> bool:
+        """Return whether a packet from the connection may be passed to WireGuard."""
         return True
 
     def _on_wireguard_readable(self) -> None:
+        """Read one turn's worth of packets from WireGuard, and send them on the connection."""
         packets: list[bytes] = []
-        with suppress(OSError):  # there are no more, or WireGuard was down for an earlier one
+        with suppress(OSError):  # there are no more packets, or WireGuard was down when an earlier one was sent to it
             while len(packets) < _TURN_PACKETS:
                 data, ancillary, _, _ = self._udp.recvmsg(MAX_PACKET_BYTES, BATCH_ANCILLARY_BYTES)
                 packets += split_batch(data, ancillary)
@@ -131,8 +141,11 @@ class _Carrier(asyncio.Protocol):
             self._send(packets)
 
     def _send(self, packets: Sequence[bytes]) -> None:
+        """Write `packets` to the connection, or drop them if it is closed or congested."""
         stream = self._stream
-        if stream is not None and not stream.is_closing() and stream.get_write_buffer_size() < _MAX_UNSENT_BYTES:
+        if stream is None or stream.is_closing():
+            return
+        if stream.get_write_buffer_size() < _MAX_UNSENT_BYTES:
             stream.write(encode_packets(packets))
 
     def _hang_up(self) -> None:
@@ -153,7 +166,8 @@ class _AcceptedCarrier(_Carrier):
         on_lost: Callable[[_AcceptedCarrier], None],
     ) -> None:
         super().__init__(wireguard_port, remote)
-        self.standing, self._credit = Standing.SILENT, _CREDIT_PACKETS[Standing.SILENT]
+        self.standing = Standing.SILENT
+        self._credit = _CREDIT_PACKETS[Standing.SILENT]
         self.peer_key = b""
         self.accepted_at = monotonic()
         self._handshakes = handshakes
@@ -161,8 +175,11 @@ class _AcceptedCarrier(_Carrier):
         self._on_lost = on_lost
 
     def promote(self, standing: Standing) -> None:
-        is_paused, self._credit, self.standing = not self._credit, _CREDIT_PACKETS[standing], standing
-        if is_paused:
+        """Give the carrier this standing and its credit, and resume reading if it had run out of credit."""
+        was_paused = not self._credit
+        self.standing = standing
+        self._credit = _CREDIT_PACKETS[standing]
+        if was_paused:
             self._pass_to_wireguard()
 
     def connection_lost(self, _: Exception | None) -> None:
@@ -173,6 +190,8 @@ class _AcceptedCarrier(_Carrier):
         return self._handshakes.admit(packet, self, monotonic())
 
     def _send(self, packets: Sequence[bytes]) -> None:
+        """Send WireGuard's `packets`. Anything but a cookie shows that it has authenticated the other end, which
+        promotes a silent carrier."""
         super()._send(packets)
         if self.standing is Standing.SILENT and any(packet and packet[0] != _COOKIE_TYPE for packet in packets):
             self.promote(Standing.ANSWERED)
@@ -180,8 +199,8 @@ class _AcceptedCarrier(_Carrier):
 
 
 class _DialledCarrier(_Carrier):
-    """The hidden node's end, which connects whenever it has a packet and no connection. It calls `on_lost` when one
-    that has worked is lost, because until this end sends again, the relay can't reach it."""
+    """The hidden node's end, which connects whenever it has a packet and no connection. It calls `on_lost` when a
+    connection that has worked is lost, because until this end sends again, the relay can't reach it."""
 
     def __init__(
         self,
@@ -218,20 +237,25 @@ class _DialledCarrier(_Carrier):
         super().data_received(data)
 
     def connection_lost(self, _: Exception | None) -> None:
-        has_worked, self._has_received, self._stream = self._has_received, False, None
+        has_worked = self._has_received
+        self._has_received = False
+        self._stream = None
         if has_worked:
             self._on_lost()
 
     def _send(self, packets: Sequence[bytes]) -> None:
+        """Send `packets` if there is a connection. Otherwise keep the latest ones, and start connecting."""
         if self._stream is not None:
             super()._send(packets)
             return
+
         self._waiting += packets
         self._waits_until = monotonic() + GRACE_S
         if self._dialling is None or self._dialling.done():
             self._dialling = self._loop.create_task(self._dial())
 
     async def _dial(self) -> None:
+        """Keep trying to connect until the waiting packets have been sent, or have waited too long and are dropped."""
         while self._waiting and monotonic() < self._waits_until:
             with suppress(OSError):
                 async with asyncio.timeout(_DIAL_TIMEOUT_S):
@@ -261,43 +285,56 @@ class Carriers:
         self._connect = connect
         self._request_reading = request_reading
         self._on_lost = on_lost
+
         self._handshakes = HandshakeLimit()
-        self._nonces: deque[bytes] = deque(maxlen=MAX_NONCES)
+        self._nonces: deque[bytes] = deque(maxlen=MAX_NONCES)  # of the recent preambles, to detect replays
         self._accepted: dict[int, _AcceptedCarrier] = {}  # by port, the oldest first
         self._dialled: dict[bytes, _DialledCarrier] = {}  # by the relay's public key
 
     @property
     def remotes(self) -> dict[int, Address]:
         """The address at the other end of each carrier, by the port that WireGuard knows it by."""
-        return {one.port: one.remote for one in (*self._accepted.values(), *self._dialled.values())}
+        carriers = (*self._accepted.values(), *self._dialled.values())
+        return {carrier.port: carrier.remote for carrier in carriers}
 
     @property
     def needs_reading(self) -> bool:
         """Whether `observe` would probably confirm a carrier."""
-        return any(one.standing is Standing.ANSWERED for one in self._accepted.values())
+        return any(carrier.standing is Standing.ANSWERED for carrier in self._accepted.values())
 
     # --- the hidden node's side
 
     def assign(self, peers: Sequence[Peer], addresses: Mapping[bytes, Address]) -> Sequence[Peer]:
         """Keep a carrier to each of `addresses`, which are keyed by public key, and to no others. Return `peers` with
-        the ports of those carriers. A reset gets a new connection, because the old one may be what has failed."""
+        the ports of those carriers. A peer that is being reset gets a new carrier, because the old connection may be
+        what has failed."""
         if not addresses and not self._dialled:
             return peers
+
         reset_keys = {peer.public_key for peer in peers if peer.is_reset}
         for key, carrier in list(self._dialled.items()):
             if key in reset_keys or addresses.get(key) != carrier.remote:
                 self._dialled.pop(key).close()
+
         for key in sorted(addresses.keys() - self._dialled.keys()):
             with suppress(OSError):  # out of file descriptors, or loopback is down
-                hooks = partial(self._make_preamble, key), partial(self._on_lost, key)
-                self._dialled[key] = _DialledCarrier(self._wireguard_port, addresses[key], self._dial, *hooks)
+                self._dialled[key] = _DialledCarrier(
+                    self._wireguard_port,
+                    addresses[key],
+                    connect=self._dial,
+                    make_preamble=partial(self._make_preamble, key),
+                    on_lost=partial(self._on_lost, key),
+                )
         return [self._with_carrier(peer, addresses) for peer in peers]
 
     def _with_carrier(self, peer: Peer, addresses: Mapping[bytes, Address]) -> Peer:
+        """Return `peer` with the port of its carrier, if it is meant to have one."""
         key = peer.public_key
         if key in self._dialled:
             return replace(peer, nat_port=self._dialled[key].port)
-        return replace(peer, endpoint=addresses[key]) if key in addresses else peer  # UDP is all there is
+        if key in addresses:  # its carrier couldn't be created, so UDP is all there is
+            return replace(peer, endpoint=addresses[key])
+        return peer
 
     def _make_preamble(self, relay_key: bytes) -> bytes:
         return encode_preamble(self._keyring.keys()[0], relay_key, secrets.token_bytes(NONCE_BYTES))
@@ -308,38 +345,49 @@ class Carriers:
         await self._connect(make_protocol, remote)
 
     def _is_tunnelled(self, remote: Address) -> bool:
-        """A carrier that ran through a tunnel could end up carrying itself."""
+        """Return whether `remote` is routed through a tunnel, where a carrier could end up carrying itself."""
         return find_source_address(remote) == self._local_node.session.address
 
     # --- the relay's side
 
     def accept(self, stream: asyncio.Transport, remote: Address, data: bytes) -> None:
-        """Take over a connection from `remote`. `data` is what has arrived so far, which must be the whole preamble at
-        least. It is sent as one small segment, so no honest node is turned away for that."""
-        carrier, nonce = None, read_preamble(data, self._keyring.keys(), self._local_node.session.pinned.public_key)
-        if nonce is not None and nonce not in self._nonces and not self._is_tunnelled(remote):
-            self._nonces.append(nonce)
-            hooks = self._on_answered, self._close
-            with suppress(OSError):
-                carrier = _AcceptedCarrier(self._wireguard_port, remote, self._handshakes, *hooks)
+        """Take over a connection from `remote` as a carrier, or abort it. `data` is what has arrived so far, and must
+        include the whole preamble. That is sent as one small segment, so no honest node is turned away for it."""
+        carrier = self._make_accepted_carrier(remote, data)
         if carrier is None:
             stream.abort()
             return
+
         self._accepted[carrier.port] = carrier
         stream.set_protocol(carrier)
         carrier.connection_made(stream)
         carrier.data_received(data[PREAMBLE_BYTES:])
         self._close_surplus(Standing.SILENT)
 
+    def _make_accepted_carrier(self, remote: Address, data: bytes) -> _AcceptedCarrier | None:
+        """Return a carrier for a connection that begins with `data`. Return None if its preamble is invalid or
+        replayed, if it comes through a tunnel, or if no socket can be opened."""
+        nonce = read_preamble(data, self._keyring.keys(), self._local_node.session.pinned.public_key)
+        if nonce is None or nonce in self._nonces or self._is_tunnelled(remote):
+            return None
+        self._nonces.append(nonce)
+
+        try:
+            return _AcceptedCarrier(
+                self._wireguard_port, remote, self._handshakes, on_answered=self._on_answered, on_lost=self._close
+            )
+        except OSError:
+            return None
+
     def observe(self, statuses: Iterable[PeerStatus], now: float) -> None:
-        """Confirm the accepted carriers that are endpoints in WireGuard's `statuses`, and close those that no longer
-        are, or have had their time."""
+        """Confirm the accepted carriers that are endpoints in WireGuard's `statuses`. Close those that no longer are,
+        and those that have stayed unconfirmed for GRACE_S."""
         if not self._accepted:
             return
-        in_use = {status.port: status.public_key for status in statuses if status.endpoint == LOOPBACK}
+        peer_key_by_port = {status.port: status.public_key for status in statuses if status.endpoint == LOOPBACK}
         for carrier in list(self._accepted.values()):
-            if carrier.port in in_use:
-                carrier.peer_key = in_use[carrier.port]
+            if carrier.port in peer_key_by_port:
+                carrier.peer_key = peer_key_by_port[carrier.port]
                 carrier.promote(Standing.CONFIRMED)
             elif carrier.standing is Standing.CONFIRMED or now >= carrier.accepted_at + GRACE_S:
                 self._close(carrier)

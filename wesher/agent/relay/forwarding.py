@@ -69,44 +69,60 @@ class PacketRelay:
         self.queues = RelayQueues()
 
     def set_clients(self, keys: Mapping[Address, bytes], instead_of: Iterable[Address] | None = None) -> None:
-        """Relay between these nodes, `instead_of` the clients with those addresses, or else instead of all others.
-        `keys` maps their overlay addresses to their public keys."""
-        affected = {*keys, *(self._by_address if instead_of is None else instead_of)}
-        gone = {ip for ip in affected if self.get_client_key(ip) not in (None, keys.get(ip))}
+        """Make the nodes in `keys`, which maps overlay addresses to public keys, clients of this relay. They replace
+        the clients at the addresses `instead_of`, or all clients if that is None."""
+        replaced = self._by_address if instead_of is None else instead_of
+        affected = {*keys, *replaced}
+
+        # A client is gone if its address has no key any more, or another one.
+        gone = {address for address in affected if self.get_client_key(address) not in (None, keys.get(address))}
         for address in gone:
-            self._by_key.pop(self._by_address.pop(address).key, None)
+            client = self._by_address.pop(address)
+            self._by_key.pop(client.key, None)
+
         for address, key in keys.items():
             if address not in self._by_address:
-                self._by_address[address] = self._by_key[key] = _Client(Endpoint(address, self._port), key)
-        self.queues.forget(lambda lane: not gone.isdisjoint((lane.sender, lane.receiver)))
+                client = _Client(Endpoint(address, self._port), key)
+                self._by_address[address] = client
+                self._by_key[key] = client
+        self.queues.forget(lambda lane: lane.sender in gone or lane.receiver in gone)
 
     def get_client_key(self, address: Address) -> bytes | None:
         client = self._by_address.get(address)
         return None if client is None else client.key
 
-    def pause(self, one: Address, other: Address, now: float, seconds: float) -> None:
+    def pause(self, first: Address, second: Address, now: float, seconds: float) -> None:
         """Drop the packets between two clients for a moment, while they try a direct path (rendezvous.py)."""
-        ends = self._by_address[one], self._by_address[other]
-        for client, peer in (ends, ends[::-1]):
-            client.paused_until = {key: at for key, at in client.paused_until.items() if now < at}
-            client.paused_until[peer.key] = now + seconds
-        self.queues.forget(lambda lane: {lane.sender, lane.receiver} == {one, other})
+        first_client = self._by_address[first]
+        second_client = self._by_address[second]
+        first_client.pause(second_client, now, seconds)
+        second_client.pause(first_client, now, seconds)
+        self.queues.forget(lambda lane: {lane.sender, lane.receiver} == {first, second})
 
-    def is_paused(self, one: Address, other: Address, now: float) -> bool:
-        return self._by_address[one].is_paused(self._by_address[other], now)
+    def is_paused(self, first: Address, second: Address, now: float) -> bool:
+        return self._by_address[first].is_paused(self._by_address[second], now)
 
     def route(self, data: bytes, source: Endpoint, now: float) -> Sequence[Endpoint] | None:
-        """Return a datagram's one receiver, nothing if it must be dropped, or None if it isn't meant for the relay. The
-        caller queues it; this records its session index and counts it against the rate limits."""
-        if source.port != self._port or (sender := self._by_address.get(source.ip)) is None:
+        """Return a datagram's one receiver, an empty sequence if it must be dropped, or None if it isn't meant for the
+        relay. A handshake also has its session index recorded, and counts against the rate limits."""
+        if source.port != self._port:
             return None
+        sender = self._by_address.get(source.ip)
+        if sender is None:
+            return None
+
         kind = data[:4]
-        if len(data) != _BYTES.get(kind) and (kind != DATA or len(data) < MIN_DATA_BYTES):
+        has_valid_size = len(data) >= MIN_DATA_BYTES if kind == DATA else len(data) == _BYTES.get(kind)
+        if not has_valid_size:
             return ()
+
         if kind == _INITIATION:
             receiver = self._find_by_mac1(data, sender, now)
+        elif kind == _RESPONSE:
+            receiver = self._find_by_index(data[8:12])
         else:
-            receiver = self._find_by_index(data[8:12] if kind == _RESPONSE else data[4:8])
+            receiver = self._find_by_index(data[4:8])
+
         if receiver is None or receiver is sender or sender.is_paused(receiver, now):
             return ()
         if kind in (_INITIATION, _RESPONSE) and not self._admit_handshake(data, sender, receiver, now):
@@ -119,10 +135,13 @@ class PacketRelay:
         If two initiations cross, each end answers the other's and abandons its own, and WireGuard only retries after
         5 s. That is likely when both ends move to this relay at once, so the second one is dropped."""
         is_initiation = data[:4] == _INITIATION
-        if is_initiation and now < sender.called_at.get(receiver.key, -inf) + _CROSSING_S:
+        is_crossing = is_initiation and now < sender.called_at.get(receiver.key, -inf) + _CROSSING_S
+        if is_crossing:
             return False
         if not self._add_index(data[4:8], sender, now):
             return False
+
+        # Remember an initiation until it is answered, or too old to cross another.
         if is_initiation:
             receiver.called_at = {key: at for key, at in receiver.called_at.items() if now < at + _CROSSING_S}
             receiver.called_at[sender.key] = now
@@ -131,21 +150,29 @@ class PacketRelay:
         return True
 
     def _add_index(self, value: bytes, sender: _Client, now: float) -> bool:
-        """Record and report the index unless it is taken or `sender` is over its limit, and return whether it was."""
-        while self._indexes and next(iter(self._indexes.values())).expires_at <= now:
-            self._indexes.popitem(last=False)
-            self.queues.forget()
+        """Record and report a new session index, or return False if it is taken or `sender` is over its limit."""
+        self._expire_indexes(now)
         if value in self._indexes or not self._index_limit.take(sender, 1, now):
             return False
-        self._indexes[value] = index = Index(value, sender.key, now + INDEX_LIFETIME_S)
+        index = Index(value, sender.key, now + INDEX_LIFETIME_S)
+        self._indexes[value] = index
         self._on_new_index(index)
         return True
+
+    def _expire_indexes(self, now: float) -> None:
+        while self._indexes:
+            oldest = next(iter(self._indexes.values()))
+            if oldest.expires_at > now:
+                return
+            self._indexes.popitem(last=False)
+            self.queues.forget()
 
     def _find_by_mac1(self, data: bytes, sender: _Client, now: float) -> _Client | None:
         """Return an initiation's receiver, charging `sender` for the hashes. None if unknown or over the limit."""
         if not self._hash_limit.take(sender, len(self._by_key), now):
             return None
-        signed, mac1 = data[:116], data[116:132]
+        signed = data[:116]
+        mac1 = data[116:132]
         for client in self._by_key.values():
             mac = client.mac1.copy()
             mac.update(signed)
@@ -160,14 +187,21 @@ class PacketRelay:
 
 @dataclass(eq=False, slots=True)
 class _Client:
+    """A node that may send and receive packets through this relay."""
+
     endpoint: Endpoint  # of WireGuard, in the overlay
-    key: bytes
-    mac1: hashlib.blake2s = field(init=False)
+    key: bytes  # its public key
+    mac1: hashlib.blake2s = field(init=False)  # the keyed hash that authenticates an initiation to it
     called_at: dict[bytes, float] = field(default_factory=dict)  # unanswered initiations to it, by the sender's key
     paused_until: dict[bytes, float] = field(default_factory=dict)  # by the other client's key
 
     def __post_init__(self) -> None:
         self.mac1 = hashlib.blake2s(digest_size=16, key=hashlib.blake2s(b"mac1----" + self.key).digest())
+
+    def pause(self, other: _Client, now: float, seconds: float) -> None:
+        """Pause this client's packets to `other`, and discard the pauses that are over."""
+        self.paused_until = {key: until for key, until in self.paused_until.items() if now < until}
+        self.paused_until[other.key] = now + seconds
 
     def is_paused(self, other: _Client, now: float) -> bool:
         return now < self.paused_until.get(other.key, -inf)
@@ -188,13 +222,18 @@ class _SharedLimit:
     def take(self, client: _Client, number: int, now: float) -> bool:
         """Take `number` tokens for `client` if it may have them now, and return whether it got them."""
         if int(now) != int(self._updated_at):
-            self._used, self._used_before = Counter(), self._used
-        self._left = min(self._burst, self._left + (now - self._updated_at) * self._per_second)
+            self._used_before = self._used
+            self._used = Counter()
+        refill = (now - self._updated_at) * self._per_second
+        self._left = min(self._burst, self._left + refill)
         self._updated_at = now
+
         used = self._used[client]
         is_greedy = max(used, self._used_before[client]) > self._per_second / 3
-        if self._left < (number + self._burst / 2 if is_greedy else number):
+        needed = number + self._burst / 2 if is_greedy else number
+        if self._left < needed:
             return False
+
         self._left -= number
         self._used[client] = used + number
         return True

@@ -41,21 +41,36 @@ class RelayIndexFile:
                 content = file.read(_MAX_RECORDS * _RECORD.size) or b""
         except OSError:
             return []
-        now, today = monotonic(), seconds_since_2020()
-        records = _RECORD.iter_unpack(content[: len(content) - len(content) % _RECORD.size])
-        # The wall clock may have been set back, so no index gets more than a full lifetime.
-        indexes = [Index(value, key, now + min(end - today, INDEX_LIFETIME_S)) for value, key, end in records]
+
+        now = monotonic()
+        today = seconds_since_2020()
+        whole_records_bytes = len(content) - len(content) % _RECORD.size
+        indexes = []
+        for value, public_key, expiry in _RECORD.iter_unpack(content[:whole_records_bytes]):
+            # The wall clock may have been set back, so no index gets more than a full lifetime.
+            seconds_left = min(expiry - today, INDEX_LIFETIME_S)
+            indexes.append(Index(value, public_key, expires_at=now + seconds_left))
+
         self._slots = deque(sorted((index.expires_at, position) for position, index in enumerate(indexes)))
         return [indexes[position] for expires_at, position in self._slots if expires_at > now]
 
     def add(self, index: Index) -> None:
         """Queue the index for `keep_saving` to write."""
         now = monotonic()
-        position = self._slots.popleft()[1] if self._slots and self._slots[0][0] <= now else len(self._slots)
+        position = self._take_free_position(now)
         self._slots.append((index.expires_at, position))
-        end = seconds_since_2020() + round(index.expires_at - now)
-        self._unwritten[position] = _RECORD.pack(index.value, index.public_key, end)
+        expiry = seconds_since_2020() + round(index.expires_at - now)
+        self._unwritten[position] = _RECORD.pack(index.value, index.public_key, expiry)
         self._changed.set()
+
+    def _take_free_position(self, now: float) -> int:
+        """Return the position of an expired record and remove its slot, or else the position after the last record."""
+        if self._slots:
+            expires_at, position = self._slots[0]
+            if expires_at <= now:
+                self._slots.popleft()
+                return position
+        return len(self._slots)
 
     async def keep_saving(self) -> None:
         """Write new indexes until cancelled. This uses the worker thread, so that a slow disk delays no packet."""

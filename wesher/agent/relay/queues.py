@@ -5,9 +5,9 @@ fraction of forwarding it, so the agent empties the socket first and keeps the b
 to lose. Each pair of clients has a queue for each direction, and another for its handshakes. The queues take turns,
 and a full one drops only its own packets.
 
-A *flow* is whatever the receiver of a data packet depends on, in the form in which the socket reports it: the source,
-the type and session index, and the address and interface at which it arrived. Once the rules (forwarding.py) have
-accepted one packet of a flow, the others go straight to its queue, until the rules call `forget`.
+A *flow* is everything that determines where a data packet goes, in the form in which the socket reports it: the
+source, the type and session index, and the address and interface at which it arrived. Once the rules (forwarding.py)
+have accepted one packet of a flow, the others go straight to its queue, until the rules call `forget`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class _Queue:
 
 
 class RelayQueues:
-    """`packets` and `bytes` count what has been sent."""
+    """The queues of all lanes. `packets` and `bytes` count what has been sent."""
 
     def __init__(self) -> None:
         self._by_flow: dict[Hashable, _Queue] = {}
@@ -88,10 +88,13 @@ class RelayQueues:
         """Take a packet that the rules have accepted. Handshakes aren't cached, because the rules must see each."""
         if len(self._by_flow) >= MAX_FLOWS:
             self.forget()
-        lane = Lane(sender, receiver, data.startswith(DATA))
+
+        lane = Lane(sender, receiver, is_data=data.startswith(DATA))
         queue = self._by_lane.get(lane)
         if queue is None:
-            queue = self._by_lane[lane] = _Queue(lane, envelope)
+            queue = _Queue(lane, envelope)
+            self._by_lane[lane] = queue
+
         if lane.is_data:
             self._by_flow[flow] = queue
         self._append(queue, data)
@@ -110,13 +113,17 @@ class RelayQueues:
         """Send up to `limit` packets, equally many from each queue in turn.
 
         `send_some` is given packets and their envelope, and returns how many it has sent, as in batches.py. If it
-        raises BlockingIOError, they keep their place. After any other OSError, the first is lost."""
+        raises BlockingIOError, so does this method, and the packets keep their place. After any other OSError, the
+        first packet is lost and `on_error` is called."""
         busy = self._busy
-        while busy and limit:
+        while busy and limit:  # every forwarded packet passes through this loop, so its steps are kept inline
             queue = busy[0]
-            left_in_turn = max(1, min(_MAX_TURN_PACKETS, _ROUND_PACKETS // len(busy)) - self._turn_packets)
+            turn_length = min(_MAX_TURN_PACKETS, _ROUND_PACKETS // len(busy))
+            left_in_turn = max(1, turn_length - self._turn_packets)
+            offered = islice(queue.packets, min(limit, left_in_turn))
+
             try:
-                count = send_some(islice(queue.packets, min(limit, left_in_turn)), *queue.envelope)
+                count = send_some(offered, *queue.envelope)
             except BlockingIOError:
                 raise
             except OSError:
@@ -127,16 +134,18 @@ class RelayQueues:
                 self.packets += count
                 self.bytes += queue.remove(count)
             limit -= count
-            if queue.packets and count < left_in_turn:
-                self._turn_packets += count
-                continue
-            self._turn_packets = 0
-            if queue.packets:
-                busy.rotate(-1)
-            else:
+
+            if not queue.packets:  # it is no longer busy
+                self._turn_packets = 0
                 busy.popleft()
+            elif count < left_in_turn:  # its turn goes on
+                self._turn_packets += count
+            else:  # its turn is over, so it goes to the back
+                self._turn_packets = 0
+                busy.rotate(-1)
 
     def _append(self, queue: _Queue, data: bytes) -> None:
+        """Add a packet to `queue`, or drop it if the queue already has its share of BACKLOG_BYTES."""
         if not queue.packets:
             self._busy.append(queue)
         elif queue.size_bytes * len(self._busy) >= BACKLOG_BYTES:

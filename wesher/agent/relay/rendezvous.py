@@ -23,10 +23,11 @@ from wesher.common.host.clock import monotonic
 from wesher.common.wire.endpoint import Endpoint
 
 READY_LIFETIME_S: Final = 0.6
-"""An end that is waiting for the signal repeats itself every half second."""
+"""How long a client counts as ready. While it waits for the signal, it repeats its message every half second."""
 
 SIGNAL_COPIES: Final = 2
-"""If only one end got the signal, the pair would be paused for nothing, and would wait a minute for the next time."""
+"""How often each client is sent the signal. If only one of them got it, the pair would be paused for nothing, and would
+wait a minute for its next attempt."""
 
 
 class _Waiting(NamedTuple):
@@ -47,6 +48,7 @@ class Rendezvous:
         self._is_asked = asyncio.Event()
 
     def on_message(self, message: TraversalMessage, source: Endpoint) -> None:
+        """Handle a client's request for its public endpoint, or its message that it is ready to try a direct path."""
         key = self._relay.get_client_key(source.ip)
         if key is None:
             return
@@ -58,26 +60,39 @@ class Rendezvous:
                 self._on_ready(message, source, monotonic())
 
     async def run(self) -> None:
-        """Tell the clients that ask where they are, until cancelled. Raises HelperGone."""
+        """Tell each client that asks for it its public endpoint, as WireGuard sees it, until cancelled. Raises
+        HelperGone if the helper has gone."""
         while True:
             await self._is_asked.wait()
             tunnels = await self._tunnels.read_tunnels()
             self._is_asked.clear()
             while self._askers:
                 key, asker = self._askers.popitem()
-                if (tunnel := tunnels.get(key)) is not None and tunnel.endpoint is not None:
+                tunnel = tunnels.get(key)
+                if tunnel is not None and tunnel.endpoint is not None:
                     self._gossip.send(asker, encode_traversal(Located((tunnel.endpoint, tunnel.port))))
 
     def _on_ready(self, ready: Ready, source: Endpoint, now: float) -> None:
-        while self._waiting and next(iter(self._waiting.values())).expires_at <= now:
-            self._waiting.popitem(last=False)
+        """Record that the client at `source` is ready. If its peer is too, pause the pair and signal both."""
+        self._expire_waiting(now)
         if self._relay.is_paused(source.ip, ready.peer, now):
-            return  # a repetition that has crossed the signal
-        other = self._waiting.pop((ready.peer, source.ip), None)
-        if other is None:
+            return  # the client has repeated its message while the signal was on its way
+
+        waiting_peer = self._waiting.pop((ready.peer, source.ip), None)
+        if waiting_peer is None:
             self._waiting[source.ip, ready.peer] = _Waiting(source, ready.pause_ms, now + READY_LIFETIME_S)
             self._waiting.move_to_end((source.ip, ready.peer))
             return
-        self._relay.pause(source.ip, ready.peer, now, min(max(ready.pause_ms, other.pause_ms) / 1000, MAX_PAUSE_S))
-        for to, peer in ((source, ready.peer), (other.source, source.ip)) * SIGNAL_COPIES:
-            self._gossip.send(to, encode_traversal(Go(peer)))
+
+        pause_s = max(ready.pause_ms, waiting_peer.pause_ms) / 1000
+        self._relay.pause(source.ip, ready.peer, now, min(pause_s, MAX_PAUSE_S))
+        for _ in range(SIGNAL_COPIES):
+            self._gossip.send(source, encode_traversal(Go(ready.peer)))
+            self._gossip.send(waiting_peer.source, encode_traversal(Go(source.ip)))
+
+    def _expire_waiting(self, now: float) -> None:
+        while self._waiting:
+            oldest = next(iter(self._waiting.values()))
+            if oldest.expires_at > now:
+                return
+            self._waiting.popitem(last=False)
