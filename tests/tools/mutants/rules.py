@@ -98,7 +98,8 @@ SETS: Final = {
         ),
         excuses={
             "Members.sample: * > tries -> * >= tries": "at the threshold, both ways are right",
-            "Members.sample: 0 -> *": "a random try is right in a small mesh, too",
+            "Members.choose: 0 -> -1": "the sample has only one member",
+            "Members.choose: 1 -> 2": "the first of two random members is random too",
             "Membership.__post_init__: 0.0 -> *": "the node sets its clock at once, and remembers no reply yet",
             "Membership.forget: 0 -> *": "today's date is later than either",
             "Suspicion.__init__: 0 -> -1": "if no confirmation is expected, -1 is the same as 0",
@@ -115,28 +116,22 @@ SETS: Final = {
             "Membership._has_moved: known.is_live and * -> message.incarnation > known.incarnation": (
                 "a newer announcement of a member that is gone is a takeover, and no conflict"
             ),
-            "Membership._on_alive: * -> not is_self and self._has_moved(known, message)": (
-                "an unknown name has no conflict"
-            ),
-            "Prober._take_news_for_hidden: known is None or me is None -> known is None": "this node is always known",
-            "Prober._take_news_for_hidden: me is not None and * -> me.is_live": "this node is always known",
+            "Prober._make_news_for_hidden: me is not None and * -> me.is_live": "this node is always known",
             "Identity.is_former_ip: ip is not None and * -> Endpoint(ip, self.port) in *": "each one has an address",
             "Door.__init__: 0 -> *": "the first call of `_take_check` sets both",
             "*: *door is not None and * -> exchange.gossip_key is not None": "only a node with a door has gossip keys",
-            "Outbox._send_packet: * -> gossip_key is not None": "only a node with a door has gossip keys",
             "Streams._on_connected: * -> exchange.is_knock": "only a node with a door knocks",
-            "Streams._on_unsealed_answer: * -> is_open": "the pattern has matched, so there is a message",
-            "Streams._on_unsealed_answer: * -> not (exchange.gossip_key or *": (
+            "Streams._on_unsealed_answer: * -> may_be_unsealed": "the pattern has matched, so there is a message",
+            "Streams._on_unsealed_answer: * -> was_sent_bare": (
                 "a node that refuses unsigned ones sends no other request without an envelope"
             ),
-            "Outbox._room: 0 -> 1": "the last byte of a packet may stay unused",
-            "Streams._repeat_after_door: * -> is_worth_it and is_repeatable": "a stream with an answer was dialled",
+            "Streams._dial_again: * -> not is_repeatable": "a stream with an answer was dialled",
             "Streams._finish: exchange.endpoint is None or * -> exchange.purpose not in *": "dialled streams have one",
             "Node._maybe_knock_back: * -> not self._door.*": "only a node with a door has strangers",
             "Node.__init__: 0 -> *1": "one byte makes no difference to the limit for a stream",
             "Node.__init__: 1.0 -> 2.0": "the fraction is capped at 1 before its first use",
             "Node._maybe_join_link_sender: * < self.config.gossip_nodes -> * <= *": "at the threshold, both are right",
-            "Node._merge: len(entries) > * -> len(entries) >= *": "at the threshold, both are right",
+            "Node._merge_entries: len(news) > * -> len(news) >= *": "at the threshold, both are right",
             "Streams._encode_request: isinstance(* -> exchange.purpose is StreamPurpose.ADDRESS_CHECK": (
                 "an address check always has an address request"
             ),
@@ -148,12 +143,11 @@ SETS: Final = {
                 "an address check always has an address request"
             ),
             "BroadcastQueue.take: 1 -> 0": "the search passes over a message that is too long anyway",
-            "Outbox.member_digest: 0 -> *": "this only saves computing the same digest again",
+            "Outbox.member_digest: self._digest_revision = * -> pass": "this only saves computing a digest again",
             "Prober._try_source: member is not None and * -> self._address_book.*": "the address book checks that too",
             "Streams._encode_request: * and * -> exchange.purpose is StreamPurpose.JOIN": "a join has an endpoint",
             "Streams._on_answer: * -> do_members_differ or do_revocations_differ": "a push/pull has an endpoint",
-            "PacketRelay.pause: now < at -> now <= at": "a pause that is over has no effect",
-            "Node._follow_up_push_pull: * -> not result.join and *": "only a hidden node ever skips a push/pull",
+            "_Client.pause: now < until -> now <= until": "a pause that is over has no effect",
             "_handle_reply: * is not None and * -> * == *": "a stream ping always has its probe",
         },
     ),
