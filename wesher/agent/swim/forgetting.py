@@ -43,8 +43,8 @@ class ForgetDecision(Enum):
 
 
 def make_forget_message(name: str, last_incarnation: int, seconds_since_2020: int) -> ForgetMessage:
-    """Return a forget message that covers `last_incarnation`. It is dated now, or later if that incarnation is slightly
-    ahead of the clock."""
+    """Return a forget message for `name`. It is dated now, or at `last_incarnation` if that is only slightly ahead of
+    the clock."""
     if is_in_future(last_incarnation, seconds_since_2020):
         return ForgetMessage(name, seconds_since_2020)
     return ForgetMessage(name, max(seconds_since_2020, last_incarnation))

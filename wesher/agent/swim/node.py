@@ -641,7 +641,8 @@ class Node:
         live_count = sum(member.is_live for member in self._members)
         if now < self._link_answer_at:
             return
-        is_chosen = self._rng.random() * live_count < self.config.gossip_nodes  # on average, `gossip_nodes` members are
+        # Each member draws for itself, so that about `gossip_nodes` of them respond.
+        is_chosen = self._rng.random() * live_count < self.config.gossip_nodes
         if is_chosen:
             self._link_answer_at = now + 1.0
             self.join([source], now)
@@ -909,9 +910,9 @@ class Node:
                 return
 
     def _gossip_to_one_that_left(self, since: float) -> None:
-        """Send queued messages to a random member that has left `since` then, without counting towards the retransmit
-        limit. Otherwise, if every member believed forged leaves of all the others, nobody would ever receive a
-        refutation.
+        """Send queued messages to a random member that left at the time `since` or later, without counting towards the
+        retransmit limit. If such members got no gossip, and every member believed forged leaves of all the others,
+        nobody would ever receive a refutation.
 
         Go nodes are left to the agent's redialling, because one that is just restarting would overlook the members in
         these messages."""

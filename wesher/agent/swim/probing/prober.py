@@ -478,8 +478,8 @@ class Prober:
         return target
 
     def _has_room_to_proxy(self, requester: Correspondent, seq_no: int) -> bool:
-        """Return whether fewer than MAX_PROXIED_PINGS are outstanding, and this request isn't one of them. Otherwise a
-        stranger could replay it to crowd out others."""
+        """Return whether fewer than MAX_PROXIED_PINGS are outstanding, and this request isn't one of them. Without
+        the second check, a stranger could replay one request to crowd out all others."""
         running = ((proxied.requester, proxied.seq_no) for proxied in self._proxied_pings.values())
         return (requester, seq_no) not in running and len(self._proxied_pings) < MAX_PROXIED_PINGS
 

@@ -431,13 +431,15 @@ class Streams:
         is_unreadable: bool = False,
     ) -> list[StreamResult]:
         """Close a stream, and return the result event if it was this node's push/pull or view query. For an address
-        check, send the requester its report instead. An empty `failure` means success."""
+        check, send the requester its report instead. An empty `failure` means success. `has_other_key` and
+        `is_unreadable` are explained in `PushPullFinished`."""
         exchange = self._close(stream)
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
             self._report_address(exchange, failure)
         if exchange.endpoint is None or exchange.purpose not in _REPORTED_PURPOSES:
             return []
 
+        # A success, a door's refusal and a rate limit all show that the two nodes can read each other's messages.
         is_understood = not failure or isinstance(failure, TurnedAway) or RATE_LIMIT_ERROR_TEXT in failure
         if exchange.is_request_sent and not is_understood:
             is_unreadable = True
